@@ -55,7 +55,11 @@ def trickle(
     db: BenchmarkDatabase, pool: RunningSubprocesses, *, rate: float, seconds: float
 ) -> None:
     """Publish a small tenant's events at random moments, and wait until they are delivered."""
-    producer, chance, tick = Producer.of(db.settings), random.SystemRandom(), threading.Event()
+    producer, chance, tick = (
+        Producer.from_settings(db.settings),
+        random.SystemRandom(),
+        threading.Event(),
+    )
     with db.connect("owner") as conn:
         for _ in range(max(1, round(rate * seconds))):
             with conn.transaction():
@@ -106,7 +110,7 @@ def main() -> None:
             for n in range(args.endpoints):
                 path = HANGING_SUBSCRIPTION_NAME if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
                 subscribe(db, conn, "big", f"{to.endpoint_url(path)}/{n}")
-        alone, producer = measure("alone"), Producer.of(db.settings)
+        alone, producer = measure("alone"), Producer.from_settings(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():
                 publish(conn, "bench.big", PAYLOAD, tenant="big", producer=producer)

@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fencepost.bench.api import measure_api
+from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import running_receivers
@@ -144,7 +144,7 @@ def call(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
         temporary_database(plan, say=log, python=python) as db,
         running_receivers(plan, db.folder) as to,
     ):
-        called = (measure_api(db, plan, to) | run_tenant_traffic_benchmarks(db, plan))[part]
+        called = (run_api_benchmarks(db, plan, to) | run_tenant_traffic_benchmarks(db, plan))[part]
         db.run_fencepost_cli("verify", "--all")
     return figures_of(called)
 

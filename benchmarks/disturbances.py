@@ -128,7 +128,7 @@ def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
         ]
 
     def run(stop: Event) -> str:
-        producer, arrivals, count = Producer.of(at.db.settings), WebhookCounter(at.to), 0
+        producer, arrivals, count = Producer.from_settings(at.db.settings), WebhookCounter(at.to), 0
         with at.db.connect("owner") as conn:
             while not stop.wait(1 / rate):
                 with conn.transaction():
@@ -157,7 +157,11 @@ def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Distur
     at.conn.execute("ANALYZE")  # or autovacuum would do it during a measurement
 
     def run(stop: Event) -> str:
-        producer, arrivals, events = Producer.of(at.db.settings), WebhookCounter(at.to), 0
+        producer, arrivals, events = (
+            Producer.from_settings(at.db.settings),
+            WebhookCounter(at.to),
+            0,
+        )
         with at.db.connect("owner") as conn:
             while not stop.wait(0.05):
                 if arrivals() >= events * count:

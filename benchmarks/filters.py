@@ -12,7 +12,7 @@ from typing import Final
 from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.publish import NewEvent, Producer, publish_event_batch
-from fencepost.worker.fanout import FanOut, OutboxPollScheduler
+from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 
 _LINE: Final = {"sku": "SKU-10042", "text": "Team plan, one seat, monthly", "quantity": 3}
@@ -43,7 +43,7 @@ def main() -> None:
             options = [f"--event-type=bench.{name}", *([f"--filter={text}"] if text else [])]
             db.run_fencepost_cli("subscription", "add", name, "https://example.com/", *options)
         idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=time.monotonic)
-        step = FanOut(
+        step = FanOutStep(
             link,
             keyring=db.settings.keyring(),
             worker_id="bench",
@@ -60,10 +60,10 @@ def main() -> None:
         print(f"{rate:8,.0f} events/s  {ratio:.2f}  {_FILTERS[name] or 'no filter'}")
 
 
-def _rate(db: BenchmarkDatabase, step: FanOut, name: str, count: int) -> float:
+def _rate(db: BenchmarkDatabase, step: FanOutStep, name: str, count: int) -> float:
     with db.connect("producer") as conn, conn.transaction():
         events = [NewEvent(f"bench.{name}", _PAYLOAD)] * count
-        publish_event_batch(conn, events, producer=Producer.of(db.settings))
+        publish_event_batch(conn, events, producer=Producer.from_settings(db.settings))
     began = time.perf_counter()
     while step() == 0:  # a full batch asks for the next one
         pass

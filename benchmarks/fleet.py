@@ -22,9 +22,9 @@ from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, run
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
 from fencepost.bench.results import (
     BenchmarkPlan,
-    cpu_seconds,
     cpu_seconds_with_children,
     postmaster_pid,
+    process_cpu_seconds,
 )
 from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.store.configuration.subscriptions import add_subscription
@@ -56,7 +56,7 @@ class Contender:
         self.conns: Final = [stack.enter_context(db.connect("owner")) for db in databases]
         self.pools: Final[list[RunningSubprocesses]] = []
         self._to: Final = to
-        self._producer: Final = Producer.of(databases[0].settings)
+        self._producer: Final = Producer.from_settings(databases[0].settings)
         self._add_tenants()
 
     def _add_tenants(self) -> None:
@@ -108,7 +108,7 @@ class Contender:
 
     def _cpu(self) -> Mapping[str, float]:
         servers = [postmaster_pid(conn.info.backend_pid) for conn in self.conns]
-        senders = sum(cpu_seconds(pid) for (pid,) in self.conns[0].execute(_SENDERS))
+        senders = sum(process_cpu_seconds(pid) for (pid,) in self.conns[0].execute(_SENDERS))
         return {
             "  PostgreSQL, with publishing": sum(
                 map(cpu_seconds_with_children, filter(None, servers))

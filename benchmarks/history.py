@@ -250,7 +250,9 @@ def _write_subscriptions(conns: Sequence[Connection[Any]], plan: Plan, keyring: 
 
 
 def _subscription_row(sub: Subscription, keyring: Keyring) -> bytes:
-    sealed = keyring.seal(sub.url.encode(), context=("endpoint", str(UUID(bytes=sub.id))))
+    sealed = keyring.seal_with_context(
+        sub.url.encode(), context=("endpoint", str(UUID(bytes=sub.id)))
+    )
     is_paused = sub.paused_at is not None
     return row(
         uuid(sub.id), text(sub.name), raw(sealed), text(sub.url.partition("/in/")[0]),
@@ -265,7 +267,7 @@ def _secret(sub: Subscription, keyring: Keyring) -> bytes:
     sub_id = UUID(bytes=sub.id)
     id_ = uuid5(sub_id, "secret")
     context = ("signing-secret", str(sub_id), str(id_))
-    sealed = keyring.seal(generate_secret().encode(), context=context)
+    sealed = keyring.seal_with_context(generate_secret().encode(), context=context)
     return row(uuid(id_.bytes), uuid(sub.id), raw(sealed), moment(sub.created_at))
 
 

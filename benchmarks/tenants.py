@@ -26,9 +26,9 @@ from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
 from fencepost.publish import Producer, publish
 from fencepost.store.access.accounts import create_token, make_portal_link
-from fencepost.store.history.events import index_refs
+from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """
@@ -67,17 +67,17 @@ BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE 
 
 def steps(conn: Connection[Any], db: BenchmarkDatabase, tenants: range) -> Iterator[str]:
     """Publish, fan out and claim an event for each tenant, yielding each step when it is done."""
-    producer, keyring = Producer.of(db.settings), db.settings.keyring()
+    producer, keyring = Producer.from_settings(db.settings), db.settings.keyring()
     for n in tenants:
         publish(conn, "invoice.paid", {}, tenant=f"t{n}", refs={"order": "4711"}, producer=producer)
     yield "publish"
     rows = fanout.rows_within_delivery_limit(
         conn, fanout.read_outbox(conn, FEW), max_deliveries=1000
     )
-    index_refs(conn, keyring, [row.event_id for row in rows])
+    index_refs_for_search(conn, keyring, [row.event_id for row in rows])
     made = fanout.fan_out(conn, [(row, None) for row in rows], worker_id="bench").deliveries
     yield "fan-out"
-    room, lease = FreeCapacity(slots=400, share=32), timedelta(hours=1)
+    room, lease = FreeWorkerCapacity(slots=400, share=32), timedelta(hours=1)
     claims = claim_due_deliveries(conn, worker_id="bench", lease=lease, room=room, has_tenants=True)
     if len(claims.claimed) != made:
         raise SystemExit(f"claimed {len(claims.claimed)} of {made}")

@@ -31,7 +31,7 @@ from fencepost import logs
 from fencepost.dashboard import create_app
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local import memory, processes
-from fencepost.systemd import ServiceNotifier
+from fencepost.systemd import SystemdNotifier
 
 if TYPE_CHECKING:
     from flask import Flask
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 # Threads start on demand. Live streams and pages can take all but 80 threads, which stay free for
 # publishing and health probes.
 THREADS_PER_PROCESS: Final = 480
-MAX_LIVE_STREAMS: Final = 80  # per process, leaving the other threads free for requests
+MAX_STREAMS_PER_PROCESS: Final = 80  # per process, leaving the other threads free for requests
 FIRST_UNSUPPORTED_GUNICORN: Final = (27, 1)  # the upper version bound in pyproject.toml
 
 # A process accepts as many client connections in this range as its limit on open files allows.
@@ -64,7 +64,7 @@ _SHUTDOWN_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _SINGLE_VALUE_HEADERS: Final = frozenset({"AUTHORIZATION", "IDEMPOTENCY-KEY"})
 
 
-class StartupSettings(NamedTuple):
+class GunicornMasterSettings(NamedTuple):
     """The few settings that gunicorn's master reads, plus all settings pickled for its workers."""
 
     bind: str
@@ -76,7 +76,7 @@ class StartupSettings(NamedTuple):
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def from_settings(cls, settings: Settings) -> StartupSettings:
+    def from_settings(cls, settings: Settings) -> GunicornMasterSettings:
         """Extract what gunicorn's master needs from the settings, and pickle them all."""
         return cls(
             str(settings.bind),
@@ -95,7 +95,7 @@ class StartupSettings(NamedTuple):
 
     def __repr__(self) -> str:
         # Omit the pickled settings, which contain secret keys.
-        return f"<StartupSettings for {self.bind}>"
+        return f"<GunicornMasterSettings for {self.bind}>"
 
 
 class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn has no types
@@ -134,7 +134,7 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     def enqueue_req(self, conn: TConn) -> None:
         """Pass a request to the fast path, which decides whether it needs a thread."""
-        self._fast_path.begin_request(conn)
+        self._fast_path.begin_reading_request(conn)
 
     def handle(self, conn: TConn) -> object:
         """Handle a request. If the connection is not kept alive, close it in this thread.
@@ -192,8 +192,8 @@ class GunicornMaster(Arbiter):  # type: ignore[misc]  # gunicorn has no types
     message, because systemd listens only to the main process.
     """
 
-    def __init__(self, server: GunicornApplication, startup: StartupSettings) -> None:
-        self._systemd = ServiceNotifier()
+    def __init__(self, server: GunicornApplication, startup: GunicornMasterSettings) -> None:
+        self._systemd = SystemdNotifier()
         os.environ.pop("NOTIFY_SOCKET", None)
         self._bind = startup.bind
         self._workers_loading = startup.workers
@@ -228,7 +228,7 @@ class GunicornMaster(Arbiter):  # type: ignore[misc]  # gunicorn has no types
 class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn has no types
     """Runs gunicorn in this process, so that no folder on sys.path can shadow this package."""
 
-    def __init__(self, startup: StartupSettings) -> None:
+    def __init__(self, startup: GunicornMasterSettings) -> None:
         self._startup = startup
         super().__init__()
 
@@ -256,7 +256,7 @@ class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn ha
 
     def load(self) -> Flask:
         """Create the application in each worker process, after the fork."""
-        app = create_app(self._startup.unpickle_settings(), streams=MAX_LIVE_STREAMS)
+        app = create_app(self._startup.unpickle_settings(), streams=MAX_STREAMS_PER_PROCESS)
         memory.tune_malloc_and_gc()
         pools = app.extensions["fencepost_pools"]
         threading.Thread(
@@ -285,8 +285,8 @@ def end_streams_on_shutdown(worker: ThreadWorker) -> None:
 
         def handle_signal(signum: int, frame: FrameType | None) -> None:
             # End the live streams from a new thread: the thread that this signal interrupted may
-            # hold the lock that hub.stop needs.
-            threading.Thread(target=runtime.hub.stop, daemon=True).start()
+            # hold the lock that request_stop needs.
+            threading.Thread(target=runtime.hub.request_stop, daemon=True).start()
             if callable(inner):
                 inner(signum, frame)
 
@@ -300,7 +300,7 @@ def close_database_pools(_server: object, worker: ThreadWorker) -> None:
     """Close the worker's database connections."""
     app: Flask | None = getattr(worker, "wsgi", None)
     if app is not None:
-        app.extensions["fencepost"].hub.close()
+        app.extensions["fencepost"].hub.stop_and_wait()
         app.extensions["fencepost_pools"].dispose()
         with app.app_context():
             app.extensions["sqlalchemy"].engine.dispose()
@@ -321,13 +321,13 @@ def join_repeated_headers(_worker: object, request: Any) -> None:  # noqa: ANN40
             request.headers = [*others, (name, ", ".join(values))]
 
 
-def load_startup_settings() -> StartupSettings:
+def load_startup_settings() -> GunicornMasterSettings:
     """Load the settings in a child process, because checking them imports 30 MB of libraries."""
     read_fd, write_fd = os.pipe()
     if (child := os.fork()) == 0:
         try:
             with os.fdopen(write_fd, "wb") as child_pipe:
-                pickle.dump(_settings_or_error(), child_pipe)
+                pickle.dump(_load_settings_or_error(), child_pipe)
         except Exception:  # noqa: BLE001  # print the error here, as the child must never return
             traceback.print_exc()
         finally:
@@ -338,18 +338,20 @@ def load_startup_settings() -> StartupSettings:
     os.waitpid(child, 0)
     if not pickled:
         raise FencepostError("the process that reads the settings crashed")
-    result: StartupSettings | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
+    result: GunicornMasterSettings | SettingsError = pickle.loads(pickled)  # noqa: S301  # from our child process
     if isinstance(result, SettingsError):
         raise result
     return result
 
 
-def _settings_or_error() -> StartupSettings | SettingsError:
+def _load_settings_or_error() -> GunicornMasterSettings | SettingsError:
     from fencepost.settings import Settings
 
     try:
         required = ("keys", "endpoint_keys", "secret_key")
-        return StartupSettings.from_settings(Settings.load(require=required, program="dashboard"))
+        return GunicornMasterSettings.from_settings(
+            Settings.load(require=required, program="dashboard")
+        )
     except SettingsError as error:
         return error
 
@@ -367,11 +369,11 @@ def main() -> int:
             from fencepost.local.postgres import ensure_database_running
 
             with ensure_database_running(startup.unpickle_settings()) as connected:
-                GunicornApplication(StartupSettings.from_settings(connected)).run()
+                GunicornApplication(GunicornMasterSettings.from_settings(connected)).run()
         else:
             GunicornApplication(startup).run()
     except FencepostError as error:
-        ServiceNotifier().report_fatal_error(f"fencepost dashboard: {error}")
+        SystemdNotifier().report_fatal_error(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.flush_or_discard_stderr()

@@ -14,15 +14,15 @@ from fencepost.dashboard import auth, security, views
 from fencepost.dashboard.api import openapi
 from fencepost.dashboard.api.routes import blueprint as api
 from fencepost.dashboard.db import database, fleet
-from fencepost.dashboard.db.database import Replica
+from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.db.pools import Pools
+from fencepost.dashboard.db.pools import FleetConnectionPools
 from fencepost.dashboard.live import FleetPoller, StreamHub
 from fencepost.dashboard.runtime import CallCoalescer, ProcessServices
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.ui import branding, errors, layout, window
-from fencepost.dashboard.ui.indentation import CollapseWhitespace
-from fencepost.encryption.kms import KeyPurpose, WrappedKey
+from fencepost.dashboard.ui.indentation import WhitespaceCollapsingExtension
+from fencepost.encryption.kms import KeyPurpose, StoredWrappedKey
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -52,13 +52,13 @@ class FailoverWrappedKeyStore:
     """Stores KMS-wrapped keys on the fleet's owner, or on another node while the owner is down."""
 
     settings: Settings
-    pools: Pools
+    pools: FleetConnectionPools
 
-    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[StoredWrappedKey]:
         """Return the keys for a purpose, newest first."""
         return self._reachable_key_store().read(purpose)
 
-    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
         """Add a key. Return False if another process first added a key with the same number."""
         return self._reachable_key_store().add(purpose, key)
 
@@ -96,14 +96,14 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
     app.json.sort_keys = False  # type: ignore[attr-defined]  # keep the declared field order
     app.jinja_env.trim_blocks = True
     app.jinja_env.lstrip_blocks = True
-    app.jinja_env.add_extension(CollapseWhitespace)
+    app.jinja_env.add_extension(WhitespaceCollapsingExtension)
     app.url_map.strict_slashes = False
     security.mount_portal(app, settings.conventions.portal_cookie_prefix)
     if settings.proxy_hops:
         security.trust_proxies(app, settings.proxy_hops)
     security.install_trusted_host_check(app, settings.trusted_hosts)
     database.init_app(app, settings)
-    pools: Pools = app.extensions["fencepost_pools"]
+    pools: FleetConnectionPools = app.extensions["fencepost_pools"]
     with app.app_context():
         hub = StreamHub(FleetPoller(db.engine, pools), limit=streams)
     key_store = FailoverWrappedKeyStore(settings, pools)
@@ -114,7 +114,7 @@ def create_app(settings: Settings, *, streams: int = 40) -> Flask:
         secret=settings.cookie_signing_key(),
         hub=hub,
         coalescer=CallCoalescer(partial(_coalescing_delay_seconds, hub)),
-        replica=Replica(is_set=settings.replica_url is not None),
+        replica=ReplicaReadRouter(is_set=settings.replica_url is not None),
     )
     layout.register_asset_routes(app, branding.branded_static_files(settings))
     security.install_security_headers(app)

@@ -23,35 +23,43 @@ from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import bind_request_to_tenant, request_connection, transaction
+from fencepost.dashboard.db.database import (
+    bind_request_to_tenant,
+    current_request_connection,
+    request_transaction,
+)
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
-    cookie_name,
-    cookie_options,
     is_portal_request,
     is_public_docs_request,
+    login_cookie_attributes,
+    prefixed_cookie_name,
     request_id,
 )
 from fencepost.dashboard.server import admission, keys
 from fencepost.deliveries.retry import escape_and_truncate
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
 from fencepost.settings.values import is_url_in_origins
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import ClientInfo, RememberedDevice
-from fencepost.store.history.audit import CURRENT_HTTP_REQUEST, RequestIdAndAddress, log_action
+from fencepost.store.access.logins import HttpClientInfo, RememberedDevice
+from fencepost.store.history.audit import (
+    CURRENT_HTTP_REQUEST,
+    RequestIdAndAddress,
+    write_audit_entry,
+)
 from fencepost.store.lists import read_database_time
-from fencepost.text import tenant_path_segment
+from fencepost.text import quote_tenant_for_url_path
 
-_SESSION_COOKIE: Final = "session"
+_SESSION_COOKIE_NAME: Final = "session"
 _BEARER_PREFIX: Final = "bearer "
-_READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_KNOWN_DEVICE_COOKIE: Final = "device"
+_READ_ONLY_HTTP_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_KNOWN_DEVICE_COOKIE_NAME: Final = "device"
 _DEVICE_COOKIE_TTL_SECONDS: Final = 365 * 24 * 3600
-_COOKIE_PROBE_NAME: Final = "probe"
+_PROBE_COOKIE_NAME: Final = "probe"
 _PROBE_COOKIE_TTL_SECONDS: Final = 10 * 60
-_SSO_COOKIE: Final = "sso"
+_SSO_COOKIE_NAME: Final = "sso"
 _SSO_COOKIE_TTL_SECONDS: Final = 15 * 60
 _MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
 _VIEW_ROLE_ATTRIBUTE: Final = "required_role"
@@ -80,7 +88,7 @@ _RETURN_URL_COOKIE_TTL_SECONDS: Final = 2 * SESSION_LIFETIME_SECONDS
 _AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
 _PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
-_INSTALLATION_ROUTES_PATTERN: Final = re.compile(
+_SYSTEM_WIDE_ROUTES_PATTERN: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
 )
 _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
@@ -145,13 +153,13 @@ class TenantConverter(PathConverter):
     part_isolating = False
 
     def to_python(self, value: str) -> str:
-        """Decode a tenant id that ``tenant_path_segment`` has hex-encoded."""
+        """Decode a tenant id that ``quote_tenant_for_url_path`` has hex-encoded."""
         match = _HEX_TENANT_ID_PATTERN.fullmatch(value)
         return bytes.fromhex(match[1]).decode(errors="surrogateescape") if match else value
 
     def to_url(self, value: str) -> str:
         """Encode a tenant id for use in a URL path."""
-        return tenant_path_segment(value)
+        return quote_tenant_for_url_path(value)
 
 
 def resolve_acting_tenant(requested_tenant: str | None, actor: Actor | None = None) -> str | None:
@@ -170,7 +178,7 @@ def requires_role(role: str) -> Callable[[ViewFunctionT], ViewFunctionT]:
     return decorator
 
 
-def public(view: ViewFunctionT) -> ViewFunctionT:
+def requires_no_login(view: ViewFunctionT) -> ViewFunctionT:
     """Declare that a route needs no login."""
     setattr(view, _VIEW_ROLE_ATTRIBUTE, NO_LOGIN_REQUIRED)
     return view
@@ -198,7 +206,7 @@ def is_view_in_portal(view: object) -> bool:
     return hasattr(view, _VIEW_IN_PORTAL_ATTRIBUTE)
 
 
-def declared_role(view: Callable[..., Any]) -> Role | Literal["public"] | None:
+def role_required_by_view(view: Callable[..., Any]) -> Role | Literal["public"] | None:
     """Return the role that a route declared, if any."""
     role: Role | Literal["public"] | None = getattr(view, _VIEW_ROLE_ATTRIBUTE, None)
     return role
@@ -209,7 +217,7 @@ def init_app(app: Flask) -> None:
     app.url_map.converters["tenant"] = TenantConverter
     app.before_request(_set_audit_request_id_and_ip)
     app.before_request(_check_route_is_served_here)
-    app.before_request(authorize)
+    app.before_request(authorize_request)
     app.before_request(_redirect_to_session_url)
 
 
@@ -245,19 +253,19 @@ def _current_page_path() -> str:
     return request.script_root + quote(request.path, safe="/*")
 
 
-def authorize() -> None:
+def authorize_request() -> None:
     """Raise 401 or 403 unless the caller has the role and scope that the route requires.
 
     Routes that declare no role are closed to everyone. Denied writes go to the audit log.
     """
     if request.endpoint is None:
         return  # no such route: Flask responds with 404 or 405 next
-    required_role = declared_role(current_app.view_functions[request.endpoint])
+    required_role = role_required_by_view(current_app.view_functions[request.endpoint])
     if required_role == NO_LOGIN_REQUIRED:
         return
     # Each step of authorization fails over to another node separately, because the earlier steps
     # cannot be run again once the request is bound to a tenant.
-    actor = fleet.run_with_failover(authenticate)
+    actor = fleet.run_with_failover(authenticate_request)
     if actor is None:
         admission.cache_tenant_and_take_quota(None)
         if is_public_docs_request():
@@ -268,14 +276,14 @@ def authorize() -> None:
     path_tenant = (request.view_args or {}).get("tenant")
     denial = _denial_reason(actor, required_role, path_tenant)
     if denial is not None:
-        if request.method not in _READ_METHODS:
+        if request.method not in _READ_ONLY_HTTP_METHODS:
             fleet.run_with_failover(partial(_audit_denied_request, actor, denial))
         raise Forbidden(denial)
     g.actor = actor
     if not _is_api_request():
         g.now = fleet.run_with_failover(_read_database_clock)
     if path_tenant is not None:
-        check_tenant(path_tenant)
+        check_tenant_id(path_tenant)
 
 
 def _take_quota_and_bind_tenant(actor: Actor) -> None:
@@ -289,8 +297,8 @@ def _take_quota_and_bind_tenant(actor: Actor) -> None:
 
 
 def _read_database_clock() -> datetime:
-    now = read_database_time(request_connection())
-    if request.method not in _READ_METHODS:
+    now = read_database_time(current_request_connection())
+    if request.method not in _READ_ONLY_HTTP_METHODS:
         db.session.close()  # free the connection: receiving and validating a form may be slow
     return now
 
@@ -320,8 +328,8 @@ def _denial_reason(actor: Actor, required_role: str | None, path_tenant: str | N
 def _scopes_allowing_route() -> set[str]:
     """Return the scopes that allow this route. A token with scopes needs any one of them."""
     if request.endpoint == "api.create_portal_link":
-        return {_required_scope(), PORTAL_LINKS_SCOPE}
-    return {_required_scope()}
+        return {_required_token_scope(), PORTAL_LINKS_SCOPE}
+    return {_required_token_scope()}
 
 
 def _deny_privilege_escalation(token: ApiToken) -> str | None:
@@ -345,7 +353,7 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     return None
 
 
-def authenticate() -> Actor | None:
+def authenticate_request() -> Actor | None:
     """Identify the caller by token if one is sent, otherwise by cookie.
 
     The API ignores cookies, so that other sites cannot use a browser's login there. The
@@ -353,23 +361,23 @@ def authenticate() -> Actor | None:
     """
     header = request.headers.get("Authorization")
     if header is not None and not is_portal_request():
-        return _actor_from_token(header)
+        return _actor_from_bearer_token(header)
     return None if _is_api_request() else actor_from_session()
 
 
-def session_cookie() -> str | None:
+def read_session_cookie() -> str | None:
     """Return this request's session cookie. In the portal, the key in the URL selects it."""
     if is_portal_request():
-        return tabs.current_session_cookie()
-    return request.cookies.get(cookie_name(_SESSION_COOKIE))
+        return tabs.current_tab_session_cookie()
+    return request.cookies.get(prefixed_cookie_name(_SESSION_COOKIE_NAME))
 
 
 def actor_from_session() -> Actor | None:
     """Look up the session cookie in the database, so that ending a session takes effect."""
-    cookie = session_cookie()
+    cookie = read_session_cookie()
     if not cookie:
         return None
-    with transaction() as conn:  # reading a session also writes the time of its last use
+    with request_transaction() as conn:  # reading a session also writes the time of its last use
         user = None if is_portal_request() else logins.read_session(conn, cookie)
         if is_portal_request() and (guest := logins.read_guest_session(conn, cookie)):
             role = Role(guest.role)
@@ -381,7 +389,7 @@ def actor_from_session() -> Actor | None:
 
 def session_token_hash() -> bytes | None:
     """Return the database key of this request's session, if it has one."""
-    cookie = session_cookie()
+    cookie = read_session_cookie()
     return logins.hash_session_token(cookie) if cookie and g.actor.kind != "token" else None
 
 
@@ -410,34 +418,34 @@ def begin_session(
         session.update(rights)
         _set_cookie(
             response,
-            _SESSION_COOKIE,
+            _SESSION_COOKIE_NAME,
             token,
             SESSION_LIFETIME_SECONDS,
             path=tabs.session_root_path(token),
         )
-    _set_cookie(response, _SESSION_COOKIE, token, SESSION_LIFETIME_SECONDS)
+    _set_cookie(response, _SESSION_COOKIE_NAME, token, SESSION_LIFETIME_SECONDS)
 
 
 def end_session() -> None:
     """End this browser's session in the database."""
-    if cookie := session_cookie():
-        with transaction() as conn:
+    if cookie := read_session_cookie():
+        with request_transaction() as conn:
             logins.log_out(conn, cookie)
 
 
 def delete_session_cookies(response: Response) -> None:
     """Delete the session's cookies, and leave those of the portal's other logins."""
-    name = cookie_name(_SESSION_COOKIE)
-    options = cookie_options()
+    name = prefixed_cookie_name(_SESSION_COOKIE_NAME)
+    options = login_cookie_attributes()
     if is_portal_request():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
-        if set(request.cookies.getlist(name)) != {session_cookie()}:
+        if set(request.cookies.getlist(name)) != {read_session_cookie()}:
             return  # the portal-wide cookie belongs to another login, so keep it
     session.clear()
     response.delete_cookie(name, httponly=True, **options)
 
 
-def remember_return_url(response: Response, token: str, return_url: str) -> None:
+def set_portal_return_cookie(response: Response, token: str, return_url: str) -> None:
     """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
     _set_cookie(
         response,
@@ -451,7 +459,7 @@ def remember_return_url(response: Response, token: str, return_url: str) -> None
 def portal_return_url() -> str | None:
     """Return the URL of the portal's link back to the host application, if any."""
     guest = g.actor.guest if "actor" in g else None
-    url = guest.return_url if guest else request.cookies.get(cookie_name("return"))
+    url = guest.return_url if guest else request.cookies.get(prefixed_cookie_name("return"))
     return url if url and is_url_in_origins(url, ctx.settings.portal_origins) else None
 
 
@@ -461,26 +469,30 @@ def set_probe_cookie(response: Response) -> None:
     In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
     """
     _set_cookie(
-        response, _COOKIE_PROBE_NAME, "1", _PROBE_COOKIE_TTL_SECONDS, path=_current_page_path()
+        response, _PROBE_COOKIE_NAME, "1", _PROBE_COOKIE_TTL_SECONDS, path=_current_page_path()
     )
 
 
 def browser_rejected_test_cookie() -> bool:
     """Return whether the form's page set a test cookie that the browser did not send back."""
-    return "probe" in request.form and cookie_name(_COOKIE_PROBE_NAME) not in request.cookies
+    return (
+        "probe" in request.form and prefixed_cookie_name(_PROBE_COOKIE_NAME) not in request.cookies
+    )
 
 
 def _set_cookie(
     response: Response, name: str, value: str, max_age: int, **extra_options: str
 ) -> None:
-    options = cookie_options() | extra_options
-    response.set_cookie(cookie_name(name), value, max_age=max_age, httponly=True, **options)
+    options = login_cookie_attributes() | extra_options
+    response.set_cookie(
+        prefixed_cookie_name(name), value, max_age=max_age, httponly=True, **options
+    )
 
 
-def _actor_from_token(header: str) -> Actor | None:
+def _actor_from_bearer_token(header: str) -> Actor | None:
     if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
         return None
-    with transaction() as conn:  # reading a token also writes the time of its last use
+    with request_transaction() as conn:  # reading a token also writes the time of its last use
         token = accounts.authenticate_token(conn, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
         return None
@@ -489,7 +501,7 @@ def _actor_from_token(header: str) -> Actor | None:
     return Actor(token.id, token.name, role, "token", scopes, token.tenant, token=token)
 
 
-def _required_scope() -> str:
+def _required_token_scope() -> str:
     """Return the token scope for this request, which is the first segment of its path."""
     rule = "" if request.url_rule is None else request.url_rule.rule
     return rule.removeprefix("/api/v1").strip("/").partition("/")[0]
@@ -497,12 +509,12 @@ def _required_scope() -> str:
 
 def _is_operator_only_route() -> bool:
     """Return whether the route concerns the whole installation, or changes a tenant's settings."""
-    if _required_scope() == "event-types":
-        return request.method not in _READ_METHODS or not _is_api_request()
-    changes_tenant = _required_scope() == "tenants" and (
-        request.method not in _READ_METHODS or "/confirm/" in str(request.url_rule)
+    if _required_token_scope() == "event-types":
+        return request.method not in _READ_ONLY_HTTP_METHODS or not _is_api_request()
+    changes_tenant = _required_token_scope() == "tenants" and (
+        request.method not in _READ_ONLY_HTTP_METHODS or "/confirm/" in str(request.url_rule)
     )
-    return changes_tenant or _INSTALLATION_ROUTES_PATTERN.match(str(request.url_rule)) is not None
+    return changes_tenant or _SYSTEM_WIDE_ROUTES_PATTERN.match(str(request.url_rule)) is not None
 
 
 def _set_audit_request_id_and_ip() -> None:
@@ -521,8 +533,8 @@ def _audit_denied_request(actor: Actor, denial: str) -> None:
         if name.endswith(("_id", "tenant", "event_type"))
     ]
     rule = "" if request.url_rule is None else request.url_rule.rule
-    with transaction() as conn:
-        log_action(
+    with request_transaction() as conn:
+        write_audit_entry(
             conn,
             actor=str(actor),
             action=audit_action_name(request.method, rule, arguments),
@@ -559,7 +571,7 @@ def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> s
 
 def pending_sso_logins() -> dict[str, list[str]]:
     """Return this browser's unfinished single sign-on logins by OAuth ``state``, oldest first."""
-    cookie = request.cookies.get(cookie_name(_SSO_COOKIE), "")
+    cookie = request.cookies.get(prefixed_cookie_name(_SSO_COOKIE_NAME), "")
     try:
         return dict(_sso_cookie_signer().loads(cookie, max_age=_SSO_COOKIE_TTL_SECONDS))
     except BadData:
@@ -572,7 +584,7 @@ def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]
     while len(value := _sso_cookie_signer().dumps(newest_logins)) > _MAX_SSO_COOKIE_BYTES:
         del newest_logins[0]
     max_age = _SSO_COOKIE_TTL_SECONDS if newest_logins else 0
-    _set_cookie(response, _SSO_COOKIE, value, max_age)
+    _set_cookie(response, _SSO_COOKIE_NAME, value, max_age)
 
 
 def _sso_cookie_signer() -> URLSafeTimedSerializer:
@@ -583,16 +595,16 @@ def _sso_cookie_signer() -> URLSafeTimedSerializer:
 # failed logins by others do not throttle it. The cookie itself grants no access.
 
 
-def client_address_and_agent() -> ClientInfo:
+def client_address_and_agent() -> HttpClientInfo:
     """Return this request's address and user agent."""
-    return ClientInfo(request.remote_addr, request.headers.get("User-Agent"))
+    return HttpClientInfo(request.remote_addr, request.headers.get("User-Agent"))
 
 
-def read_known_device() -> RememberedDevice | None:
+def read_known_device_cookie() -> RememberedDevice | None:
     """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
         user_id, id_ = _device_cookie_signer().loads(
-            request.cookies.get(cookie_name(_KNOWN_DEVICE_COOKIE), "")
+            request.cookies.get(prefixed_cookie_name(_KNOWN_DEVICE_COOKIE_NAME), "")
         )
         return RememberedDevice(UUID(user_id), str(id_))
     except (BadData, TypeError, ValueError):
@@ -601,10 +613,10 @@ def read_known_device() -> RememberedDevice | None:
 
 def remember_device(response: Response, user_id: UUID) -> None:
     """Mark this browser as a known device of the user."""
-    device = read_known_device()
+    device = read_known_device_cookie()
     id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
     value = str(_device_cookie_signer().dumps([str(user_id), id_]))
-    _set_cookie(response, _KNOWN_DEVICE_COOKIE, value, _DEVICE_COOKIE_TTL_SECONDS)
+    _set_cookie(response, _KNOWN_DEVICE_COOKIE_NAME, value, _DEVICE_COOKIE_TTL_SECONDS)
 
 
 def _device_cookie_signer() -> URLSafeSerializer:

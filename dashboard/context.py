@@ -1,4 +1,4 @@
-"""Adapts the current Flask request to the ``Context`` that the operations layer takes."""
+"""Adapts the current Flask request to the ``OperationContext`` that the operations layer takes."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from fencepost.dashboard.db import database, fleet
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
     DatabaseOutageError,
-    Pools,
+    FleetConnectionPools,
+    connection_pools,
     current_node,
-    pools,
     refresh_fleet,
 )
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NodeUnreachableError
-from fencepost.operations.context import Caller, Context
+from fencepost.operations.context import Caller, OperationContext
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet, Node, edits
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class RequestContext(Context):
+class RequestContext(OperationContext):
     """A stateless context that uses the request's database session, and so its tenant binding."""
 
     @property
@@ -43,25 +43,25 @@ class RequestContext(Context):
 
     @property
     def settings(self) -> Settings:
-        return runtime().settings
+        return process_services().settings
 
     @property
     def keyring(self) -> Keyring:
-        return runtime().keyring
+        return process_services().keyring
 
     @property
     def endpoint_keyring(self) -> Keyring:
-        return runtime().endpoint_keyring
+        return process_services().endpoint_keyring
 
     def producer(self) -> Producer:
-        return runtime().producer()
+        return process_services().producer()
 
     @property
     def conn(self) -> Connection[Any]:
-        return database.request_connection()
+        return database.current_request_connection()
 
     def transaction(self, *, timeout: str | None = None) -> AbstractContextManager[Connection[Any]]:
-        return database.transaction(timeout=timeout)
+        return database.request_transaction(timeout=timeout)
 
     def release_connections(self) -> None:
         db.session.close()
@@ -71,7 +71,7 @@ class RequestContext(Context):
 
     @property
     def fleet(self) -> Fleet:
-        return fleet.fleet()
+        return fleet.fleet_nodes()
 
     def refresh_fleet(self) -> Fleet:
         return refresh_fleet()
@@ -94,29 +94,29 @@ class RequestContext(Context):
     def run_on_each_node(
         self, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
     ) -> list[T]:
-        return fleet.run_on_each_node(lambda: work(database.request_connection()), among)
+        return fleet.run_on_each_node(lambda: work(database.current_request_connection()), among)
 
     def using_node(self, node: Node | None) -> AbstractContextManager[None]:
-        return fleet.on_node(node)
+        return fleet.using_node(node)
 
     def switch_to_node(self, node: Node | None) -> None:
         fleet.pin_request_to_node(node)
 
-    def switch_to_owner(self) -> None:
-        fleet.use_owner_node()
+    def switch_to_owner_node(self) -> None:
+        fleet.pin_request_to_owner()
 
-    def node_connector(self) -> edits.NodeConnector:
-        return partial(_borrow_node_connection, pools())
+    def make_node_connector(self) -> edits.NodeConnector:
+        return partial(_borrow_node_connection, connection_pools())
 
     def run_configuration_query(self, work: Callable[[Connection[Any]], T]) -> T:
-        return fleet.run_with_failover(lambda: work(database.request_connection()))
+        return fleet.run_with_failover(lambda: work(database.current_request_connection()))
 
     def cache_tenant_nodes(self, homes: Mapping[str | None, Node | None]) -> None:
         for tenant, node in homes.items():
             if tenant and node:
-                pools().remember_tenant_node(tenant, node)
+                connection_pools().remember_tenant_node(tenant, node)
             elif tenant:
-                pools().homes.pop(tenant, None)
+                connection_pools().homes.pop(tenant, None)
 
     def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
         return database.node_unreachable_error(*names)
@@ -139,9 +139,9 @@ class RequestContext(Context):
 
 
 def _borrow_node_connection(
-    node_pools: Pools, node: Node
+    node_pools: FleetConnectionPools, node: Node
 ) -> AbstractContextManager[Connection[Any]]:
-    if node_pools.is_unreachable(node):
+    if node_pools.is_node_unreachable(node):
         raise DatabaseOutageError
     return node_pools.borrow_connection(node)
 

@@ -20,10 +20,10 @@ from flask import Response, g, request
 from psycopg import Connection
 
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import DATABASE_ERRORS, current_node
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.errors import (
     ConflictError,
     IdempotencyConflictError,
@@ -38,7 +38,7 @@ from fencepost.store.fleet import Node
 
 log = logging.getLogger(__name__)
 
-KEY_HEADER: Final = "Idempotency-Key"
+KEY_HEADER_NAME: Final = "Idempotency-Key"
 ROUTES_ACCEPTING_KEY: Final = frozenset(
     {
         "api.add_event_type",
@@ -63,7 +63,7 @@ ROUTES_ACCEPTING_KEY: Final = frozenset(
 Publishing is not listed, since an event stores its own idempotency key.
 """
 
-_CLAIM_ENVIRON_KEY: Final = "fencepost.claim"
+_CLAIMED_KEY_ENVIRON_KEY: Final = "fencepost.claim"
 _FIRST_RESPONSE_TIMEOUT_SECONDS: Final = 10.0
 _RESPONSE_POLL_SECONDS: Final = 0.05
 _PRESUME_RESPONSE_LOST_AFTER: Final = timedelta(minutes=1)
@@ -82,24 +82,26 @@ class FirstResponseMissingError(ConflictError):
     """The first call with an idempotency key took effect, but its response is not available."""
 
 
-def read_key() -> str | None:
+def read_idempotency_key() -> str | None:
     """Return the request's idempotency key, or raise InvalidInputError."""
-    key = request.headers.get(KEY_HEADER)
+    key = request.headers.get(KEY_HEADER_NAME)
     if key is not None:
         try:
             check_idempotency_key(key)
         except InvalidInputError as error:
-            raise InvalidInputError(KEY_HEADER, str(error)) from None
+            raise InvalidInputError(KEY_HEADER_NAME, str(error)) from None
     return key
 
 
 def _read_key_or_fail_if_required() -> str | None:
-    key = read_key()
+    key = read_idempotency_key()
     idempotent_param = request.args.get("idempotent")
     if idempotent_param not in {None, "true"}:
         raise InvalidInputError("idempotent", "idempotent must be true, or be left out.")
     if idempotent_param and key is None:
-        raise InvalidInputError(KEY_HEADER, f"With idempotent=true, send the header {KEY_HEADER}.")
+        raise InvalidInputError(
+            KEY_HEADER_NAME, f"With idempotent=true, send the header {KEY_HEADER_NAME}."
+        )
     return key
 
 
@@ -114,7 +116,7 @@ def claim_request_key(conn: Connection[Any]) -> None:
         if g.actor.is_customer:
             text = f"customer {text}"
         key = idempotency.Key(g.actor.tenant, text)
-        request.environ[_CLAIM_ENVIRON_KEY] = _ClaimedKey(key, current_node())
+        request.environ[_CLAIMED_KEY_ENVIRON_KEY] = _ClaimedKey(key, current_node())
         if not idempotency.claim_key(conn, key):
             raise KeyAlreadyUsedError
     elif request.blueprint != "api" and "once" in request.form:
@@ -126,7 +128,7 @@ def claim_request_key(conn: Connection[Any]) -> None:
 
 def store_response(response: Response) -> Response:
     """Store the response of a call that claimed a key and succeeded."""
-    claimed: _ClaimedKey | None = request.environ.pop(_CLAIM_ENVIRON_KEY, None)
+    claimed: _ClaimedKey | None = request.environ.pop(_CLAIMED_KEY_ENVIRON_KEY, None)
     if claimed is None or response.status_code not in range(200, 300):
         return response
     stored = {
@@ -136,9 +138,9 @@ def store_response(response: Response) -> Response:
         "body": response.get_data(as_text=True),
     }
     try:
-        with fleet.on_node(claimed.node), transaction() as conn:
+        with fleet.using_node(claimed.node), request_transaction() as conn:
             idempotency.save_response(
-                conn, runtime().endpoint_keyring, claimed.key, json.dumps(stored).encode()
+                conn, process_services().endpoint_keyring, claimed.key, json.dumps(stored).encode()
             )
     # If storing fails, the caller still gets this response, but a retry cannot get it again.
     except DATABASE_ERRORS as error:
@@ -148,7 +150,7 @@ def store_response(response: Response) -> Response:
 
 def load_stored_response() -> Response:
     """Return the stored response for this request's key, waiting for the first call to finish."""
-    stored = json.loads(_wait_for_response(request.environ.pop(_CLAIM_ENVIRON_KEY)))
+    stored = json.loads(_wait_for_stored_response(request.environ.pop(_CLAIMED_KEY_ENVIRON_KEY)))
     if stored["request"] != _request_fingerprint():
         raise IdempotencyConflictError("This idempotency key was used before, for another request.")
     response = Response(stored["body"], stored["status"], mimetype="application/json")
@@ -158,13 +160,13 @@ def load_stored_response() -> Response:
     return response
 
 
-def _wait_for_response(claimed: _ClaimedKey) -> bytes:
+def _wait_for_stored_response(claimed: _ClaimedKey) -> bytes:
     until = time.monotonic() + _FIRST_RESPONSE_TIMEOUT_SECONDS
     with suppress(KeyUnavailableError, UndecryptableError):
         while True:
-            with fleet.on_node(claimed.node), transaction() as conn:
-                stored, age = idempotency.read_response(
-                    conn, runtime().endpoint_keyring, claimed.key
+            with fleet.using_node(claimed.node), request_transaction() as conn:
+                stored, age = idempotency.read_saved_response(
+                    conn, process_services().endpoint_keyring, claimed.key
                 )
             if stored is not None:
                 return stored

@@ -22,10 +22,10 @@ from sqlalchemy.engine import Connection
 
 from fencepost.dashboard.db.database import translating_db_errors, unwrap_psycopg_connection
 from fencepost.dashboard.db.models import Delivery, FencedWrite, Replay
-from fencepost.dashboard.db.pools import DatabaseOutageError, Pools
+from fencepost.dashboard.db.pools import DatabaseOutageError, FleetConnectionPools
 from fencepost.errors import FencepostError
 from fencepost.store.access.logins import filter_valid_token_hashes
-from fencepost.store.each_node import merge_by_key
+from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.fleet import Node
 from fencepost.store.history import changes
 from fencepost.store.history.changes import TrailPollResult
@@ -107,7 +107,7 @@ class TrailChangeSummary:
             any(part.moved for part in parts),
             sum(part.died for part in parts),
             any(part.queue_changed for part in parts),
-            merge_by_key(
+            merge_node_mappings(
                 lambda same: [sum(counts) for counts in zip(*same, strict=True)],
                 (part.tenants for part in parts),
             ),
@@ -132,7 +132,7 @@ class PollResult:
 
 
 @dataclass(frozen=True, slots=True)
-class SignalsToSend:
+class SseSignalBatch:
     """Signals for a stream to send. A stream that resumes from ``mark`` misses nothing."""
 
     signals: SseDataByEventName = field(default_factory=dict)
@@ -144,7 +144,7 @@ class StreamHub:
     """Polls every ``interval`` seconds while any stream is open, for up to ``limit`` streams."""
 
     def __init__(
-        self, source: DatabasePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
+        self, source: DatabaseChangePoller | FleetPoller, *, limit: int = 40, interval: float = 0.5
     ) -> None:
         self._poller = source
         self._limit = limit
@@ -194,7 +194,7 @@ class StreamHub:
         with self._changed:
             self._streams.discard(viewer)
 
-    def wait_for_signals(self, viewer: SseSubscriber, *, seconds: float) -> SignalsToSend:
+    def wait_for_signals(self, viewer: SseSubscriber, *, seconds: float) -> SseSignalBatch:
         """Wait for the viewer's signals and consume them."""
         with self._changed:
             self._changed.wait_for(
@@ -203,7 +203,7 @@ class StreamHub:
             )
             events = viewer.pending
             viewer.pending = {}
-            return SignalsToSend(events, viewer.mark, viewer.is_over or self._stopping.is_set())
+            return SseSignalBatch(events, viewer.mark, viewer.is_over or self._stopping.is_set())
 
     def estimate_database_time(self) -> datetime | None:
         """Estimate the database's current time, or return None before the first poll."""
@@ -217,13 +217,13 @@ class StreamHub:
         """How many streams are open."""
         return len(self._streams)
 
-    def stop(self) -> None:
+    def request_stop(self) -> None:
         """End all streams, within one interval."""
         self._stopping.set()
 
-    def close(self) -> None:
+    def stop_and_wait(self) -> None:
         """End all streams and wait for the last poll to release its connection."""
-        self.stop()
+        self.request_stop()
         if self._thread is not None:
             self._thread.join(timeout=5)
 
@@ -233,7 +233,7 @@ class StreamHub:
             with self._changed:
                 if not self._streams:
                     if had_streams:
-                        self._poller.reset_baseline()
+                        self._poller.forget_previous_poll()
                         had_streams = False
                     self._changed.wait(timeout=self._interval)
                     continue
@@ -252,7 +252,7 @@ class StreamHub:
         except Exception as error:  # if the polling thread died, no page would update again
             is_outage = isinstance(error, FencepostError)
             log.warning("live.look_failed reason=%s", error, exc_info=not is_outage)
-            self._poller.reset_baseline()
+            self._poller.forget_previous_poll()
             # The failed poll may have lost changes, so make every page reload its data.
             with self._changed:
                 for viewer in viewers:
@@ -271,14 +271,14 @@ class StreamHub:
         return True
 
 
-class DatabasePoller:
+class DatabaseChangePoller:
     """Polls the trail and the watched rows, holding a pooled connection for a few milliseconds."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self.reset_baseline()
+        self.forget_previous_poll()
 
-    def reset_baseline(self) -> None:
+    def forget_previous_poll(self) -> None:
         """Forget the previous poll, so that the next poll starts afresh from the current state."""
         self._last_changes: TrailPollResult | None = None
         self._watched: dict[UUID, tuple[object, ...]] = {}
@@ -305,7 +305,7 @@ class DatabasePoller:
         return PollResult(
             now=new_changes.now,
             mark=new_changes.mark,
-            trail=_summarize_changes(new_changes),
+            trail=_summarize_trail_changes(new_changes),
             resumed=resumed,
             watched={id_: data for id_, (_, data) in (deliveries | replays).items()},
             changed=frozenset(changed),
@@ -313,13 +313,13 @@ class DatabasePoller:
         )
 
 
-class _NodePoller:
+class _NodeChangePoller:
     """Polls one node in a thread, one poll at a time."""
 
-    def __init__(self, node: Node, pools: Pools) -> None:
+    def __init__(self, node: Node, pools: FleetConnectionPools) -> None:
         self._node = node
         self._pools = pools
-        self._poller = DatabasePoller(pools.engine(node))
+        self._poller = DatabaseChangePoller(pools.engine_for_node(node))
         self._poll: Future[PollResult] | None = None
         self.rests_until = 0.0
         self.has_baseline = False
@@ -350,9 +350,9 @@ class _NodePoller:
         self.has_baseline = error is None
         if error is None:
             return poll.result()
-        self._poller.reset_baseline()
+        self._poller.forget_previous_poll()
         if isinstance(error, DatabaseOutageError):
-            self._pools.mark_unreachable(self._node, error)
+            self._pools.mark_node_unreachable(self._node, error)
         else:
             log.warning(
                 "live.look_failed node=%s reason=%s", self._node.name, error, exc_info=error
@@ -364,14 +364,14 @@ class _NodePoller:
 class FleetPoller:
     """Polls all nodes of a fleet concurrently, or the single database if there is no fleet."""
 
-    def __init__(self, entry: Engine, pools: Pools) -> None:
-        self._single_database_poller = DatabasePoller(entry)
+    def __init__(self, entry: Engine, pools: FleetConnectionPools) -> None:
+        self._single_database_poller = DatabaseChangePoller(entry)
         self._pools = pools
-        self._node_pollers: dict[Node, _NodePoller] = {}
+        self._node_pollers: dict[Node, _NodeChangePoller] = {}
 
-    def reset_baseline(self) -> None:
+    def forget_previous_poll(self) -> None:
         """Forget each node's previous poll, so that the next poll starts afresh."""
-        self._single_database_poller.reset_baseline()
+        self._single_database_poller.forget_previous_poll()
         self._node_pollers = {}
 
     @property
@@ -384,9 +384,9 @@ class FleetPoller:
         before = self.last_poll_ok_by_node
         fleet = self._pools.fleet()
         self._node_pollers = {
-            node: self._node_pollers.get(node) or _NodePoller(node, self._pools)
+            node: self._node_pollers.get(node) or _NodeChangePoller(node, self._pools)
             for node in fleet
-            if not self._pools.is_unreachable(node)
+            if not self._pools.is_node_unreachable(node)
         }
         if not fleet:
             return replace(self._single_database_poller.poll_changes(query), has_gap=bool(before))
@@ -398,7 +398,7 @@ class FleetPoller:
             now=fresh[0].now if fresh else None,
             mark=None,
             trail=TrailChangeSummary.merge([poll.trail for poll in polls]),
-            watched=merge_by_key(_merge_rows_across_nodes, (poll.watched for poll in polls)),
+            watched=merge_node_mappings(_merge_rows_across_nodes, (poll.watched for poll in polls)),
             changed=frozenset(id_ for poll in polls for id_ in poll.changed),
             over=frozenset(session for poll in polls for session in poll.over),
             has_gap=self.last_poll_ok_by_node != before,
@@ -471,10 +471,10 @@ def _read_changes_for_reconnects(
     if query.since is None:
         return None
     missed = changes.poll_trail_since_xid(conn, query.since, by_tenant=query.by_tenant)
-    return None if missed is None else _summarize_changes(missed)
+    return None if missed is None else _summarize_trail_changes(missed)
 
 
-def _summarize_changes(new_changes: TrailPollResult) -> TrailChangeSummary:
+def _summarize_trail_changes(new_changes: TrailPollResult) -> TrailChangeSummary:
     return TrailChangeSummary(
         new_changes.has_changes,
         new_changes.died,

@@ -13,7 +13,7 @@ from uuid import uuid4
 from flask import Flask, Response, current_app, g, has_request_context, request
 
 from fencepost.dashboard.access.cursors import TenantCursorCodec
-from fencepost.dashboard.db.database import Replica
+from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.live import StreamHub
 from fencepost.deliveries.filters import CursorCodec
 from fencepost.encryption.keyring import Keyring
@@ -37,7 +37,7 @@ _PORTAL_TERM_BY_OPERATOR_TERM: Final = {
     "a tenant": "an account",
     "an operator": "support",
 }
-_PORTAL_VOCABULARY_PATTERN: Final = re.compile(
+_TERMS_TO_REWORD_PATTERN: Final = re.compile(
     rf"\B'[^']*'|(?<!\S)({'|'.join(_PORTAL_TERM_BY_OPERATOR_TERM)})\b(?![.-]\w)", re.IGNORECASE
 )
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class ProcessServices:
     secret: bytes = field(repr=False)
     hub: StreamHub = field(repr=False)
     coalescer: CallCoalescer[Response] = field(repr=False)
-    replica: Replica = field(repr=False)
+    replica: ReplicaReadRouter = field(repr=False)
 
     def cursor_codec(self) -> CursorCodec:
         """Return the codec for this actor's pagination cursors. A tenant's are encrypted."""
@@ -72,7 +72,7 @@ class ProcessServices:
         )
 
 
-def runtime() -> ProcessServices:
+def process_services() -> ProcessServices:
     """Return the current application's runtime."""
     return cast("ProcessServices", current_app.extensions["fencepost"])
 
@@ -84,9 +84,9 @@ def request_id() -> str:
     return str(g.request_id)
 
 
-def base_url() -> str:
+def public_base_url() -> str:
     """Return this server's public base URL."""
-    return runtime().settings.public_url or request.url_root.rstrip("/")
+    return process_services().settings.public_url or request.url_root.rstrip("/")
 
 
 def is_portal_request() -> bool:
@@ -111,7 +111,7 @@ def is_in_iframe() -> bool:
 
 def is_public_docs_request() -> bool:
     """Return whether this request is for documentation that anyone may read."""
-    return request.blueprint == "docs" and runtime().settings.public_docs
+    return request.blueprint == "docs" and process_services().settings.public_docs
 
 
 def portal_or_dashboard_noun(noun: str) -> str:
@@ -127,7 +127,7 @@ def portal_or_dashboard_noun(noun: str) -> str:
 def event_type_display_name(event_type: str) -> str:
     """Return an event type's display name. The portal uses the name that customers are sent."""
     return (
-        runtime().settings.conventions.white_label_event_type(event_type)
+        process_services().settings.conventions.white_label_event_type(event_type)
         if is_portal_request()
         else event_type
     )
@@ -135,26 +135,28 @@ def event_type_display_name(event_type: str) -> str:
 
 def reword_for_portal(message: str) -> str:
     """Replace our nouns in a message with the customer's words, except inside quotes."""
-    return _PORTAL_VOCABULARY_PATTERN.sub(lambda found: portal_or_dashboard_noun(found[0]), message)
+    return _TERMS_TO_REWORD_PATTERN.sub(lambda found: portal_or_dashboard_noun(found[0]), message)
 
 
-def cookie_prefix() -> str:
+def cookie_name_prefix() -> str:
     """Return the cookie name prefix. The portal has its own, so its logins are separate."""
     return (
-        runtime().settings.conventions.portal_cookie_prefix if is_portal_request() else "fencepost_"
+        process_services().settings.conventions.portal_cookie_prefix
+        if is_portal_request()
+        else "fencepost_"
     )
 
 
-def cookie_name(purpose: str) -> str:
+def prefixed_cookie_name(purpose: str) -> str:
     """Return a cookie's name, with ``__Host-`` or ``__Secure-`` if this request allows it."""
-    name = cookie_prefix() + purpose
+    name = cookie_name_prefix() + purpose
     if not request.is_secure:
         return name
     # Browsers accept a __Host- cookie only for the path /.
     return f"__Secure-{name}" if request.script_root else f"__Host-{name}"
 
 
-def cookie_options() -> dict[str, Any]:
+def login_cookie_attributes() -> dict[str, Any]:
     """Return the attributes of login cookies, whose path hides them from other apps on the host.
 
     A cross-site frame keeps only partitioned cookies, which must be ``Secure``. Over plain HTTP,
@@ -187,7 +189,8 @@ def add_webkit_fallback_cookies(_app: Flask, response: Response) -> None:
 
 def _may_be_framed_on_localhost() -> bool:
     return bool(
-        runtime().settings.portal_origins and _LOOPBACK_HOST_PATTERN.fullmatch(request.host)
+        process_services().settings.portal_origins
+        and _LOOPBACK_HOST_PATTERN.fullmatch(request.host)
     )
 
 

@@ -24,18 +24,18 @@ from fencepost.dashboard.access import tabs
 from fencepost.dashboard.runtime import (
     PORTAL_PATH,
     add_webkit_fallback_cookies,
-    cookie_name,
-    cookie_options,
     is_path_under,
     is_portal_request,
     is_public_docs_request,
-    runtime,
+    login_cookie_attributes,
+    prefixed_cookie_name,
+    process_services,
 )
 from fencepost.dashboard.ui.branding import external_logo_url_origin
-from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page
+from fencepost.dashboard.ui.errors import error_page_response, portal_logged_out_page
 from fencepost.dashboard.ui.htmx import is_htmx_fragment_request
 
-csrf = CSRFProtect()
+csrf_protection = CSRFProtect()
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _ALLOWED_FETCH_SITES: Final = frozenset({"same-origin", "none"})
@@ -48,33 +48,33 @@ CONTENT_SECURITY_POLICY: Final = (
 )
 
 
-class CsrfCookie(SecureCookieSessionInterface):
+class CsrfSessionInterface(SecureCookieSessionInterface):
     """The signed cookie that CSRF tokens are checked against. It is separate from the login."""
 
     def get_cookie_name(self, app: Flask) -> str:  # noqa: ARG002
         """Add ``__Host-`` or ``__Secure-`` over TLS only, as browsers reject both over HTTP."""
-        return cookie_name("form")
+        return prefixed_cookie_name("form")
 
     def get_cookie_secure(self, app: Flask) -> bool:  # noqa: ARG002
         """Set ``Secure`` like the login cookie."""
-        return bool(cookie_options()["secure"])
+        return bool(login_cookie_attributes()["secure"])
 
     def get_cookie_samesite(self, app: Flask) -> str:  # noqa: ARG002
         """Set ``SameSite`` like the login cookie."""
-        return str(cookie_options()["samesite"])
+        return str(login_cookie_attributes()["samesite"])
 
     def get_cookie_partitioned(self, app: Flask) -> bool:  # noqa: ARG002
         """Set ``Partitioned`` like the login cookie."""
-        return bool(cookie_options()["partitioned"])
+        return bool(login_cookie_attributes()["partitioned"])
 
     def get_cookie_path(self, app: Flask) -> str:  # noqa: ARG002
         """Set ``Path`` like the login cookie."""
-        return str(cookie_options()["path"])
+        return str(login_cookie_attributes()["path"])
 
 
 def install_csrf_protection(app: Flask) -> None:
     """Check the origin and then the CSRF token of every request that changes something."""
-    app.session_interface = CsrfCookie()
+    app.session_interface = CsrfSessionInterface()
     app.config.update(
         SESSION_COOKIE_HTTPONLY=True,
         WTF_CSRF_CHECK_DEFAULT=False,  # _check_csrf_token checks the token instead of Flask-WTF
@@ -82,9 +82,9 @@ def install_csrf_protection(app: Flask) -> None:
         WTF_CSRF_SSL_STRICT=False,  # skip the Referer check: refuse_foreign_origins is stricter
     )
     app.before_request(refuse_foreign_origins)
-    csrf.init_app(app)
-    app.jinja_env.globals["csrf_token"] = _csrf_token
-    app.context_processor(lambda: {"csrf_token": _csrf_token})
+    csrf_protection.init_app(app)
+    app.jinja_env.globals["csrf_token"] = _get_or_create_csrf_token
+    app.context_processor(lambda: {"csrf_token": _get_or_create_csrf_token})
     app.before_request(_check_csrf_token)
     app.register_error_handler(CSRFError, csrf_failure_response)
 
@@ -111,14 +111,14 @@ def _is_same_origin(origin: str) -> bool:
     return (theirs.scheme, theirs.netloc) == (ours.scheme, ours.netloc)
 
 
-def _csrf_token() -> str:
+def _get_or_create_csrf_token() -> str:
     if is_portal_request():
         return tabs.current_csrf_token() or str(generate_csrf())
     # Reuse the token that Flask-WTF cached in g: a page may have a hundred forms.
     if "csrf_token" in g:
         return str(g.csrf_token)
     # Derive the CSRF token from the session cookie, so that tabs restored at once all agree on it.
-    if cookie := auth.session_cookie():
+    if cookie := auth.read_session_cookie():
         session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
     return str(generate_csrf())
 
@@ -159,8 +159,12 @@ def csrf_failure_response(_error: CSRFError) -> Response:
     if _is_redeeming_portal_link():
         return portal_logged_out_page("blocked", 403, link=auth.current_page_url())
     if is_portal_request() or request.method in _SAFE_METHODS:
-        return error_page(403, "This page is from an earlier login, so nothing changed. Reload it.")
-    return error_page(403, "This form is out of date, so nothing changed. Go back and reload it.")
+        return error_page_response(
+            403, "This page is from an earlier login, so nothing changed. Reload it."
+        )
+    return error_page_response(
+        403, "This form is out of date, so nothing changed. Go back and reload it."
+    )
 
 
 def install_security_headers(app: Flask) -> None:
@@ -172,7 +176,7 @@ def install_security_headers(app: Flask) -> None:
 
 def _content_security_policy() -> str:
     policy = CONTENT_SECURITY_POLICY
-    settings = runtime().settings
+    settings = process_services().settings
     if is_portal_request() and settings.portal_origins:
         policy = policy.removesuffix("'none'") + " ".join(settings.portal_origins)
     if is_portal_request() and (origin := external_logo_url_origin(settings)):

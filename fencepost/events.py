@@ -36,7 +36,7 @@ MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in an event type gl
 TRACEPARENT_HEADER: Final = "traceparent"
 MAX_TENANT_LENGTH: Final = 128
 TENANT_WILDCARD: Final = "*"
-MAX_REFS: Final = 10
+MAX_REFS_PER_EVENT: Final = 10
 REF_NAME_PATTERN: Final = r"^[A-Za-z0-9_.-]{1,64}$"
 MAX_REF_VALUE_LENGTH: Final = 128
 TEST_EVENT_TYPE: Final = "fencepost.test"
@@ -47,7 +47,7 @@ _EVENT_TYPE_REGEX: Final = re.compile(EVENT_TYPE_PATTERN)
 _IDEMPOTENCY_KEY_REGEX: Final = re.compile(IDEMPOTENCY_KEY_PATTERN)
 _TYPE_GLOB_REGEX: Final = re.compile(TYPE_GLOB_PATTERN)
 _REF_NAME_REGEX: Final = re.compile(REF_NAME_PATTERN)
-_RESERVED_TYPE_PREFIX: Final = "fencepost."
+_RESERVED_EVENT_TYPE_PREFIX: Final = "fencepost."
 
 _MIME_TOKEN_PATTERN: Final = r"[A-Za-z0-9!#$&^_.+-]+"  # noqa: S105  # as in RFC 9110, not a secret
 _MEDIA_TYPE_REGEX: Final = re.compile(
@@ -69,7 +69,7 @@ _TRACEPARENT_REGEX: Final = re.compile(
     # A version 00 traceparent must end after its flags. Extra fields of later versions are ignored.
     r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
 )
-_LOW_64_BITS: Final = 2**64 - 1
+_LOW_64_BITS_MASK: Final = 2**64 - 1
 
 
 class InvalidJsonError(InvalidInputError):
@@ -96,9 +96,9 @@ def check_event_type(event_type: str) -> None:
             "an event type must be words of letters, digits, _, - and : with dots or slashes"
             f" between, at most {MAX_EVENT_TYPE_LENGTH} characters",
         )
-    if event_type.startswith(_RESERVED_TYPE_PREFIX):
+    if event_type.startswith(_RESERVED_EVENT_TYPE_PREFIX):
         raise InvalidInputError(
-            "event_type", f"event types under {_RESERVED_TYPE_PREFIX} are reserved"
+            "event_type", f"event types under {_RESERVED_EVENT_TYPE_PREFIX} are reserved"
         )
 
 
@@ -178,7 +178,7 @@ def with_ids_as_text(fields: Mapping[str, Any]) -> dict[str, Any]:
     return converted
 
 
-def check_tenant(tenant: object) -> str:
+def check_tenant_id(tenant: object) -> str:
     """Return a valid tenant id as text.
 
     The id is never trimmed or case-folded, because that could merge two customers.
@@ -200,8 +200,10 @@ def check_tenant(tenant: object) -> str:
 
 def check_refs(refs: object) -> dict[str, str]:
     """Return valid references as text. Errors are logged, so they never quote a reference."""
-    if not isinstance(refs, Mapping) or len(refs) > MAX_REFS:
-        raise InvalidInputError("refs", f"refs must map at most {MAX_REFS} names to values")
+    if not isinstance(refs, Mapping) or len(refs) > MAX_REFS_PER_EVENT:
+        raise InvalidInputError(
+            "refs", f"refs must map at most {MAX_REFS_PER_EVENT} names to values"
+        )
     checked = {}
     for given_name, given_value in refs.items():
         name = unwrap_enum_or_lazy_string(given_name)
@@ -344,10 +346,10 @@ def _to_json_value(value: object) -> object:
         return f"{sign}PT{seconds}S"
     if isinstance(value, Enum):
         return value.value
-    return _model_to_dict(value)
+    return _structured_value_to_dict(value)
 
 
-def _model_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
+def _structured_value_to_dict(value: Any) -> object:  # noqa: ANN401 - the value may be of any library's class
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(value)}
     if isinstance(value, Mapping):
@@ -363,17 +365,17 @@ def idempotency_fingerprint(
     keyring: Keyring, *, event_type: str, content_type: str, payload: bytes
 ) -> bytes:
     """Return the MAC that detects reuse of an idempotency key for a different event."""
-    return keyring.mac(*_fingerprint_inputs(event_type, content_type, payload))
+    return keyring.compute_mac(*_idempotency_mac_inputs(event_type, content_type, payload))
 
 
-def matches_fingerprint(
+def matches_idempotency_fingerprint(
     keyring: Keyring, mac: bytes, *, event_type: str, content_type: str, payload: bytes
 ) -> bool:
     """Return whether ``mac`` is this event's fingerprint. Raises like ``Keyring.verify_mac``."""
-    return keyring.verify_mac(mac, *_fingerprint_inputs(event_type, content_type, payload))
+    return keyring.verify_mac(mac, *_idempotency_mac_inputs(event_type, content_type, payload))
 
 
-def _fingerprint_inputs(
+def _idempotency_mac_inputs(
     event_type: str, content_type: str, payload: bytes
 ) -> tuple[str | bytes, ...]:
     return "fencepost.idempotency.v1", event_type, content_type, payload
@@ -392,7 +394,7 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
             "payload", "JSON must not begin with a byte order mark: save it as UTF-8 without one"
         )
     # Check the nesting depth before parsing, because the JSON parser is recursive.
-    if _nesting_depth(payload) > MAX_JSON_DEPTH:
+    if _json_depth_upper_bound(payload) > MAX_JSON_DEPTH:
         raise InvalidJsonError("payload", _JSON_TOO_DEEP_MESSAGE)
     if not exact:
         # The fast decoder fails on invalid JSON, but also on integers of over 4,300 digits.
@@ -406,7 +408,7 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
         ) from None
 
 
-def _nesting_depth(payload: bytes) -> int:
+def _json_depth_upper_bound(payload: bytes) -> int:
     """Return the nesting depth, or a cheap upper bound if that is within the limit."""
     opening_brackets = payload.count(b"[") + payload.count(b"{")
     if opening_brackets <= MAX_JSON_DEPTH:
@@ -426,7 +428,7 @@ _parse_bounded_decimal: Final = Context(
 ).create_decimal
 
 
-def _parse_json_integer(digits: str) -> int | Decimal:
+def _parse_int_or_decimal(digits: str) -> int | Decimal:
     try:
         return int(digits)
     except ValueError:
@@ -437,11 +439,13 @@ _JSON_DECODER: Final = json.JSONDecoder(parse_constant=_refuse_nan_or_infinity)
 _DECIMAL_JSON_DECODER: Final = json.JSONDecoder(
     parse_constant=_refuse_nan_or_infinity,
     parse_float=_parse_bounded_decimal,
-    parse_int=_parse_json_integer,
+    parse_int=_parse_int_or_decimal,
 )
 
 
-def check_globs(values: Sequence[object], *, field: str, maximum: int) -> tuple[str, ...]:
+def check_event_type_globs(
+    values: Sequence[object], *, field: str, maximum: int
+) -> tuple[str, ...]:
     """Validate at most ``maximum`` event type globs and return them without duplicates.
 
     The only wildcard is ``*``, which also matches dots and slashes.
@@ -502,7 +506,7 @@ def current_traceparent() -> str | None:
     return headers.get(TRACEPARENT_HEADER)
 
 
-def trace_id(traceparent: str) -> str:
+def extract_trace_id(traceparent: str) -> str:
     """Return the 32-digit trace id."""
     return traceparent[3:35]
 
@@ -513,6 +517,6 @@ def child_traceparent(traceparent: str, delivery_id: UUID, attempt: int) -> str:
     The parent-id is the last 16 digits of the delivery id (random, with the top bit set) plus the
     attempt number, so a span can be traced back to its delivery.
     """
-    parent_id = (delivery_id.int & _LOW_64_BITS) + attempt
+    parent_id = (delivery_id.int & _LOW_64_BITS_MASK) + attempt
     is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # W3C's "sampled" flag
-    return f"00-{trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"
+    return f"00-{extract_trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"

@@ -35,7 +35,7 @@ class LogLineBatch:
         return "\n".join([self.template % row for row in self.rows])
 
 
-class LineFormatter(logging.Formatter):
+class SingleLineFormatter(logging.Formatter):
     """Formats a record as one line, traceback included, and ``LogLineBatch`` as one line each."""
 
     def __init__(self, log_format: str = "logfmt") -> None:
@@ -72,15 +72,15 @@ class LineFormatter(logging.Formatter):
         return write({**head, **fields})
 
 
-_FORMATTER: Final = LineFormatter()
+_SHARED_FORMATTER: Final = SingleLineFormatter()
 
 
 class _SyslogPriorityHandler(logging.StreamHandler):  # type: ignore[type-arg]
     def format(self, record: logging.LogRecord) -> str:
-        return with_syslog_priority(super().format(record), record.levelno)
+        return prefix_priority_if_journald(super().format(record), record.levelno)
 
 
-def with_syslog_priority(text: str, level: int) -> str:
+def prefix_priority_if_journald(text: str, level: int) -> str:
     """If stderr is systemd's journal, prefix each line with its syslog priority."""
     if not _is_stderr_journald():
         return text
@@ -102,14 +102,14 @@ def _is_stderr_journald() -> bool:
 def install_stderr_logging(level: int) -> None:
     """Send this process's log and warnings to stderr. Library code must not call this."""
     handler = _SyslogPriorityHandler()
-    handler.setFormatter(_FORMATTER)
+    handler.setFormatter(_SHARED_FORMATTER)
     logging.basicConfig(level=level, handlers=[handler])
     logging.captureWarnings(capture=True)
 
 
 def set_log_format(log_format: str) -> None:
     """Switch the installed log to ``logfmt`` or ``json``, once the settings are known."""
-    _FORMATTER.log_format = log_format
+    _SHARED_FORMATTER.log_format = log_format
 
 
 def log_settings_warnings(warnings: Sequence[str]) -> None:

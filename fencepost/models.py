@@ -538,7 +538,7 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class MissingKeyBacklog:
+class MissingEncryptionKeyBacklog:
     """Deliveries that wait for the same missing encryption key."""
 
     why: str  # a message that names the missing key and how to restore it

@@ -19,7 +19,7 @@ from fencepost.errors import InvalidInputError
 MAX_LINES_PER_BATCH: Final = 1000
 _MAX_INTEGER_DIGITS: Final = 255
 _MAX_NON_PAYLOAD_LINE_BYTES: Final = 32_768
-ALLOWED_FIELDS: Final = frozenset(
+ALLOWED_EVENT_FIELDS: Final = frozenset(
     {"event_type", "payload", "payload_base64", "content_type", "idempotency_key"}
     | {"tenant", "refs", "subscription"}
 )
@@ -55,9 +55,11 @@ class EventRoutingAndRefs(NamedTuple):
     subscription: UUID | None = None
 
 
-def parse_event_envelope(tenant: object, refs: object, subscription: object) -> EventRoutingAndRefs:
+def parse_routing_and_refs(
+    tenant: object, refs: object, subscription: object
+) -> EventRoutingAndRefs:
     """Validate an event's tenant, references and subscription, each of which may be None."""
-    tenant_id = None if tenant is None else payloads.check_tenant(tenant)
+    tenant_id = None if tenant is None else payloads.check_tenant_id(tenant)
     references = None if refs is None else payloads.check_refs(refs)
     subscription_id = None if subscription is None else payloads.check_subscription_id(subscription)
     return EventRoutingAndRefs(tenant_id, references, subscription_id)
@@ -136,12 +138,12 @@ def _parse_line(number: int, line: bytes) -> ParsedEventLine:
         raise InvalidLineError(number, "body", message, parses=False) from None
     except DuplicateJsonKeyError as error:
         raise InvalidLineError(number, error.key, "this field appears twice.") from None
-    if unknown := sorted(members.keys() - ALLOWED_FIELDS):
-        message = f"there is no such field; use {', '.join(sorted(ALLOWED_FIELDS))}."
+    if unknown := sorted(members.keys() - ALLOWED_EVENT_FIELDS):
+        message = f"there is no such field; use {', '.join(sorted(ALLOWED_EVENT_FIELDS))}."
         raise InvalidLineError(number, unknown[0], message)
     values = {name: member.value for name, member in members.items()}
     try:
-        envelope = parse_event_envelope(*map(values.get, EventRoutingAndRefs._fields))
+        envelope = parse_routing_and_refs(*map(values.get, EventRoutingAndRefs._fields))
     except InvalidInputError as error:
         raise InvalidLineError(number, error.field, str(error)) from None
     return ParsedEventLine(
@@ -214,14 +216,14 @@ def parse_object_members(text: str) -> dict[str, JsonMember]:
     ``JSONDecodeError``, ``DuplicateJsonKeyError`` or, for deep nesting, ``RecursionError``.
     """
     members: dict[str, JsonMember] = {}
-    for key, member in _iter_members(text):
+    for key, member in _iter_object_members(text):
         if key in members:
             raise DuplicateJsonKeyError(key)
         members[key] = member
     return members
 
 
-def _iter_members(text: str) -> Iterator[tuple[str, JsonMember]]:
+def _iter_object_members(text: str) -> Iterator[tuple[str, JsonMember]]:
     at = _skip_expected_char(text, _skip_whitespace(text, 0), "{", "Expected an object")
     if text[at : at + 1] == "}":
         at += 1
@@ -271,7 +273,7 @@ def _refuse_nan_or_infinity(_name: str) -> NoReturn:
     raise _NonFiniteNumberError
 
 
-def _parse_json_integer(digits: str) -> float:
+def _parse_int_or_zero_if_huge(digits: str) -> float:
     return int(digits) if len(digits) <= _MAX_INTEGER_DIGITS else 0.0
 
 
@@ -279,6 +281,6 @@ def _parse_json_integer(digits: str) -> float:
 # keeps a number with 5,000 digits cheap and safe to parse.
 _LOSSY_NUMBER_JSON_DECODER: Final = json.JSONDecoder(
     parse_constant=_refuse_nan_or_infinity,
-    parse_int=_parse_json_integer,
+    parse_int=_parse_int_or_zero_if_huge,
     parse_float=lambda _digits: 0.0,
 )

@@ -21,7 +21,7 @@ from fencepost.catalogue import json_schemas
 from fencepost.connections import AnyConnection, StatementGenerator
 from fencepost.connections.server_errors import PostgresErrorFields
 from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import WrappedKey
+from fencepost.encryption.kms import StoredWrappedKey
 from fencepost.encryption.references import seal_refs
 from fencepost.errors import (
     IdempotencyConflictError,
@@ -34,7 +34,7 @@ from fencepost.errors import (
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
-from fencepost.settings.producing import load_for_producer
+from fencepost.settings.producing import load_producer_settings
 from fencepost.store.queries import load_named_statements
 
 if TYPE_CHECKING:
@@ -119,9 +119,9 @@ def publish(
     producer = producer or _producer_of_this_process()
     run = _make_statement_runner(connection, producer)
     body = encode_payload(payload, content_type)
-    event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _resolve_traceparent(traceparent)
+    trace = _given_or_current_traceparent(traceparent)
     if producer.to_outbox:
         return connections.run_statements(_write_to_outbox(event, producer, trace), run)
     producer = _load_keys_and_get_producer(
@@ -157,12 +157,12 @@ async def apublish(
     producer = producer or _producer_of_this_process()
     run = await _make_async_statement_runner(connection, producer)
     body = encode_payload(payload, content_type)
-    event = new_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
+    event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _resolve_traceparent(traceparent)
+    trace = _given_or_current_traceparent(traceparent)
     if producer.to_outbox:
         return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
-    if producer.needs_keys:
+    if producer.must_load_keys:
         rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_cache_key(connection)
@@ -353,7 +353,7 @@ def _make_statement_runner(
 
     def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
-    ) -> connections.Rows:
+    ) -> connections.ResultRows:
         with _translate_database_errors(producer):
             return run(statement, parameters)
 
@@ -367,7 +367,7 @@ async def _make_async_statement_runner(
 
     async def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
-    ) -> connections.Rows:
+    ) -> connections.ResultRows:
         with _translate_database_errors(producer):
             return await run(statement, parameters)
 
@@ -423,7 +423,7 @@ def _translate_database_errors(producer: Producer) -> Iterator[None]:
 def _load_keys_and_get_producer(
     producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
-    if producer.needs_keys:
+    if producer.must_load_keys:
         producer.load_keys(
             run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         )
@@ -532,7 +532,7 @@ class _JsonSchemaCache:
 
 @cache
 def _producer_of_this_process() -> Producer:
-    return Producer.of(load_for_producer())
+    return Producer.from_settings(load_producer_settings())
 
 
 @cache
@@ -566,7 +566,7 @@ def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 
             pass
 
 
-def _resolve_traceparent(traceparent: str | None) -> str | None:
+def _given_or_current_traceparent(traceparent: str | None) -> str | None:
     if traceparent is None:
         return events.current_traceparent()
     traceparent = events.require_str_argument("traceparent", traceparent)
@@ -647,7 +647,7 @@ class NewEvent:
         if not isinstance(self.payload, bytes | bytearray | memoryview):
             raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
         if self.tenant is not None:
-            object.__setattr__(self, "tenant", events.check_tenant(self.tenant))
+            object.__setattr__(self, "tenant", events.check_tenant_id(self.tenant))
         if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
             object.__setattr__(self, "refs", events.check_refs(self.refs))
         if self.subscription is not None:
@@ -656,7 +656,7 @@ class NewEvent:
             )
 
 
-new_event: Final[Callable[..., NewEvent]] = NewEvent
+make_event: Final[Callable[..., NewEvent]] = NewEvent
 """``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""
 
 
@@ -704,7 +704,7 @@ class Producer:
     """For each database, an expiry time and the producer that matches its workers' keys."""
 
     @classmethod
-    def of(cls, settings: Settings) -> Self:
+    def from_settings(cls, settings: Settings) -> Self:
         """Build a producer from settings. Raise SettingsError if they have no keys."""
         return cls(
             keyring=settings.keyring(),
@@ -725,15 +725,18 @@ class Producer:
         )
 
     @property
-    def needs_keys(self) -> bool:
+    def must_load_keys(self) -> bool:
         """Whether ``load_keys`` must be called before sealing the next event."""
         return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load_before_sealing
 
     def load_keys(self, rows: Sequence[Sequence[Any]]) -> None:
         """Unwrap any new payload keys with AWS KMS."""
         if self.keyring.wrapped is not None:
-            self.keyring.wrapped.load(
-                [WrappedKey(id_, number, kms_key, bytes(key)) for id_, number, kms_key, key in rows]
+            self.keyring.wrapped.load_stored_keys(
+                [
+                    StoredWrappedKey(id_, number, kms_key, bytes(key))
+                    for id_, number, kms_key, key in rows
+                ]
             )
 
     def cached_for(self, database: object) -> Producer | None:
@@ -806,7 +809,7 @@ class Producer:
         if mac is None:
             return True
         try:
-            return events.matches_fingerprint(
+            return events.matches_idempotency_fingerprint(
                 self.keyring,
                 bytes(mac),
                 event_type=event.event_type,

@@ -13,7 +13,7 @@ from fencepost import logs
 log = logging.getLogger(__name__)
 
 
-class ServiceNotifier:
+class SystemdNotifier:
     """Notifies systemd, if it is listening. See sd_notify(3) and sd_watchdog_enabled(3)."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
@@ -49,5 +49,5 @@ class ServiceNotifier:
 
     def report_fatal_error(self, message: str) -> None:
         """Report a fatal error on stderr and in the line that ``systemctl status`` shows."""
-        sys.stderr.write(logs.with_syslog_priority(message, logging.ERROR) + "\n")
+        sys.stderr.write(logs.prefix_priority_if_journald(message, logging.ERROR) + "\n")
         self.set_status(message)

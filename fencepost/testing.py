@@ -22,12 +22,12 @@ from fencepost.events import (
     JSON_CONTENT_TYPE,
     IdLike,
     check_refs,
-    check_tenant,
+    check_tenant_id,
     is_application_json,
 )
 from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
 from fencepost.relay.rows import Row, decrypt_payload_and_refs
-from fencepost.settings.producing import load_for_producer
+from fencepost.settings.producing import load_producer_settings
 from fencepost.store.publishing import testing as store
 from fencepost.store.queries import load_named_statements
 
@@ -37,7 +37,7 @@ KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
 _SQL: Final = load_named_statements("publishing/publish.sql")
-_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
+_SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 
 
 class _TypeAndPayload(NamedTuple):
@@ -75,7 +75,7 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
     os.environ["FENCEPOST_KEYS"] = KEYS
     os.environ[IGNORE_TEST_ATOMIC_ENV_VAR] = "1" if strict else ""
     _producer_of_this_process.cache_clear()
-    settings = load_for_producer()
+    settings = load_producer_settings()
     if not settings.outbox and find_spec("alembic") is None:
         raise SchemaError("Creating the schema needs: pip install 'fencepost[server]'")
     create = store.install_outbox if settings.outbox else store.migrate_test_database
@@ -92,7 +92,7 @@ def reset(connection: connections.AnyConnection) -> None:
             one with a name such as ``test_shop`` on which it was called.
         ConflictError: An open transaction has locked some of the rows.
     """
-    settings = load_for_producer()
+    settings = load_producer_settings()
     delete_events = store.reset_outbox if settings.outbox else store.delete_all_events_in_test_db
     delete_events(connections.connection_string(connection), settings.schema)
 
@@ -133,10 +133,10 @@ def _read_published_events(
     tenant: IdLike | None, producer: Producer | None
 ) -> connections.StatementGenerator[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
-    parameters = {"tenant": None if tenant is None else check_tenant(tenant)}
+    parameters = {"tenant": None if tenant is None else check_tenant_id(tenant)}
     if producer.to_outbox:
         rows = yield (
-            _qualify_sql_with_schema(_OUTBOX_SQL.list_published, producer.schema),
+            _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.list_published, producer.schema),
             parameters,
         )
         return [_decrypt_outbox_row(row, producer.keyring) for row in rows]

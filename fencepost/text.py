@@ -39,7 +39,7 @@ def escape_to_one_line(text: str) -> str:
     return text if text.isprintable() else _UNSAFE_CHARACTER_PATTERN.sub(_escape_character, text)
 
 
-def escape_keeping_lines(text: str) -> str:
+def escape_multiline_text(text: str) -> str:
     """Like ``escape_to_one_line``, but keep tabs and line breaks."""
     return (
         text if text.isprintable() else _UNSAFE_NON_WHITESPACE_PATTERN.sub(_escape_character, text)
@@ -101,7 +101,7 @@ def format_timestamp(moment: datetime) -> str:
     return text.replace("+00:00", "Z")
 
 
-def tenant_path_segment(tenant: str) -> str:
+def quote_tenant_for_url_path(tenant: str) -> str:
     """Quote a tenant's id for a URL's path.
 
     Browsers and proxies rewrite slashes and dots even when quoted, so such ids go as ``*/HEX``.

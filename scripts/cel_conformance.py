@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fencepost.expressions.checking import check_statically
-from fencepost.expressions.programs import evaluate, parse_expression
+from fencepost.expressions.programs import check_syntax_and_parse, evaluate_subexpression
 from fencepost.expressions.syntax import ExpressionError
 
 Message = dict[str, list[Any]]
@@ -105,11 +105,12 @@ def judge(text: str, expected: str | None) -> str:
     except ExpressionError:
         return "right" if expected is None else "refused"
     try:
-        found = evaluate(parse_expression(f"[[{text}\n], type({text}\n)]"), {})
+        found = evaluate_subexpression(check_syntax_and_parse(f"[[{text}\n], type({text}\n)]"), {})
     except ExpressionError:
         return "right" if expected is None else "error"
     is_right = expected and _same(
-        found, evaluate(parse_expression(f"[[{expected}], type({expected})]"), {})
+        found,
+        evaluate_subexpression(check_syntax_and_parse(f"[[{expected}], type({expected})]"), {}),
     )
     return "right" if is_right else "WRONG"
 

@@ -27,7 +27,7 @@ from fencepost import settings
 from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.probes import MetricsCollector
 from fencepost.deliveries import reasons, states
@@ -50,7 +50,7 @@ def _from_dashboard() -> tuple[list[Metric], dict[str, Any]]:
     ):
         migrate_and_store_settings(config)
         with (app := create_app(config)).test_request_context():
-            g.now = read_database_time(request_connection())
+            g.now = read_database_time(current_request_connection())
             dashboard = list(MetricsCollector().collect())
             db.session.remove()
             db.engine.dispose()

@@ -110,7 +110,9 @@ _CODES: Final = {
     "tenant_moving": "The tenant is moving to another node",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
-_IN_SOURCE: Final = re.compile(r'(?:code ?= ?|_unavailable_problem\(|Problem\(\d+, )"([a-z_]+)"')
+_IN_SOURCE: Final = re.compile(
+    r'(?:code ?= ?|_service_unavailable_problem\(|Problem\(\d+, )"([a-z_]+)"'
+)
 
 
 def codes() -> str:
@@ -215,16 +217,16 @@ def limits() -> str:
             "Characters in an idempotency key": re.findall(r"\d+", events.IDEMPOTENCY_KEY_PATTERN)[
                 -1
             ],
-            "References": events.MAX_REFS,
+            "References": events.MAX_REFS_PER_EVENT,
             "Characters in a reference": events.MAX_REF_VALUE_LENGTH,
         },
         "Subscription": {
             "Characters in its name": options.MAX_SUBSCRIPTION_NAME_LENGTH,
             "Characters in its URL": urls.MAX_URL_CHARACTERS,
             "Event types": options.MAX_EVENT_TYPE_PATTERNS,
-            "Custom headers": headers.MAX_HEADERS,
+            "Custom headers": headers.MAX_CUSTOM_HEADERS,
             "Size of custom headers": _size(headers.MAX_TOTAL_HEADER_BYTES),
-            "Header templates": headers.MAX_HEADERS,
+            "Header templates": headers.MAX_CUSTOM_HEADERS,
             "Characters in a header template": templates.MAX_TEMPLATE_LENGTH,
             "Characters in a secret": signing.MAX_SECRET_LENGTH,
             "Overlap of two secrets": _time(signing.MAX_ROTATION_OVERLAP),
@@ -239,7 +241,7 @@ def limits() -> str:
             "Body that is read, besides twice the size of the request": _size(
                 call.MAX_RESPONSE_BODY_READ_BYTES
             ),
-            "Headers": str(head.MAX_HEADERS),
+            "Headers": str(head.MAX_RESPONSE_HEADERS),
             "One header": _size(head.MAX_HEAD_LINE_BYTES),
             "Body that is kept": _size(models.MAX_STORED_RESPONSE_BYTES),
             "`Retry-After` that is obeyed": _time(retry.MAX_RETRY_AFTER),
@@ -247,7 +249,7 @@ def limits() -> str:
         "Expression": {
             "Characters": saving.MAX_EXPRESSION_LENGTH,
             "Processor time for one event": _time(sandbox.MAX_CPU_SECONDS_PER_JOB),
-            "Memory, enforced on Linux": _size(sandbox.MAX_MEMORY_BYTES),
+            "Memory, enforced on Linux": _size(sandbox.MAX_EVALUATOR_MEMORY_BYTES),
             "Transformed body": _size(sandbox.MAX_RESULT_BYTES),
         },
         "Tenant": {
@@ -274,8 +276,8 @@ def limits() -> str:
         },
         "Event type": {
             "Characters in a description": entries.MAX_DESCRIPTION_LENGTH,
-            "A schema or example": _size(entries._MAX_JSON_BYTES),
-            "Types in an import": importing._MAX_IMPORTED_TYPES,
+            "A schema or example": _size(entries._MAX_SCHEMA_OR_EXAMPLE_BYTES),
+            "Types in an import": importing._MAX_IMPORTED_EVENT_TYPES,
             "Files of an import": _size(importing.MAX_IMPORT_FILE_BYTES),
         },
         "Commands": {

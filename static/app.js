@@ -11,7 +11,7 @@
     root.dataset[name] = value;
     store(name, value);
   };
-  /* The attributes match cookie_options and add_webkit_fallback_cookies in dashboard/runtime.py. */
+  /* The attributes match login_cookie_attributes and add_webkit_fallback_cookies in dashboard/runtime.py. */
   const store = (name, value) => {
     const path = root.dataset.site ?? "/";
     const cookie = `${root.dataset.cookies}${name}=${value}; path=${path}; max-age=31536000`;

@@ -422,7 +422,7 @@ def _dashboard(run):
     try:
         yield Api(app.test_client(), {"admin": token})
     finally:
-        app.extensions["fencepost"].hub.close()
+        app.extensions["fencepost"].hub.stop_and_wait()
         app.extensions["fencepost_pools"].dispose()
 
 

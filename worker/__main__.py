@@ -16,7 +16,7 @@ from fencepost.local import memory, processes
 from fencepost.local.postgres import ensure_database_running
 from fencepost.local.signals import call_on_sighup
 from fencepost.settings import Settings
-from fencepost.systemd import ServiceNotifier
+from fencepost.systemd import SystemdNotifier
 from fencepost.worker.worker import Worker
 
 
@@ -36,7 +36,7 @@ def main(arguments: list[str] | None = None) -> int:
         with ensure_database_running(settings) as connected_settings:
             return Worker(connected_settings, name=options.name).run(stop)
     except FencepostError as error:
-        ServiceNotifier().report_fatal_error(str(error))
+        SystemdNotifier().report_fatal_error(str(error))
         return 2 if isinstance(error, SettingsError) else 1
     finally:
         processes.flush_or_discard_stderr()

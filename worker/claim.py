@@ -25,8 +25,8 @@ from fencepost.store.sending.leases import (
     ClaimCursor,
     ClaimedDelivery,
     ClaimResult,
-    FirstLivePosition,
-    FreeCapacity,
+    FirstLiveDeliveryPosition,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     find_first_live_positions,
 )
@@ -61,7 +61,7 @@ SUBSCRIPTIONS_PER_IDLE_CLAIM = 1000
 BACKLOG_SEARCH_INTERVAL_SECONDS = 0.25
 """How often subscriptions' backlogs are searched for the first live (newly published) delivery."""
 
-BACKLOGS_PER_SEARCH = 100
+MAX_BACKLOGS_PER_LIVE_SEARCH = 100
 
 MIN_OUTAGE_FOR_BACKLOG_SECONDS = 10.0
 """A worker that could not claim for this long treats what has piled up as a backlog."""
@@ -76,7 +76,7 @@ That sample shows whether receivers have recovered, and hardly delays live deliv
 REPLAY_THROTTLE_TTL_SECONDS: Final = 5.0
 """How long a replay batch keeps the throttle on. Other background work may delay the next batch."""
 
-_NO_CAPACITY: Final = FreeCapacity(slots=0, share=0)
+_NO_CAPACITY: Final = FreeWorkerCapacity(slots=0, share=0)
 
 
 def next_claim_subscription_limit(claims: ClaimResult) -> int:
@@ -86,7 +86,7 @@ def next_claim_subscription_limit(claims: ClaimResult) -> int:
     return min(SUBSCRIPTIONS_PER_CLAIM, max(MIN_SUBSCRIPTIONS_PER_CLAIM, 2 * claims.needed))
 
 
-def _is_any_capacity_exhausted(capacity: FreeCapacity) -> bool:
+def _is_any_capacity_exhausted(capacity: FreeWorkerCapacity) -> bool:
     """Return whether some limit is reached, so that any finished request may allow a new claim."""
     return (
         not capacity.may_take_suspect
@@ -104,8 +104,8 @@ class SubscriptionBacklogTracker:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._backlog_ends: dict[UUID, FirstLivePosition] = {}
-        self._found_backlog_ends: dict[UUID, FirstLivePosition] = {}
+        self._backlog_ends: dict[UUID, FirstLiveDeliveryPosition] = {}
+        self._found_backlog_ends: dict[UUID, FirstLiveDeliveryPosition] = {}
         self._claiming_since: datetime | None = None
         self._could_claim_at = -math.inf
         self._next_search_at = -math.inf
@@ -123,13 +123,15 @@ class SubscriptionBacklogTracker:
         self.record_worker_can_claim()
         self._claiming_since = self._claiming_since or claims.now
         for id_ in claims.behind:
-            self._backlog_ends.setdefault(id_, FirstLivePosition())
+            self._backlog_ends.setdefault(id_, FirstLiveDeliveryPosition())
 
-    def find_live_delivery_starts(self, conn: Connection[Any]) -> Mapping[UUID, FirstLivePosition]:
+    def find_live_delivery_starts(
+        self, conn: Connection[Any]
+    ) -> Mapping[UUID, FirstLiveDeliveryPosition]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._backlog_ends and self._claiming_since and self._clock() >= self._next_search_at:
             # Search the first subscriptions and move them to the end, so that each gets its turn.
-            ids = list(islice(self._backlog_ends, BACKLOGS_PER_SEARCH))
+            ids = list(islice(self._backlog_ends, MAX_BACKLOGS_PER_LIVE_SEARCH))
             starts = {id_: self._backlog_ends.pop(id_) for id_ in ids}
             self._backlog_ends |= find_first_live_positions(
                 conn, starts, since=self._claiming_since
@@ -244,7 +246,7 @@ class ClaimStep:
             if has_lock:
                 self._claim_lock.release()
 
-    def _capacity_for_fan_out(self) -> FreeCapacity:
+    def _capacity_for_fan_out(self) -> FreeWorkerCapacity:
         if (
             self._starter.has_interrupted_batch
             or self._starter.is_stopping()
@@ -273,7 +275,7 @@ class ClaimStep:
         return is_eager or not self._has_claimed_everything
 
     def _claim_deliveries(
-        self, conn: Connection[Any], backlog_ends: Mapping[UUID, FirstLivePosition]
+        self, conn: Connection[Any], backlog_ends: Mapping[UUID, FirstLiveDeliveryPosition]
     ) -> tuple[Sequence[ClaimedDelivery], float]:
         """Run one claim. Return the leased deliveries and the seconds until the next claim."""
         limit = self._throttle.next_claim_limit()
@@ -337,7 +339,9 @@ class ClaimStep:
         self._is_rate_limited = False
         self._pass_is_idle = self._cursor == INITIAL_CLAIM_CURSOR or is_stuck
 
-    def _seconds_after_empty_claim(self, claims: ClaimResult, capacity: FreeCapacity) -> float:
+    def _seconds_after_empty_claim(
+        self, claims: ClaimResult, capacity: FreeWorkerCapacity
+    ) -> float:
         """Return the seconds until the next claim. Idle only if no subscription had work."""
         was_pass_empty = self._is_new_pass and self._pass_is_idle
         self._pass_hit_limit |= bool(claims.kept_back) or _is_any_capacity_exhausted(capacity)
@@ -349,7 +353,9 @@ class ClaimStep:
         default_wait = idle if was_pass_empty else 0
         return self._seconds_to_next_claim(claims, default_wait)
 
-    def _available_capacity(self, max_slots: int, *, takes_replays: bool = True) -> FreeCapacity:
+    def _available_capacity(
+        self, max_slots: int, *, takes_replays: bool = True
+    ) -> FreeWorkerCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
         capacity = self._in_flight.available_capacity(max_slots, takes_replays=takes_replays)
         if waiting := self._starter.subscriptions_awaiting_memory():
@@ -365,7 +371,7 @@ class ClaimStep:
             wait = min(wait, max(MIN_CLAIM_INTERVAL_SECONDS, self._due_at - self._clock()))
         return wait
 
-    def drain_claimed_deliveries(self) -> float:
+    def drain_for_shutdown(self) -> float:
         """Finish the current batches without claiming more, then set ``is_finished``."""
         with self._step_lock, self._fan_out_lock:
             self._starter.release_waiting_deliveries(self._db)

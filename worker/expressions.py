@@ -27,7 +27,7 @@ from fencepost.expressions.sandbox import (
 )
 from fencepost.models import ErrorClass
 from fencepost.store.sending import bodies
-from fencepost.store.sending.leases import read_endpoints
+from fencepost.store.sending.leases import read_endpoints_by_subscription
 from fencepost.store.sending.refused_rows import is_transient_error
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker.in_flight import HeldLeaseRegistry
@@ -37,13 +37,13 @@ from fencepost.worker.prepare import (
     PreparedDelivery,
     filtered_out_settlement,
     release_after_lock_timeout,
-    release_settlement,
+    settlement_for_release,
     unsendable_settlement,
 )
 
 log = logging.getLogger(__name__)
 
-SUBSCRIPTION_STALE_SECONDS: Final = 0.1
+RECHECK_CONFIG_AFTER_SECONDS: Final = 0.1
 """After waiting this long for expressions, a delivery is released if its subscription changed."""
 
 SLOW_EVALUATION_SECONDS: Final = 1.0
@@ -66,7 +66,7 @@ IDLE_POLL_SECONDS: Final = 60.0
 
 
 @dataclass(slots=True)
-class _WaitingDelivery:
+class _DeliveryAwaitingResult:
     """A delivery that waits for the result of its current expression."""
 
     prepared: PreparedDelivery
@@ -99,7 +99,7 @@ class ExpressionQueue:
         self._clock = clock
         # The deliveries that wait for an expression. The thread that removes a delivery from here
         # becomes responsible for it.
-        self._waiting_by_job: dict[QueuedJob, _WaitingDelivery] = {}
+        self._waiting_by_job: dict[QueuedJob, _DeliveryAwaitingResult] = {}
         # For each lane (True: slow), the transformed bodies that a row lock kept from being stored.
         self._jobs_with_locked_rows: dict[bool, list[QueuedJob]] = {False: [], True: []}
         self._results: list[PreparedDelivery | LeaseOutcome] = []
@@ -127,7 +127,7 @@ class ExpressionQueue:
         if len(ready) == len(batch) and not self._results:
             return ready, []
         now = self._clock()
-        held = [_WaitingDelivery(one, now) for one in batch if one.jobs]
+        held = [_DeliveryAwaitingResult(one, now) for one in batch if one.jobs]
         for one in held:
             self._in_flight.keep_renewing_lease_until(
                 one.prepared.claimed.lease, until=now + 4 * MAX_QUEUE_WAIT_SECONDS
@@ -150,7 +150,7 @@ class ExpressionQueue:
         settlements: list[LeaseOutcome] = []
         for entry in remaining:
             if isinstance(entry, PreparedDelivery):
-                settlements.append(release_settlement(entry.claimed, "draining"))
+                settlements.append(settlement_for_release(entry.claimed, "draining"))
             else:
                 settlements.append(entry)
         return settlements
@@ -180,7 +180,7 @@ class ExpressionQueue:
             LOCKED_ROW_RETRY_SECONDS if self._jobs_with_locked_rows[is_slow] else IDLE_POLL_SECONDS
         )
 
-    def _submit_next_expressions(self, held: Sequence[_WaitingDelivery]) -> None:
+    def _submit_next_expressions(self, held: Sequence[_DeliveryAwaitingResult]) -> None:
         tasks = {QueuedJob(waiting.prepared.jobs.pop(0)): waiting for waiting in held}
         self._waiting_by_job |= tasks
         self._lanes.submit(tasks)
@@ -192,7 +192,7 @@ class ExpressionQueue:
 
     def _queue_transforms_after_filters(
         self, tasks: Sequence[QueuedJob]
-    ) -> dict[QueuedJob, _WaitingDelivery]:
+    ) -> dict[QueuedJob, _DeliveryAwaitingResult]:
         """Submit the transformation of each delivery that passed its filter. Return the rest."""
         finished = {}
         for task in tasks:
@@ -204,7 +204,7 @@ class ExpressionQueue:
                 finished[task] = held
         return finished
 
-    def _postpone_overdue_jobs(self) -> dict[QueuedJob, _WaitingDelivery]:
+    def _postpone_overdue_jobs(self) -> dict[QueuedJob, _DeliveryAwaitingResult]:
         cutoff = self._clock() - MAX_QUEUE_WAIT_SECONDS
         tasks = self._lanes.withdraw_queued_jobs(
             [t for t, held in self._waiting_by_job.items() if held.since < cutoff]
@@ -216,7 +216,7 @@ class ExpressionQueue:
         return {task: self._waiting_by_job[task] for task in tasks}
 
     def _outcomes_of_finished_jobs(
-        self, db: ReconnectingDbConnection, finished: dict[QueuedJob, _WaitingDelivery]
+        self, db: ReconnectingDbConnection, finished: dict[QueuedJob, _DeliveryAwaitingResult]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Return each task's sendable delivery or its settlement. Omit tasks with a locked row."""
         now = self._clock()
@@ -233,11 +233,13 @@ class ExpressionQueue:
         for held in finished.values():
             if now - held.since > SLOW_EVALUATION_SECONDS:
                 claimed = held.prepared.claimed
-                self._in_flight.reduce_concurrency(claimed.subscription_id, tenant=claimed.tenant)
+                self._in_flight.reduce_subscription_share(
+                    claimed.subscription_id, tenant=claimed.tenant
+                )
         stale = {
             t: held.prepared
             for t, held in finished.items()
-            if now - held.since > SUBSCRIPTION_STALE_SECONDS
+            if now - held.since > RECHECK_CONFIG_AFTER_SECONDS
         }
         if stale or transformed:
             outcomes |= self._release_edited_and_save_bodies(db, finished, stale, transformed)
@@ -246,9 +248,9 @@ class ExpressionQueue:
     def _release_edited_and_save_bodies(
         self,
         db: ReconnectingDbConnection,
-        finished: dict[QueuedJob, _WaitingDelivery],
+        finished: dict[QueuedJob, _DeliveryAwaitingResult],
         stale: dict[QueuedJob, PreparedDelivery],
-        transformed: dict[QueuedJob, _WaitingDelivery],
+        transformed: dict[QueuedJob, _DeliveryAwaitingResult],
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Release the deliveries whose subscription has changed, and store transformed bodies."""
         try:
@@ -267,7 +269,7 @@ class ExpressionQueue:
             }
 
     def _store_transformed_bodies(
-        self, conn: Connection[Any], transformed: dict[QueuedJob, _WaitingDelivery]
+        self, conn: Connection[Any], transformed: dict[QueuedJob, _DeliveryAwaitingResult]
     ) -> dict[QueuedJob, PreparedDelivery | LeaseOutcome]:
         """Store transformed bodies and attach them. Omit locked deliveries, which are retried."""
         pairs = []
@@ -286,22 +288,24 @@ class ExpressionQueue:
                 outcomes[task] = _release_after_store_error(held.prepared, error)
             elif self._clock() - held.since > LOCKED_ROW_TIMEOUT_SECONDS:
                 # Release the delivery with no delay: writing the release waits for the lock anyway.
-                outcomes[task] = release_settlement(claimed, "locked", delay=timedelta())
+                outcomes[task] = settlement_for_release(claimed, "locked", delay=timedelta())
         return outcomes
 
 
 def _release_after_store_error(delivery: PreparedDelivery, error: Exception) -> LeaseOutcome:
     """Return the release for a body that could not be stored, with a delay to suit the error."""
     if isinstance(error, (DatabaseUnavailableError, *ERRORS_NEEDING_RECONNECT)):
-        return release_settlement(
+        return settlement_for_release(
             delivery.claimed, "unstored", "the database went away", timedelta(seconds=1)
         )
     if isinstance(error, psycopg.Error) and is_transient_error(error):
         return release_after_lock_timeout(delivery.claimed)
-    return release_settlement(delivery.claimed, "unstored", "its body could not be stored")
+    return settlement_for_release(delivery.claimed, "unstored", "its body could not be stored")
 
 
-def _outcome_if_expression_blocks(task: QueuedJob, held: _WaitingDelivery) -> LeaseOutcome | None:
+def _outcome_if_expression_blocks(
+    task: QueuedJob, held: _DeliveryAwaitingResult
+) -> LeaseOutcome | None:
     """Return a settlement if the expression rejected the delivery, failed or was postponed."""
     claimed = held.prepared.claimed
     match task.result:
@@ -312,7 +316,7 @@ def _outcome_if_expression_blocks(task: QueuedJob, held: _WaitingDelivery) -> Le
                 claimed, ErrorClass(f"{task.job.purpose}_failed"), escape_and_truncate(message)
             )
         case EvaluationPostponed(why, delay):
-            return release_settlement(claimed, EXPRESSION_POSTPONED_REASON, why, delay)
+            return settlement_for_release(claimed, EXPRESSION_POSTPONED_REASON, why, delay)
         case _:
             return None
 
@@ -321,11 +325,11 @@ def _releases_for_edited_subscriptions(
     conn: Connection[Any], deliveries: dict[QueuedJob, PreparedDelivery]
 ) -> dict[QueuedJob, LeaseOutcome]:
     """Return releases for the deliveries whose subscription was edited meanwhile."""
-    endpoints = read_endpoints(
+    endpoints = read_endpoints_by_subscription(
         conn, {delivery.claimed.subscription_id for delivery in deliveries.values()}
     )
     return {
-        task: release_settlement(
+        task: settlement_for_release(
             delivery.claimed,
             EXPRESSION_POSTPONED_REASON,
             "its subscription was edited meanwhile",

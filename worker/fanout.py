@@ -17,7 +17,7 @@ from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import idempotency_fingerprint
 from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.expressions.sandbox import EvaluationJob, FilterNotMatched, InputEvent
-from fencepost.expressions.source import any_expression_reads_refs, find_fields_used
+from fencepost.expressions.source import any_expression_reads_refs, find_fields_read
 from fencepost.store.connections import is_through_pooler
 from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
 from fencepost.store.sending import fanout, refused_rows
@@ -45,7 +45,7 @@ POLL_ABOVE_EVENTS_PER_SECOND = 250
 MAX_BURST_EVENTS_BEFORE_POLLING = 30
 """How many events may arrive beyond ``POLL_ABOVE_EVENTS_PER_SECOND`` before the fan-out polls."""
 
-IGNORE_NOTIFY_SECONDS = 2.0
+CONTENDED_NOTIFY_PAUSE_SECONDS = 2.0
 """How long a worker ignores notifications after another worker took the fan-out lock first."""
 
 MISSING_KEY_POLL_SECONDS = 0.5
@@ -77,7 +77,7 @@ def _write_without_leasing(_: Connection[Any], write: _WriteBatchFunction) -> Fa
     return write(FanOutLeaseLimits(fanout.FAN_OUT_WITHOUT_LEASING.room))
 
 
-class FanOut:
+class FanOutStep:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
     It reads a batch, encrypts it without holding a lock, and writes it in one statement. If a row
@@ -180,7 +180,7 @@ class FanOut:
     def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
-        def write_part(part: Sequence[OutboxRow]) -> list[FanOutResult]:
+        def write_sub_batch(part: Sequence[OutboxRow]) -> list[FanOutResult]:
             # Forget the cached key for hashing references: it may have caused the failure, or been
             # rolled back with a failed part of the batch.
             self._hash_key = None
@@ -196,8 +196,8 @@ class FanOut:
                 return self._idle_wait.defer_to_lock_holder()
             rows, empties_outbox = self._read_outbox_batch(conn, lock=True)
             refused_rows.set_short_lock_timeout(conn)
-            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_part)
-            refused_rows.record_refused_rows(
+            parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_sub_batch)
+            refused_rows.record_database_refusals(
                 conn, "fan-out", {row.event_id: error for row, error in errors}
             )
         if any(part.deliveries for part in parts):
@@ -249,7 +249,7 @@ class FanOut:
     ) -> _WriteBatchFunction:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
         sealed = [self._seal_payload(row) for row in rows]
-        refs = self._index_event_references(conn, rows)
+        refs = self._build_refs_index_update(conn, rows)
         filterable_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
         filtered = self._find_filtered_out_events(conn, filterable_rows) if filterable_rows else []
 
@@ -269,14 +269,14 @@ class FanOut:
 
         return write_batch
 
-    def _index_event_references(
+    def _build_refs_index_update(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
     ) -> RefsIndexUpdate | None:
         stored = [refs for row in rows if (refs := row.refs)]
         if not stored:
             return None
         self._hash_key = self._hash_key or get_or_create_ref_hash_key(conn, self._keyring)
-        return RefsIndexUpdate.of(stored, self._keyring, self._hash_key)
+        return RefsIndexUpdate.from_stored_refs(stored, self._keyring, self._hash_key)
 
     def _find_filtered_out_events(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
@@ -289,7 +289,7 @@ class FanOut:
         subscriptions = []
         for row, filters in fanout.list_filters_by_event(conn, rows):
             texts = [filter_.text for filter_ in filters]
-            reads_payload = any(find_fields_used(text).reads_payload for text in texts)
+            reads_payload = any(find_fields_read(text).reads_payload for text in texts)
             try:
                 payload = self._unseal_payload(row) if reads_payload else b""
                 refs = (
@@ -417,7 +417,7 @@ class OutboxPollScheduler:
     def defer_to_lock_holder(self) -> float:
         """Stop listening for a while, as another worker is fanning out. Return the poll delay."""
         self._on_work()
-        self._ignore_notify_until = self._clock() + IGNORE_NOTIFY_SECONDS
+        self._ignore_notify_until = self._clock() + CONTENDED_NOTIFY_PAUSE_SECONDS
         return POLL_WITHOUT_LISTEN_SECONDS
 
     def wait_seconds_after_batch(
@@ -469,7 +469,7 @@ class OutboxPollScheduler:
             self._poll_seconds = MIN_POLL_SECONDS
             return 0
         if now - self._notify_requested_at >= NOTIFY_REQUEST_TTL_SECONDS / 2:
-            fanout.renew_notification_request(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
+            fanout.ask_producers_to_keep_notifying(conn, seconds=NOTIFY_REQUEST_TTL_SECONDS)
             self._notify_requested_at = now
         if poll.oldest_running > self._request_transaction_id:
             return LONG_IDLE_POLL_SECONDS if self._is_quiet() else POLL_WHILE_LISTENING_SECONDS
@@ -480,7 +480,7 @@ class OutboxPollScheduler:
         """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
         self.mark_notify_request_stale()
         if poll.is_marked:
-            fanout.cancel_notification_request(conn)
+            fanout.ask_producers_not_to_notify(conn)
 
     def mark_notify_request_stale(self) -> None:
         """Make the next wait ask producers for NOTIFY again (step 1 in the class docstring)."""
@@ -592,4 +592,4 @@ class NotifyListener:
             # at once and does not keep the fan-out in backoff.
             self._test_sent_at = now
             with self._notifier.borrow() as conn:
-                fanout.send_test_notification(conn)
+                fanout.send_test_pg_notify(conn)

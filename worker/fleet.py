@@ -47,7 +47,7 @@ class ReportToOwnerStep:
             nodes = fleet.read_fleet(conn)
             if not nodes:
                 return POLL_WITHOUT_FLEET_SECONDS
-            if nodes.this_node.is_owner:
+            if nodes.connected_node.is_owner:
                 return OWNER_REPORT_INTERVAL_SECONDS
             pause = (
                 0.0 if missed.backfill_late_subscription(conn) else OWNER_REPORT_INTERVAL_SECONDS
@@ -103,11 +103,13 @@ class RecoverTenantMovesStep:
                 self._interrupted_tenants = set()
                 self._last_error = ""
             elif not (self._thread and self._thread.is_alive()):
-                self._thread = threading.Thread(target=self._run, name="moves", daemon=True)
+                self._thread = threading.Thread(
+                    target=self._run_recovery_thread, name="moves", daemon=True
+                )
                 self._thread.start()
         return UNFINISHED_MOVE_POLL_SECONDS
 
-    def _run(self) -> None:
+    def _run_recovery_thread(self) -> None:
         actor = f"worker {self._worker_id}"
         try:
             with closing(

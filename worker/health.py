@@ -14,13 +14,13 @@ from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.health.alerts import ThresholdBreach
 from fencepost.health.incidents import PauseCause
 from fencepost.health.messages import alert_to_mail_item
-from fencepost.health.notices import Notice
+from fencepost.health.notices import EndpointNotice
 from fencepost.publish import Producer, publish_internal_events
 from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import alerts, mail, notices, tracking
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -110,7 +110,7 @@ class UpdateAlertsStep:
 
                         events = [(alert.kind.event_type, alert_json(alert)) for alert in changed]
                         publish_internal_events(conn, events, producer=self._producer)
-                        mail.queue_for_operators(
+                        mail.queue_mail_for_operators(
                             conn, self._emails, [*map(alert_to_mail_item, changed)]
                         )
                 for alert in changed:
@@ -142,7 +142,7 @@ class SendNoticesStep:
         incidents: TrackIncidentsStep,
         url: str = "",
         operators: Sequence[str] | None = None,
-        conventions: Conventions = DEFAULT_CONVENTIONS,
+        conventions: InstallationConventions = DEFAULT_CONVENTIONS,
     ) -> None:
         self._conventions = conventions
         self._incidents = incidents
@@ -186,8 +186,8 @@ class SendNoticesStep:
                 )
 
     def _drop_customer_pause_notices(
-        self, conn: Connection[Any], due: Sequence[Notice]
-    ) -> Sequence[Notice]:
+        self, conn: Connection[Any], due: Sequence[EndpointNotice]
+    ) -> Sequence[EndpointNotice]:
         """Drop the notices of pauses that customers made themselves.
 
         Only the fleet's owner knows who paused a subscription, so other nodes ask it.
@@ -196,7 +196,7 @@ class SendNoticesStep:
         if not manual:
             return due
         fleet = read_fleet(conn)
-        if not fleet or fleet.this_node.is_owner:
+        if not fleet or fleet.connected_node.is_owner:
             return due
         ids = [notice.subscription_id for notice in manual]
         try:

@@ -14,18 +14,18 @@ import psycopg
 from psycopg import Connection
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Lease
-from fencepost.store.connections import is_outage
+from fencepost.store.connections import is_database_outage
 from fencepost.store.sending.leases import (
     read_server_start_and_now,
     reclaim_expired_leases,
     renew_leases,
 )
-from fencepost.store.sending.refused_rows import record_refused_rows, write_batch_bisecting
+from fencepost.store.sending.refused_rows import record_database_refusals, write_batch_bisecting
 from fencepost.store.sending.workers import (
+    EndpointSlowdownReport,
     HeartbeatReport,
-    SlowdownReport,
     record_heartbeat,
-    write_slowdowns,
+    write_endpoint_slowdowns,
 )
 from fencepost.worker import hooks, metrics
 from fencepost.worker.in_flight import HeldLeaseRegistry
@@ -40,7 +40,7 @@ _RESTART_GRACE_PERIOD_SENTINEL = -1
 """The reaper's connection count after late heartbeats. Like a reconnect, it delays reaping."""
 
 
-class Heartbeat:
+class HeartbeatStep:
     """Registers the worker as alive, renews its leases, and calls ``abort`` for each lost lease.
 
     It needs a dedicated connection whose statement timeout is at most a third of the lease.
@@ -69,7 +69,7 @@ class Heartbeat:
         self._last_heartbeat_at = clock()
 
     @property
-    def is_fresh(self) -> bool:
+    def has_recent_heartbeat(self) -> bool:
         """Whether the last heartbeat is recent enough to trust that new leases will be renewed."""
         return self._clock() - self._last_heartbeat_at < self._lease.total_seconds() * 2 / 3
 
@@ -107,14 +107,16 @@ class Heartbeat:
         """
         renew = partial(renew_leases, conn, worker_id=self._worker_id, lease=self._lease)
         lost, refused = write_batch_bisecting(conn, leases, renew)
-        record_refused_rows(conn, "renew", {lease.delivery_id: error for lease, error in refused})
+        record_database_refusals(
+            conn, "renew", {lease.delivery_id: error for lease, error in refused}
+        )
         return lost
 
     def _record_worker_heartbeat(self, conn: Connection[Any]) -> None:
         try:
             self._on_environments(record_heartbeat(conn, self._build_heartbeat()))
         except psycopg.Error as error:
-            if is_outage(error) or isinstance(error, ERRORS_NEEDING_RECONNECT):
+            if is_database_outage(error) or isinstance(error, ERRORS_NEEDING_RECONNECT):
                 raise
             log.warning("registry.refused error=%s", error.diag.message_primary)
 
@@ -134,7 +136,7 @@ class RecordSlowedSubscriptionsStep:
         self._worker_id = worker_id
         self._in_flight = in_flight
         self._clock = clock
-        self._stored_slowdowns: dict[UUID, SlowdownReport] | None = {}
+        self._stored_slowdowns: dict[UUID, EndpointSlowdownReport] | None = {}
 
     def __call__(self) -> float:
         """Write the slowdowns that changed since the last call, and return the wait."""
@@ -146,7 +148,7 @@ class RecordSlowedSubscriptionsStep:
             self._stored_slowdowns = None
             changed = dict(current.items() - written.items())
             with self._db.borrow() as conn:
-                write_slowdowns(
+                write_endpoint_slowdowns(
                     conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
                 )
             self._stored_slowdowns = current

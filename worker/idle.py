@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from fencepost.store.sending.workers import has_work_to_poll_for
-from fencepost.worker.loop import ReconnectingDbConnection, Step
+from fencepost.worker.loop import ReconnectingDbConnection, StepFunction
 
 IDLE_AFTER_SECONDS: Final = 5.0
 """After this long without work, a worker polls the database much less often."""
@@ -69,8 +69,8 @@ class IdleDetector:
         return _IDLE_CHECK_INTERVAL_SECONDS
 
     def run_less_often_when_idle(
-        self, step: Step, seconds: float = IDLE_STEP_INTERVAL_SECONDS
-    ) -> Step:
+        self, step: StepFunction, seconds: float = IDLE_STEP_INTERVAL_SECONDS
+    ) -> StepFunction:
         """Wrap a step so that it runs only every ``seconds`` while the worker is quiet.
 
         Calls are skipped only after the step has run once in this quiet period and returned a

@@ -23,10 +23,10 @@ from fencepost.stats.histograms import Histogram
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     ClaimResult,
-    FreeCapacity,
-    SubscriptionOrTenant,
+    FreeWorkerCapacity,
+    SubscriptionOrTenantId,
 )
-from fencepost.store.sending.workers import SlowdownCause, SlowdownReport
+from fencepost.store.sending.workers import EndpointSlowdownCause, EndpointSlowdownReport
 
 DELIVERY_WAIT_REASON_TTL = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
@@ -47,7 +47,7 @@ Their outcomes end the wait early. A suspect that must run alone blocks other su
 outcome, because one more crash may send it to the DLQ.
 """
 
-TENANT_CLAIM_LIMIT = 400
+TENANT_DELIVERIES_PER_CLAIM = 400
 """How many deliveries a tenant may start in one claim."""
 
 CONTENDED_TENANT_CLAIM_LIMIT = 16
@@ -60,7 +60,7 @@ Large claims are cheaper, but delay other tenants.
 TENANTLESS_THROTTLE_SECONDS = 60.0
 """For this long after any tenant's delivery, subscriptions without a tenant get smaller claims."""
 
-INITIAL_CONCURRENCY = 2
+INITIAL_SUBSCRIPTION_SHARE = 2
 MAX_UNBOOSTED_CONCURRENCY = 32
 MAX_BOOSTED_CONCURRENCY = 400
 """Open requests per subscription: at first, after enough successes, and for a fast receiver."""
@@ -101,10 +101,10 @@ class HeldLease:
 
 
 @dataclass(slots=True)
-class _ReducedConcurrencyState:
+class _EndpointSlowdownState:
     share_before: int
     since: float
-    failure: SlowdownCause
+    failure: EndpointSlowdownCause
     failed_at: float
 
 
@@ -138,11 +138,11 @@ class HeldLeaseRegistry:
         self._tenant_served_at = -math.inf
         self._contended_until = -math.inf
         self._open_requests = 0
-        self._limit_hit_until: dict[SubscriptionOrTenant, float] = {}
-        self._wait_reasons: dict[SubscriptionOrTenant, tuple[str, datetime]] = {}
+        self._limit_hit_until: dict[SubscriptionOrTenantId, float] = {}
+        self._wait_reasons: dict[SubscriptionOrTenantId, tuple[str, datetime]] = {}
         self._slots_full_at: datetime | None = None
         self._deferred_outcomes = 0
-        self._slowdowns: dict[UUID, _ReducedConcurrencyState] = {}
+        self._slowdowns: dict[UUID, _EndpointSlowdownState] = {}
         self._claims_paused_until: dict[UUID, float] = {}
         self._subscriptions_at_limit: set[UUID] = set()
         self.has_eased = False
@@ -150,7 +150,9 @@ class HeldLeaseRegistry:
         self._lock = threading.Lock()
         self._lease_removed = threading.Condition(self._lock)
 
-    def available_capacity(self, max_slots: int, *, takes_replays: bool = True) -> FreeCapacity:
+    def available_capacity(
+        self, max_slots: int, *, takes_replays: bool = True
+    ) -> FreeWorkerCapacity:
         """Return the free capacity, which is zero while too many outcomes are unwritten."""
         with self._lock:
             running = self._open_requests
@@ -166,7 +168,7 @@ class HeldLeaseRegistry:
                     id_: at for id_, at in self._claims_paused_until.items() if at > now
                 }
                 shares |= dict.fromkeys(self._claims_paused_until, 0)
-            return FreeCapacity(
+            return FreeWorkerCapacity(
                 slots=0 if is_behind else min(max_slots, free),
                 share=self._shares.first,
                 shares=shares,
@@ -211,7 +213,9 @@ class HeldLeaseRegistry:
             }
             boosted = self._boosts.boosted_shares(self._requests_by_subscription)
             for subscription_id, held in self._requests_by_subscription.items():
-                share = boosted.get(subscription_id) or self._shares.share_of(subscription_id)
+                share = boosted.get(subscription_id) or self._shares.share_of_subscription(
+                    subscription_id
+                )
                 if held >= share:
                     self._record_wait_reason(subscription_id, "slot", claims.now)
             for tenant, room in self._claim_limits_by_tenant().items():
@@ -219,7 +223,7 @@ class HeldLeaseRegistry:
                     self._record_wait_reason(tenant, "slot", claims.now)
             for party, reason in claims.kept_back.items():
                 self._record_wait_reason(party, reason, claims.now)
-            self._record_limit_hits(
+            self._record_non_rate_limit_hits(
                 id_ for id_, reason in claims.kept_back.items() if reason != "rate"
             )
             return leased
@@ -237,10 +241,10 @@ class HeldLeaseRegistry:
                 self._slots_full_at = claims.now
             return leased
 
-    def adapt_concurrency(
+    def adapt_subscription_share(
         self,
         subscription_id: UUID,
-        failure: SlowdownCause | None,
+        failure: EndpointSlowdownCause | None,
         *,
         tenant: str | None = None,
         latency_ms: int | None = None,
@@ -260,15 +264,15 @@ class HeldLeaseRegistry:
                 slowdown.failure = failure
                 slowdown.failed_at = now
             elif len(self._slowdowns) < MAX_TRACKED_SUBSCRIPTIONS:
-                share = self._shares.share_of(subscription_id)
-                self._slowdowns[subscription_id] = _ReducedConcurrencyState(
-                    share, now, failure, now
-                )
+                share = self._shares.share_of_subscription(subscription_id)
+                self._slowdowns[subscription_id] = _EndpointSlowdownState(share, now, failure, now)
             timed_out = failure.error == ErrorClass.TIMEOUT
             self._shares.record_failure(subscription_id, timed_out=timed_out, tenant=tenant)
             self._boosts.record_failure(subscription_id)
 
-    def reduce_concurrency(self, subscription_id: UUID, *, tenant: str | None = None) -> None:
+    def reduce_subscription_share(
+        self, subscription_id: UUID, *, tenant: str | None = None
+    ) -> None:
         """Reduce a subscription's share as after a timeout, although its receiver did not fail."""
         with self._lock:
             self._shares.record_failure(subscription_id, timed_out=True, tenant=tenant)
@@ -279,13 +283,15 @@ class HeldLeaseRegistry:
         with self._lock:
             self._claims_paused_until[subscription_id] = self._clock() + seconds
 
-    def slowed_down_subscriptions(self) -> dict[UUID, SlowdownReport]:
+    def slowed_down_subscriptions(self) -> dict[UUID, EndpointSlowdownReport]:
         """Return the subscriptions that failed recently and have not regained their share."""
         with self._lock:
             cutoff = self._clock() - SLOWDOWN_EXPIRY_SECONDS
             self._slowdowns = {id_: s for id_, s in self._slowdowns.items() if s.failed_at > cutoff}
             return {
-                id_: SlowdownReport(slowdown.since, self._shares.share_of(id_), slowdown.failure)
+                id_: EndpointSlowdownReport(
+                    slowdown.since, self._shares.share_of_subscription(id_), slowdown.failure
+                )
                 for id_, slowdown in self._slowdowns.items()
             }
 
@@ -457,10 +463,13 @@ class HeldLeaseRegistry:
         subscription that receives all tenants' events can keep up.
         """
         if self._clock() > self._tenant_served_at + TENANTLESS_THROTTLE_SECONDS:
-            return TENANT_CLAIM_LIMIT
+            return TENANT_DELIVERIES_PER_CLAIM
         if (last := self._last_tenantless_subscription) is None:
             return CONTENDED_TENANT_CLAIM_LIMIT
-        return max(CONTENDED_TENANT_CLAIM_LIMIT, boosted.get(last) or self._shares.share_of(last))
+        return max(
+            CONTENDED_TENANT_CLAIM_LIMIT,
+            boosted.get(last) or self._shares.share_of_subscription(last),
+        )
 
     def _free_slots_for_tenant(self, open_requests: int) -> int:
         """Return how many more requests a tenant may start, given how many it has open.
@@ -474,7 +483,7 @@ class HeldLeaseRegistry:
 
     def _tenant_claim_limit(self, held: int) -> int:
         is_reduced = self._clock() < self._contended_until
-        limit = CONTENDED_TENANT_CLAIM_LIMIT if is_reduced else TENANT_CLAIM_LIMIT
+        limit = CONTENDED_TENANT_CLAIM_LIMIT if is_reduced else TENANT_DELIVERIES_PER_CLAIM
         return min(limit, self._free_slots_for_tenant(held))
 
     def _claim_limits_by_tenant(self) -> dict[str, int]:
@@ -483,10 +492,12 @@ class HeldLeaseRegistry:
         }
         return {tenant: rooms[held] for tenant, held in self._requests_by_tenant.items()}
 
-    def _record_wait_reason(self, party: SubscriptionOrTenant, reason: str, now: datetime) -> None:
+    def _record_wait_reason(
+        self, party: SubscriptionOrTenantId, reason: str, now: datetime
+    ) -> None:
         put_with_eviction(self._wait_reasons, party, (reason, now), limit=MAX_TRACKED_SUBSCRIPTIONS)
 
-    def _record_limit_hits(self, parties: Iterable[SubscriptionOrTenant]) -> None:
+    def _record_non_rate_limit_hits(self, parties: Iterable[SubscriptionOrTenantId]) -> None:
         now = self._clock()
         recent = {id_: until for id_, until in self._limit_hit_until.items() if until > now}
         self._limit_hit_until = recent | dict.fromkeys(
@@ -496,12 +507,12 @@ class HeldLeaseRegistry:
     def _decrement_open_requests(self, claimed: ClaimedDelivery) -> None:
         self._open_requests -= 1
         self.has_eased |= claimed.subscription_id in self._subscriptions_at_limit
-        _decrement_or_remove(self._requests_by_subscription, claimed.subscription_id)
+        _decrement_and_drop_if_zero(self._requests_by_subscription, claimed.subscription_id)
         if claimed.tenant is not None:
-            _decrement_or_remove(self._requests_by_tenant, claimed.tenant)
+            _decrement_and_drop_if_zero(self._requests_by_tenant, claimed.tenant)
 
 
-def _decrement_or_remove(counts: Counter[_KeyT], key: _KeyT) -> None:
+def _decrement_and_drop_if_zero(counts: Counter[_KeyT], key: _KeyT) -> None:
     if remaining := counts.pop(key) - 1:
         counts[key] = remaining
 
@@ -529,7 +540,7 @@ class AdaptiveConcurrencyLimits:
         self._failing: OrderedDict[UUID, _AdaptiveConcurrencyLimit] = OrderedDict()
         # The recently used shares that have grown above the initial share, oldest first.
         self._grown_shares: dict[UUID, int] = {}
-        self.first = min(INITIAL_CONCURRENCY, maximum)
+        self.first = min(INITIAL_SUBSCRIPTION_SHARE, maximum)
 
     def record_success(self, subscription_id: UUID) -> int:
         """Raise a subscription's share by one slot after a success, and return the new share."""
@@ -553,7 +564,7 @@ class AdaptiveConcurrencyLimits:
         self._failing.move_to_end(subscription_id)
         self._cache_limit_if_raised(subscription_id, limit.share)
 
-    def share_of(self, subscription_id: UUID) -> int:
+    def share_of_subscription(self, subscription_id: UUID) -> int:
         """Return a subscription's share, regardless of the slots that other subscriptions use."""
         limit = self._limits.get(subscription_id)
         return self.first if limit is None else min(self._max_share, limit.share)
@@ -568,7 +579,9 @@ class AdaptiveConcurrencyLimits:
             id_: limit.share for id_, limit in self._failing.items() if limit.share < self.first
         }
         shares |= {
-            id_: share for id_ in open_requests if (share := self.share_of(id_)) > self.first
+            id_: share
+            for id_ in open_requests
+            if (share := self.share_of_subscription(id_)) > self.first
         }
         shares |= self._grown_shares
         timed_out_ids = self._timed_out_ids_in_fair_order()
@@ -591,7 +604,7 @@ class AdaptiveConcurrencyLimits:
         return [
             id_
             for id_, count in open_requests.items()
-            if count >= self.share_of(id_) or id_ in self._failing
+            if count >= self.share_of_subscription(id_) or id_ in self._failing
         ]
 
     def _cache_limit_if_raised(self, subscription_id: UUID, share: int) -> None:
@@ -602,7 +615,7 @@ class AdaptiveConcurrencyLimits:
             )
 
     def _timed_out_ids_in_fair_order(self) -> list[UUID]:
-        by_party: dict[SubscriptionOrTenant, list[UUID]] = {}
+        by_party: dict[SubscriptionOrTenantId, list[UUID]] = {}
         for id_, limit in self._failing.items():
             if limit.is_slow:
                 by_party.setdefault(limit.tenant or id_, []).append(id_)

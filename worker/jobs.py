@@ -9,9 +9,12 @@ from typing import Final
 import psycopg
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.installation.environment import MISMATCH_ADVICE, explain_mismatch
+from fencepost.store.installation.environment import (
+    ENVIRONMENT_MISMATCH_ADVICE,
+    explain_environment_mismatch,
+)
 from fencepost.store.sending.refused_rows import first_line_of_error
-from fencepost.worker.loop import Step
+from fencepost.worker.loop import StepFunction
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +24,7 @@ FAILURES_TO_MARK_JOB_FAILING: Final = 3
 _PAUSED_JOB_POLL_SECONDS: Final = 1.0
 
 
-class JobSupervisor:
+class BackgroundJobSupervisor:
     """Tracks which of a worker's jobs keep failing, and pauses jobs in the wrong environment."""
 
     def __init__(self, environment: str) -> None:
@@ -33,15 +36,19 @@ class JobSupervisor:
 
     def pause_if_wrong_environment(self, names: Sequence[str]) -> None:
         """Put all jobs on hold unless the database lists this worker's environment in ``names``."""
-        hold = None if self._environment in names else explain_mismatch(self._environment, names)
+        hold = (
+            None
+            if self._environment in names
+            else explain_environment_mismatch(self._environment, names)
+        )
         if hold and hold != self.hold:
-            log.error("worker.held reason=%r advice=%r", hold, MISMATCH_ADVICE)
+            log.error("worker.held reason=%r advice=%r", hold, ENVIRONMENT_MISMATCH_ADVICE)
             self.failing.clear()  # jobs on hold do not run, so they could never clear their errors
         elif self.hold and not hold:
             log.info("worker.released")
         self.hold = hold
 
-    def track_failures(self, name: str, step: Step) -> Step:
+    def track_failures(self, name: str, step: StepFunction) -> StepFunction:
         """Wrap a step to count its failures. A database outage does not count."""
         failures = 0
 
@@ -62,7 +69,7 @@ class JobSupervisor:
 
         return tracked_step
 
-    def make_supervised_step(self, name: str, step: Step) -> Step:
+    def make_supervised_step(self, name: str, step: StepFunction) -> StepFunction:
         """Wrap a step to count its failures, and to skip it while jobs are on hold."""
         tracked_step = self.track_failures(name, step)
         return lambda: _PAUSED_JOB_POLL_SECONDS if self.hold else tracked_step()

@@ -24,12 +24,12 @@ from fencepost.store.connections import (
     DatabaseRole,
     connect,
     force_index_scans,
-    is_outage,
+    is_database_outage,
 )
 
 log = logging.getLogger(__name__)
 
-Step = Callable[[], float]
+StepFunction = Callable[[], float]
 
 FIRST_BACKOFF_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 10.0
@@ -47,7 +47,7 @@ ERRORS_NEEDING_RECONNECT = (
 """Errors that only a reconnect can fix."""
 
 
-def backoff_seconds(
+def jittered_backoff_seconds(
     failures: int, rng: random.Random, *, max_seconds: float = MAX_BACKOFF_SECONDS
 ) -> float:
     """Return the jittered backoff in seconds after one or more consecutive failures."""
@@ -55,7 +55,7 @@ def backoff_seconds(
     return min(max_seconds, exponential) * rng.uniform(0.5, 1)
 
 
-class Loop:
+class StepLoopThread:
     """A thread that calls a step until it is stopped.
 
     A failing step is retried with backoff, so neither an outage nor a bug stops the worker.
@@ -64,7 +64,7 @@ class Loop:
     def __init__(
         self,
         name: str,
-        step: Step,
+        step: StepFunction,
         *,
         rng: random.Random,
         longest_pause: float = MAX_BACKOFF_SECONDS,
@@ -116,7 +116,9 @@ class Loop:
                 pause = self.listen(self._step())
             except Exception as error:  # noqa: BLE001 - a failing step must not stop the worker
                 failures += 1
-                pause = backoff_seconds(failures, self._rng, max_seconds=self._longest_pause)
+                pause = jittered_backoff_seconds(
+                    failures, self._rng, max_seconds=self._longest_pause
+                )
                 self._log_step_failure(error, failures, pause)
             else:
                 if failures:
@@ -146,7 +148,7 @@ class RoundRobinSteps:
     Errors propagate to the loop, but a failing step does not starve the others.
     """
 
-    def __init__(self, *steps: Step, clock: Callable[[], float]) -> None:
+    def __init__(self, *steps: StepFunction, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._due_at = dict.fromkeys(steps, -math.inf)
 
@@ -210,7 +212,7 @@ class ReconnectingDbConnection:
                 force_index_scans(conn)
             yield conn
         except psycopg.Error as error:
-            if conn.closed or conn.broken or is_outage(error):
+            if conn.closed or conn.broken or is_database_outage(error):
                 conn.close()
                 text = " ".join(str(error).split())
                 raise DatabaseUnavailableError(f"The database went away: {text}") from error

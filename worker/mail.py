@@ -55,7 +55,7 @@ class SendMailStep:
                 return 0
         settings = self._settings
         domain = settings.mail_from.rpartition("@")[2]
-        failure = smtp.send(
+        failure = smtp.send_email(
             settings.smtp_url or "", compose_email(queued_mail, settings), domain=domain
         )
         error, is_final = failure or (None, True)

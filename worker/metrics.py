@@ -42,7 +42,7 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
             log.error("metrics.request_failed", exc_info=error)
 
 
-class _IPv6Server(_MetricsServer):
+class _IPv6MetricsServer(_MetricsServer):
     address_family = socket.AF_INET6
 
 
@@ -73,7 +73,7 @@ def start_metrics_server(host: str, port: int, *, is_healthy: Callable[[], bool]
         return [b"not found\n"]
 
     try:
-        server_class = _IPv6Server if ":" in host else _MetricsServer
+        server_class = _IPv6MetricsServer if ":" in host else _MetricsServer
         server = make_server(host, port, wsgi_app, server_class, _SilentRequestHandler)
     except OSError as error:
         raise SettingsError(

@@ -31,9 +31,9 @@ from fencepost.events import type_test_event_is_sent_as
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
-from fencepost.subscriptions.request import user_agent
+from fencepost.subscriptions.request import effective_user_agent
 from fencepost.worker.in_flight import HeldLeaseRegistry
-from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, release_settlement
+from fencepost.worker.prepare import MAX_CACHED_ENDPOINTS, PreparedDelivery, settlement_for_release
 from fencepost.worker.send import client_certificate_and_key
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.call import MAX_RESPONSE_BODY_READ_BYTES, RequestKeepingLongResponse
@@ -99,12 +99,12 @@ _NO_RESPONSE_TEXT_BY_ERROR: Final[Mapping[ErrorClass | None, str]] = {
 }
 
 
-class NoTokenError(Exception):
+class TokenNotIssuedError(Exception):
     """The token server issued no token. The message is safe to store."""
 
 
 @dataclass(slots=True)
-class _TokenState:
+class _TokenCacheEntry:
     """The cached token and retry state for one set of credentials. Times are monotonic."""
 
     header: tuple[str, str] = field(default=("", ""), repr=False)
@@ -141,7 +141,7 @@ class TokenCache:
         self._in_flight = in_flight
         self._on_answer = on_answer
         self._clock = clock
-        self._token_states: dict[object, _TokenState] = {}  # least recently used first
+        self._token_states: dict[object, _TokenCacheEntry] = {}  # least recently used first
         # The lock is reentrant, because a closed transport may call back in the calling thread.
         self._lock = threading.RLock()
         # The deliveries that wait for a token, each with the time at which it began to wait.
@@ -183,7 +183,7 @@ class TokenCache:
         """Release the waiting deliveries, because the worker is stopping."""
         waiting = self.waiting
         self.waiting = []
-        return [release_settlement(delivery.claimed, "draining") for delivery, _ in waiting]
+        return [settlement_for_release(delivery.claimed, "draining") for delivery, _ in waiting]
 
     def record_missing_or_rejected(self, delivery: PreparedDelivery) -> timedelta:
         """Record that an attempt's token was missing or rejected. Return the wait for a new one.
@@ -204,7 +204,7 @@ class TokenCache:
             wait = state.usable_until - now
             return timedelta(seconds=wait if 0 < wait <= MAX_TOKEN_RETRY_SECONDS else 0)
 
-    def _mark_token_rejected(self, state: _TokenState, now: float) -> None:
+    def _mark_token_rejected(self, state: _TokenCacheEntry, now: float) -> None:
         if now - state.issued_at > LIKELY_EXPIRY_AGE_SECONDS:
             state.kept_for = 0
         state.usable_until = min(state.usable_until, max(now, state.issued_at + state.kept_for))
@@ -217,7 +217,7 @@ class TokenCache:
             max(MIN_REJECTED_TOKEN_USE_SECONDS, 2 * state.kept_for),
         )
 
-    def _token_state_for(self, delivery: PreparedDelivery) -> _TokenState:
+    def _token_state_for(self, delivery: PreparedDelivery) -> _TokenCacheEntry:
         endpoint = delivery.endpoint
         authority = endpoint.sealed.certificate_authority and _token_server_ca(delivery)
         key = (
@@ -227,7 +227,7 @@ class TokenCache:
             endpoint.sealed.deadline_seconds,
             delivery.claimed.tenant,
         )
-        state = self._token_states.get(key, _TokenState())
+        state = self._token_states.get(key, _TokenCacheEntry())
         put_with_eviction(self._token_states, key, state, limit=MAX_CACHED_ENDPOINTS)
         return state
 
@@ -246,7 +246,7 @@ class TokenCache:
         self.waiting.append((delivery, min(since, now)))
 
     def _request_token_if_due(
-        self, delivery: PreparedDelivery, state: _TokenState, now: float
+        self, delivery: PreparedDelivery, state: _TokenCacheEntry, now: float
     ) -> None:
         if state.is_asking:
             return
@@ -265,7 +265,7 @@ class TokenCache:
     def _on_token_response(
         self,
         delivery: PreparedDelivery,
-        state: _TokenState,
+        state: _TokenCacheEntry,
         requested_at: float,
         _request: OutgoingRequest,
         reply: AttemptResult,
@@ -277,7 +277,7 @@ class TokenCache:
                 token, lifetime = parse_token_response(
                     reply, cast("OAuth2Client", delivery.endpoint.oauth2)
                 )
-            except NoTokenError as error:
+            except TokenNotIssuedError as error:
                 failure = _result_for_missing_token(reply, str(error))
                 if state.failure is None or state.failure.detail != failure.detail:
                     id_ = delivery.claimed.subscription_id
@@ -334,7 +334,7 @@ def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResu
     detail = {"cause": reply.status or reply.error}
     # Tenants see only this summary, because the full message may name addresses.
     if reply.status is None:
-        detail["summary"] = _describe_no_response(reply)
+        detail["summary"] = _describe_no_token_response(reply)
     else:
         detail["code"] = FailureSubcategory.TOKEN_REFUSED
     return AttemptResult(
@@ -361,12 +361,12 @@ def build_token_request(delivery: PreparedDelivery) -> OutgoingRequest:
     headers = {
         "Content-Type": "application/x-www-form-urlencoded",
         "Accept": "application/json",
-        "User-Agent": user_agent(sealed, delivery.endpoint.conventions),
+        "User-Agent": effective_user_agent(sealed, delivery.endpoint.conventions),
     }
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
-        headers["Authorization"] = f"Basic {_basic_credentials(client)}"
+        headers["Authorization"] = f"Basic {_encode_basic_auth(client)}"
     return RequestKeepingLongResponse(
         # Pass a dummy lease, so that losing a delivery's lease does not abort the token request.
         Lease(sealed.id, "", 0),
@@ -391,37 +391,39 @@ def _token_server_ca(delivery: PreparedDelivery) -> str | None:
     return endpoint.sealed.certificate_authority if len(set(hosts)) == 1 else None
 
 
-def _basic_credentials(client: OAuth2Client) -> str:
+def _encode_basic_auth(client: OAuth2Client) -> str:
     pair = f"{quote(client.client_id, safe='')}:{quote(client.client_secret, safe='')}"
     return base64.b64encode(pair.encode()).decode()
 
 
-def _describe_no_response(reply: AttemptResult) -> str:
+def _describe_no_token_response(reply: AttemptResult) -> str:
     return f"the token server {_NO_RESPONSE_TEXT_BY_ERROR.get(reply.error, 'gave no HTTP answer')}"
 
 
 def parse_token_response(reply: AttemptResult, client: OAuth2Client) -> tuple[str, float]:
-    """Return the access token and its life in seconds, or raise NoTokenError."""
+    """Return the access token and its life in seconds, or raise TokenNotIssuedError."""
     if reply.status is None:
-        raise NoTokenError(f"{_describe_no_response(reply)}: {reply.message}")
+        raise TokenNotIssuedError(f"{_describe_no_token_response(reply)}: {reply.message}")
     fields: Any = None
     with suppress(ValueError, RecursionError):
         fields = json.loads(reply.body)
     message_prefix = f"the token server answered {reply.status}"
     if isinstance(fields, dict) and "access_token" not in fields and "error" in fields:
-        raise NoTokenError(f"{message_prefix} {_format_oauth_error(fields, client)}")
+        raise TokenNotIssuedError(f"{message_prefix} {_format_oauth_error(fields, client)}")
     if reply.status not in SUCCESS_STATUSES:
-        raise NoTokenError(message_prefix)
+        raise TokenNotIssuedError(message_prefix)
     if not isinstance(fields, dict):
         too_long = f"more than {MAX_RESPONSE_BODY_READ_BYTES // 1024} KiB"
         problem = too_long if len(reply.body) >= MAX_RESPONSE_BODY_READ_BYTES else "no JSON object"
-        raise NoTokenError(f"{message_prefix} with {problem}; {reply.message or 'check token_url'}")
+        raise TokenNotIssuedError(
+            f"{message_prefix} with {problem}; {reply.message or 'check token_url'}"
+        )
     token = fields.get("access_token")
     if not isinstance(token, str) or not _ACCESS_TOKEN_PATTERN.fullmatch(token):
-        raise NoTokenError(f"{message_prefix} without an access_token that fits in a header")
+        raise TokenNotIssuedError(f"{message_prefix} without an access_token that fits in a header")
     kind = str(fields.get("token_type")).lower()
     if kind in _NON_BEARER_TOKEN_TYPES:
-        raise NoTokenError(
+        raise TokenNotIssuedError(
             f"{message_prefix} with the token_type {kind}, but only Bearer is supported"
         )
     with suppress(TypeError, ValueError, OverflowError):
@@ -435,21 +437,21 @@ def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
     """Return ``(error): error_description``, omitting either part if it echoes the secret."""
     code = str(fields["error"])
     description = fields.get("error_description")
-    if not _ERROR_CODE_PATTERN.fullmatch(code) or _reveals_secret(code, client):
+    if not _ERROR_CODE_PATTERN.fullmatch(code) or _contains_client_secret_part(code, client):
         code = "an error"
     if not isinstance(description, str):
         return f"({code})"
     description = " ".join(description.split())
-    if not description or _reveals_secret(description, client):
+    if not description or _contains_client_secret_part(description, client):
         return f"({code})"
     return f"({code}): {escape_and_truncate(description, limit=_MAX_ERROR_DESCRIPTION_LENGTH)}"
 
 
-def _reveals_secret(text: str, client: OAuth2Client) -> bool:
+def _contains_client_secret_part(text: str, client: OAuth2Client) -> bool:
     """Return whether a text has a piece of the secret, in any form in which it was sent."""
     secret = client.client_secret
     visible_text = text[: _MAX_ERROR_DESCRIPTION_LENGTH + _MIN_LEAKED_SECRET_LENGTH]
-    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _basic_credentials(client)
+    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _encode_basic_auth(client)
     return any(
         form[at : at + _MIN_LEAKED_SECRET_LENGTH] in visible_text
         for form in forms

@@ -10,8 +10,8 @@ from typing import Final
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.expressions.sandbox import (
+    CPU_LIMIT_EXCEEDED_RESULT,
     OUT_OF_MEMORY_RESULT,
-    TOO_SLOW_RESULT,
     EvaluationFailed,
     EvaluationJob,
     EvaluationPostponed,
@@ -33,7 +33,7 @@ SECOND_TRY_CPU_LIMIT_SECONDS = 3.0
 Second tries run only when no other event waits.
 """
 
-BATCH_SIZE: Final = 50
+EVENTS_PER_CHECK_BATCH: Final = 50
 IDLE_POLL_SECONDS: Final = 60.0
 """How often to poll for checks that other workers queued. A local fan-out ends the wait early."""
 
@@ -79,7 +79,7 @@ class PayloadSchemaCheckStep:
         checked = []
         slow_event_ids = []
         for (event, _), (result, _) in zip(self._claimed_events, results, strict=False):
-            if result is TOO_SLOW_RESULT and not self._is_second_try:
+            if result is CPU_LIMIT_EXCEEDED_RESULT and not self._is_second_try:
                 slow_event_ids.append(event.id)
             # Postponed checks stay queued and are retried.
             elif not isinstance(result, EvaluationPostponed):
@@ -93,7 +93,9 @@ class PayloadSchemaCheckStep:
     def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
         with self._db.borrow() as conn:
-            events = payload_checks.claim_unchecked_events(conn, BATCH_SIZE, is_slow=False)
+            events = payload_checks.claim_unchecked_events(
+                conn, EVENTS_PER_CHECK_BATCH, is_slow=False
+            )
             self._is_second_try = not events
             if not events:
                 events = payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
@@ -129,13 +131,13 @@ class PayloadSchemaCheckStep:
     def _store_check_results(self, checked: list[tuple[UncheckedEvent, str | None]]) -> None:
         if checked:
             with self._db.borrow() as conn:
-                payload_checks.record_check_results(conn, checked)
+                payload_checks.finish_payload_checks(conn, checked)
         if findings := [(event.id, finding) for event, finding in checked if finding]:
             log.warning("schema.findings count=%d event=%s first=%r", len(findings), *findings[0])
 
 
 def _describe_check_failure(result: EvaluationResult) -> str | None:
-    if result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT):
+    if result in (CPU_LIMIT_EXCEEDED_RESULT, OUT_OF_MEMORY_RESULT):
         return "not checked: it took too much time or memory"
     if isinstance(result, EvaluationFailed):
         return f"not checked: {result.message}"

@@ -15,7 +15,7 @@ from fencepost.store.sending.leases import (
     ClaimedDelivery,
     SealedEndpoint,
     SealedPayload,
-    read_payloads,
+    read_sealed_payloads,
 )
 from fencepost.worker.in_flight import HeldLeaseRegistry
 
@@ -27,7 +27,7 @@ MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class _DeliveryMemoryNeed:
+class _DeliveryNeedingMemory:
     claimed: ClaimedDelivery
     size: int
     # The delivery also holds a transformed body, which is assumed to be as large as the payload.
@@ -54,8 +54,8 @@ class PayloadMemoryBudget:
         self._used_bytes = 0
         self._used_bytes_by_tenant: Counter[str | None] = Counter()
         self._shared_payloads: dict[UUID, _RefCountedPayload] = {}
-        self._reservations: dict[Lease, _DeliveryMemoryNeed] = {}
-        self.waiting: dict[Lease, _DeliveryMemoryNeed] = {}
+        self._reservations: dict[Lease, _DeliveryNeedingMemory] = {}
+        self.waiting: dict[Lease, _DeliveryNeedingMemory] = {}
 
     def reserve_and_load_payloads(
         self,
@@ -78,7 +78,7 @@ class PayloadMemoryBudget:
             endpoint = endpoints.get(claimed.subscription_id)
             size = large_sizes.get(claimed.event_id)
             if size and endpoint and claimed.lease not in self._reservations:
-                request = _DeliveryMemoryNeed(claimed, size, endpoint.keeps_bodies)
+                request = _DeliveryNeedingMemory(claimed, size, endpoint.keeps_bodies)
                 if not self._try_reserve_memory(request):
                     self.waiting[claimed.lease] = request
                     continue
@@ -98,7 +98,7 @@ class PayloadMemoryBudget:
         wanted = {claimed.event_id for claimed in admitted} & copies.keys()
         unread = {id_ for id_ in wanted if not copies[id_].payload and payloads[id_].sealed is None}
         for part in _batch_ids_by_size({id_: large[id_] for id_ in unread}):
-            payloads |= read_payloads(conn, part)
+            payloads |= read_sealed_payloads(conn, part)
         for id_ in wanted:
             copy = copies[id_]
             copy.payload = copy.payload or payloads[id_]
@@ -128,7 +128,7 @@ class PayloadMemoryBudget:
         self.waiting = {}
         return [request.claimed for request in waiting.values()]
 
-    def _try_reserve_memory(self, request: _DeliveryMemoryNeed) -> bool:
+    def _try_reserve_memory(self, request: _DeliveryNeedingMemory) -> bool:
         """Reserve a delivery's bytes, and return whether they fit.
 
         A payload that exceeds the whole budget fits when nothing else is reserved.

@@ -22,7 +22,7 @@ from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
 from fencepost.store.configuration.event_types import read_display_labels
 from fencepost.store.configuration.subscriptions import (
-    unseal_certificate,
+    unseal_client_certificate,
     unseal_headers,
     unseal_oauth2,
 )
@@ -37,11 +37,11 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.refused_rows import transient_retry_delay
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions import chat, templates
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.credentials import ClientCertificate, OAuth2Client
-from fencepost.subscriptions.headers import check_headers
-from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import SCHEMES, SignatureFormat
+from fencepost.subscriptions.headers import check_custom_headers
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.signing import SIGNATURE_SCHEMES, SignatureFormat
 from fencepost.subscriptions.urls import check_url
 
 log = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ class DecryptedEndpoint:
     secrets: tuple[str, ...] = field(repr=False)
     oauth2: OAuth2Client | None = None
     certificate: ClientCertificate | None = None
-    conventions: Conventions = DEFAULT_CONVENTIONS
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS
     signature: SignatureFormat = field(init=False)
     sends_secret: bool = field(init=False)
 
@@ -117,7 +117,7 @@ def unsendable_settlement(
     )
 
 
-def release_settlement(
+def settlement_for_release(
     claimed: ClaimedDelivery,
     reason: str,
     message: str | None = None,
@@ -137,7 +137,7 @@ def release_settlement(
 def release_after_lock_timeout(claimed: ClaimedDelivery) -> LeaseOutcome:
     """Return the release of a delivery whose statement gave up waiting for a lock."""
     leases_without_attempt = claimed.lease.fencing_token - claimed.attempt_count
-    return release_settlement(
+    return settlement_for_release(
         claimed, "locked", delay=transient_retry_delay(leases_without_attempt)
     )
 
@@ -220,7 +220,7 @@ class DeliveryPreparer:
                 )
             except Exception:  # one bad row must not fail the batch
                 log.exception("delivery.unprepared delivery=%s", claimed.lease.delivery_id)
-                prepared = release_settlement(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
+                prepared = settlement_for_release(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
             if isinstance(prepared, PreparedDelivery):
                 ready.append(prepared)
             else:
@@ -253,7 +253,7 @@ class DeliveryPreparer:
             # The delivery's row is missing if a database crash has undone its fan-out. Release it
             # anyway: fencing will refuse that write.
             if id_ not in contexts:
-                settlements[delivery.claimed.lease] = release_settlement(
+                settlements[delivery.claimed.lease] = settlement_for_release(
                     delivery.claimed, "unsupported"
                 )
                 continue
@@ -312,7 +312,7 @@ class DeliveryPreparer:
             except (KeyUnavailableError, UndecryptableError) as error:
                 settlements[claimed.lease] = self._settlement_for_decryption_error(claimed, error)
                 continue
-            delivery.header_parts = templates.placeholder_values(
+            delivery.header_parts = templates.used_placeholder_values(
                 lines,
                 event_id=claimed.event_id,
                 event_type=event_type_as_sent(delivery),
@@ -352,9 +352,9 @@ class DeliveryPreparer:
             stored = refs.get(claimed.event_id) if _needs_event_references(delivery) else None
             is_retry = claimed.first_attempt_at is not None
             try:
-                subject = self._expression_input(delivery, event, stored)
+                subject = self._build_expression_input(delivery, event, stored)
                 if is_retry and event.sealed is not None:
-                    delivery.body = bodies.decrypt_body(
+                    delivery.body = bodies.decrypt_transformed_body(
                         self._keyring, event.delivery_id, event.sealed
                     )
                     delivery.content_type = event.content_type
@@ -368,7 +368,7 @@ class DeliveryPreparer:
             if is_retry:
                 continue
             if sealed.transform:
-                text = chat.expand_transform_template(sealed.transform)
+                text = chat.resolve_transform_expression(sealed.transform)
                 content_type = sealed.transform_content_type
                 delivery.jobs.append(
                     EvaluationJob("transform", text, subject, claimed.tenant, content_type)
@@ -379,7 +379,7 @@ class DeliveryPreparer:
             bodies.delete_transformed_bodies(conn, stale_body_ids)
         return settlements
 
-    def _expression_input(
+    def _build_expression_input(
         self,
         delivery: PreparedDelivery,
         event: bodies.DeliveryExpressionInput,
@@ -402,7 +402,7 @@ class DeliveryPreparer:
     ) -> LeaseOutcome:
         message = str(error)
         if isinstance(error, KeyUnavailableError):
-            return release_settlement(
+            return settlement_for_release(
                 claimed,
                 KEY_UNAVAILABLE_REASON,
                 message,
@@ -433,16 +433,16 @@ class DeliveryPreparer:
                 claimed, ErrorClass.PAYLOAD_ERASED, "the payload was erased"
             )
         if sealed.is_paused:
-            return release_settlement(claimed, "paused")
+            return settlement_for_release(claimed, "paused")
         if sealed.is_tenant_paused:
-            return release_settlement(claimed, "tenant_paused")
+            return settlement_for_release(claimed, "tenant_paused")
         # Claims skip subscriptions that need a newer worker, but an edit may follow the claim.
         if sealed.needs_revision and sealed.needs_revision > head_revision():
-            return release_settlement(
+            return settlement_for_release(
                 claimed, "unsupported", "one of its options needs a newer worker"
             )
-        if sealed.signature_scheme not in SCHEMES:
-            return release_settlement(
+        if sealed.signature_scheme not in SIGNATURE_SCHEMES:
+            return settlement_for_release(
                 claimed, "unsupported", f"signature scheme {sealed.signature_scheme}"
             )
         try:
@@ -468,23 +468,25 @@ class DeliveryPreparer:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
         id_ = str(sealed.id)
-        url = ring.unseal(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
+        url = ring.unseal_with_context(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
-        OPTIONS["http_method"].validate_or_default_if_none(sealed.http_method)
+        OPTIONS_BY_NAME["http_method"].validate_or_default_if_none(sealed.http_method)
         templates.check_templates(sealed.header_templates)
         headers: dict[str, str] = {}
         if sealed.headers_sealed is not None:
             headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
-            check_headers(headers, reserved_names=sealed.signature_format.header_names)
+            check_custom_headers(headers, reserved_names=sealed.signature_format.header_names)
         secrets = tuple(
-            ring.unseal(secret, context=("signing-secret", id_, str(secret_id))).decode()
+            ring.unseal_with_context(
+                secret, context=("signing-secret", id_, str(secret_id))
+            ).decode()
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
         )
         oauth2 = certificate = None
         if sealed.oauth2_sealed is not None:
             oauth2 = unseal_oauth2(ring, sealed.id, sealed.oauth2_sealed)
         if sealed.certificate_sealed is not None:
-            certificate = unseal_certificate(ring, sealed.id, sealed.certificate_sealed)
+            certificate = unseal_client_certificate(ring, sealed.id, sealed.certificate_sealed)
         endpoint = DecryptedEndpoint(
             sealed, url, tuple(headers.items()), secrets, oauth2, certificate, self._conventions
         )

@@ -19,27 +19,27 @@ from fencepost.deliveries.retry import (
     RetryPolicy,
     SuccessCriteria,
     classify_attempt_result,
+    format_status_with_phrase,
     parse_retry_after,
-    status_with_phrase,
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import trace_id, type_test_event_is_sent_as
+from fencepost.events import extract_trace_id, type_test_event_is_sent_as
 from fencepost.logs import LogLineBatch
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.sending.leases import AttemptStartResult, SealedEndpoint
 from fencepost.store.sending.settlements import LeaseOutcome
-from fencepost.store.sending.workers import SlowdownCause
+from fencepost.store.sending.workers import EndpointSlowdownCause
 from fencepost.subscriptions import chat, templates
-from fencepost.subscriptions.request import request_headers
+from fencepost.subscriptions.request import build_request_headers
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.prepare import (
     DecryptedEndpoint,
     KeyOrProxyOutageBackoff,
     PreparedDelivery,
-    release_settlement,
+    settlement_for_release,
 )
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.call import RequestKeepingLongResponse
@@ -87,7 +87,7 @@ def build_signed_request(
     sealed = endpoint.sealed
     custom = endpoint.headers
     if sealed.header_templates:
-        signer = templates.SigningInputs(endpoint.secrets, prepared.body)
+        signer = templates.SigningSecretsAndBody(endpoint.secrets, prepared.body)
         values = prepared.header_parts or {}
         template_headers = templates.render_headers(
             sealed.header_templates, values, timestamp=timestamp, signer=signer
@@ -102,7 +102,7 @@ def build_signed_request(
     return request_class(
         lease=claimed.lease,
         url=chat.with_discord_wait_param(endpoint.url) if wants_confirmation else endpoint.url,
-        headers=request_headers(
+        headers=build_request_headers(
             sealed,
             endpoint.conventions,
             content_type=prepared.content_type,
@@ -174,7 +174,7 @@ def outcome_of_unsent_attempt(prepared: PreparedDelivery, reason: str) -> LeaseO
     )
 
 
-class Sender:
+class DeliverySender:
     """Passes requests to the transport and their outcomes to the settle step.
 
     Args:
@@ -239,9 +239,11 @@ class Sender:
         self._in_flight.free_slot_of_lease(claimed.lease)
         if attempted.is_locked:
             # Release the delivery with no delay: writing the release waits for the lock anyway.
-            self._settle(release_settlement(claimed, "locked", delay=timedelta()))
+            self._settle(settlement_for_release(claimed, "locked", delay=timedelta()))
         else:
-            self._settle(release_settlement(claimed, "refused", delay=REFUSED_DB_WRITE_RETRY_DELAY))
+            self._settle(
+                settlement_for_release(claimed, "refused", delay=REFUSED_DB_WRITE_RETRY_DELAY)
+            )
         self._on_slot_freed()
 
     def _on_attempt_result(self, sent: SentAttemptContext, reply: AttemptResult) -> None:
@@ -288,7 +290,7 @@ class Sender:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
         if settlement.error is None:
-            self._in_flight.adapt_concurrency(
+            self._in_flight.adapt_subscription_share(
                 claimed.subscription_id, None, latency_ms=settlement.latency_ms
             )
             return
@@ -303,8 +305,12 @@ class Sender:
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
             error = ErrorClass.TIMEOUT if timed_out else settlement.error
-            failure = SlowdownCause(error, settlement.status, settlement.reason == "retry_after")
-        self._in_flight.adapt_concurrency(claimed.subscription_id, failure, tenant=claimed.tenant)
+            failure = EndpointSlowdownCause(
+                error, settlement.status, settlement.reason == "retry_after"
+            )
+        self._in_flight.adapt_subscription_share(
+            claimed.subscription_id, failure, tenant=claimed.tenant
+        )
 
     def _attach_sealed_response(
         self, sent: SentAttemptContext, reply: AttemptResult, settlement: LeaseOutcome
@@ -326,7 +332,7 @@ def decide_attempt_outcome(
     """Decide an attempt's outcome from the response and the remaining attempts."""
     claimed = sent.prepared.claimed
     sealed = sent.prepared.endpoint.sealed
-    success = _success_criteria(sealed)
+    success = _endpoint_success_criteria(sealed)
     if success is None and reply.status in SUCCESS_STATUSES:
         return _delivered_settlement(claimed.lease, reply)
     token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
@@ -339,7 +345,7 @@ def decide_attempt_outcome(
     )
     if outcome.verdict is AttemptVerdict.DELIVERED:
         return _delivered_settlement(claimed.lease, reply)
-    cause, delay, reason = _retry_decision(sent, reply, outcome, rng)
+    cause, delay, reason = _decide_retry_or_dead_letter(sent, reply, outcome, rng)
     return LeaseOutcome(
         lease=claimed.lease,
         state=State.ATTEMPTED,
@@ -349,7 +355,7 @@ def decide_attempt_outcome(
         latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
-        detail=_failure_detail(reply, outcome.message),
+        detail=_failed_attempt_detail(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
         pauses=outcome.pauses and not type_test_event_is_sent_as(claimed.event_type),
@@ -357,7 +363,7 @@ def decide_attempt_outcome(
     )
 
 
-def _success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:
+def _endpoint_success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:
     if sealed.success_text or sealed.failure_text:
         return SuccessCriteria(sealed.success_statuses, sealed.success_text, sealed.failure_text)
     if sealed.transform in chat.BODY_TEMPLATES:
@@ -365,14 +371,14 @@ def _success_criteria(sealed: SealedEndpoint) -> SuccessCriteria | None:
     return SuccessCriteria(sealed.success_statuses) if sealed.success_statuses else None
 
 
-def _failure_detail(reply: AttemptResult, message: str | None) -> Mapping[str, object]:
+def _failed_attempt_detail(reply: AttemptResult, message: str | None) -> Mapping[str, object]:
     """Return a failed response's details, marked with what a tenant may see.
 
     A tenant sees the status, but not a redirect's target or what else was wrong with the response.
     """
     if reply.status is None:
         return reply.detail
-    summary = status_with_phrase(reply.status)
+    summary = format_status_with_phrase(reply.status)
     if message == summary:
         return {**reply.detail, "code": FailureSubcategory.STATUS}
     return {**reply.detail, "summary": summary}
@@ -401,7 +407,7 @@ def internal_error_settlement(sent: SentAttemptContext, reply: AttemptResult) ->
     )
 
 
-def _retry_decision(
+def _decide_retry_or_dead_letter(
     sent: SentAttemptContext, reply: AttemptResult, outcome: ClassifiedAttempt, rng: random.Random
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is AttemptVerdict.REJECT:
@@ -436,7 +442,7 @@ def _retry_decision(
     return Cause.RETRY, delay, reason
 
 
-class AttemptLog:
+class AttemptLogBuffer:
     """Buffers one log line per attempt, and logs them as one record because records are costly."""
 
     def __init__(self) -> None:
@@ -460,7 +466,7 @@ class AttemptLog:
                 settlement.error,
                 settlement.latency_ms,
                 settlement.was_aborted,
-                traceparent and trace_id(traceparent),
+                traceparent and extract_trace_id(traceparent),
             )
         )
 

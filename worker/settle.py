@@ -18,7 +18,7 @@ from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
 from fencepost.store.sending.refused_rows import (
     is_transient_error,
-    record_refused_rows,
+    record_database_refusals,
     transient_retry_delay,
     write_batch_bisecting,
 )
@@ -117,7 +117,7 @@ class OutcomeWriter:
             self._on_taken()
         if self._batch:
             try:
-                self._write(self._batch)
+                self._write_outcome_batch(self._batch)
             finally:
                 self.is_well = not self._batch
         if self._deferred:
@@ -125,7 +125,7 @@ class OutcomeWriter:
             if due := [
                 deferred.item for deferred in self._deferred.values() if deferred.retry_at <= now
             ]:
-                self._write(due[:MAX_BATCH_SIZE])
+                self._write_outcome_batch(due[:MAX_BATCH_SIZE])
         if self._subscriptions_to_pause:
             with self._db.borrow() as conn:
                 self._subscriptions_to_pause = pause_after_410_gone(
@@ -133,7 +133,7 @@ class OutcomeWriter:
                 )
         return 0
 
-    def _write(self, batch: Sequence[LeaseOutcome]) -> None:
+    def _write_outcome_batch(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.borrow() as conn:
             settled, waits = self._write_omitting_bad_responses(conn, batch)
             self._batch = ()
@@ -201,7 +201,7 @@ class OutcomeWriter:
     ) -> tuple[list[OutcomeWriteResult], list[tuple[LeaseOutcome, psycopg.Error]]]:
         write = partial(record_lease_outcomes, conn, worker_id=self._worker_id)
         settled, refused = write_batch_bisecting(conn, batch, write)
-        record_refused_rows(
+        record_database_refusals(
             conn, "settle", {item.lease.delivery_id: error for item, error in refused}
         )
         return settled, refused

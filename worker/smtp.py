@@ -30,14 +30,14 @@ also mean that relaying is denied.
 """
 
 
-class SendFailure(NamedTuple):
+class EmailSendFailure(NamedTuple):
     """Why a message was not sent, and whether the failure is permanent."""
 
     error: str
     is_final: bool = False
 
 
-def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
+def send_email(url: str, message: EmailMessage, *, domain: str) -> EmailSendFailure | None:
     """Send over verified TLS, unless the URL turns that off. ``domain`` is the sender's domain."""
     try:
         _connect_and_send(url, message, ehlo_host_name(domain))
@@ -50,9 +50,11 @@ def send(url: str, message: EmailMessage, *, domain: str) -> SendFailure | None:
             refused.smtp_code, refused.smtp_error, knows_recipient=knows_recipient
         )
     except smtplib.SMTPNotSupportedError as error:
-        return SendFailure(_printable_ascii_error(f"the mail server cannot be used: {error}"))
+        return EmailSendFailure(_printable_ascii_error(f"the mail server cannot be used: {error}"))
     except (OSError, UnicodeError) as fault:
-        return SendFailure(_printable_ascii_error(f"no connection to the mail server: {fault}"))
+        return EmailSendFailure(
+            _printable_ascii_error(f"no connection to the mail server: {fault}")
+        )
     return None
 
 
@@ -83,12 +85,16 @@ def _connect_and_send(url: str, message: EmailMessage, ehlo_name: str) -> None:
             server.quit()
 
 
-def _classify_rejection(code: int, reply: bytes | str, *, knows_recipient: bool) -> SendFailure:
+def _classify_rejection(
+    code: int, reply: bytes | str, *, knows_recipient: bool
+) -> EmailSendFailure:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     enhanced = _ENHANCED_STATUS_PATTERN.match(text)
     is_bad_recipient = enhanced is not None and enhanced[0] in _BAD_RECIPIENT_STATUS_CODES
     is_final = knows_recipient and is_bad_recipient and str(code).startswith("5")
-    return SendFailure(_printable_ascii_error(f"the mail server answered {code} {text}"), is_final)
+    return EmailSendFailure(
+        _printable_ascii_error(f"the mail server answered {code} {text}"), is_final
+    )
 
 
 def _printable_ascii_error(text: str) -> str:

@@ -12,7 +12,7 @@ from fencepost.deliveries.states import Cause
 from fencepost.store.sending.settlements import LeaseOutcome
 
 STALL_CHECK_INTERVAL_SECONDS: Final = 0.5
-STALL_THRESHOLD_SECONDS: Final = 3.0
+MIN_PROCESS_FREEZE_SECONDS: Final = 3.0
 """A longer gap between two calls of the detector means that the process was frozen, not busy."""
 
 
@@ -31,7 +31,7 @@ class ProcessFreezeDetector:
     def __call__(self) -> float:
         """Record a stall if the last call was too long ago. Return the seconds until the next."""
         now = self._clock()
-        if now - self._checked_at > STALL_THRESHOLD_SECONDS:
+        if now - self._checked_at > MIN_PROCESS_FREEZE_SECONDS:
             self._stall_ended_at = now
         self._checked_at = now
         return STALL_CHECK_INTERVAL_SECONDS
@@ -44,7 +44,7 @@ class ProcessFreezeDetector:
         # Also check how long ago the detector last ran: right after a stall, this thread may run
         # before the detector's thread has recorded the stall.
         has_stalled = (
-            now - self._checked_at > STALL_THRESHOLD_SECONDS or self._stall_ended_at >= began_at
+            now - self._checked_at > MIN_PROCESS_FREEZE_SECONDS or self._stall_ended_at >= began_at
         )
         if failure.is_ours or not has_stalled:
             return failure

@@ -17,8 +17,8 @@ from fencepost.store.sending.fanout import FanOutResult
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     SealedEndpoint,
-    read_endpoints,
-    read_payloads,
+    read_endpoints_by_subscription,
+    read_sealed_payloads,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome
@@ -34,9 +34,9 @@ from fencepost.worker.prepare import (
     DeliveryPreparer,
     PreparedDelivery,
     release_after_lock_timeout,
-    release_settlement,
+    settlement_for_release,
 )
-from fencepost.worker.send import Sender, outcome_of_unsent_attempt
+from fencepost.worker.send import DeliverySender, outcome_of_unsent_attempt
 
 
 class SealedEndpointCache:
@@ -55,7 +55,9 @@ class SealedEndpointCache:
         if len(endpoints) < len(versions):
             if len(self._endpoints) > MAX_CACHED_ENDPOINTS:
                 self._endpoints.clear()
-            for id_, sealed in read_endpoints(conn, versions.keys() - endpoints.keys()).items():
+            for id_, sealed in read_endpoints_by_subscription(
+                conn, versions.keys() - endpoints.keys()
+            ).items():
                 endpoints[id_] = sealed
                 # Do not cache a tenant's pause: resuming the tenant does not change the version.
                 if not sealed.is_tenant_paused:
@@ -64,7 +66,7 @@ class SealedEndpointCache:
 
 
 @dataclass(slots=True)
-class _DeliveryBatch:
+class _LeasedDeliveryBatch:
     """Leased deliveries on their way to the sender. Only one thread uses a batch at a time."""
 
     taken: Sequence[ClaimedDelivery] = ()
@@ -91,7 +93,7 @@ class DeliveryStarter:
         payloads: PayloadMemoryBudget,
         expressions: ExpressionQueue,
         tokens: TokenCache,
-        sender: Sender,
+        sender: DeliverySender,
         settle: Callable[[LeaseOutcome], None],
         is_stopping: Callable[[], bool],
         patience: float,
@@ -110,7 +112,7 @@ class DeliveryStarter:
         self._lease_renewal_seconds = patience
         self._clock = clock
         self._endpoints = SealedEndpointCache()
-        self._interrupted_batches: deque[_DeliveryBatch] = deque()
+        self._interrupted_batches: deque[_LeasedDeliveryBatch] = deque()
         # Guards the preparer, payloads, expressions and tokens.
         self._prepare_lock = threading.Lock()
 
@@ -145,13 +147,13 @@ class DeliveryStarter:
         """Prepare and send leased deliveries. After an error, they are kept to be resumed."""
         hooks.run_hook("claimed", leased)
         self._prepare_and_send_batch(
-            conn, _DeliveryBatch(leased, until=self.lease_renewal_deadline), fan_out_result
+            conn, _LeasedDeliveryBatch(leased, until=self.lease_renewal_deadline), fan_out_result
         )
 
     def resume_waiting_deliveries(self, db: ReconnectingDbConnection) -> None:
         """Continue deliveries that waited for the database, a token, an expression or memory."""
         self._finish_interrupted_batches(db)
-        batch = _DeliveryBatch(until=self.lease_renewal_deadline)
+        batch = _LeasedDeliveryBatch(until=self.lease_renewal_deadline)
         with self._prepare_lock:
             if self._tokens.waiting or self._expressions.has_results:
                 batch.ready = self._queue_unready_and_take_ready(())
@@ -170,7 +172,7 @@ class DeliveryStarter:
         )
         self._finish_interrupted_batches(db)
         self._settle_without_sending(
-            release_settlement(claimed, "draining")
+            settlement_for_release(claimed, "draining")
             for claimed in self._payloads.pop_all_awaiting_memory()
         )
 
@@ -182,7 +184,7 @@ class DeliveryStarter:
     def _prepare_and_send_batch(
         self,
         conn: Connection[Any],
-        batch: _DeliveryBatch,
+        batch: _LeasedDeliveryBatch,
         fan_out_result: FanOutResult | None = None,
     ) -> None:
         try:
@@ -196,20 +198,27 @@ class DeliveryStarter:
                 self._interrupted_batches.append(batch)
 
     def _prepare_batch(
-        self, conn: Connection[Any], batch: _DeliveryBatch, fan_out_result: FanOutResult | None
+        self,
+        conn: Connection[Any],
+        batch: _LeasedDeliveryBatch,
+        fan_out_result: FanOutResult | None,
     ) -> None:
         claims = batch.taken
         batch.taken = ()
         if self.is_stopping():
             self._settle_without_sending(
-                release_settlement(claimed, "draining") for claimed in claims
+                settlement_for_release(claimed, "draining") for claimed in claims
             )
             return
         try:
             if fan_out_result is None:
                 events = {claimed.event_id for claimed in claims}
-                payloads = read_payloads(conn, events, max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES)
-                endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+                payloads = read_sealed_payloads(
+                    conn, events, max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES
+                )
+                endpoints = read_endpoints_by_subscription(
+                    conn, {claimed.subscription_id for claimed in claims}
+                )
             else:
                 payloads = fan_out_result.payloads
                 endpoints = self._endpoints.get_endpoints(conn, fan_out_result.endpoint_versions)
@@ -229,7 +238,7 @@ class DeliveryStarter:
             # Release the deliveries. If their leases expired instead, they would be suspected of
             # crashing workers.
             self._settle_without_sending(
-                release_settlement(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
+                settlement_for_release(claimed, "unsupported", CANNOT_PREPARE_MESSAGE)
                 for claimed in claims
             )
             raise
@@ -244,19 +253,23 @@ class DeliveryStarter:
         self._settle_without_sending(settlements)
         return self._tokens.attach_tokens_or_queue(evaluated)
 
-    def _release_if_endpoint_edited(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
+    def _release_if_endpoint_edited(
+        self, conn: Connection[Any], batch: _LeasedDeliveryBatch
+    ) -> None:
         """Release the deliveries whose subscription changed while they waited for a token."""
         if not (waited := [delivery for delivery in batch.ready if delivery.has_waited]):
             return
-        current = read_endpoints(conn, {delivery.claimed.subscription_id for delivery in waited})
+        current = read_endpoints_by_subscription(
+            conn, {delivery.claimed.subscription_id for delivery in waited}
+        )
         for delivery in waited:
             if current.get(delivery.claimed.subscription_id) != delivery.endpoint.sealed:
                 batch.ready.remove(delivery)
                 self._settle_without_sending(
-                    [release_settlement(delivery.claimed, "edited", delay=timedelta())]
+                    [settlement_for_release(delivery.claimed, "edited", delay=timedelta())]
                 )
 
-    def _record_attempts_and_send(self, conn: Connection[Any], batch: _DeliveryBatch) -> None:
+    def _record_attempts_and_send(self, conn: Connection[Any], batch: _LeasedDeliveryBatch) -> None:
         """Record the attempts, then send their requests.
 
         If the connection fails, the write may or may not have committed, so the batch is retried.

@@ -21,7 +21,7 @@ from fencepost.store.connections import (
 from fencepost.store.health import mail
 from fencepost.store.health.diagnoses import delete_old_release_reasons
 from fencepost.store.health.tracking import delete_old_incidents
-from fencepost.store.history.events import index_refs
+from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
 from fencepost.store.relay import refusals
 from fencepost.store.sending import workers
@@ -86,7 +86,7 @@ class IndexEventReferencesStep:
         if not self._keyring.can_seal:
             return IDLE_POLL_SECONDS
         with self._db.borrow() as conn, conn.transaction():
-            has_more = index_refs(conn, self._keyring)
+            has_more = index_refs_for_search(conn, self._keyring)
         return 0 if has_more else IDLE_POLL_SECONDS
 
 
@@ -145,7 +145,7 @@ class StatisticsRollupStep:
         return progress.whole_day is not None
 
 
-class RetentionStep:
+class DeleteOldDeliveriesStep:
     """Deletes finished deliveries older than ``keep``, one batch and one worker at a time."""
 
     def __init__(
@@ -187,7 +187,7 @@ class TenantErasureStep:
         with self._db.borrow() as conn:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
-            has_more = tenants.erase_batch(conn, tenant)
+            has_more = tenants.erase_tenant_data_batch(conn, tenant)
         # Pause for twice as long as the batch took, to leave time for live traffic. Otherwise pause
         # briefly, so as not to spin while another worker has the lock.
         return 2 * (self._clock() - began) if has_more else 0.5

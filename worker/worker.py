@@ -26,32 +26,36 @@ from fencepost.store.connections import STATEMENT_TIMEOUT
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
-from fencepost.systemd import ServiceNotifier
+from fencepost.systemd import SystemdNotifier
 from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import BulkDiscardStep, BulkReplayStep
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.expressions import ExpressionQueue
-from fencepost.worker.fanout import FanOut, NotifyListener, OutboxPollScheduler
+from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
 from fencepost.worker.fleet import RecoverTenantMovesStep, ReportToOwnerStep
-from fencepost.worker.heartbeat import ExpiredLeaseReaper, Heartbeat, RecordSlowedSubscriptionsStep
+from fencepost.worker.heartbeat import (
+    ExpiredLeaseReaper,
+    HeartbeatStep,
+    RecordSlowedSubscriptionsStep,
+)
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
 from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
-from fencepost.worker.jobs import JobSupervisor
+from fencepost.worker.jobs import BackgroundJobSupervisor
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
-    Loop,
     ReconnectingDbConnection,
     RoundRobinSteps,
-    Step,
-    backoff_seconds,
+    StepFunction,
+    StepLoopThread,
+    jittered_backoff_seconds,
 )
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.relay.intake import SharedRelayResources
-from fencepost.worker.relay.leases import SourceLeases
-from fencepost.worker.send import AttemptLog, Sender
+from fencepost.worker.relay.leases import SourceLeasesStep
+from fencepost.worker.send import AttemptLogBuffer, DeliverySender
 from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.stalls import ProcessFreezeDetector
 from fencepost.worker.start import DeliveryStarter
@@ -103,7 +107,7 @@ class Worker:
         self._idle_detector = IdleDetector(
             self._upkeep_db, while_quiet=self._close_idle_db_connections, clock=monotonic_seconds
         )
-        self._jobs = JobSupervisor(settings.environment)
+        self._jobs = BackgroundJobSupervisor(settings.environment)
         self._state = "running"
         self._is_stopping = threading.Event()
         self._lease_renewal_seconds = settings.deadline_seconds + OUTCOME_WRITE_GRACE_SECONDS
@@ -115,7 +119,7 @@ class Worker:
             clock=monotonic_seconds,
         )
         self._throughput = RequestRateTracker(monotonic_seconds)
-        self._attempt_log = AttemptLog()
+        self._attempt_log = AttemptLogBuffer()
         self._lanes = EvaluationScheduler()
         self._outcome_writer = OutcomeWriter(
             self._outcome_db,
@@ -134,7 +138,7 @@ class Worker:
         )
         stalls = ProcessFreezeDetector(monotonic_seconds)
         self._stalls_loop = self._make_step_thread("stalls", stalls)
-        sender = Sender(
+        sender = DeliverySender(
             self._transport,
             in_flight=self.in_flight,
             settle=self._outcome_writer.queue_outcome,
@@ -147,13 +151,13 @@ class Worker:
             clock=monotonic_seconds,
             excuse=stalls.mark_as_worker_fault_if_stalled,
         )
-        self._heartbeat = Heartbeat(
+        self._heartbeat = HeartbeatStep(
             self._make_step_connection("heartbeat", statement_limit=lease / 3),
             worker_id=self.worker_id,
             lease=lease,
             in_flight=self.in_flight,
             abort=self._transport.abort_request,
-            describe=self._build_heartbeat,
+            describe=self._build_heartbeat_report,
             on_environments=self._jobs.pause_if_wrong_environment,
             clock=monotonic_seconds,
         )
@@ -193,7 +197,7 @@ class Worker:
             self._upkeep_db,
             worker_id=self.worker_id,
             lease=lease,
-            may_reap=lambda: self._heartbeat.is_fresh,
+            may_reap=lambda: self._heartbeat.has_recent_heartbeat,
             kept=self.in_flight.leases_to_renew,
             on_new=self._wake_claim_loop,
             rng=rng,
@@ -205,7 +209,7 @@ class Worker:
             "settle", self._jobs.track_failures("settle", self._outcome_writer)
         )
         self._heartbeat_loop = self._make_step_thread("heartbeat", self._heartbeat)
-        self._service = ServiceNotifier()
+        self._service = SystemdNotifier()
         watched = (self._claim_loop, self._settle_loop, self._heartbeat_loop)
         self._watchdog_loop = self._make_step_thread(
             "watchdog", SystemdWatchdogStep(self._service, watched, clock=monotonic_seconds)
@@ -245,7 +249,7 @@ class Worker:
                 )
             )
 
-    def _make_job_that_slows_when_idle(self, name: str, step: Step) -> Step:
+    def _make_job_that_slows_when_idle(self, name: str, step: StepFunction) -> StepFunction:
         return self._jobs.make_supervised_step(
             name, self._idle_detector.run_less_often_when_idle(step)
         )
@@ -275,7 +279,7 @@ class Worker:
                 "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
             ),
             self._jobs.make_supervised_step(
-                "retention", upkeep.RetentionStep(db, keep=keep, clock=monotonic_seconds)
+                "retention", upkeep.DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
             ),
             clock=monotonic_seconds,
         )
@@ -329,7 +333,9 @@ class Worker:
             clock=monotonic_seconds,
         )
 
-    def _make_source_leases_loop(self, keyring: Keyring, endpoint_keyring: Keyring) -> Loop:
+    def _make_source_leases_loop(
+        self, keyring: Keyring, endpoint_keyring: Keyring
+    ) -> StepLoopThread:
         settings = self._settings
         context = SharedRelayResources(
             db=self._make_step_connection("relay"),
@@ -339,7 +345,7 @@ class Worker:
             retention=timedelta(days=settings.retention_days),
             clock=monotonic_seconds,
         )
-        sources = self._sources = SourceLeases(
+        sources = self._sources = SourceLeasesStep(
             self._upkeep_db,
             context,
             worker_id=self.worker_id,
@@ -358,7 +364,7 @@ class Worker:
         sources.wake = loop.wake
         return loop
 
-    def _make_claim_step(self) -> Step:
+    def _make_claim_step(self) -> StepFunction:
         throttled_step = self._idle_detector.run_less_often_when_idle(
             self._claim_step, IDLE_WORK_POLL_SECONDS
         )
@@ -384,13 +390,15 @@ class Worker:
             on_done=self._wake_claim_loop,
             clock=monotonic_seconds,
         )
-        self._lane_loops: dict[bool, Loop] = {}
+        self._lane_loops: dict[bool, StepLoopThread] = {}
         for name, is_slow in (("quick_lane", False), ("slow_lane", True)):
             step = partial(expressions.evaluate_next_batch, self._claim_db, is_slow=is_slow)
             self._lane_loops[is_slow] = self._make_step_thread(name, step)
         return expressions
 
-    def _make_fan_out_loop(self, keyring: Keyring, *, on_unchecked: Callable[[], None]) -> Loop:
+    def _make_fan_out_loop(
+        self, keyring: Keyring, *, on_unchecked: Callable[[], None]
+    ) -> StepLoopThread:
         db = self._make_step_connection("fanout", prefers_indexes=True)
         listener: NotifyListener
         idle_wait = OutboxPollScheduler(
@@ -407,7 +415,7 @@ class Worker:
             is_stopping=self._is_stopping.is_set,
         )
         self._idle_detector.is_notified = lambda: listener.is_notify_working
-        fan_out = FanOut(
+        fan_out = FanOutStep(
             db,
             keyring=keyring,
             worker_id=self.worker_id,
@@ -442,7 +450,7 @@ class Worker:
             # end the wait.
             while not stop.wait(1):
                 pass
-            return self._drain()
+            return self._drain_for_shutdown()
         finally:
             self._transport.close(wait=0)
             self._stalls_loop.stop()
@@ -476,7 +484,7 @@ class Worker:
     @property
     def is_healthy(self) -> bool:
         """Whether the worker can renew leases and write outcomes."""
-        return self._heartbeat.is_fresh and self._outcome_writer.is_well
+        return self._heartbeat.has_recent_heartbeat and self._outcome_writer.is_well
 
     def _wait_for_db_and_check_schema(self, stop: threading.Event) -> bool:
         """Wait for the database and check its schema. Return False if stopped while waiting."""
@@ -489,7 +497,9 @@ class Worker:
                     # A read-only standby cannot record this worker's environment. The first
                     # heartbeat after the standby's promotion records it instead.
                     with suppress(ReadOnlySqlTransaction):
-                        names = environment.register_if_accepted(conn, self._settings.environment)
+                        names = environment.record_environment_if_accepted(
+                            conn, self._settings.environment
+                        )
                         self._jobs.pause_if_wrong_environment(names)
             except DatabaseUnavailableError as error:
                 previous_reason = reason
@@ -498,12 +508,12 @@ class Worker:
                     log.warning("database.away loop=start error=%s", reason)
                     self._service.set_status(f"Waiting: {reason}")
                 failures += 1
-                stop.wait(backoff_seconds(failures, self._rng))
+                stop.wait(jittered_backoff_seconds(failures, self._rng))
             else:
                 return True
         return False
 
-    def _drain(self) -> int:
+    def _drain_for_shutdown(self) -> int:
         """Stop claiming, release unsent deliveries and wait for open requests."""
         self._service.notify("STOPPING=1", "STATUS=Finishing requests in flight")
         log.info(
@@ -518,7 +528,7 @@ class Worker:
         with suppress(DatabaseUnavailableError):  # in an outage, the sources' leases expire instead
             self._sources.stop()
         if not self._claim_step.is_drained:
-            finish = self._make_step_thread("finish", self._claim_step.drain_claimed_deliveries)
+            finish = self._make_step_thread("finish", self._claim_step.drain_for_shutdown)
             finish.start()
             self._claim_step.is_finished.wait(self._lease_renewal_seconds)
             finish.stop()
@@ -539,17 +549,17 @@ class Worker:
             return 1
         try:
             with self._make_step_connection("stop").borrow() as conn:
-                record_heartbeat(conn, self._build_heartbeat())
+                record_heartbeat(conn, self._build_heartbeat_report())
         except DatabaseUnavailableError:  # harmless: every outcome is already written
             log.warning("database.away loop=stop")
         log.info("worker.stopped worker=%s", self.worker_id)
         return 0
 
-    def _make_step_thread(self, name: str, step: Step) -> Loop:
+    def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
         # Cap the retry backoff: after a database outage, outcomes and heartbeats must be written
         # before other workers start reclaiming expired leases.
         max_backoff = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
-        return Loop(name, step, rng=self._rng, longest_pause=max_backoff)
+        return StepLoopThread(name, step, rng=self._rng, longest_pause=max_backoff)
 
     def _make_step_connection(
         self,
@@ -579,7 +589,7 @@ class Worker:
         self._claim_db.close(keep=1)
         self._upkeep_db.close(keep=1)
 
-    def _build_heartbeat(self) -> HeartbeatReport:
+    def _build_heartbeat_report(self) -> HeartbeatReport:
         per_minute, p95_ms = self._throughput.rate_and_p95_latency()
         return HeartbeatReport(
             worker_id=self.worker_id,
@@ -592,7 +602,7 @@ class Worker:
             attempts_per_minute=per_minute,
             p95_ms=p95_ms,
             trouble=self._jobs.hold
-            or next((why for ring in self._keyrings if (why := ring.kms_error)), None),
+            or next((why for ring in self._keyrings if (why := ring.kms_load_error)), None),
             clock=time.time(),
             key_checks=self._key_checks,
             conventions=self._settings.conventions.non_default_send_settings,
@@ -626,7 +636,11 @@ class SystemdWatchdogStep:
     """
 
     def __init__(
-        self, service: ServiceNotifier, loops: Sequence[Loop], *, clock: Callable[[], float]
+        self,
+        service: SystemdNotifier,
+        loops: Sequence[StepLoopThread],
+        *,
+        clock: Callable[[], float],
     ) -> None:
         self._service = service
         self._clock = clock

@@ -15,7 +15,7 @@ from flask import has_app_context
 
 from fencepost.dashboard.db.database import may_see_node_names
 from fencepost.dashboard.db.pools import DatabaseOutageError
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.errors import (
     DatabaseUnavailableError,
     KeyUnavailableError,
@@ -45,7 +45,9 @@ def disclosable_error_message(error: Exception) -> str:
     if generic_message is None or may_see_node_names():
         return str(error)
     _log_once_a_minute(str(error), int(time.monotonic() / 60))
-    has_own_name = has_app_context() and runtime().settings.conventions.has_custom_header_prefix
+    has_own_name = (
+        has_app_context() and process_services().settings.conventions.has_custom_header_prefix
+    )
     if isinstance(error, SchemaError) and not has_own_name:
         return f"{generic_message} See `fencepost migrate`."
     return generic_message

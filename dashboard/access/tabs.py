@@ -35,10 +35,10 @@ def mount_session_url_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WS
     prefix = "__Secure-" if environ["wsgi.url_scheme"] == "https" else ""
     cookies = parse_cookie(environ).getlist(f"{prefix}{cookie_prefix}session")
     cookie = next(
-        (each for each in cookies if each and key in {"", _session_url_prefix(each)}), None
+        (each for each in cookies if each and key in {"", _session_path_segment(each)}), None
     )
     is_keyless = not key and cookie is not None and not _LOGIN_LINK_PATH.match(path)
-    login_prefix = _session_url_prefix(cookie) if cookie and is_keyless else key
+    login_prefix = _session_path_segment(cookie) if cookie and is_keyless else key
     return environ | {
         PORTAL_ROOT_ENVIRON_KEY: root,
         _SESSION_COOKIE_ENVIRON_KEY: cookie,
@@ -48,7 +48,7 @@ def mount_session_url_prefix(environ: WSGIEnvironment, cookie_prefix: str) -> WS
     }
 
 
-def current_session_cookie() -> str | None:
+def current_tab_session_cookie() -> str | None:
     """Return the session cookie that matches the key in this request's URL."""
     cookie: str | None = request.environ[_SESSION_COOKIE_ENVIRON_KEY]
     return cookie
@@ -61,7 +61,7 @@ def lacks_session_url_prefix() -> bool:
 
 def session_root_path(session_cookie: str) -> str:
     """Return the URL prefix of a login's pages."""
-    return portal_root_path() + _session_url_prefix(session_cookie)
+    return portal_root_path() + _session_path_segment(session_cookie)
 
 
 def with_session_url_prefix(url: str, session_cookie: str) -> str:
@@ -73,7 +73,7 @@ def with_session_url_prefix(url: str, session_cookie: str) -> str:
 
 def current_csrf_token() -> str | None:
     """Return the CSRF token of this request's login. Logins in other tabs do not invalidate it."""
-    cookie = current_session_cookie()
+    cookie = current_tab_session_cookie()
     return (
         csrf_token_of_session(cookie)
         if cookie and request.script_root != portal_root_path()
@@ -91,7 +91,7 @@ def _split_session_url_prefix(path: str) -> tuple[str, str]:
     return (match[0], path[match.end() :]) if match else ("", path)
 
 
-def _session_url_prefix(session_cookie: str) -> str:
+def _session_path_segment(session_cookie: str) -> str:
     return f"/s/{_hash_session_cookie('address', session_cookie)[:_URL_PREFIX_HASH_LENGTH]}"
 
 

@@ -18,11 +18,16 @@ from fencepost.dashboard.api.responses import CreatedResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import User
-from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
+from fencepost.shapes.convert import (
+    api_token_json,
+    new_token_json,
+    user_json,
+    user_with_sessions_json,
+)
 from fencepost.store.access import accounts, logins
 
 
@@ -30,7 +35,7 @@ from fencepost.store.access import accounts, logins
 @requires_role("admin")
 def list_users() -> shapes.Listing[shapes.User]:
     """List users by name, including disabled ones. Not paginated."""
-    with transaction() as conn:
+    with request_transaction() as conn:
         users = accounts.list_users(conn)
     return {"data": [user_json(user) for user in users], "next": None, "prev": None}
 
@@ -41,11 +46,11 @@ def list_users() -> shapes.Listing[shapes.User]:
 def add_user(body: dict[str, Any]) -> CreatedResponse[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
     unusable_hash = hash_random_password()
-    with ctx.audited_action("user.add", request_params=body) as (conn, actor):
+    with ctx.audited_transaction("user.add", request_params=body) as (conn, actor):
         user = accounts.add_user(
             conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
         )
-        link = accounts.issue_login_link(conn, user.id, actor=actor)
+        link = accounts.issue_audited_login_link(conn, user.id, actor=actor)
     return _user_with_login_url(user, link), 201, location_header(f"/api/v1/users/{user.id}")
 
 
@@ -54,8 +59,8 @@ def add_user(body: dict[str, Any]) -> CreatedResponse[shapes.UserWithLogin]:
 def read_user(user_id: str) -> shapes.UserWithSessions:
     """Get a user and their open sessions."""
     id_ = parse_path_id(user_id, "user")
-    with transaction() as conn:
-        user = accounts.get_user(conn, id_)
+    with request_transaction() as conn:
+        user = accounts.get_user_by_id(conn, id_)
         sessions = logins.list_sessions(conn, id_)
     return user_with_sessions_json(user, sessions)
 
@@ -96,7 +101,7 @@ def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
     id_ = parse_path_id(user_id, "user")
     unusable_hash = hash_random_password()
-    with ctx.audited_action("user.reset_password", id_, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("user.reset_password", id_, request_params=body) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _user_with_login_url(user, link)
 
@@ -108,12 +113,12 @@ def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
 
     def end_user_sessions(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
-        user = accounts.get_user(conn, id_)
+        user = accounts.get_user_by_id(conn, id_)
         if "session_id" in body:
             session_id = parse_path_id(body["session_id"], "session")
             logins.end_session(conn, id_, session_id, actor=actor)
         else:
-            logins.end_sessions(conn, id_, actor=actor)
+            logins.end_user_sessions(conn, id_, actor=actor)
         return user
 
     return _apply_audited_user_change(
@@ -125,7 +130,7 @@ def _apply_audited_user_change(
     action: str, user_id: str, change: Callable[..., User], *, request_body: dict[str, Any]
 ) -> shapes.User:
     id_ = parse_path_id(user_id, "user")
-    with ctx.audited_action(action, id_, request_params=request_body) as (conn, actor):
+    with ctx.audited_transaction(action, id_, request_params=request_body) as (conn, actor):
         user = change(conn, id_, actor=actor)
     return user_json(user)
 
@@ -139,9 +144,9 @@ def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
 @accepts_query_parameters(shapes.TokenQuery)
 def list_tokens() -> shapes.Listing[shapes.Token]:
     """List tokens, newest first, including revoked and expired ones. Not paginated."""
-    with transaction() as conn:
+    with request_transaction() as conn:
         tokens = accounts.list_tokens(conn, tenant=request.args.get("tenant"))
-    return {"data": [token_json(token) for token in tokens], "next": None, "prev": None}
+    return {"data": [api_token_json(token) for token in tokens], "next": None, "prev": None}
 
 
 @blueprint.post("/tokens")
@@ -154,7 +159,7 @@ def create_token(body: dict[str, Any]) -> CreatedResponse[shapes.TokenWithText]:
     """
     days = body.get("days")
     try:
-        with ctx.audited_action("token.create", request_params=body) as (conn, actor):
+        with ctx.audited_transaction("token.create", request_params=body) as (conn, actor):
             token, text = accounts.create_token(
                 conn,
                 body["name"],
@@ -178,7 +183,7 @@ def create_token(body: dict[str, Any]) -> CreatedResponse[shapes.TokenWithText]:
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
     id_ = parse_path_id(token_id, "token")
-    with ctx.audited_action("token.revoke", id_, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("token.revoke", id_, request_params=body) as (conn, actor):
         token = accounts.revoke_token(conn, id_, actor=actor)
         children = accounts.list_descendant_tokens(conn, id_)
-    return {**token_json(token), "children": [token_json(child) for child in children]}
+    return {**api_token_json(token), "children": [api_token_json(child) for child in children]}

@@ -11,14 +11,14 @@ from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_pa
 from fencepost.dashboard.api.responses import (
     CreatedResponse,
     ListResponse,
-    decode_pagination,
+    decode_pagination_cursors,
     location_header,
     paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
@@ -31,7 +31,7 @@ from fencepost.store.sending import bulk
 @accepts_query_parameters(shapes.Window)
 def list_replays() -> ListResponse[shapes.Replay]:
     """List replays, newest first, without drafts."""
-    window = decode_pagination("replays")
+    window = decode_pagination_cursors("replays")
     page = ops.bulk.list_started_actions(
         ctx, Replay, limit=window.limit, after=window.after, before=window.before
     )
@@ -46,7 +46,7 @@ def draft_replay(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedReplay]
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_replay(
         ctx,
-        ops.deliveries.complete_list_filter(ctx, scope),
+        ops.deliveries.fill_derived_filter_fields(ctx, scope),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
         newest_first=bool(_is_newest_first(body)),
@@ -85,8 +85,8 @@ def draft_backfill(
     draft = ops.bulk.draft_backfill(
         ctx,
         id_,
-        since=bulk.parse_past_time(request_connection(), "since", body["since"]),
-        until=bulk.parse_past_time(request_connection(), "until", body.get("until", "-0s")),
+        since=bulk.parse_past_time(current_request_connection(), "since", body["since"]),
+        until=bulk.parse_past_time(current_request_connection(), "until", body.get("until", "-0s")),
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
     )
@@ -97,7 +97,7 @@ def draft_backfill(
 @requires_role("viewer")
 def read_replay(replay_id: str) -> shapes.DetailedReplay:
     """Get a replay, its progress and its largest subscriptions."""
-    replay = ops.bulk.find_action(ctx, Replay, parse_path_id(replay_id, "replay"))
+    replay = ops.bulk.get_merged_action(ctx, Replay, parse_path_id(replay_id, "replay"))
     return convert.detailed_replay_json(replay, ops.bulk.list_replay_parts(ctx, replay))
 
 
@@ -116,7 +116,7 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
         confirm=body.get("confirm"),
     )
     return convert.bulk_replay_json(
-        ops.bulk.start_action(ctx, Replay, id_, start_draft, asked=body)
+        ops.bulk.start_drafted_action(ctx, Replay, id_, start_draft, asked=body)
     )
 
 
@@ -163,7 +163,7 @@ def _change_replay_state(
 @accepts_query_parameters(shapes.Window)
 def list_discards() -> ListResponse[shapes.Discard]:
     """List discards, newest first, without drafts."""
-    window = decode_pagination("discards")
+    window = decode_pagination_cursors("discards")
     page = ops.bulk.list_started_actions(
         ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
@@ -177,7 +177,7 @@ def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
     draft = ops.bulk.draft_discard(
-        ctx, ops.deliveries.complete_list_filter(ctx, scope), reason=body.get("reason")
+        ctx, ops.deliveries.fill_derived_filter_fields(ctx, scope), reason=body.get("reason")
     )
     return convert.bulk_discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
 
@@ -187,7 +187,7 @@ def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
     return convert.bulk_discard_json(
-        ops.bulk.find_action(ctx, Discard, parse_path_id(discard_id, "discard"))
+        ops.bulk.get_merged_action(ctx, Discard, parse_path_id(discard_id, "discard"))
     )
 
 
@@ -205,7 +205,7 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
         confirm=body.get("confirm"),
     )
     return convert.bulk_discard_json(
-        ops.bulk.start_action(ctx, Discard, id_, start_draft, asked=body)
+        ops.bulk.start_drafted_action(ctx, Discard, id_, start_draft, asked=body)
     )
 
 

@@ -11,16 +11,20 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
-from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
+from fencepost.dashboard.api.responses import (
+    ListResponse,
+    decode_pagination_cursors,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, transaction
-from fencepost.dashboard.ui.exchange import read_exchange
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_transaction
+from fencepost.dashboard.ui.exchange import build_http_exchange
 from fencepost.dashboard.ui.names import (
+    parse_attempt_number,
     parse_delivery_and_switch_node,
     parse_path_id,
-    read_attempt_number,
 )
 from fencepost.dashboard.ui.revealing import read_response_if_permitted
 from fencepost.deliveries.filters import DeliveryFilter
@@ -50,10 +54,10 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
         raise InvalidInputError("sort", "sort is newest or oldest")
     is_oldest_first = order == "oldest"
     cursor_scope = f"{scope.fingerprint()} {order}" if is_oldest_first else scope.fingerprint()
-    window = decode_pagination(cursor_scope)
-    page = ops.deliveries.list_page(
+    window = decode_pagination_cursors(cursor_scope)
+    page = ops.deliveries.list_delivery_page(
         ctx,
-        ops.deliveries.complete_list_filter(ctx, scope),
+        ops.deliveries.fill_derived_filter_fields(ctx, scope),
         limit=window.limit,
         after=window.after,
         before=window.before,
@@ -67,7 +71,7 @@ def list_deliveries() -> ListResponse[shapes.Delivery]:
 def read_delivery(delivery_id: str) -> shapes.Delivery:
     """Get a delivery."""
     id_ = parse_delivery_and_switch_node(delivery_id)
-    with transaction() as conn:
+    with request_transaction() as conn:
         delivery = deliveries.get_delivery(conn, id_)
     return convert.delivery_json(delivery)
 
@@ -77,7 +81,7 @@ def read_delivery(delivery_id: str) -> shapes.Delivery:
 def read_timeline(delivery_id: str) -> shapes.Timeline:
     """Get a delivery's history and an explanation of its state."""
     id_ = parse_delivery_and_switch_node(delivery_id)
-    with transaction() as conn:
+    with request_transaction() as conn:
         detailed = timelines.read_detailed_delivery(conn, id_)
     return convert.timeline_json(detailed.timeline, detailed.explanation)
 
@@ -88,7 +92,9 @@ def read_timeline(delivery_id: str) -> shapes.Timeline:
 def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Send a waiting delivery now, or resend a finished one with a new set of attempts."""
     id_ = parse_path_id(delivery_id, "delivery")
-    return convert.delivery_json(ops.deliveries.replay(ctx, id_, reason=body.get("reason")))
+    return convert.delivery_json(
+        ops.deliveries.replay_one_delivery(ctx, id_, reason=body.get("reason"))
+    )
 
 
 @blueprint.post("/deliveries/<delivery_id>/discard")
@@ -97,7 +103,9 @@ def replay_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
     """Discard a delivery. Nothing is deleted, but bulk replays skip it."""
     id_ = parse_path_id(delivery_id, "delivery")
-    return convert.delivery_json(ops.deliveries.discard(ctx, id_, reason=body.get("reason")))
+    return convert.delivery_json(
+        ops.deliveries.discard_one_delivery(ctx, id_, reason=body.get("reason"))
+    )
 
 
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
@@ -105,16 +113,16 @@ def discard_delivery(delivery_id: str, body: dict[str, Any]) -> shapes.Delivery:
 def read_attempt(delivery_id: str, number: str) -> shapes.Attempt:
     """Get an attempt's request, its trail rows and, for operators, the stored response."""
     id_ = parse_delivery_and_switch_node(delivery_id)
-    attempt = read_attempt_number(number)
+    attempt = parse_attempt_number(number)
     response = None
     fault = None
-    with transaction() as conn:
+    with request_transaction() as conn:
         detailed = timelines.read_detailed_delivery(conn, id_, limit=1)
         rows = timelines.read_attempt_trail_rows(conn, id_, attempt)
         event = get_event(conn, detailed.delivery.event_id)
         if g.actor.role.is_at_least(Role.OPERATOR):
             response, fault = read_response_if_permitted(id_, attempt)
-    exchange = read_exchange(
+    exchange = build_http_exchange(
         rows,
         attempt,
         delivery=detailed.delivery,
@@ -165,7 +173,7 @@ def reveal_transformed_body(delivery_id: str, body: dict[str, object]) -> shapes
     It is not found before the first attempt, without a transformation, or after an erasure.
     """
     del body
-    return convert.request_body_json(
+    return convert.transformed_body_json(
         ops.payloads.reveal_transformed_body(ctx, parse_delivery_and_switch_node(delivery_id))
     )
 
@@ -186,7 +194,7 @@ def group_dead_letters() -> shapes.DeadGroups:
     """Group dead letters by subscription, error and status, excluding discarded ones."""
     scope = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     groups = ops.dead_letters.group_by_subscription(
-        ctx, ops.deliveries.complete_list_filter(ctx, scope), timeout=SLOW_QUERY_TIMEOUT
+        ctx, ops.deliveries.fill_derived_filter_fields(ctx, scope), timeout=SLOW_QUERY_TIMEOUT
     )
     return convert.dead_letter_groups_json(groups)
 
@@ -196,5 +204,7 @@ def group_dead_letters() -> shapes.DeadGroups:
 @accepts_query_parameters(shapes.SearchQuery)
 def search() -> shapes.FoundThings:
     """Search by reference, or by id, idempotency key, tenant or name or a prefix of one."""
-    hits = ops.deliveries.search(ctx, request.args["q"], tenant=request.args.get("tenant")).hits
+    hits = ops.deliveries.search_all_nodes(
+        ctx, request.args["q"], tenant=request.args.get("tenant")
+    ).hits
     return {"data": [convert.json_from_attributes(shapes.Found, hit) for hit in hits]}

@@ -191,7 +191,11 @@ def _problem_from_batch_error(
     code = "partly_published"
     detail = error.format_message("The lines listed in `lines`")
     # Clients retry after a 503, so use that status only if idempotency keys make a retry safe.
-    problem = _unavailable_problem(code, detail) if error.may_repeat else Problem(409, code, detail)
+    problem = (
+        _service_unavailable_problem(code, detail)
+        if error.may_repeat
+        else Problem(409, code, detail)
+    )
     return replace(problem, lines=error.lines)
 
 
@@ -219,18 +223,22 @@ def _problem_from_db_error(error: Exception) -> Problem:
         return _problem_from_fencepost_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
-        return _unavailable_problem("database_unavailable", "The database is currently read-only.")
+        return _service_unavailable_problem(
+            "database_unavailable", "The database is currently read-only."
+        )
     if isinstance(cause, psycopg.errors.InvalidParameterValue):
         # An SQL publish function refused the event, as `fencepost migrate` gave it stricter limits
         # than this process has. Its error messages quote no values, so they are safe to return.
         return Problem(422, "invalid", cause.diag.message_primary or "The database refused this.")
     if isinstance(cause, psycopg.OperationalError):
         # Lock timeout, deadlock or serialization failure: nothing changed and a retry may succeed.
-        return _unavailable_problem("busy", "The database is busy with the same rows; try again.")
+        return _service_unavailable_problem(
+            "busy", "The database is busy with the same rows; try again."
+        )
     return _INTERNAL_ERROR_PROBLEM
 
 
-def _unavailable_problem(code: str, detail: str) -> Problem:
+def _service_unavailable_problem(code: str, detail: str) -> Problem:
     return Problem(503, code, detail, headers={"Retry-After": str(_RETRY_AFTER_503_SECONDS)})
 
 
@@ -255,15 +263,15 @@ def _problem_from_http_error(error: HTTPException) -> Problem:
 
 def install_error_handlers(blueprint: Blueprint) -> None:
     """Handle errors from the blueprint's routes and from unknown paths under /api."""
-    blueprint.register_error_handler(Exception, error_response)
+    blueprint.register_error_handler(Exception, response_for_exception)
     # Register each status code too: Flask prefers the application's handler for a status code to a
     # blueprint's handler for an exception class.
     for code in default_exceptions:
-        blueprint.register_error_handler(code, error_response)
+        blueprint.register_error_handler(code, response_for_exception)
     blueprint.before_app_request(_handle_routing_error)
 
 
-def error_response(error: Exception) -> Response:
+def response_for_exception(error: Exception) -> Response:
     """Build the response for an exception, and log unexpected ones with the request id."""
     if isinstance(error, HTTPException) and (error.code or 0) in range(300, 400):
         return make_response(error.get_response(request.environ))
@@ -281,4 +289,4 @@ def _handle_routing_error() -> Response | None:
     error = request.routing_exception
     if error is None or not request.path.startswith(API_PATH_PREFIX):
         return None
-    return error_response(error)
+    return response_for_exception(error)

@@ -16,7 +16,7 @@ from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
     accepts_query_parameters,
-    document_raw_body,
+    documents_raw_body,
     read_body,
 )
 from fencepost.dashboard.api.responses import CreatedResponse, NoContentResponse, location_header
@@ -24,7 +24,7 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import catalogue_entry_json, json_from_attributes
 from fencepost.store.configuration import event_types
@@ -38,9 +38,9 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     Up to 1,000 types that were published but are not described come last, except for bound tokens.
     """
     if g.actor.tenant is None:
-        entries = ops.statistics.run_merged_query(ctx, event_types.list_catalogue_entries)
+        entries = ops.statistics.query_nodes_and_merge(ctx, event_types.list_catalogue_entries)
     else:
-        entries = event_types.list_catalogue_entries(request_connection())
+        entries = event_types.list_catalogue_entries(current_request_connection())
     data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
     return {"data": data, "next": None, "prev": None}
 
@@ -50,17 +50,17 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
 @accepts_json_body(shapes.NewEventType)
 def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatalogueEntry]:
     """Describe an event type."""
-    with ctx.audited_action("event_type.add", body["name"]) as (conn, actor):
+    with ctx.audited_transaction("event_type.add", body["name"]) as (conn, actor):
         added = event_types.add_event_type(conn, body, actor=actor)
     headers = location_header(f"/api/v1/event-types/{quote(added.name, safe='')}")
-    entry = _read_catalogue_entry(added.name) if fleet.fleet() else added
+    entry = _read_catalogue_entry(added.name) if fleet.fleet_nodes() else added
     return catalogue_entry_json(entry), 201, headers
 
 
 @blueprint.post("/event-types/import")
 @requires_role("admin")
 @accepts_query_parameters(shapes.ImportQuery)
-@document_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
+@documents_raw_body(dict.fromkeys(("application/json", "application/yaml"), shapes.CatalogueFile))
 def import_event_types() -> shapes.Imported:
     """Add or update all the types in a file of up to 16 MB, or none.
 
@@ -81,7 +81,7 @@ def import_event_types() -> shapes.Imported:
     contents = importing.parse_event_types_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
-    with ctx.audited_action("event_type.import") as (conn, actor):
+    with ctx.audited_transaction("event_type.import") as (conn, actor):
         result = event_types.import_event_types(
             conn, contents, actor=actor, dry_run=flag in {"1", "true"}
         )
@@ -100,9 +100,9 @@ def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
 @accepts_json_body(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
-    with ctx.audited_action("event_type.update", event_type) as (conn, actor):
+    with ctx.audited_transaction("event_type.update", event_type) as (conn, actor):
         updated = event_types.update_event_type(conn, event_type, body, actor=actor)
-    entry = _read_catalogue_entry(event_type) if fleet.fleet() else updated
+    entry = _read_catalogue_entry(event_type) if fleet.fleet_nodes() else updated
     return catalogue_entry_json(entry)
 
 
@@ -114,7 +114,10 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> NoContentRespons
 
     A private type is refused with 409, since removing it would open it to every tenant.
     """
-    with ctx.audited_action("event_type.remove", event_type, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("event_type.remove", event_type, request_params=body) as (
+        conn,
+        actor,
+    ):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return "", 204
 
@@ -122,7 +125,7 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> NoContentRespons
 def _read_catalogue_entry(name: str) -> EventTypeWithUsage:
     if g.actor.tenant is None:
         return event_types.get_catalogue_entry(
-            request_connection(), name, ops.statistics.make_node_query_runner(ctx)
+            current_request_connection(), name, ops.statistics.make_node_query_runner(ctx)
         )
     # A token that is bound to a tenant gets the entry without the counts of published events.
-    return event_types.get_catalogue_entry(request_connection(), name)
+    return event_types.get_catalogue_entry(current_request_connection(), name)

@@ -18,31 +18,31 @@ from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
     accepts_query_parameters,
-    document_raw_body,
+    documents_raw_body,
     read_body,
 )
 from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     ListResponse,
-    decode_pagination,
+    decode_pagination_cursors,
     paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Actor, requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection, transaction
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import current_request_connection, request_transaction
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.event_list import read_event_filter
 from fencepost.dashboard.ui.names import parse_event_and_switch_node
-from fencepost.deliveries.filters import parse_id
+from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import (
     InvalidInputError,
     KeyUnavailableError,
     NotFoundError,
     UndecryptableError,
 )
-from fencepost.ndjson import EventRoutingAndRefs, parse_event_envelope, parse_event_lines
+from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
@@ -68,8 +68,8 @@ def list_events() -> ListResponse[shapes.LoggedEvent]:
     needs `events` and `deliveries`.
     """
     scope, cursor_scope = read_event_filter(request.args)
-    window = decode_pagination(cursor_scope)
-    page = ops.event_log.list_page(
+    window = decode_pagination_cursors(cursor_scope)
+    page = ops.event_log.list_event_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
     return paginated_response(page, convert.logged_event_json, scope=cursor_scope)
@@ -83,12 +83,12 @@ def read_event(event_id: str) -> shapes.Event:
     ``refs`` is empty if they cannot be decrypted.
     """
     id_ = parse_event_and_switch_node(event_id)
-    with transaction() as conn:
+    with request_transaction() as conn:
         event = events.get_event(conn, id_)
         rows = deliveries.list_event_deliveries(conn, id_) if event.is_fanned_out else []
         refs = None
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = events.read_decrypted_refs(conn, runtime().keyring, id_)
+            refs = events.read_decrypted_refs(conn, process_services().keyring, id_)
         finding = events.read_payload_check_failure(conn, id_)
         filtered = bodies.list_filter_rejections(conn, id_)
     return convert.event_json(event, rows, refs=refs, schema_finding=finding, filtered=filtered)
@@ -100,7 +100,7 @@ def read_event(event_id: str) -> shapes.Event:
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
     id_ = parse_event_and_switch_node(event_id)
-    with ctx.audited_action("event.erase", id_, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("event.erase", id_, request_params=body) as (conn, actor):
         event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
         rows = deliveries.list_event_deliveries(conn, id_)
         finding = events.read_payload_check_failure(conn, id_)
@@ -111,7 +111,7 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
 @blueprint.post("/events/<type:event_type>")
 @requires_role("operator")
 @accepts_query_parameters(shapes.PublishQuery)
-@document_raw_body(
+@documents_raw_body(
     {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
     headers={
         "Idempotency-Key": shapes.IdempotencyKey,
@@ -127,21 +127,21 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     that its type's schema refuses gets a 422 with the code ``schema_mismatch``.
     """
     refuse_delivery_loop()
-    producer = runtime().producer()
+    producer = process_services().producer()
     check_event_type_in_path(event_type)
     content_type = _validated_content_type()
-    key = idempotency.read_key()
-    envelope = _envelope_from_request()
+    key = idempotency.read_idempotency_key()
+    envelope = _routing_and_refs_from_request()
     body = read_body(producer.max_payload_bytes)
     if not body:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
-    content_type = corrected_content_type(content_type, body)
+    content_type = correct_curl_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
 
     def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
         with (
-            fleet.on_node(homes[event.tenant]),
-            transaction(timeout=ops.batches.STATEMENT_TIMEOUT) as conn,
+            fleet.using_node(homes[event.tenant]),
+            request_transaction(timeout=ops.batches.PUBLISH_STATEMENT_TIMEOUT) as conn,
         ):
             return publish_event_batch(
                 conn, [event], traceparent=_read_traceparent(), producer=producer
@@ -154,7 +154,7 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
 @blueprint.post("/events")
 @requires_role("operator")
 @accepts_query_parameters(shapes.PublishQuery)
-@document_raw_body(
+@documents_raw_body(
     dict.fromkeys(sorted(NDJSON_MEDIA_TYPES), shapes.Batch),
     headers={payloads.TRACEPARENT_HEADER: shapes.TraceParent},
 )
@@ -177,8 +177,8 @@ def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     if "Idempotency-Key" in request.headers:
         message = "A batch has no key of its own: give each line its idempotency_key."
         raise InvalidInputError("Idempotency-Key", message)
-    envelope = _envelope_from_request()
-    settings = runtime().settings
+    envelope = _routing_and_refs_from_request()
+    settings = process_services().settings
     entries = parse_event_lines(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
@@ -194,7 +194,7 @@ def check_event_type_in_path(event_type: str) -> None:
         raise InvalidInputError("event_type", "this is an event's id, not an event type")
 
 
-def corrected_content_type(content_type: str, body: bytes) -> str:
+def correct_curl_content_type(content_type: str, body: bytes) -> str:
     """Return the content type to publish with, correcting ``curl -d``'s form type on JSON."""
     is_form = content_type.partition(";")[0].strip().lower() in _FORM_MEDIA_TYPES
     if is_form and payloads.looks_like_json(body):
@@ -202,11 +202,11 @@ def corrected_content_type(content_type: str, body: bytes) -> str:
     return content_type
 
 
-def _envelope_from_request() -> EventRoutingAndRefs:
-    return envelope_from_query(request.query_string, request.args, g.actor)
+def _routing_and_refs_from_request() -> EventRoutingAndRefs:
+    return routing_and_refs_from_query(request.query_string, request.args, g.actor)
 
 
-def envelope_from_query(
+def routing_and_refs_from_query(
     query: bytes, args: MultiDict[str, str], actor: Actor
 ) -> EventRoutingAndRefs:
     """Read an event's tenant, references and subscription from a query string.
@@ -221,7 +221,7 @@ def envelope_from_query(
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
     refs = payloads.parse_refs(args.getlist("ref"))
-    tenant, _, subscription = parse_event_envelope(
+    tenant, _, subscription = parse_routing_and_refs(
         args.get("tenant"), None, args.get("subscription")
     )
     return EventRoutingAndRefs(resolve_acting_tenant(tenant, actor), refs, subscription)
@@ -253,17 +253,17 @@ def refuse_delivery_loop() -> None:
     The status is 403, so the delivery is dead-lettered without retries.
     """
     names = (
-        runtime().settings.conventions.header_names.delivery,
+        process_services().settings.conventions.header_names.delivery,
         DEFAULT_CONVENTIONS.header_names.delivery,
     )
     header = next((name for name in names if name in request.headers), names[0])
-    delivery_id = parse_id(request.headers.get(header, ""))
+    delivery_id = parse_uuid_or_none(request.headers.get(header, ""))
     if delivery_id is None:
         return
 
     def node_has_delivery() -> bool:
         with suppress(NotFoundError):
-            return bool(deliveries.get_delivery(request_connection(), delivery_id))
+            return bool(deliveries.get_delivery(current_request_connection(), delivery_id))
         return False
 
     if not any(fleet.run_on_each_node(node_has_delivery)):

@@ -9,7 +9,11 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
-from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
+from fencepost.dashboard.api.responses import (
+    ListResponse,
+    decode_pagination_cursors,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
@@ -24,8 +28,8 @@ from fencepost.shapes import convert
 def list_incidents() -> ListResponse[shapes.Incident]:
     """List incidents, newest first."""
     scope, cursor_scope = read_incident_filter(request.args)
-    window = decode_pagination(cursor_scope)
-    page = ops.incidents.list_page(
+    window = decode_pagination_cursors(cursor_scope)
+    page = ops.incidents.list_incident_page(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
     return paginated_response(page, convert.incident_json, scope=cursor_scope)

@@ -26,9 +26,9 @@ from fencepost.dashboard.api.requests import accepts_json_body
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection, transaction
+from fencepost.dashboard.db.database import current_request_connection, request_transaction
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.header_parts import read_placeholder_values
 from fencepost.errors import (
     InvalidInputError,
@@ -41,20 +41,20 @@ from fencepost.expressions.sandbox import InputEvent, TransformedBody
 from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import Subscription
 from fencepost.shapes import convert
-from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.history import listen
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.events import read_decrypted_payload, read_decrypted_refs
 from fencepost.store.sending.bodies import ExpressionTrialResult, try_expressions_on_event
 from fencepost.subscriptions import templates
 from fencepost.subscriptions.options import SendingOptions
-from fencepost.subscriptions.request import request_headers
-from fencepost.subscriptions.spec import parse_tenant
+from fencepost.subscriptions.request import build_request_headers
+from fencepost.subscriptions.spec import parse_subscription_tenant
 
 MIN_SECONDS_BETWEEN_AUDITS: Final = 3600
 _OWNER_NODE_CURSOR_KEY: Final = ""
 # No more events are added to a poll's response once its payloads exceed this many bytes.
-_MAX_RESPONSE_BYTES: Final = 4_000_000
+_MAX_POLL_RESPONSE_BYTES: Final = 4_000_000
 # No more events are added to a poll's response once filters and transformations took this long.
 _POLL_TRANSFORM_BUDGET_SECONDS: Final = 1.0
 
@@ -75,7 +75,7 @@ class ListenerCursor:
 class PolledEvent(NamedTuple):
     """An event with its payload, or the reason it has none. ``source`` identifies its node."""
 
-    event: listen.NewEvent
+    event: listen.CommittedEvent
     payload: bytes | str
     source: str
     refs: Mapping[str, str]
@@ -91,7 +91,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     used again after a lost response. Real deliveries are not affected. This reveals payloads, so
     the audit log records the start, and then each hour in which events were read.
     """
-    tenant = resolve_acting_tenant(parse_tenant(body.get("tenant")))
+    tenant = resolve_acting_tenant(parse_subscription_tenant(body.get("tenant")))
     types = body.get("event_types")
     cursor = _decode_cursor(body["cursor"]) if "cursor" in body else ListenerCursor()
     positions = dict(cursor.others)
@@ -99,13 +99,15 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
         positions[_OWNER_NODE_CURSOR_KEY] = cursor.position
     sub = None
     if "subscription" in body:
-        sub = find_subscription(request_connection(), body["subscription"], tenant)
+        sub = get_subscription_by_id_or_name(
+            current_request_connection(), body["subscription"], tenant
+        )
         tenant = sub.tenant
 
     def poll_current_node() -> tuple[str, listen.PolledEvents, list[PolledEvent]]:
         node = current_node()
         source = _OWNER_NODE_CURSOR_KEY if node is None or node.is_owner else node.id.hex
-        with transaction() as conn:
+        with request_transaction() as conn:
             start = positions.get(source)
             poll = listen.read_new_events(conn, start, sub=sub, tenant=tenant, event_types=types)
             with_refs = sub is not None and any_expression_reads_refs(sub.filter, sub.transform)
@@ -113,7 +115,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
             return source, poll, _read_payloads(conn, poll, source, with_refs=with_refs)
 
     # Poll all nodes, because a tenant may move to any of them.
-    polls = fleet.run_on_each_node(poll_current_node, fleet.fleet().nodes)
+    polls = fleet.run_on_each_node(poll_current_node, fleet.fleet_nodes().nodes)
     merged = heapq.merge(*(some for *_, some in polls), key=lambda one: one.event.created_at)
     polled_events = list(islice(merged, listen.MAX_EVENTS_PER_POLL))
     target = str(sub.id) if sub else (tenant or "-")
@@ -126,8 +128,10 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
     ):
         audited_at = now
         params = {"event_types": types} if types else None
-        with transaction() as conn:
-            log_action(conn, actor=str(g.actor), action="listen.poll", target=target, params=params)
+        with request_transaction() as conn:
+            write_audit_entry(
+                conn, actor=str(g.actor), action="listen.poll", target=target, params=params
+            )
     requests = _filter_and_transform_events(polled_events, sub, tenant)
     counts = Counter(one.source for one in polled_events[: len(requests)])
     positions |= {source: poll.position_after_events(counts[source]) for source, poll, _ in polls}
@@ -145,7 +149,7 @@ def poll_events(body: dict[str, Any]) -> shapes.PollResult:
 
 def _default_subscription_fields() -> dict[str, Any]:
     """Return the signature's fields, header templates and method that a new subscription gets."""
-    conventions = runtime().settings.conventions
+    conventions = process_services().settings.conventions
     fields = conventions.fill_signature_defaults({})
     if conventions.header_templates:
         fields["header_templates"] = conventions.header_templates
@@ -155,20 +159,22 @@ def _default_subscription_fields() -> dict[str, Any]:
 
 
 def _effective_header_templates(sub: Subscription | None) -> Sequence[str]:
-    return (sub or runtime().settings.conventions).header_templates
+    return (sub or process_services().settings.conventions).header_templates
 
 
 def _cursor_signer() -> URLSafeSerializer:
-    return URLSafeSerializer(runtime().secret, salt="listen")
+    return URLSafeSerializer(process_services().secret, salt="listen")
 
 
 def _encode_cursor(cursor: ListenerCursor) -> str:
     text = str(_cursor_signer().dumps(msgspec.to_builtins(cursor)))
-    return text if g.actor.tenant is None else cursors.encrypt_cursor(runtime().secret, text)
+    return (
+        text if g.actor.tenant is None else cursors.encrypt_cursor(process_services().secret, text)
+    )
 
 
 def _decode_cursor(text: str) -> ListenerCursor:
-    text = cursors.decrypt_cursor(runtime().secret, text)
+    text = cursors.decrypt_cursor(process_services().secret, text)
     try:
         return msgspec.convert(_cursor_signer().loads(text), ListenerCursor, str_keys=True)
     except (BadData, msgspec.ValidationError):
@@ -182,7 +188,7 @@ def _read_payloads(
     """Load the events' payloads, up to the size limit. A reason replaces an unreadable payload."""
     polled_events: list[PolledEvent] = []
     size = 0
-    keyring = runtime().keyring
+    keyring = process_services().keyring
     for event in poll.events:
         payload: bytes | str
         refs = {}
@@ -200,7 +206,7 @@ def _read_payloads(
             raise KeyUnavailableError(f"The key of event {event.id} is missing{detail}") from error
         polled_events.append(PolledEvent(event, payload, source, refs))
         size += len(payload)
-        if size > _MAX_RESPONSE_BYTES:
+        if size > _MAX_POLL_RESPONSE_BYTES:
             break
     return polled_events
 
@@ -232,8 +238,8 @@ def _filter_and_transform_events(
                 shapes.HeardEvent,
                 trial,
                 published_at=event.created_at,
-                body=body and convert.request_body_json(body),
-                headers=_webhook_headers(event, body, sub, tenant) if body else {},
+                body=body and convert.transformed_body_json(body),
+                headers=_first_attempt_headers(event, body, sub, tenant) if body else {},
                 header_parts=_header_template_values(event, refs, sub, tenant),
             )
         )
@@ -243,10 +249,12 @@ def _filter_and_transform_events(
 
 
 def _filter_and_transform_event(
-    event: listen.NewEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
+    event: listen.CommittedEvent, payload: bytes, refs: Mapping[str, str], sub: Subscription
 ) -> ExpressionTrialResult:
     to_tenant = sub.tenant not in (None, events.TENANT_WILDCARD)
-    type_ = runtime().settings.conventions.event_type_as_sent(event.event_type, to_tenant=to_tenant)
+    type_ = process_services().settings.conventions.event_type_as_sent(
+        event.event_type, to_tenant=to_tenant
+    )
     input_event = InputEvent(event.id, type_, event.tenant, event.created_at, payload, refs)
     if event.is_for_one:
         sub = replace(sub, filter=None)
@@ -255,13 +263,16 @@ def _filter_and_transform_event(
 
 
 def _header_template_values(
-    event: listen.NewEvent, refs: Mapping[str, str], sub: Subscription | None, tenant: str | None
+    event: listen.CommittedEvent,
+    refs: Mapping[str, str],
+    sub: Subscription | None,
+    tenant: str | None,
 ) -> dict[str, str]:
     to_tenant = tenant not in (None, events.TENANT_WILDCARD)
     return read_placeholder_values(
         _effective_header_templates(sub),
         event_id=event.id,
-        sent_type=runtime().settings.conventions.event_type_as_sent(
+        sent_type=process_services().settings.conventions.event_type_as_sent(
             event.event_type, to_tenant=to_tenant
         ),
         tenant=event.tenant,
@@ -270,13 +281,16 @@ def _header_template_values(
     )
 
 
-def _webhook_headers(
-    event: listen.NewEvent, body: TransformedBody, sub: Subscription | None, tenant: str | None
+def _first_attempt_headers(
+    event: listen.CommittedEvent,
+    body: TransformedBody,
+    sub: Subscription | None,
+    tenant: str | None,
 ) -> dict[str, str]:
     """Return the headers that a first attempt would have, with a made-up delivery id."""
-    headers = request_headers(
+    headers = build_request_headers(
         sub or SendingOptions(),
-        runtime().settings.conventions,
+        process_services().settings.conventions,
         content_type=body.content_type,
         event_id=str(event.id),
         event_type=event.event_type,

@@ -11,15 +11,23 @@ from psycopg import Connection
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts_query_parameters
-from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
+from fencepost.dashboard.api.responses import (
+    ListResponse,
+    decode_pagination_cursors,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_connection, transaction
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import (
+    SLOW_QUERY_TIMEOUT,
+    current_request_connection,
+    request_transaction,
+)
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import revealing
-from fencepost.dashboard.ui.periods import choose_chart_step, first_chart_step_start
+from fencepost.dashboard.ui.periods import choose_chart_step_size, first_chart_step_start
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.errors import InvalidInputError
 from fencepost.shapes import convert
@@ -39,7 +47,9 @@ def read_stats() -> shapes.Stats:
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
     tenant = _requested_tenant(query)
-    with transaction(timeout=SLOW_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+    with request_transaction(
+        timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
+    ) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
         stats = figures.sum_stats_across_nodes(
             _make_each_node_reader(conn, tenant), window, sub, tenant
@@ -55,12 +65,14 @@ def read_steps() -> shapes.TimeSeries:
     query = DeliveryFilter.from_params(request.args.to_dict(flat=False))
     sub = query.sub[0] if query.sub else None
     tenant = _requested_tenant(query)
-    with transaction(timeout=SLOW_QUERY_TIMEOUT, conn=runtime().replica.connection()) as conn:
+    with request_transaction(
+        timeout=SLOW_QUERY_TIMEOUT, conn=process_services().replica.connection()
+    ) as conn:
         window = figures.resolve_time_window(conn, query.since, query.until)
-        step = choose_chart_step(window)
+        step = choose_chart_step_size(window)
         begins_at = first_chart_step_start(window, step)
         parts = _make_each_node_reader(conn, tenant)(
-            lambda node: figures.read_time_series(
+            lambda node: figures.read_metrics_time_series(
                 node, window, step, sub, begins_at=begins_at, tenant=tenant
             )
         )
@@ -70,7 +82,7 @@ def read_steps() -> shapes.TimeSeries:
 
 def _make_each_node_reader(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
     """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
-    if fleet.fleet():
+    if fleet.fleet_nodes():
         return ops.statistics.make_node_query_runner(ctx, tenant, timeout=SLOW_QUERY_TIMEOUT)
     return sequential_node_reader(conn)
 
@@ -86,7 +98,7 @@ def _requested_tenant(query: DeliveryFilter) -> str | None:
 @requires_role("viewer")
 def list_workers() -> shapes.Workers:
     """List workers seen in the last few days and the latest fenced writes."""
-    listing = ops.workers.read_workers(ctx, read_database_time(request_connection()))
+    listing = ops.workers.read_workers(ctx, read_database_time(current_request_connection()))
     return {
         "data": [
             convert.worker_json(row, health=health, node=node) for row, health, node in listing.rows
@@ -105,7 +117,7 @@ def list_alerts() -> shapes.Alerts:
     return {
         "data": [
             convert.alert_json(each)
-            for each in ops.statistics.run_merged_query(ctx, alerts.list_alerts)
+            for each in ops.statistics.query_nodes_and_merge(ctx, alerts.list_alerts)
         ]
     }
 
@@ -117,7 +129,7 @@ def list_audit() -> ListResponse[shapes.Action]:
     """List audit log entries, newest first. Admins also see client addresses."""
     extra_params = ("limit", "after", "before")
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), also=extra_params)
-    window = decode_pagination(scope.fingerprint())
+    window = decode_pagination_cursors(scope.fingerprint())
     page = ops.audit.list_audit_entries(
         ctx, scope, limit=window.limit, after=window.after, before=window.before
     )
@@ -131,9 +143,9 @@ def list_audit() -> ListResponse[shapes.Action]:
 @requires_role("viewer")
 def list_keys() -> shapes.Keys:
     """List this server's encryption key ids and the deliveries waiting for a key."""
-    waiting = ops.statistics.run_merged_query(ctx, read_missing_encryption_keys)
+    waiting = ops.statistics.query_nodes_and_merge(ctx, read_missing_encryption_keys)
     return {
         "data": revealing.list_encryption_key_ids(),
-        "unavailable": revealing.list_kms_errors(),
+        "unavailable": revealing.kms_errors_by_setting(),
         "waiting": [convert.json_from_attributes(shapes.Keyless, each) for each in waiting],
     }

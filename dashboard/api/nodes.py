@@ -14,7 +14,7 @@ from fencepost.store.fleet.nodes import NodeHealth
 @requires_role("viewer")
 def list_nodes() -> shapes.Nodes:
     """List the nodes of a fleet with their health, the owner first. A single database has none."""
-    return {"data": [_node_health_json(each) for each in ops.nodes.read_health(ctx)]}
+    return {"data": [_node_health_json(each) for each in ops.nodes.read_health_of_nodes(ctx)]}
 
 
 def _node_health_json(health: NodeHealth) -> shapes.Node:

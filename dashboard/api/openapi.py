@@ -30,8 +30,8 @@ from fencepost.dashboard.api.schemas import (
     adapt_for_code_generators,
     field_description,
 )
-from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, declared_role, public
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, requires_no_login, role_required_by_view
+from fencepost.dashboard.runtime import process_services
 from fencepost.shapes import EventType, Fault, Id, Number, TenantId
 
 ViewFunction = Callable[..., Any]
@@ -131,7 +131,7 @@ def is_documented_route(rule: Rule) -> bool:
 
 
 def _describe_operation(rule: Rule, view: ViewFunction, schemas: SchemaRegistry) -> JsonObject:
-    role = declared_role(view)
+    role = role_required_by_view(view)
     summary, _, details = (inspect.getdoc(view) or "").replace("``", "`").partition("\n")
     customer_note = (
         " Customers may use it." if rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE else ""
@@ -143,9 +143,9 @@ def _describe_operation(rule: Rule, view: ViewFunction, schemas: SchemaRegistry)
         "summary": summary.rstrip("."),
         "description": f"{details.strip()}{role_note}".strip(),
         "parameters": [
-            *_path_parameters(rule),
-            *_query_parameters(view),
-            *_header_parameters(rule, view),
+            *_describe_path_parameters(rule),
+            *_describe_query_parameters(view),
+            *_describe_header_parameters(rule, view),
         ],
     }
     if role == NO_LOGIN_REQUIRED:
@@ -174,7 +174,7 @@ def _to_openapi_placeholder(match: re.Match[str]) -> str:
     return f"{{{_OPENAPI_NAME_BY_PATH_PARAMETER.get(match[1], match[1])}}}"
 
 
-def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
+def _describe_path_parameters(rule: Rule) -> Iterator[JsonObject]:
     for name in _PATH_PARAMETER_PATTERN.findall(rule.rule):
         shape = Id if name.endswith("_id") else _PATH_PARAMETER_TYPES[name]
         schema = msgspec.json.schema(shape)
@@ -187,7 +187,7 @@ def _path_parameters(rule: Rule) -> Iterator[JsonObject]:
         }
 
 
-def _query_parameters(view: ViewFunction) -> Iterator[JsonObject]:
+def _describe_query_parameters(view: ViewFunction) -> Iterator[JsonObject]:
     shape = getattr(view, "query_shape", dict).__name__
     for parameter in declared_query_parameters(view).values():
         schema = deepcopy(dict(parameter.schema))
@@ -205,10 +205,10 @@ def _query_parameters(view: ViewFunction) -> Iterator[JsonObject]:
         }
 
 
-def _header_parameters(rule: Rule, view: ViewFunction) -> Iterator[JsonObject]:
+def _describe_header_parameters(rule: Rule, view: ViewFunction) -> Iterator[JsonObject]:
     default_headers: dict[str, Any] = {}
     if rule.endpoint in idempotency.ROUTES_ACCEPTING_KEY:
-        default_headers[idempotency.KEY_HEADER] = _IdempotencyKeyHeader
+        default_headers[idempotency.KEY_HEADER_NAME] = _IdempotencyKeyHeader
     for name, shape in getattr(view, "headers_read", default_headers).items():
         schema = msgspec.json.schema(shape)
         yield {
@@ -267,7 +267,7 @@ def _error_responses_by_status(
     rule: Rule, view: ViewFunction, schemas: SchemaRegistry, *, has_body: bool
 ) -> Mapping[int, JsonObject]:
     """Describe a route's error responses by status."""
-    role = declared_role(view)
+    role = role_required_by_view(view)
     if not rule.endpoint.startswith("api."):
         # /openapi.json is public, but still lists 401 and 503, because clients generated from
         # released versions refer to those responses.
@@ -286,7 +286,7 @@ def _error_responses_by_status(
 
 
 @blueprint.get("/openapi.json")
-@public
+@requires_no_login
 def read_document() -> Response:
     """Get this OpenAPI document."""
     document = {
@@ -295,7 +295,7 @@ def read_document() -> Response:
     }
     # If the installation has its own brand name, omit Fencepost's name and the details for
     # operators, because customers read this document.
-    if runtime().settings.conventions.has_custom_header_prefix:
+    if process_services().settings.conventions.has_custom_header_prefix:
         without_hint = _API_DESCRIPTION.replace(_CREDENTIAL_CREATION_HINT, "")
         introduction = without_hint.partition("\n**In a fleet")[0]
         document["info"] = document["info"] | {"title": "Webhooks", "description": introduction}

@@ -24,7 +24,7 @@ from fencepost.events import with_ids_as_text
 from fencepost.shapes import DEFAULT_LIMIT, MAX_CURSOR, MAX_LIMIT
 
 BODY_IDLE_TIMEOUT_SECONDS: Final = 10  # longest pause while a body is being received
-BODY_TIMEOUT_SECONDS: Final = 120  # the longest that receiving a whole body may take
+BODY_READ_TIMEOUT_SECONDS: Final = 120  # the longest that receiving a whole body may take
 MAX_BODY_BYTES: Final = 65_536  # limits JSON request bodies; event payloads have their own limit
 
 ViewFunctionT = TypeVar("ViewFunctionT", bound=Callable[..., Any])
@@ -38,7 +38,7 @@ _JSON_MEDIA_TYPE: Final = "application/json"
 _ERROR_PATH_FIELD_PATTERN: Final = re.compile(r"\.(\w+)")
 
 
-def document_raw_body(
+def documents_raw_body(
     media: Mapping[str, Any], *, headers: Mapping[str, Any] | None = None
 ) -> Callable[[ViewFunctionT], ViewFunctionT]:
     """Document a raw body for OpenAPI. The arguments map media types and headers to shapes."""
@@ -83,11 +83,11 @@ def _read_body_with_timeout(stream: IO[bytes], limit: int) -> bytes:
         if connection is not None:
             connection.settimeout(BODY_IDLE_TIMEOUT_SECONDS)
         while len(body) <= limit:
-            chunk = _read_chunk(stream, min(_READ_CHUNK_BYTES, limit + 1 - len(body)))
+            chunk = _read_body_chunk(stream, min(_READ_CHUNK_BYTES, limit + 1 - len(body)))
             if not chunk:
                 break
             body += chunk
-            if time.monotonic() - started > BODY_TIMEOUT_SECONDS:
+            if time.monotonic() - started > BODY_READ_TIMEOUT_SECONDS:
                 raise TimeoutError
     finally:
         if connection is not None:
@@ -97,7 +97,7 @@ def _read_body_with_timeout(stream: IO[bytes], limit: int) -> bytes:
     return bytes(body)
 
 
-def _read_chunk(stream: IO[bytes], size: int) -> bytes:
+def _read_body_chunk(stream: IO[bytes], size: int) -> bytes:
     try:
         return stream.read(size)
     except ClientDisconnected as error:  # Werkzeug raises this for every OSError, even a timeout
@@ -196,7 +196,7 @@ def parse_json_object(data: bytes, *, has_documents: bool = False) -> dict[str, 
     try:
         members = json.loads(
             data.decode("utf-8-sig"),
-            object_pairs_hook=_refuse_duplicate_keys,
+            object_pairs_hook=_refuse_duplicate_json_keys,
             parse_constant=_refuse_nan_or_infinity,
             parse_int=int if has_documents else _parse_json_integer,
             parse_float=float if has_documents else _parse_json_float,
@@ -236,7 +236,7 @@ def _is_storable_in_postgres(value: object) -> bool:
             return True
 
 
-def _refuse_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicate_json_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for name, value in pairs:
         if name in members:
@@ -367,7 +367,7 @@ def check_query_parameters(view: Callable[..., Any], args: MultiDict[str, str]) 
             raise InvalidInputError(name, f"The parameter {name} is missing.")
 
 
-def read_pagination() -> PaginationParameters:
+def read_pagination_parameters() -> PaginationParameters:
     """Read and validate ``limit``, ``after`` and ``before``."""
     after, before = request.args.get("after"), request.args.get("before")
     if after is not None and before is not None:

@@ -10,23 +10,23 @@ from urllib.parse import urlencode
 
 from flask import request
 
-from fencepost.dashboard.api.requests import read_pagination
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.api.requests import read_pagination_parameters
+from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.shapes import Listing
 
 JsonBodyT = TypeVar("JsonBodyT")
 RowT = TypeVar("RowT")
 
-Headers: TypeAlias = dict[str, str]
+ResponseHeaders: TypeAlias = dict[str, str]
 
 AcceptedResponse: TypeAlias = tuple[JsonBodyT, Literal[202]]
-CreatedResponse: TypeAlias = tuple[JsonBodyT, Literal[201], Headers]
-ListResponse: TypeAlias = tuple[Listing[JsonBodyT], Headers]
+CreatedResponse: TypeAlias = tuple[JsonBodyT, Literal[201], ResponseHeaders]
+ListResponse: TypeAlias = tuple[Listing[JsonBodyT], ResponseHeaders]
 NoContentResponse: TypeAlias = tuple[Literal[""], Literal[204]]
 
 
-def location_header(path: str) -> Headers:
+def location_header(path: str) -> ResponseHeaders:
     """Return the ``Location`` header for a path of the API, with the proxy's prefix if any."""
     return {"Location": request.script_root + path}
 
@@ -66,10 +66,10 @@ class DecodedPaginationParams:
     before: KeysetPosition | None
 
 
-def decode_pagination(scope: str) -> DecodedPaginationParams:
+def decode_pagination_cursors(scope: str) -> DecodedPaginationParams:
     """Read the pagination parameters, rejecting cursors issued for another ``scope``."""
-    window = read_pagination()
-    cursors = runtime().cursor_codec()
+    window = read_pagination_parameters()
+    cursors = process_services().cursor_codec()
     return DecodedPaginationParams(
         window.limit,
         cursors.decode(window.after, scope=scope, field="after"),
@@ -81,17 +81,19 @@ def paginated_response(
     page: Page[RowT], to_json: Callable[[RowT], JsonBodyT], *, scope: str
 ) -> ListResponse[JsonBodyT]:
     """Return ``{"data", "next", "prev"}`` and the matching ``Link`` header."""
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     next_cursor = cursors.encode(page.next, scope=scope)
     prev_cursor = cursors.encode(page.prev, scope=scope)
     pages = (("next", "after", next_cursor), ("prev", "before", prev_cursor))
-    links = [f'<{_page_url(name, cursor)}>; rel="{rel}"' for rel, name, cursor in pages if cursor]
+    links = [
+        f'<{_url_with_cursor(name, cursor)}>; rel="{rel}"' for rel, name, cursor in pages if cursor
+    ]
     data = [to_json(row) for row in page.rows]
     headers = {"Link": ", ".join(links)} if links else {}
     return {"data": data, "next": next_cursor, "prev": prev_cursor}, headers
 
 
-def _page_url(parameter: str, cursor: str) -> str:
+def _url_with_cursor(parameter: str, cursor: str) -> str:
     other_params = [
         pair for pair in request.args.items(multi=True) if pair[0] not in {"after", "before"}
     ]

@@ -9,10 +9,14 @@ from flask import Blueprint, Response, g
 from werkzeug.routing import PathConverter
 
 from fencepost.dashboard import idempotency
-from fencepost.dashboard.api.errors import ProblemError, error_response, install_error_handlers
+from fencepost.dashboard.api.errors import (
+    ProblemError,
+    install_error_handlers,
+    response_for_exception,
+)
 from fencepost.dashboard.api.requests import check_request_query_string
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 
 _EVENT_TYPE_IN_JSON_PATTERN: Final = re.compile(r'(?<=[{,]"event_type":")[^"]+')
 
@@ -39,7 +43,7 @@ blueprint.after_request(idempotency.store_response)
 @blueprint.after_request
 def _rename_builtin_event_types(response: Response) -> Response:
     """Show customers the types of test events and notices under the names they are sent with."""
-    conventions = runtime().settings.conventions
+    conventions = process_services().settings.conventions
     is_branded_for_customer = (
         conventions.has_custom_header_prefix and "actor" in g and g.actor.is_customer
     )
@@ -57,9 +61,9 @@ def _replay_response(_error: Exception) -> Response:
     try:
         stored_response = idempotency.load_stored_response()
     except idempotency.FirstResponseMissingError as error:
-        return error_response(ProblemError(409, str(error), code="answer_lost"))
+        return response_for_exception(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
-        return error_response(error)
+        return response_for_exception(error)
     # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
     ctx.warn_of_lagging_nodes(ctx.propagate_edits())
     return stored_response

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from fencepost import shapes
-from fencepost.shapes.descriptions import describe_field
+from fencepost.shapes.descriptions import get_field_description
 
 JsonObject = dict[str, Any]
 
@@ -45,7 +45,7 @@ _BASE_NAMES_BY_CLASS_NAME: Final = {
     "TenantChange": ("Tenant",),
 }
 """The base classes whose field descriptions a shape inherits. A TypedDict forgets its bases."""
-_ANY_JSON_SCHEMA: Final = {
+_SCHEMA_OF_JSON_SCHEMAS: Final = {
     "description": "A JSON Schema, with any of its keywords.",
     "type": "object",
     "properties": {"description": {"type": "string", "description": "what a payload means"}},
@@ -57,7 +57,7 @@ class SchemaRegistry:
     """Collects the JSON Schemas of the shapes in use."""
 
     def __init__(self) -> None:
-        self.components: JsonObject = {"JsonSchema": _ANY_JSON_SCHEMA}
+        self.components: JsonObject = {"JsonSchema": _SCHEMA_OF_JSON_SCHEMAS}
 
     def register_and_get_ref(self, shape: Any, *, is_closed: bool = False) -> JsonObject:  # noqa: ANN401  # any type
         """Register a shape's schema and return its ``$ref``. ``is_closed`` forbids extra fields."""
@@ -87,7 +87,9 @@ def field_description(shape: str, name: str, schema: JsonObject) -> str:
     """Return a field's own description, or else the shared description for that field name."""
     descriptions = (each.get("description") for each in (schema, *schema.get("anyOf", ())))
     description = next((text for text in descriptions if text not in (None, shapes.MOMENT)), None)
-    return description or describe_field([shape, *_BASE_NAMES_BY_CLASS_NAME.get(shape, ())], name)
+    return description or get_field_description(
+        [shape, *_BASE_NAMES_BY_CLASS_NAME.get(shape, ())], name
+    )
 
 
 def _mark_fields_omit_if_unset(body: JsonObject) -> None:

@@ -9,7 +9,11 @@ from flask import request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
-from fencepost.dashboard.api.responses import ListResponse, decode_pagination, paginated_response
+from fencepost.dashboard.api.responses import (
+    ListResponse,
+    decode_pagination_cursors,
+    paginated_response,
+)
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
@@ -23,14 +27,14 @@ from fencepost.shapes import convert
 @requires_role("viewer")
 def list_sources() -> shapes.Sources:
     """List the databases whose outbox tables are relayed, with their backlog and lag."""
-    return {"data": [convert.source_json(source) for source in ops.sources.list_all(ctx)]}
+    return {"data": [convert.source_json(source) for source in ops.sources.list_all_sources(ctx)]}
 
 
 @blueprint.get("/sources/<source>")
 @requires_role("viewer")
 def read_source(source: str) -> shapes.Source:
     """Get a source."""
-    return convert.source_json(ops.sources.get(ctx, source))
+    return convert.source_json(ops.sources.get_source_by_name(ctx, source))
 
 
 @blueprint.post("/sources/<source>/pause")
@@ -39,7 +43,7 @@ def read_source(source: str) -> shapes.Source:
 def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Stop relaying a source, and disconnect from it. Its rows wait."""
     del body
-    return convert.source_json(ops.sources.set_paused(ctx, source, is_paused=True))
+    return convert.source_json(ops.sources.pause_or_resume_source(ctx, source, is_paused=True))
 
 
 @blueprint.post("/sources/<source>/resume")
@@ -48,7 +52,7 @@ def pause_source(source: str, body: dict[str, Any]) -> shapes.Source:
 def resume_source(source: str, body: dict[str, Any]) -> shapes.Source:
     """Go on relaying a source."""
     del body
-    return convert.source_json(ops.sources.set_paused(ctx, source, is_paused=False))
+    return convert.source_json(ops.sources.pause_or_resume_source(ctx, source, is_paused=False))
 
 
 @blueprint.get("/sources/<source>/refused")
@@ -60,7 +64,7 @@ def list_refused_rows(source: str) -> ListResponse[shapes.RefusedRow]:
     if code is not None and code not in set(RefusalCode):
         raise InvalidInputError("code", f"code must be one of: {', '.join(RefusalCode)}")
     scope = f"refused rows of {source} {code}"
-    window = decode_pagination(scope)
+    window = decode_pagination_cursors(scope)
     page = ops.sources.list_refused_rows(
         ctx, source, limit=window.limit, code=code, after=window.after, before=window.before
     )

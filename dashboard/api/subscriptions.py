@@ -13,22 +13,22 @@ from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_pa
 from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     CreatedResponse,
-    Headers,
     ListResponse,
     NoContentResponse,
-    decode_pagination,
+    ResponseHeaders,
+    decode_pagination_cursors,
     location_header,
     paginated_response,
 )
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import public, requires_role
+from fencepost.dashboard.auth import requires_no_login, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import transaction
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import request_transaction
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.ui.picker import unknown_pattern_warnings
-from fencepost.dashboard.ui.revealing import unmasked_url, unmasked_urls
-from fencepost.deliveries.filters import parse_id
+from fencepost.dashboard.ui.revealing import endpoint_url_if_admin, endpoint_urls_if_admin
+from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import NotFoundError
 from fencepost.models import Subscription
 from fencepost.shapes import convert
@@ -44,12 +44,12 @@ def list_subscriptions() -> ListResponse[shapes.Subscription]:
     """List subscriptions, newest first."""
     tenant = request.args.get("tenant")
     scope = "subscriptions" if tenant is None else f"subscriptions of {tenant}"
-    window = decode_pagination(scope)
-    with transaction() as conn:
+    window = decode_pagination_cursors(scope)
+    with request_transaction() as conn:
         page = subscriptions.list_subscriptions(
             conn, limit=window.limit, after=window.after, before=window.before, tenant=tenant
         )
-    urls = unmasked_urls([row.id for row in page.rows])
+    urls = endpoint_urls_if_admin([row.id for row in page.rows])
     healths = ops.health.read_health_ignoring_db_errors(ctx, page.rows)
     return paginated_response(
         page,
@@ -70,7 +70,7 @@ def create_subscription(body: dict[str, Any]) -> CreatedResponse[shapes.Subscrip
         for name, value in body.items()
         if value is not None or name not in WRITABLE_FIELDS
     }
-    subscription, secret = ops.subscriptions.add(ctx, body, if_exists="add")
+    subscription, secret = ops.subscriptions.create_subscription(ctx, body, if_exists="add")
     path = f"/api/v1/subscriptions/{subscription.id}"
     return (
         {**_subscription_response(subscription), "secret": str(secret)},
@@ -98,15 +98,15 @@ def try_subscription(body: dict[str, Any]) -> shapes.Trials:
 
 
 @blueprint.get("/subscriptions/<subscription_id>/public-keys")
-@public
-def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, Headers]:
+@requires_no_login
+def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, ResponseHeaders]:
     """Get the keys that verify a subscription's `v1a` signatures. No token is needed.
 
     The response may be cached for five minutes. A subscription without such keys is not found.
     """
     keys = []
-    if id_ := parse_id(subscription_id):
-        with transaction() as conn:
+    if id_ := parse_uuid_or_none(subscription_id):
+        with request_transaction() as conn:
             keys = subscriptions.list_public_keys(conn, id_)
     if not keys:
         raise NotFoundError("There are no public keys at this address.")
@@ -118,7 +118,7 @@ def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, Headers]:
 def read_subscription(subscription_id: str) -> shapes.Subscription:
     """Get a subscription."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with transaction() as conn:
+    with request_transaction() as conn:
         sub = subscriptions.get_subscription(conn, id_)
     return _subscription_response(sub)
 
@@ -129,7 +129,7 @@ def read_subscription(subscription_id: str) -> shapes.Subscription:
 def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Update the given fields. Null resets a field to its default."""
     id_ = parse_path_id(subscription_id, "subscription")
-    return _subscription_response(ops.subscriptions.update(ctx, id_, body))
+    return _subscription_response(ops.subscriptions.edit_subscription(ctx, id_, body))
 
 
 @blueprint.delete("/subscriptions/<subscription_id>")
@@ -138,7 +138,7 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> NoContentResponse:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action("subscription.remove", id_, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("subscription.remove", id_, request_params=body) as (conn, actor):
         subscriptions.remove_subscription(conn, id_, actor=actor)
     return "", 204
 
@@ -152,7 +152,7 @@ def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Sub
         subscriptions.turn_off_subscription if body.get("off") else subscriptions.pause_subscription
     )
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action("subscription.pause", id_, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("subscription.pause", id_, request_params=body) as (conn, actor):
         sub = stop(conn, id_, reason=body.get("reason"), actor=actor)
     return _subscription_response(sub)
 
@@ -176,12 +176,12 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action("subscription.reveal_secret", id_, request_params=body) as (
+    with ctx.audited_transaction("subscription.reveal_secret", id_, request_params=body) as (
         conn,
         actor,
     ):
-        sub, secret = subscriptions.reveal_secret(
-            conn, runtime().endpoint_keyring, id_, actor=actor
+        sub, secret = subscriptions.reveal_verification_key(
+            conn, process_services().endpoint_keyring, id_, actor=actor
         )
     return {**_subscription_response(sub), "secret": secret}
 
@@ -195,7 +195,9 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
     overlap = signing.DEFAULT_ROTATION_OVERLAP
     if "overlap_seconds" in body:
         overlap = timedelta(seconds=body["overlap_seconds"])
-    sub, secret = ops.subscriptions.rotate_secret(ctx, id_, overlap, secret=body.get("secret"))
+    sub, secret = ops.subscriptions.rotate_signing_secret(
+        ctx, id_, overlap, secret=body.get("secret")
+    )
     return {**_subscription_response(sub), "secret": secret}
 
 
@@ -205,7 +207,7 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action("subscription.revoke_secret", id_, request_params=body) as (
+    with ctx.audited_transaction("subscription.revoke_secret", id_, request_params=body) as (
         conn,
         actor,
     ):
@@ -227,7 +229,7 @@ def test_subscription(
 
 
 def _subscription_response(sub: Subscription) -> shapes.Subscription:
-    url = unmasked_url(sub.id)
+    url = endpoint_url_if_admin(sub.id)
     healths = ops.health.read_health_ignoring_db_errors(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
     if sub.state == "paused":

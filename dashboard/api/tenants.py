@@ -13,7 +13,7 @@ from fencepost.dashboard.api.responses import (
     AcceptedResponse,
     CreatedResponse,
     ListResponse,
-    decode_pagination,
+    decode_pagination_cursors,
     location_header,
     paginated_response,
 )
@@ -21,9 +21,9 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.runtime import base_url
+from fencepost.dashboard.runtime import public_base_url
 from fencepost.deliveries.filters import Page
 from fencepost.models import Tenant
 from fencepost.shapes.convert import (
@@ -34,7 +34,7 @@ from fencepost.shapes.convert import (
 )
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
-from fencepost.text import tenant_path_segment
+from fencepost.text import quote_tenant_for_url_path
 
 
 @blueprint.get("/tenants")
@@ -42,8 +42,8 @@ from fencepost.text import tenant_path_segment
 @accepts_query_parameters(shapes.Window)
 def list_tenants() -> ListResponse[shapes.Tenant]:
     """List tenants by id, without removed ones."""
-    window = decode_pagination("tenants")
-    with transaction() as conn:
+    window = decode_pagination_cursors("tenants")
+    with request_transaction() as conn:
         if own_tenant := resolve_acting_tenant(None):
             page = Page([tenants.get_tenant(conn, own_tenant)], None, None)
         else:
@@ -51,10 +51,10 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
                 conn, limit=window.limit, after=window.after, before=window.before
             )
     if not own_tenant:
-        nodes = fleet.fleet()
+        nodes = fleet.fleet_nodes()
         if nodes and current_node() != nodes.owner:
             # Mark the list as incomplete: only the owner lists the tenants that just have events.
-            fleet.note_omitted_nodes(nodes.owner)
+            fleet.record_omitted_nodes(nodes.owner)
     healths = ops.health.read_tenant_health(ctx, page.rows)
     return paginated_response(
         page, lambda row: tenant_json(row, healths.get(row.id)), scope="tenants"
@@ -72,11 +72,11 @@ def create_tenant(body: dict[str, Any]) -> CreatedResponse[shapes.Tenant]:
     """
     tenant = body.pop("tenant")
     node = body.pop("node", None)
-    created = ops.tenants.create(ctx, tenant, body, node=node)
+    created = ops.tenants.create_or_update_tenant(ctx, tenant, body, node=node)
     return (
         _tenant_response(created),
         201,
-        location_header(f"/api/v1/tenants/{tenant_path_segment(tenant)}"),
+        location_header(f"/api/v1/tenants/{quote_tenant_for_url_path(tenant)}"),
     )
 
 
@@ -84,7 +84,7 @@ def create_tenant(body: dict[str, Any]) -> CreatedResponse[shapes.Tenant]:
 @requires_role("viewer")
 def read_tenant(tenant: str) -> shapes.DetailedTenant:
     """Get a tenant with its backlog and failures or, if it was removed, the erasure's progress."""
-    record = ops.tenants.read(ctx, tenant)
+    record = ops.tenants.read_tenant(ctx, tenant)
     activity = ops.tenants.read_health_and_erasure(ctx, record)
     return detailed_tenant_json(
         record, activity, ops.health.read_tenant_health(ctx, [record]).get(record.id)
@@ -99,7 +99,7 @@ def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
     The tenant need not have an event or a subscription yet.
     """
-    with ctx.audited_action("tenant.update", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("tenant.update", tenant, request_params=body) as (conn, actor):
         updated = tenants.update_tenant(conn, tenant, body, actor=actor)
     return _tenant_response(updated)
 
@@ -114,7 +114,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> AcceptedResponse[shapes.
     erasure, after any deliveries to `*`; `state` then becomes `removed`.
     """
     del body
-    return tenant_json(ops.tenants.remove(ctx, tenant)), 202
+    return tenant_json(ops.tenants.remove_and_erase_tenant(ctx, tenant)), 202
 
 
 @blueprint.post("/tenants/<tenant:tenant>/pause")
@@ -122,7 +122,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> AcceptedResponse[shapes.
 @accepts_json_body(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
-    with ctx.audited_action("tenant.pause", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("tenant.pause", tenant, request_params=body) as (conn, actor):
         paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
     return _tenant_response(paused)
 
@@ -146,11 +146,14 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
     page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
-    with ctx.audited_action("tenant.portal_link", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("tenant.portal_link", tenant, request_params=body) as (
+        conn,
+        actor,
+    ):
         link = accounts.make_portal_link(
             conn,
             tenant,
-            base_url=base_url(),
+            base_url=public_base_url(),
             origins=ctx.settings.portal_origins,
             actor=actor,
             parent=g.actor.token,
@@ -164,7 +167,10 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 @accepts_json_body(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with ctx.audited_action("tenant.end_sessions", tenant, request_params=body) as (conn, actor):
+    with ctx.audited_transaction("tenant.end_sessions", tenant, request_params=body) as (
+        conn,
+        actor,
+    ):
         record = tenants.get_tenant(conn, tenant)
         accounts.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
     return _tenant_response(record)

@@ -10,7 +10,7 @@ from typing import Final
 
 from fencepost.dashboard.ui import presentation
 
-StartEndMs = tuple[int, int]
+TimeIntervalMs = tuple[int, int]
 
 # An idle period that is cut from the axis is drawn this wide, however long it lasted.
 _BREAK_WIDTH_PERCENT: Final = 5.0
@@ -27,7 +27,7 @@ _TICK_SPACING_CHOICES_MS: Final = tuple(
 
 
 @dataclass(frozen=True, slots=True)
-class Tick:
+class WaterfallTick:
     """A labelled position on the axis."""
 
     x: float
@@ -49,7 +49,7 @@ class WaterfallTimeAxis:
     ``breaks`` are sorted, disjoint intervals that each get a fixed width instead of being to scale.
     """
 
-    def __init__(self, start: int, end: int, cuts: Sequence[StartEndMs] = ()) -> None:
+    def __init__(self, start: int, end: int, cuts: Sequence[TimeIntervalMs] = ()) -> None:
         self.start = start
         self.end = max(end, start + 1)
         self._cuts = [
@@ -89,7 +89,7 @@ class WaterfallTimeAxis:
         gap = self._positions[after] - self._positions[before]
         return round(self._positions[before] + share * gap, 3)
 
-    def percent_per_second(self, time: int) -> float:
+    def bar_growth_percent_per_second(self, time: int) -> float:
         """Return how fast a bar that ends at ``time`` grows; zero where the axis is shortened."""
         is_cut = any(a < time <= b for a, b in self._cuts)
         return 0.0 if is_cut else round(self._percent_per_ms * 1000, 6)
@@ -105,7 +105,7 @@ class WaterfallTimeAxis:
             )
 
     @property
-    def ticks(self) -> Iterator[Tick]:
+    def ticks(self) -> Iterator[WaterfallTick]:
         """As many ticks at round times as fit, away from the intervals that are not to scale."""
         full_width_ms = 100.0 / self._percent_per_ms if self._percent_per_ms else 0.0
         step = next(
@@ -127,7 +127,7 @@ class WaterfallTimeAxis:
                 and x <= 100 - _MIN_TICK_GAP_PERCENT / 2
                 and is_clear
             ):
-                yield Tick(x, presentation.format_time_axis_label(time))
+                yield WaterfallTick(x, presentation.format_time_axis_label(time))
                 last_x = x
 
     def _tick_candidates(self, step: int) -> Iterator[int]:
@@ -140,8 +140,8 @@ class WaterfallTimeAxis:
 
 
 def subtract_intervals(
-    intervals: Iterable[StartEndMs], busy: Sequence[StartEndMs]
-) -> Iterator[StartEndMs]:
+    intervals: Iterable[TimeIntervalMs], busy: Sequence[TimeIntervalMs]
+) -> Iterator[TimeIntervalMs]:
     """Subtract the ``busy`` intervals from ``intervals``."""
     for start, end in intervals:
         at = start

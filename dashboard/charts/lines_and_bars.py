@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import groupby
 from typing import Final
 
-_DAY: Final = timedelta(days=1)
+_ONE_DAY: Final = timedelta(days=1)
 _MIN_BAR_HEIGHT_PERCENT: Final = (
     1.2  # percent of the chart's height, so that small values stay visible
 )
@@ -37,7 +37,7 @@ class StackedBarSection:
 
 
 @dataclass(frozen=True, slots=True)
-class Bar:
+class StackedBar:
     """The bar for the time step that starts at ``at``."""
 
     at: datetime
@@ -54,9 +54,9 @@ class BarChart:
     """Stacked bars over time."""
 
     keys: Mapping[str, str]  # each series' label by its key, from top to bottom
-    bars: tuple[Bar, ...]
-    x_ticks: tuple[Tick, ...]
-    y_ticks: tuple[Tick, ...]
+    bars: tuple[StackedBar, ...]
+    x_ticks: tuple[ChartAxisTick, ...]
+    y_ticks: tuple[ChartAxisTick, ...]
     totals: Mapping[str, int]
     step: timedelta
     earlier: ComparisonSeries | None
@@ -69,7 +69,7 @@ class BarChart:
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class LineChartStep:
     """The value of each line in one time step, or None where there is no data."""
 
     at: datetime
@@ -86,10 +86,10 @@ class LineChart:
     """Lines over time."""
 
     keys: Mapping[str, str]  # each series' label by its key
-    points: tuple[Point, ...]
+    points: tuple[LineChartStep, ...]
     paths: Mapping[str, str]  # SVG paths in a 100 by 100 box, with gaps for missing data
-    x_ticks: tuple[Tick, ...]
-    y_ticks: tuple[Tick, ...]
+    x_ticks: tuple[ChartAxisTick, ...]
+    y_ticks: tuple[ChartAxisTick, ...]
     write: ValueFormatter
     step: timedelta
     earlier: ComparisonSeries | None
@@ -109,7 +109,7 @@ class ComparisonSeries:
         """The values of the steps that have data."""
         return [value for value in self.values if value is not None]
 
-    def format_value_at(self, n: int) -> str:
+    def format_value_at_step(self, n: int) -> str:
         """Format the value of a step."""
         value = self.values[n]
         return "\N{EN DASH}" if value is None else self.write(value)
@@ -141,7 +141,14 @@ def lay_out_bar_chart(
         if is_growing:
             title += " so far"
         bars.append(
-            Bar(at, x, width, tuple(_stack_around_zero(numbers, keys, scale)), title, is_growing)
+            StackedBar(
+                at,
+                x,
+                width,
+                tuple(_stack_sections_around_zero(numbers, keys, scale)),
+                title,
+                is_growing,
+            )
         )
     return BarChart(
         keys=keys,
@@ -160,14 +167,14 @@ def lay_out_line_chart(
     *,
     keys: Mapping[str, str],
     step: timedelta,
-    scale: Scale,
+    scale: YAxisScale,
     write: ValueFormatter,
     zone: tzinfo = UTC,
     earlier: ComparisonSeries | None = None,
 ) -> LineChart:
     """Lay out lines through ``(start, values, sample size)`` slots. ``write`` formats a value."""
     points = tuple(
-        Point(
+        LineChartStep(
             at=at,
             x=x,
             width=width,
@@ -184,7 +191,7 @@ def lay_out_line_chart(
     return LineChart(
         keys=keys,
         points=points,
-        paths={key: _svg_path([point.y[key] for point in points]) for key in keys},
+        paths={key: _line_svg_path([point.y[key] for point in points]) for key in keys},
         x_ticks=tuple(time_axis_ticks([at for at, *_ in slots], step, zone)),
         y_ticks=scale.ticks,
         write=write,
@@ -204,8 +211,8 @@ def _column_x_and_widths(count: int) -> Iterator[tuple[float, float]]:
         yield round(100 * n / count, 3), round(100 / count, 3)
 
 
-def _stack_around_zero(
-    numbers: Mapping[str, int], keys: Iterable[str], scale: Scale
+def _stack_sections_around_zero(
+    numbers: Mapping[str, int], keys: Iterable[str], scale: YAxisScale
 ) -> Iterator[StackedBarSection]:
     """Place the first value above the zero line and the others below, each high enough to see."""
     first, *others = keys
@@ -248,25 +255,27 @@ def format_step_time_range(at: datetime, step: timedelta, zone: tzinfo = UTC) ->
     begin = at.astimezone(zone)
     end = (at.astimezone(UTC) + step).astimezone(zone)
     if step <= timedelta(minutes=1):
-        return f"{begin:%H:%M}{_utc_suffix(begin)}"
-    if step < _DAY:
-        return f"{begin:%d %b %H:%M}\N{EN DASH}{end:%H:%M}{_utc_suffix(end)}"
-    return f"{begin:%Y-%m-%d %H:%M}{_utc_suffix(begin)}, {step // _DAY} d"
+        return f"{begin:%H:%M}{_z_suffix_if_utc(begin)}"
+    if step < _ONE_DAY:
+        return f"{begin:%d %b %H:%M}\N{EN DASH}{end:%H:%M}{_z_suffix_if_utc(end)}"
+    return f"{begin:%Y-%m-%d %H:%M}{_z_suffix_if_utc(begin)}, {step // _ONE_DAY} d"
 
 
-def _utc_suffix(at: datetime) -> str:
+def _z_suffix_if_utc(at: datetime) -> str:
     return "Z" if at.tzname() == "UTC" else ""
 
 
-def _y_position(value: float | None, scale: Scale) -> float | None:
+def _y_position(value: float | None, scale: YAxisScale) -> float | None:
     return None if value is None else scale.y(value)
 
 
-def _comparison_svg_path(earlier: ComparisonSeries | None, scale: Scale) -> str:
-    return _svg_path([_y_position(value, scale) for value in earlier.values]) if earlier else ""
+def _comparison_svg_path(earlier: ComparisonSeries | None, scale: YAxisScale) -> str:
+    return (
+        _line_svg_path([_y_position(value, scale) for value in earlier.values]) if earlier else ""
+    )
 
 
-def _svg_path(heights: Sequence[float | None]) -> str:
+def _line_svg_path(heights: Sequence[float | None]) -> str:
     """Return an SVG path through the steps' heights. A point between two gaps becomes a dash."""
     path = []
     for is_known, run in groupby(enumerate(heights), key=lambda each: each[1] is not None):
@@ -284,7 +293,7 @@ def _svg_path(heights: Sequence[float | None]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Tick:
+class ChartAxisTick:
     """A labelled position on an axis."""
 
     at: float
@@ -292,23 +301,27 @@ class Tick:
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class YAxisScale:
     """Maps values to vertical positions."""
 
     y: Callable[[float], float]
-    ticks: tuple[Tick, ...]
+    ticks: tuple[ChartAxisTick, ...]
 
 
-def linear_scale(highest: float, *, write: ValueFormatter) -> Scale:
+def linear_scale(highest: float, *, write: ValueFormatter) -> YAxisScale:
     """Return a scale from zero to a round number of at least ``highest``."""
     top = _round_up_to_nice_number(highest)
-    ticks = (Tick(0.0, write(top)), Tick(50.0, write(top / 2)), Tick(100.0, write(0)))
+    ticks = (
+        ChartAxisTick(0.0, write(top)),
+        ChartAxisTick(50.0, write(top / 2)),
+        ChartAxisTick(100.0, write(0)),
+    )
     # Skip the middle tick if it would be a fractional count.
     shown_ticks = ticks if top % 2 == 0 or top < 1 else ticks[::2]
-    return Scale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown_ticks)
+    return YAxisScale(y=lambda value: round(100 - 100 * value / top, 2), ticks=shown_ticks)
 
 
-def diverging_scale(highest: float, deepest: float) -> Scale:
+def diverging_scale(highest: float, deepest: float) -> YAxisScale:
     """Return a scale for counts above a zero line, and as negative values below it."""
     unit = _round_up_to_nice_number(max(1, (highest + deepest) / 4))
     min_side = _MIN_EXTENT_FROM_ZERO_FRACTION * max(1, highest + deepest)
@@ -319,12 +332,13 @@ def diverging_scale(highest: float, deepest: float) -> Scale:
         return round(100 * (top - value) / (top + depth), 2)
 
     marks = (n * unit for n in range(int(top // unit), -int(depth // unit) - 1, -1))
-    return Scale(
-        y=y_percent, ticks=tuple(Tick(y_percent(mark), format_count(abs(mark))) for mark in marks)
+    return YAxisScale(
+        y=y_percent,
+        ticks=tuple(ChartAxisTick(y_percent(mark), format_count(abs(mark))) for mark in marks),
     )
 
 
-def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
+def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> YAxisScale:
     """Return a log scale that fits ``values``; those up to zero are drawn at the bottom.
 
     ``named`` maps possible ticks, ascending, to labels. The scale starts and ends on a tick.
@@ -350,15 +364,17 @@ def log_scale(values: Iterable[float], *, named: Mapping[float, str]) -> Scale:
         inside = min(max(value, low), high)
         return round(100 - 100 * math.log(inside / low) / math.log(high / low), 2)
 
-    return Scale(
+    return YAxisScale(
         y=y_percent,
-        ticks=tuple(Tick(y_percent(mark), named[mark]) for mark in marks_in_range[::stride]),
+        ticks=tuple(
+            ChartAxisTick(y_percent(mark), named[mark]) for mark in marks_in_range[::stride]
+        ),
     )
 
 
 def time_axis_ticks(
     step_starts: Sequence[datetime], step: timedelta, zone: tzinfo = UTC
-) -> Iterator[Tick]:
+) -> Iterator[ChartAxisTick]:
     """Yield as many ticks at round times as fit."""
     if not step_starts:
         return
@@ -376,9 +392,9 @@ def time_axis_ticks(
     ) <= 100 - _TICK_EDGE_MARGIN_PERCENT:
         exists = local.astimezone(UTC).astimezone(zone) == local
         if x >= _TICK_EDGE_MARGIN_PERCENT and exists:
-            time = f"{local:%H:%M}{_utc_suffix(local)}"
-            label = f"{local:%d %b}" if gap >= _DAY else time
-            yield Tick(round(x, 3), label)
+            time = f"{local:%H:%M}{_z_suffix_if_utc(local)}"
+            label = f"{local:%d %b}" if gap >= _ONE_DAY else time
+            yield ChartAxisTick(round(x, 3), label)
         local += gap
 
 

@@ -18,14 +18,18 @@ from fencepost.dashboard.charts.lines_and_bars import (
     BarChart,
     ComparisonSeries,
     LineChart,
-    Scale,
     ValueFormatter,
+    YAxisScale,
     format_count,
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import presentation
-from fencepost.dashboard.ui.names import first_subscription_added_at, subscription_names
-from fencepost.dashboard.ui.periods import COMPARISON_PERIOD_LABELS, Period, rollup_duration_at
+from fencepost.dashboard.ui.names import first_subscription_added_at, subscription_names_by_id
+from fencepost.dashboard.ui.periods import (
+    COMPARISON_PERIOD_LABELS,
+    StatisticsPageParams,
+    rollup_bucket_size_at,
+)
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.health import incidents
@@ -51,14 +55,17 @@ from fencepost.stats.trends import (
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.workers import HEARTBEAT_LATE_AFTER
 from fencepost.store.statistics import backlog
-from fencepost.store.statistics.figures import read_counters_and_histograms, read_time_series
+from fencepost.store.statistics.figures import (
+    read_counters_and_histograms,
+    read_metrics_time_series,
+)
 from fencepost.store.statistics.trends import read_backlog_trend
 
 MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
 _MAX_INCIDENT_MARKERS: Final = 8
 
-OUTCOME_LABELS: Final = {
+ATTEMPT_OUTCOME_LABELS: Final = {
     name: presentation.METRIC_LABELS[name] for name in ("delivered", "failed", "dead")
 }
 PERCENTILE_LABELS: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
@@ -133,16 +140,16 @@ class IncidentMarker(NamedTuple):
 class PeriodCharts:
     """The charts for a period, loaded on first use."""
 
-    def __init__(self, period: Period) -> None:
+    def __init__(self, period: StatisticsPageParams) -> None:
         self._period = period
         self.comparison = ComparisonPeriod(period)
         self._query_batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
 
     @cached_property
-    def time_series(self) -> TimeSeries:
+    def metrics_time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
         period = self._period
-        read_totals = self._query_batch.add(
+        read_totals = self._query_batch.add_query(
             read_counters_and_histograms, period.window, period.sub, tenant=period.effective_tenant
         )
         series = self._read_time_series(
@@ -151,7 +158,7 @@ class PeriodCharts:
         return replace(series, whole=read_totals())
 
     @cached_property
-    def outcome_chart(self) -> BarChart:
+    def attempt_outcome_chart(self) -> BarChart:
         """Stacked bars of attempt outcomes."""
         share = self._period.step / self.comparison.step_duration
         return lines_and_bars.lay_out_bar_chart(
@@ -160,17 +167,17 @@ class PeriodCharts:
                     at,
                     {
                         "delivered": each.delivered,
-                        "failed": each.retried_failures,
+                        "failed": each.retried_failure_count,
                         "dead": each.dead,
                     },
                 )
-                for at, each in self.time_series.steps
+                for at, each in self.metrics_time_series.steps
             ],
-            keys=OUTCOME_LABELS,
+            keys=ATTEMPT_OUTCOME_LABELS,
             step=self._period.step,
             until=self._period.window.until,
-            zone=presentation.reader_time_zone(),
-            earlier=self._comparison_line(
+            zone=presentation.viewer_time_zone(),
+            earlier=self._build_comparison_series(
                 "delivered", lambda each: share * each.delivered, presentation.format_throughput
             ),
         )
@@ -178,51 +185,53 @@ class PeriodCharts:
     @property
     def fenced_write_x_positions(self) -> Sequence[float]:
         """The x position of each bar whose time step had fenced writes."""
-        steps = zip(self.outcome_chart.bars, self.time_series.steps, strict=True)
+        steps = zip(self.attempt_outcome_chart.bars, self.metrics_time_series.steps, strict=True)
         return [round(bar.x + bar.width / 2, 3) for bar, (_, each) in steps if each.fenced]
 
     @cached_property
     def backlog_trend(self) -> BacklogTrend:
         """The current backlog and its trend, whichever period the charts show."""
-        return self._query_batch.add(
+        return self._query_batch.add_query(
             read_backlog_trend, self._period.sub, tenant=self._period.effective_tenant
         )()
 
     @cached_property
     def backlog_chart(self) -> LineChart:
         """The backlog at the end of each step."""
-        sizes = self._backlog_sizes(self.time_series, self._period.window.until)
+        sizes = self._backlog_size_per_step(self.metrics_time_series, self._period.window.until)
         step = self._period.step
-        active = (at for at, each in self.time_series.steps if each != DeliveryMetrics())
+        active = (at for at, each in self.metrics_time_series.steps if each != DeliveryMetrics())
         began = min(first_subscription_added_at() or g.now, next(active, g.now))
         earlier = None
         if (series := self._earlier_period_series) is not None:
-            earlier_backlog = self._backlog_sizes(series, self.comparison.step_aligned_window.until)
+            earlier_backlog = self._backlog_size_per_step(
+                series, self.comparison.step_aligned_window.until
+            )
             earlier = self._align_earlier_values("backlog", earlier_backlog, format_count)
         earlier_sizes = earlier.non_null_values if earlier else ()
         return lines_and_bars.lay_out_line_chart(
             [
                 (at, {"backlog": size if began < at + step and at <= g.now else None}, None)
-                for (at, _), size in zip(self.time_series.steps, sizes, strict=True)
+                for (at, _), size in zip(self.metrics_time_series.steps, sizes, strict=True)
             ],
             keys=BACKLOG_SERIES_LABELS,
             step=self._period.step,
             scale=lines_and_bars.linear_scale(max([*sizes, *earlier_sizes]), write=format_count),
             write=format_count,
-            zone=presentation.reader_time_zone(),
+            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def duration_chart(self) -> LineChart:
+    def duration_percentile_chart(self) -> LineChart:
         """Percentile lines for the selected segment."""
         slots = []
-        for at, figures in self.time_series.steps:
+        for at, figures in self.metrics_time_series.steps:
             percentiles = figures.percentiles_of_segment(self._period.seg)
             sample_size = percentiles.count if percentiles else 0
             slots.append((at, reliable_percentiles_ms(percentiles), sample_size))
         values = [value for _, each, _ in slots for value in each.values() if value is not None]
-        earlier = self._comparison_line(
+        earlier = self._build_comparison_series(
             "p95",
             lambda each: reliable_percentiles_ms(each.percentiles_of_segment(self._period.seg))[
                 "p95"
@@ -237,15 +246,15 @@ class PeriodCharts:
             step=self._period.step,
             scale=lines_and_bars.log_scale(values, named=_DURATION_TICK_LABELS),
             write=presentation.format_precise_duration_ms,
-            zone=presentation.reader_time_zone(),
+            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
     def retry_rate_chart(self) -> LineChart:
         """The retry rate over time."""
-        steps = self.time_series.steps
-        earlier = self._comparison_line(
+        steps = self.metrics_time_series.steps
+        earlier = self._build_comparison_series(
             "retry rate", lambda each: each.retry_rate, presentation.format_percent
         )
         rates = [each.retry_rate or 0 for _, each in steps]
@@ -259,12 +268,12 @@ class PeriodCharts:
                 max([0.1, *rates]), write=lambda share: f"{100 * share:.0f} %"
             ),
             write=presentation.format_percent,
-            zone=presentation.reader_time_zone(),
+            zone=presentation.viewer_time_zone(),
             earlier=earlier,
         )
 
     @cached_property
-    def percentile_axis_scale(self) -> Scale:
+    def percentile_axis_scale(self) -> YAxisScale:
         """The log scale on which the duration percentiles of all states are drawn."""
         value_groups = (
             reliable_percentiles_ms(each).values()
@@ -276,7 +285,7 @@ class PeriodCharts:
     @property
     def period_totals(self) -> DeliveryMetrics:
         """Totals for the period."""
-        return self.time_series.whole
+        return self.metrics_time_series.whole
 
     @cached_property
     def earlier_period_totals(self) -> DeliveryMetrics | None:
@@ -285,7 +294,7 @@ class PeriodCharts:
         if not period.vs:
             return None
         window = self.comparison.window
-        return self._query_batch.add(
+        return self._query_batch.add_query(
             read_counters_and_histograms, window, period.sub, tenant=period.effective_tenant
         )()
 
@@ -298,11 +307,13 @@ class PeriodCharts:
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         separator = "&" if "?" in url else "?"
         steps = []
-        for at, _ in self.time_series.steps:
+        for at, _ in self.metrics_time_series.steps:
             (since,) = format_time_bound(max(at, counted.since))
             (until,) = format_time_bound(min(at + period.step, counted.until))
             steps.append(f"{url}{separator}from={since}&to={until}")
-        return {name: [f"{step}&counted={name}" for step in steps] for name in OUTCOME_LABELS}
+        return {
+            name: [f"{step}&counted={name}" for step in steps] for name in ATTEMPT_OUTCOME_LABELS
+        }
 
     @cached_property
     def incidents(self) -> Sequence[Incident]:
@@ -312,7 +323,7 @@ class PeriodCharts:
         scope = IncidentFilter(
             sub=period.sub, tenant=period.effective_tenant, since=window.since, until=window.until
         )
-        return ops.incidents.list_page(ctx, scope, limit=_MAX_INCIDENT_MARKERS).rows
+        return ops.incidents.list_incident_page(ctx, scope, limit=_MAX_INCIDENT_MARKERS).rows
 
     @property
     def incident_ids_and_states(self) -> Sequence[tuple[UUID, bool]]:
@@ -324,7 +335,7 @@ class PeriodCharts:
         """The incident markers on the outcomes chart. The newest open incident gets the label."""
         period_incidents = self.incidents
         ids = {incident.subscription_id for incident in period_incidents}
-        names = subscription_names(ids, with_tenants=not self._period.effective_tenant)
+        names = subscription_names_by_id(ids, with_tenants=not self._period.effective_tenant)
         labelled = next((incident for incident in period_incidents if incident.is_open), None)
         return [
             IncidentMarker(
@@ -334,15 +345,15 @@ class PeriodCharts:
                 incident is (labelled or period_incidents[0]),
             )
             for incident in period_incidents
-            if (x := self.outcome_chart.x_percent(incident.began_at)) is not None
+            if (x := self.attempt_outcome_chart.x_percent(incident.began_at)) is not None
         ]
 
     def _read_time_series(
         self, window: TimeWindow, step: timedelta, begins_at: datetime
     ) -> TimeSeries:
         period = self._period
-        return self._query_batch.add(
-            read_time_series,
+        return self._query_batch.add_query(
+            read_metrics_time_series,
             window,
             step,
             period.sub,
@@ -351,12 +362,12 @@ class PeriodCharts:
             tenant=period.effective_tenant,
         )()
 
-    def _backlog_sizes(self, series: TimeSeries, until: datetime) -> list[int]:
+    def _backlog_size_per_step(self, series: TimeSeries, until: datetime) -> list[int]:
         """Return the backlog after each step of a series that ends at ``until``."""
         period = self._period
         size = self.backlog_trend.size
-        if (end := round_up_to_period(until, rollup_duration_at(until))) < g.now:
-            size -= self._query_batch.add(
+        if (end := round_up_to_period(until, rollup_bucket_size_at(until))) < g.now:
+            size -= self._query_batch.add_query(
                 read_counters_and_histograms, TimeWindow(end, g.now), period.sub,
                 of=(DurationKind.PARKED,),
                 tenant=period.effective_tenant,
@@ -371,7 +382,7 @@ class PeriodCharts:
         drawn = self.comparison.step_aligned_window
         return self._read_time_series(drawn, self.comparison.step_duration, drawn.since)
 
-    def _comparison_line(
+    def _build_comparison_series(
         self, name: str, value_of: Callable[[DeliveryMetrics], float | None], write: ValueFormatter
     ) -> ComparisonSeries | None:
         if (series := self._earlier_period_series) is None:
@@ -383,14 +394,14 @@ class PeriodCharts:
     ) -> ComparisonSeries:
         """Pick the earlier period's value for each time step of the displayed period."""
         comparison = self.comparison
-        steps = self.time_series.steps
+        steps = self.metrics_time_series.steps
         name = f"{name}, {comparison.name}"
         if self.earlier_period_totals == DeliveryMetrics():
             return ComparisonSeries(f"{name} (no data)", [None] * len(steps), write)
         if comparison.step_duration > self._period.step:
             name += " (hourly)"
         return ComparisonSeries(
-            name, [values[comparison.matching_step_index(at)] for at, _ in steps], write
+            name, [values[comparison.earlier_step_index_for(at)] for at, _ in steps], write
         )
 
 

@@ -13,12 +13,12 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, db, equals_any_id
 from fencepost.dashboard.ui.names import select_subscription_ids
-from fencepost.dashboard.ui.periods import Period
+from fencepost.dashboard.ui.periods import StatisticsPageParams
 from fencepost.stats.figures import DeliveryMetrics
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
-    read_subscription_figures,
+    read_metrics_by_subscription,
 )
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 3
@@ -34,8 +34,8 @@ class RetryRatesBySubscription:
     others: float | None
 
 
-def read_retry_breakdown(
-    period: Period, unhealthy: Sequence[UUID], period_totals: DeliveryMetrics | None
+def read_top_retrying_subscriptions(
+    period: StatisticsPageParams, unhealthy: Sequence[UUID], period_totals: DeliveryMetrics | None
 ) -> RetryRatesBySubscription:
     """Find the subscriptions that retried most in a period. ``unhealthy`` is sorted worst first.
 
@@ -54,7 +54,7 @@ def read_retry_breakdown(
     tenant = period.effective_tenant
     period_totals = (
         period_totals
-        or batch.add(
+        or batch.add_query(
             read_counters_and_histograms,
             window,
             period.sub,
@@ -62,8 +62,12 @@ def read_retry_breakdown(
             tenant=tenant,
         )()
     )
-    figures_by_id = batch.add(
-        read_subscription_figures, window, list(subs), of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
+    figures_by_id = batch.add_query(
+        read_metrics_by_subscription,
+        window,
+        list(subs),
+        of=NO_DURATIONS_OR_DLQ_REASONS,
+        tenant=tenant,
     )()
     retrying = (id_ for id_ in subs if figures_by_id[id_].retries)
     top = sorted(retrying, key=lambda id_: -figures_by_id[id_].retries)[:_MAX_SUBSCRIPTIONS_SHOWN]

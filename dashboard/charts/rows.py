@@ -71,7 +71,7 @@ class RowTimeScale:
         )
 
 
-class AttemptExtent(NamedTuple):
+class AttemptXRange(NamedTuple):
     """Where one HTTP request starts and stops on the timeline."""
 
     start: float
@@ -80,12 +80,12 @@ class AttemptExtent(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class RowTimeline:
+class DeliveryRowTimeline:
     """One delivery's timeline."""
 
     stop: float  # position of the outcome, or of the current time
     is_open: bool  # the delivery is unfinished, so the line keeps growing
-    requests: Sequence[AttemptExtent]
+    requests: Sequence[AttemptXRange]
     sending: float | None  # the position at which the request in flight started, if there is one
     # Each marker's position, and the name of the shape that ``deliveries/_rows.html`` draws for it.
     points: Sequence[tuple[float, str]]
@@ -94,7 +94,7 @@ class RowTimeline:
 
 def lay_out_row_timeline(
     row: Delivery, marks: Sequence[TimelineMarker], scale: RowTimeScale, now: datetime
-) -> RowTimeline:
+) -> DeliveryRowTimeline:
     """Lay out a delivery's attempts, waits and outcome."""
 
     def x_percent_at(at: datetime) -> float:
@@ -107,11 +107,11 @@ def lay_out_row_timeline(
     is_sending = last is not None and last.state == row.current_state == State.ATTEMPTED
     due = _next_attempt_time(row, now)
     stop_at = now if is_open else last_at
-    return RowTimeline(
+    return DeliveryRowTimeline(
         stop=x_percent_at(stop_at),
         is_open=is_open,
         requests=[
-            AttemptExtent(
+            AttemptXRange(
                 x_percent_at(sent.at), x_percent_at(end.at), end.state == Fact.LEASE_EXPIRED
             )
             for sent, end in itertools.pairwise(trail)

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from fencepost.dashboard.charts.axis import (
     AxisBreak,
-    StartEndMs,
-    Tick,
+    TimeIntervalMs,
+    WaterfallTick,
     WaterfallTimeAxis,
     subtract_intervals,
 )
@@ -59,7 +59,7 @@ class DeliveryStripChart:
     """The strips by delivery id, and their shared axis."""
 
     of: Mapping[UUID, DeliveryTimelineStrip]
-    ticks: tuple[Tick, ...]
+    ticks: tuple[WaterfallTick, ...]
     cuts: tuple[AxisBreak, ...]
     can_compress: bool  # there are long idle periods that could be shortened on the axis
     is_open: bool  # a delivery is still in progress
@@ -124,7 +124,7 @@ def _timeline_start_offset_ms(timeline: Timeline, origin: datetime | None) -> in
     return (timeline.origin - origin) // timedelta(milliseconds=1)
 
 
-def _gaps_worth_axis_break(gaps: Iterator[StartEndMs], end: int) -> Iterator[StartEndMs]:
+def _gaps_worth_axis_break(gaps: Iterator[TimeIntervalMs], end: int) -> Iterator[TimeIntervalMs]:
     """Return the gaps that are long enough to dwarf everything else."""
     candidates = list(gaps)
     busy = max(1, end - sum(stop - start for start, stop in candidates))

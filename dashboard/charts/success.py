@@ -13,7 +13,7 @@ from flask import g
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.stats.figures import HALF_HOUR, DeliveryMetrics, TimeWindow, round_down_to_period
-from fencepost.store.statistics.figures import read_subscription_series
+from fencepost.store.statistics.figures import read_series_by_subscription
 
 BARS_PER_DAY: Final = 48
 
@@ -44,8 +44,8 @@ def read_success_charts(ids: Sequence[UUID]) -> Mapping[UUID, EndpointSuccessCha
     """Read the last day's bars for the given endpoints, which must be the caller's."""
     until = round_down_to_period(g.now, HALF_HOUR) + HALF_HOUR
     day = TimeWindow(until - BARS_PER_DAY * HALF_HOUR, until)
-    sums = ops.statistics.run_merged_query(
-        ctx, read_subscription_series, day, HALF_HOUR, ids, tenant=g.actor.tenant
+    sums = ops.statistics.query_nodes_and_merge(
+        ctx, read_series_by_subscription, day, HALF_HOUR, ids, tenant=g.actor.tenant
     )
 
     def build_bar(place: int, figures: DeliveryMetrics) -> HalfHourAttemptsBar:

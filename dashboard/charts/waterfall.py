@@ -11,8 +11,8 @@ from typing import Final
 
 from fencepost.dashboard.charts.axis import (
     AxisBreak,
-    StartEndMs,
-    Tick,
+    TimeIntervalMs,
+    WaterfallTick,
     WaterfallTimeAxis,
     subtract_intervals,
 )
@@ -40,7 +40,7 @@ _MIN_VISIBLE_WIDTH_PERCENT: Final = (
 )
 _AXIS_HEADROOM_FRACTION: Final = 0.06
 _MIN_AXIS_HEADROOM_MS: Final = 4_000
-_WAITING_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
+_AWAITING_CLAIM_SEGMENT_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _LEASED_SEGMENT_KINDS: Final = frozenset({SegmentKind.PREPARING, SegmentKind.IN_FLIGHT})
 _LEASED_OR_FENCED_KINDS: Final = _LEASED_SEGMENT_KINDS | {SegmentKind.FENCED}
 _LEASED_STATES: Final = frozenset({State.LEASED, State.ATTEMPTED})
@@ -84,7 +84,7 @@ class StageRow:
     """A stage and its bars. An operator action has no bars, only a position."""
 
     key: str
-    stage: Stage
+    stage: TimelineStage
     bars: tuple[SegmentBar, ...]
     x: float | None
     offset: str | None
@@ -109,7 +109,7 @@ class Waterfall:
     """The complete chart."""
 
     rows: tuple[StageRow | CollapsedStagesRow, ...]
-    ticks: tuple[Tick, ...]
+    ticks: tuple[WaterfallTick, ...]
     cuts: tuple[AxisBreak, ...]
     can_compress: bool  # shortening idle periods would reveal bars that are too narrow to see
     now_x: float | None  # position of the current time, if a bar is growing
@@ -135,7 +135,7 @@ def lay_out_waterfall(
     segments = [segment for stage in stages for _, segment in stage.segments]
     axis = _build_time_axis(segments, is_compressed=is_compressed)
     growing = [each.end_ms for each in segments if each.is_open and each.end_ms < axis.end]
-    row_stages: Sequence[Stage | CollapsedStages] = stages
+    row_stages: Sequence[TimelineStage | CollapsedStages] = stages
     if not is_whole:
         row_stages = list(collapse_middle_stages(stages))
     return Waterfall(
@@ -154,7 +154,7 @@ def _needs_axis_breaks(segments: Sequence[Segment], axis: WaterfallTimeAxis) -> 
     narrowest = _MIN_VISIBLE_WIDTH_PERCENT * (axis.end - axis.start)
     active = (each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS)
     has_sliver = any(100 * each.duration_ms < narrowest for each in active)
-    return has_sliver and bool(_compressed_intervals(segments, is_compressed=True))
+    return has_sliver and bool(_idle_intervals_to_shorten(segments, is_compressed=True))
 
 
 def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> WaterfallTimeAxis:
@@ -162,7 +162,7 @@ def _build_time_axis(segments: Sequence[Segment], *, is_compressed: bool) -> Wat
         return WaterfallTimeAxis(0, 1)
     start = segments[0].start_ms
     end = max(segment.end_ms for segment in segments)
-    cuts = _compressed_intervals(segments, is_compressed=is_compressed)
+    cuts = _idle_intervals_to_shorten(segments, is_compressed=is_compressed)
     is_end_cut = bool(cuts) and cuts[-1][1] == end
     if any(
         each.is_open and not _always_gets_axis_break(each) and not (is_end_cut and each.duration_ms)
@@ -179,7 +179,9 @@ def _always_gets_axis_break(segment: Segment) -> bool:
     return segment.kind is SegmentKind.PARKED
 
 
-def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -> list[StartEndMs]:
+def _idle_intervals_to_shorten(
+    segments: Sequence[Segment], *, is_compressed: bool
+) -> list[TimeIntervalMs]:
     """Return the idle intervals to shorten, in order, except where a fenced worker was running."""
     active = [
         each for each in segments if each.kind not in _IDLE_SEGMENT_KINDS and each.duration_ms
@@ -202,7 +204,7 @@ def _compressed_intervals(segments: Sequence[Segment], *, is_compressed: bool) -
 
 
 def _lay_out_stage_rows(
-    timeline: Timeline, stages: Sequence[Stage | CollapsedStages], axis: WaterfallTimeAxis
+    timeline: Timeline, stages: Sequence[TimelineStage | CollapsedStages], axis: WaterfallTimeAxis
 ) -> Iterator[StageRow | CollapsedStagesRow]:
     for number, stage in enumerate(stages):
         if isinstance(stage, CollapsedStages):
@@ -246,7 +248,7 @@ def _lay_out_bar(
         width=round(axis.x_percent(segment.end_ms) - x, 3),
         end=end_icon,
         since=timeline.origin + began if segment.is_open and timeline.origin else None,
-        growth=axis.percent_per_second(segment.end_ms) if segment.is_open else 0.0,
+        growth=axis.bar_growth_percent_per_second(segment.end_ms) if segment.is_open else 0.0,
     )
 
 
@@ -254,7 +256,7 @@ def _lay_out_bar(
 
 
 @dataclass(slots=True)
-class Stage:
+class TimelineStage:
     """Related segments: an attempt and its queueing, a wait to retry, or an operator's action."""
 
     title: str
@@ -294,21 +296,21 @@ class TimeSpentInSegmentKind:
     width: float
 
 
-def split_into_stages(timeline: Timeline) -> list[Stage]:
+def split_into_stages(timeline: Timeline) -> list[TimelineStage]:
     """Divide a timeline into its stages, in order."""
-    result: list[Stage] = []
+    result: list[TimelineStage] = []
     fenced_leases = {(each.worker_id, each.fencing_token) for each in timeline.fenced}
     for index, segment in enumerate(timeline.segments):
         ending = timeline.row_that_ended_segment(segment)
-        if not result or not _continues_stage(result[-1], segment):
-            result.append(_start_stage(timeline, segment))
+        if not result or not _segment_continues_stage(result[-1], segment):
+            result.append(_new_stage_for_segment(timeline, segment))
         stage = result[-1]
         stage.segments.append((index, segment))
         if segment.kind in _LEASED_SEGMENT_KINDS:
             stage.worker_id = segment.worker_id
             stage.fencing_token = segment.fencing_token
             stage.was_sent |= segment.kind is SegmentKind.IN_FLIGHT
-        if segment.kind in _LEASED_SEGMENT_KINDS | _WAITING_SEGMENT_KINDS:
+        if segment.kind in _LEASED_SEGMENT_KINDS | _AWAITING_CLAIM_SEGMENT_KINDS:
             stage.title, stage.look, stage.outcome = _describe_attempt_outcome(segment, ending)
         if not ending:
             continue
@@ -322,9 +324,9 @@ def _operator_or_lost_worker_stage(
     segment: Segment,
     ending: TrailRow,
     fenced_leases: Collection[tuple[str, int]],
-) -> Stage | None:
+) -> TimelineStage | None:
     """Return the stage for an operator's action, or for a worker that was never heard of again."""
-    if ending.state in _OPERATOR_ACTION_STATES and not customer_wording.failed_filter_condition(
+    if ending.state in _OPERATOR_ACTION_STATES and not customer_wording.unmet_filter_condition(
         ending
     ):
         return _replay_or_discard_stage(timeline, ending)
@@ -334,20 +336,20 @@ def _operator_or_lost_worker_stage(
     return None
 
 
-def _continues_stage(stage: Stage, segment: Segment) -> bool:
+def _segment_continues_stage(stage: TimelineStage, segment: Segment) -> bool:
     """Return whether a segment continues the stage's sequence of wait, claim and request."""
     if segment.kind not in _LEASED_SEGMENT_KINDS or not stage.segments:
         return False
     before = stage.segments[-1][1]
     return (
-        before.kind in _WAITING_SEGMENT_KINDS | _LEASED_SEGMENT_KINDS
+        before.kind in _AWAITING_CLAIM_SEGMENT_KINDS | _LEASED_SEGMENT_KINDS
         and before.outcome in _LEASED_STATES
     )
 
 
-def _start_stage(timeline: Timeline, segment: Segment) -> Stage:
+def _new_stage_for_segment(timeline: Timeline, segment: Segment) -> TimelineStage:
     look = presentation.timeline_segment_style(segment.kind)
-    stage = Stage(look.label.capitalize(), look, attempt=segment.attempt)
+    stage = TimelineStage(look.label.capitalize(), look, attempt=segment.attempt)
     if is_portal_request():
         return stage
     match segment.kind:
@@ -407,13 +409,13 @@ def _describe_attempt_outcome(
             remark = ", not read to its end" if ending.did_receiver_close_early else ""
             outcome_text = f"delivered {ending.http_status_code or ''}{remark}".strip()
         case Fact.FAILED:
-            outcome_text = f"failed: {_failure_label(ending)}"
+            outcome_text = f"failed: {_attempt_failure_label(ending)}"
         case Fact.LEASE_EXPIRED:
             outcome_text = "lease lost"
         case Fact.RELEASED:
             reason = str((ending.detail or {}).get("reason"))
             outcome_text = f"released: {reason.replace('_', ' ')}"
-        case Fact.DISCARDED if customer_wording.failed_filter_condition(ending):
+        case Fact.DISCARDED if customer_wording.unmet_filter_condition(ending):
             outcome_text = look.label
         case Fact.REPLAYED | Fact.DISCARDED:
             title = f"Before attempt {segment.attempt}"
@@ -428,7 +430,7 @@ def _describe_attempt_outcome(
     return title, look, outcome_text
 
 
-def _failure_label(row: TrailRow) -> str:
+def _attempt_failure_label(row: TrailRow) -> str:
     """Return a failed attempt's HTTP status or, if it has none, its error class in words."""
     error = (row.detail or {}).get("class")
     if not row.http_status_code:
@@ -438,22 +440,22 @@ def _failure_label(row: TrailRow) -> str:
     return str(row.http_status_code)
 
 
-def _replay_or_discard_stage(timeline: Timeline, row: TrailRow) -> Stage:
+def _replay_or_discard_stage(timeline: Timeline, row: TrailRow) -> TimelineStage:
     title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
     at = timeline.ms_since_first_row(row.created_at)
     if is_portal_request():
-        return Stage(
+        return TimelineStage(
             customer_wording.describe_trail_row(row),
             presentation.TRAIL_ROW_STYLES[row.state],
             act_ms=at,
         )
-    return Stage(
+    return TimelineStage(
         title, presentation.TRAIL_ROW_STYLES[row.state], note=describe_trail_row(row), act_ms=at
     )
 
 
-def _lost_worker_stage(segment: Segment) -> Stage:
-    return Stage(
+def _lost_worker_stage(segment: Segment) -> TimelineStage:
+    return TimelineStage(
         f"{segment.worker_id} without its lease",
         presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
         outcome="never reported back",
@@ -469,13 +471,13 @@ def _lost_worker_stage(segment: Segment) -> Stage:
 class AttemptsTableRow:
     """A row of the attempts tab. ``ended`` is None while the request is in flight."""
 
-    stage: Stage
+    stage: TimelineStage
     sent: TrailRow
     ended: TrailRow | None
     took: str
 
 
-def build_attempt_row(timeline: Timeline, stage: Stage) -> AttemptsTableRow:
+def build_attempt_row(timeline: Timeline, stage: TimelineStage) -> AttemptsTableRow:
     """Return the row of the attempts tab for a stage that sent a request."""
     flight = next(each for _, each in stage.segments if each.kind is SegmentKind.IN_FLIGHT)
     sent = timeline.rows[(flight.seq or 0) - timeline.rows[0].seq]
@@ -483,7 +485,7 @@ def build_attempt_row(timeline: Timeline, stage: Stage) -> AttemptsTableRow:
     return AttemptsTableRow(stage, sent, timeline.row_that_ended_segment(flight), took)
 
 
-def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
+def stages_of_attempt(all_stages: Sequence[TimelineStage], attempt: int) -> list[TimelineStage]:
     """Return the stages of one attempt, including fenced workers but not the wait to retry."""
     return [
         stage
@@ -493,7 +495,9 @@ def stages_of_attempt(all_stages: Sequence[Stage], attempt: int) -> list[Stage]:
     ]
 
 
-def collapse_middle_stages(all_stages: Sequence[Stage]) -> Iterator[Stage | CollapsedStages]:
+def collapse_middle_stages(
+    all_stages: Sequence[TimelineStage],
+) -> Iterator[TimelineStage | CollapsedStages]:
     """Collapse the middle of a very long timeline into one summary."""
     if len(all_stages) <= _MAX_UNCOLLAPSED_STAGES:
         yield from all_stages
@@ -559,13 +563,13 @@ class DisplayedTrailRow:
     is_backwards: bool = False  # the row's timestamp is earlier than the previous row's
 
 
-def trail_lines(timeline: Timeline) -> Iterator[DisplayedTrailRow]:
+def build_displayed_trail_rows(timeline: Timeline) -> Iterator[DisplayedTrailRow]:
     """Yield the trail rows, with refused writes inserted in time order."""
     if timeline.origin is None:
         return
     for row, before in explanation.interleave_fenced_writes(timeline.rows, timeline.fenced):
         if isinstance(row, FencedWrite):
-            yield _fenced_write_line(row, timeline.origin)
+            yield _build_fenced_write_row(row, timeline.origin)
             continue
         if is_portal_request():
             text = customer_wording.describe_trail_row(row)
@@ -580,12 +584,12 @@ def trail_lines(timeline: Timeline) -> Iterator[DisplayedTrailRow]:
             worker_id=row.worker_id,
             fencing_token=row.fencing_token,
             row=row,
-            detail=format_detail_json(row.detail),
+            detail=format_trail_detail_json(row.detail),
             is_backwards=before is not None and row.created_at < before.created_at,
         )
 
 
-def _fenced_write_line(write: FencedWrite, origin: datetime) -> DisplayedTrailRow:
+def _build_fenced_write_row(write: FencedWrite, origin: datetime) -> DisplayedTrailRow:
     return DisplayedTrailRow(
         key=f"fenced-{write.worker_id}-{write.fencing_token}",
         look=presentation.TRAIL_ROW_STYLES[FENCED_OUT_LABEL],
@@ -595,10 +599,10 @@ def _fenced_write_line(write: FencedWrite, origin: datetime) -> DisplayedTrailRo
         worker_id=write.worker_id,
         fencing_token=write.fencing_token,
         row=None,
-        detail=format_detail_json(write.detail),
+        detail=format_trail_detail_json(write.detail),
     )
 
 
-def format_detail_json(detail: object) -> str:
+def format_trail_detail_json(detail: object) -> str:
     """Format a row's detail as JSON, or as an empty string if there is none."""
     return json.dumps(detail, ensure_ascii=False, default=str) if detail else ""

@@ -25,7 +25,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.db.pools import (
     ConnectionFactory,
     DatabaseOutageError,
-    Pools,
+    FleetConnectionPools,
     PoolWithPublishReserve,
     current_fleet,
     current_node,
@@ -61,7 +61,7 @@ _MISSING_SCHEMA_OBJECT_ERRORS: Final = (
 DEFAULT_QUERY_TIMEOUT: Final = f"{_DEFAULT_STATEMENT_TIMEOUT.seconds} s"
 SLOW_QUERY_TIMEOUT: Final = "5 s"  # for one-off queries, such as a replay's exact count
 _CATCH_UP_TIMEOUT_SECONDS: Final = 0.5
-_REPLICA_POLL_SECONDS: Final = 0.01
+_REPLICA_POLL_INTERVAL_SECONDS: Final = 0.01
 # After the read replica was down, lagging or promoted, reads use the primary for this long.
 _SKIP_BAD_REPLICA_SECONDS: Final = 30
 
@@ -133,7 +133,7 @@ def init_app(app: Flask, settings: Settings) -> None:
     with app.app_context():
         for engine in db.engines.values():
             event.listen(engine, "begin", confine_to_request_tenant)
-        app.extensions["fencepost_pools"] = Pools(
+        app.extensions["fencepost_pools"] = FleetConnectionPools(
             db.engine,
             settings.database_url,
             connect=partial(open_autocommit_connection, settings=settings),
@@ -144,18 +144,18 @@ def init_app(app: Flask, settings: Settings) -> None:
 def bind_request_to_tenant(tenant: str) -> None:
     """Confine every further transaction of this request to a tenant's rows, in every pool."""
     if current_fleet():
-        request.environ[TENANT_NODES_ENVIRON_KEY] = read_tenant_nodes(tenant)
+        request.environ[TENANT_NODES_ENVIRON_KEY] = read_home_and_former_nodes(tenant)
     db.session.close()
     # Keep the tenant in the WSGI environment, which lasts through a streamed response, unlike g.
     request.environ[_TENANT_ENVIRON_KEY] = tenant
 
 
-def read_tenant_nodes(tenant: str) -> list[Node]:
+def read_home_and_former_nodes(tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
     try:
-        return tenant_home_and_former_nodes(request_connection(), current_fleet(), tenant)
+        return tenant_home_and_former_nodes(current_request_connection(), current_fleet(), tenant)
     except NotFoundError:  # the tenant's node just joined, so the cached node list lacks it
-        return tenant_home_and_former_nodes(request_connection(), refresh_fleet(), tenant)
+        return tenant_home_and_former_nodes(current_request_connection(), refresh_fleet(), tenant)
 
 
 def open_autocommit_connection(url: str, settings: Settings) -> Connection[Any]:
@@ -189,7 +189,7 @@ def _pool_options(open_: ConnectionFactory) -> dict[str, Any]:
     }
 
 
-def request_connection() -> Connection[Any]:
+def current_request_connection() -> Connection[Any]:
     """Return the psycopg connection of this request's session, sharing its transaction.
 
     Never call ``conn.transaction()`` on it, which would commit behind the session's back.
@@ -207,14 +207,15 @@ def unwrap_psycopg_connection(conn: SQLAlchemyConnection) -> Connection[Any]:
 
 
 @contextmanager
-def transaction(
+def request_transaction(
     *, timeout: str | None = None, conn: Connection[Any] | None = None
 ) -> Iterator[Connection[Any]]:
     """Yield this request's connection, then commit, or roll back on an exception.
 
-    ``timeout`` overrides ``statement_timeout``. Pass ``Replica.connection()`` to use the standby.
+    ``timeout`` overrides ``statement_timeout``. Pass ``ReplicaReadRouter.connection()`` to use the
+    standby.
     """
-    conn = conn or request_connection()
+    conn = conn or current_request_connection()
     with translating_db_errors(timeout or DEFAULT_QUERY_TIMEOUT):
         try:
             if timeout is not None:
@@ -248,7 +249,7 @@ def explain_missing_migration(error: Exception) -> Exception:
     if isinstance(cause, _MISSING_SCHEMA_OBJECT_ERRORS):
         db.session.rollback()
         try:
-            check_schema_compatible(request_connection())
+            check_schema_compatible(current_request_connection())
         except FencepostError as explanation:
             return explanation
     return error
@@ -267,7 +268,7 @@ def translate_db_error(
         return StatementTimeoutError(
             f"Took longer than {timeout}. Narrow the time range or pick a subscription."
         )
-    if isinstance(cause, psycopg.Error) and connections.is_outage(cause):
+    if isinstance(cause, psycopg.Error) and connections.is_database_outage(cause):
         return DatabaseOutageError()
     # A "wrong node" error here means that an edit reached a node other than the owner. Publishing
     # translates that error itself, to WrongNodeError.
@@ -276,7 +277,7 @@ def translate_db_error(
     return unstorable_text_error(cause)
 
 
-class Replica:
+class ReplicaReadRouter:
     """Routes slow reads to a standby, if one is configured and has caught up."""
 
     def __init__(self, *, is_set: bool) -> None:
@@ -289,10 +290,10 @@ class Replica:
         A fleet uses no standby.
         """
         if time.monotonic() < self._skip_until or current_node() is not None:
-            return request_connection()
+            return current_request_connection()
         try:
             with translating_db_errors():
-                position = checks.read_wal_position(request_connection())
+                position = checks.read_wal_position(current_request_connection())
                 engine = db.engines[REPLICA_BIND_NAME]
                 standby = unwrap_psycopg_connection(
                     db.session.connection(bind_arguments={"bind": engine})
@@ -305,7 +306,7 @@ class Replica:
         db.session.rollback()
         self._skip_until = time.monotonic() + _SKIP_BAD_REPLICA_SECONDS
         log.warning("replica.rests seconds=%d reason=%s", _SKIP_BAD_REPLICA_SECONDS, reason)
-        return request_connection()
+        return current_request_connection()
 
 
 def _wait_for_replica_catch_up(conn: Connection[Any], position: str) -> bool:
@@ -313,5 +314,5 @@ def _wait_for_replica_catch_up(conn: Connection[Any], position: str) -> bool:
     while not checks.has_standby_replayed_to(conn, position):
         if time.monotonic() > until:
             return False
-        threading.Event().wait(_REPLICA_POLL_SECONDS)
+        threading.Event().wait(_REPLICA_POLL_INTERVAL_SECONDS)
     return True

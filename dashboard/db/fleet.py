@@ -21,11 +21,11 @@ from flask import Response, request
 from fencepost.dashboard.db.database import (
     TENANT_NODES_ENVIRON_KEY,
     OwnerUnreachableError,
+    current_request_connection,
     explain_missing_migration,
     may_see_node_names,
     node_unreachable_error,
-    read_tenant_nodes,
-    request_connection,
+    read_home_and_former_nodes,
     translating_db_errors,
 )
 from fencepost.dashboard.db.models import db
@@ -34,15 +34,15 @@ from fencepost.dashboard.db.pools import (
     NODE_ENVIRON_KEY,
     DatabaseOutageError,
     TemporaryNodeSwitch,
+    connection_pools,
     current_fleet,
     current_node,
-    pools,
 )
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.store.fleet import Fleet, Node, edits
-from fencepost.subscriptions.conventions import Conventions
+from fencepost.subscriptions.conventions import InstallationConventions
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ _NODE_POOL_SLOT_ENVIRON_KEY: Final = "fencepost.seat"
 _POOL_SLOT_TIMEOUT_SECONDS: Final = 5.0
 
 
-def fleet() -> Fleet:
+def fleet_nodes() -> Fleet:
     """Return the fleet's nodes. The result is empty, and so falsy, on a single database."""
     return current_fleet()
 
@@ -62,9 +62,9 @@ def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     """Return the nodes that may have rows for this request, with a tenant's own node first."""
     if TENANT_NODES_ENVIRON_KEY in request.environ:
         return cast("Sequence[Node]", request.environ[TENANT_NODES_ENVIRON_KEY])
-    if tenant and tenant != TENANT_WILDCARD and fleet():
-        return read_tenant_nodes(tenant)
-    return fleet().nodes
+    if tenant and tenant != TENANT_WILDCARD and fleet_nodes():
+        return read_home_and_former_nodes(tenant)
+    return fleet_nodes().nodes
 
 
 def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
@@ -78,7 +78,7 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
         return [work()]
     results = _run_on_reachable_nodes(work, among)
     absent = [node for node in among if node not in results]
-    note_omitted_nodes(*absent)
+    record_omitted_nodes(*absent)
     if not results:
         raise node_unreachable_error(*(node.name for node in absent))
     return [results[node] for node in among if node in results]
@@ -87,7 +87,11 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
 def _run_on_reachable_nodes(work: Callable[[], T], among: Sequence[Node]) -> dict[Node, T]:
     """Run ``work`` on the request's own node in this thread, and on each other in a new thread."""
     own_node = current_node()
-    reachable = [node for node in among if node == own_node or not pools().is_unreachable(node)]
+    reachable = [
+        node
+        for node in among
+        if node == own_node or not connection_pools().is_node_unreachable(node)
+    ]
     futures = {node: _start_thread_on_node(node, work) for node in reachable if node != own_node}
     results: dict[Node, T] = {}
     for node in sorted(reachable, key=lambda node: node != own_node):
@@ -97,17 +101,17 @@ def _run_on_reachable_nodes(work: Callable[[], T], among: Sequence[Node]) -> dic
 
 
 @contextmanager
-def on_node(node: Node | None) -> Iterator[None]:
+def using_node(node: Node | None) -> Iterator[None]:
     """Run a block on one node. Raises NodeUnreachableError."""
     if node is None:
         yield
     elif node == current_node():
         with _detecting_node_outage(node):
             yield
-    elif pools().is_unreachable(node):
+    elif connection_pools().is_node_unreachable(node):
         raise node_unreachable_error(node.name)
     else:
-        with _detecting_node_outage(node), _other_node_scope(node):
+        with _detecting_node_outage(node), _using_other_node(node):
             yield
 
 
@@ -116,7 +120,7 @@ def pin_request_to_node(node: Node | None) -> None:
     if node is None:
         return
     if node != current_node():
-        if pools().is_unreachable(node):
+        if connection_pools().is_node_unreachable(node):
             raise node_unreachable_error(node.name)
         db.session.close()
         if not node.is_owner:
@@ -131,7 +135,7 @@ def _take_node_pool_slot(node: Node) -> None:
     have to wait for those requests.
     """
     release_node_pool_slot()
-    slots = pools().pool_for_node(node).seats
+    slots = connection_pools().pool_for_node(node).seats
     if not slots.acquire(timeout=_POOL_SLOT_TIMEOUT_SECONDS):
         raise DatabaseUnavailableError("Timed out waiting for a database connection.")
     request.environ[_NODE_POOL_SLOT_ENVIRON_KEY] = slots
@@ -145,16 +149,16 @@ def release_node_pool_slot(_error: BaseException | None = None) -> None:
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, on another node if the request's node fails. Raises NodeUnreachableError."""
-    spare_nodes = fleet().nodes[1:] if may_repeat else ()
+    spare_nodes = fleet_nodes().nodes[1:] if may_repeat else ()
     for _ in spare_nodes:
         node = current_node()
         try:
-            with on_node(node):
+            with using_node(node):
                 return work()
         except NodeUnreachableError:
             if NODE_ENVIRON_KEY in request.environ or current_node() == node:
                 raise
-    with on_node(current_node()):
+    with using_node(current_node()):
         return work()
 
 
@@ -166,7 +170,7 @@ def mutable_omitted_node_names() -> set[str]:
     return cast("set[str]", request.environ.setdefault(_OMITTED_NODES_ENVIRON_KEY, set()))
 
 
-def note_omitted_nodes(*absent: Node) -> None:
+def record_omitted_nodes(*absent: Node) -> None:
     """Record that these nodes' data is missing from the response."""
     mutable_omitted_node_names().update(node.name for node in absent)
 
@@ -181,12 +185,16 @@ def unreachable_node_names() -> list[str]:
     return sorted(
         {
             *sorted_omitted_node_names(),
-            *(node.name for node in nodes_for_request() if pools().is_unreachable(node)),
+            *(
+                node.name
+                for node in nodes_for_request()
+                if connection_pools().is_node_unreachable(node)
+            ),
         }
     )
 
 
-def add_node_warning_headers(conventions: Conventions, response: Response) -> Response:
+def add_node_warning_headers(conventions: InstallationConventions, response: Response) -> Response:
     """Add headers that report nodes whose data is missing, or which have not applied the edit."""
 
     def set_nodes_header(header: str, names: Sequence[str]) -> None:
@@ -207,10 +215,10 @@ def add_node_warning_headers(conventions: Conventions, response: Response) -> Re
 # Edits
 
 
-def use_owner_node() -> None:
+def pin_request_to_owner() -> None:
     """Send the rest of this request's queries to the owner, or raise OwnerUnreachableError."""
-    if nodes := fleet():
-        if pools().is_unreachable(nodes.owner):
+    if nodes := fleet_nodes():
+        if connection_pools().is_node_unreachable(nodes.owner):
             raise OwnerUnreachableError(nodes.owner.name)
         pin_request_to_node(nodes.owner)
 
@@ -226,9 +234,9 @@ def refuse_if_actor_access_stale(id_: UUID, tenant: str | None) -> None:
     if (
         node
         and not node.is_owner
-        and edits.lacks_token_or_session_edit(request_connection(), str(id_), tenant or "")
+        and edits.lacks_token_or_session_edit(current_request_connection(), str(id_), tenant or "")
     ):
-        raise OwnerUnreachableError(fleet().owner.name)
+        raise OwnerUnreachableError(fleet_nodes().owner.name)
 
 
 def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
@@ -236,7 +244,7 @@ def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
 
     def run() -> None:
         try:
-            with _other_node_scope(node):
+            with _using_other_node(node):
                 result = work()
         except BaseException as error:  # noqa: BLE001 - the request's thread re-raises it
             future.set_exception(error)
@@ -248,7 +256,7 @@ def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:
 
 
 @contextmanager
-def _other_node_scope(node: Node) -> Iterator[None]:
+def _using_other_node(node: Node) -> Iterator[None]:
     token = CURRENT_NODE_SWITCH.set(TemporaryNodeSwitch(node))
     try:
         yield
@@ -277,7 +285,7 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
         # If the block has pinned the request to another node, it is that node that failed.
         if is_own and _NODE_IS_PINNED_ENVIRON_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
-        pools().mark_unreachable(node, error)
+        connection_pools().mark_node_unreachable(node, error)
         if is_own:
             db.session().invalidate()
             if _NODE_IS_PINNED_ENVIRON_KEY not in request.environ:

@@ -27,13 +27,13 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
-from fencepost.dashboard.db.pools import NodeSession, orm_session_scope_key
+from fencepost.dashboard.db.pools import NodeRoutingOrmSession, orm_session_scope_key
 from fencepost.deliveries.states import HELD, WAITING, State
 from fencepost.models import MAX_ROWS_COUNTED
-from fencepost.store.queries import uuid_array
+from fencepost.store.queries import encode_uuid_array
 
 
-class Base(DeclarativeBase):
+class OrmModelBase(DeclarativeBase):
     """Maps Python types to PostgreSQL's, with timezone-aware timestamps."""
 
     # A class-level type_annotation_map would not work: Flask-SQLAlchemy derives its own base.
@@ -46,13 +46,14 @@ class Base(DeclarativeBase):
 
 
 db = SQLAlchemy(
-    model_class=Base, session_options={"class_": NodeSession, "scopefunc": orm_session_scope_key}
+    model_class=OrmModelBase,
+    session_options={"class_": NodeRoutingOrmSession, "scopefunc": orm_session_scope_key},
 )
 
 
 def equals_any_id(column: SQLColumnExpression[UUID], ids: Iterable[UUID]) -> ColumnElement[bool]:
     """Build ``column = ANY(ids)``. ``in_`` binds a parameter per id, and is ten times slower."""
-    return column == any_(cast(literal(uuid_array(ids)), ARRAY(Uuid)))
+    return column == any_(cast(literal(encode_uuid_array(ids)), ARRAY(Uuid)))
 
 
 def count_rows(query: Select[Any] | CompoundSelect[Any]) -> int:
@@ -61,7 +62,7 @@ def count_rows(query: Select[Any] | CompoundSelect[Any]) -> int:
     return db.session.scalar(select(func.count()).select_from(capped)) or 0
 
 
-class Tenant(Base):
+class Tenant(OrmModelBase):
     """A customer that has a subscription, a token or a setting."""
 
     __tablename__ = "webhook_tenants"
@@ -72,7 +73,7 @@ class Tenant(Base):
     removed_at: Mapped[datetime | None]
 
 
-class Subscription(Base):
+class Subscription(OrmModelBase):
     """A subscription, without its secret columns."""
 
     __tablename__ = "webhook_subscriptions"
@@ -92,7 +93,7 @@ class Subscription(Base):
     created_at: Mapped[datetime]
 
 
-class Event(Base):
+class Event(OrmModelBase):
     """What a producer published, without its payload."""
 
     __tablename__ = "webhook_events"
@@ -108,7 +109,7 @@ class Event(Base):
     created_at: Mapped[datetime]
 
 
-class Delivery(Base):
+class Delivery(OrmModelBase):
     """One event on its way to one subscription."""
 
     __tablename__ = "webhook_deliveries"
@@ -157,7 +158,7 @@ def delivery_state_in(*states: State) -> ColumnElement[bool]:
     return condition
 
 
-class FencedWrite(Base):
+class FencedWrite(OrmModelBase):
     """A late write that fencing refused."""
 
     __tablename__ = "webhook_fenced_writes"
@@ -170,7 +171,7 @@ class FencedWrite(Base):
     noted_at: Mapped[datetime]
 
 
-class Replay(Base):
+class Replay(OrmModelBase):
     """A bulk replay or its draft."""
 
     __tablename__ = "webhook_replays"

@@ -110,14 +110,14 @@ def _release_page_slot(_conn: object, entry: ConnectionPoolEntry) -> None:
         page_slots.release()
 
 
-class NodePool:
+class NodeConnectionPool:
     """A node's connection pool, and a background thread that checks the node's health.
 
     A frozen server enforces no statement timeout. So when a check gets no response, all sockets are
     shut down, which frees the threads that wait on them.
     """
 
-    def __init__(self, node: Node, pools: Pools, urls: list[str]) -> None:
+    def __init__(self, node: Node, pools: FleetConnectionPools, urls: list[str]) -> None:
         self.node: Final = node
         self.url = urls[-1]
         self.engine: Final = pools.new_engine(self.connect)
@@ -181,7 +181,11 @@ class NodePool:
 
         A database that reports no fleet still counts as the owner, but not as any other node.
         """
-        return reported_fleet.this_node.id == self.node.id if reported_fleet else self.node.is_owner
+        return (
+            reported_fleet.connected_node.id == self.node.id
+            if reported_fleet
+            else self.node.is_owner
+        )
 
     def _run_health_checks(self) -> None:
         conn = None
@@ -226,7 +230,7 @@ class NodePool:
                 s.shutdown(socket.SHUT_RDWR)
 
 
-class Pools:
+class FleetConnectionPools:
     """This process's view of the fleet, with a pool per node. A single database uses ``entry``.
 
     Attributes:
@@ -249,7 +253,7 @@ class Pools:
         self._entry_engine: Final = entry
         self._url: Final = url
         self._lock: Final = threading.Lock()
-        self._pools: dict[Node, NodePool] = {}
+        self._pools: dict[Node, NodeConnectionPool] = {}
         self._read_at = -math.inf
         self._is_closed = False
 
@@ -285,10 +289,10 @@ class Pools:
                 return
             # For the node that FENCEPOST_DATABASE_URL leads to, try that URL first: it may go
             # through a connection pooler.
-            entry_urls = {nodes.this_node: [self._url]} if is_from_entry and nodes else {}
+            entry_urls = {nodes.connected_node: [self._url]} if is_from_entry and nodes else {}
             self._pools = {
                 node: old_pools.get(node)
-                or NodePool(node, self, [*entry_urls.get(node, ()), node.url(self._url)])
+                or NodeConnectionPool(node, self, [*entry_urls.get(node, ()), node.url(self._url)])
                 for node in nodes
             }
             self.known = nodes
@@ -299,13 +303,13 @@ class Pools:
             self._entry_engine.dispose()
         log.info("fleet.changed nodes=%s", ",".join(node.name for node in nodes) or "-")
 
-    def pool_for_node(self, node: Node) -> NodePool:
+    def pool_for_node(self, node: Node) -> NodeConnectionPool:
         """Return a node's pool, or raise DatabaseOutageError if it has just left the fleet."""
         if (pool := self._pools.get(node)) is None:
             raise DatabaseOutageError
         return pool
 
-    def engine(self, node: Node | None) -> Engine:
+    def engine_for_node(self, node: Node | None) -> Engine:
         """Return a node's engine, or ``entry`` for None or for the owner of a dissolved fleet."""
         if node is None or (node.is_owner and not self.known):
             return self._entry_engine
@@ -314,7 +318,7 @@ class Pools:
     @contextmanager
     def borrow_connection(self, node: Node | None) -> Iterator[Connection[Any]]:
         """Yield a pooled connection that is not bound to a tenant, and roll back afterwards."""
-        with self.engine(node).connect() as pooled:
+        with self.engine_for_node(node).connect() as pooled:
             conn = cast("Connection[Any]", pooled.connection.driver_connection)
             try:
                 yield conn
@@ -326,7 +330,7 @@ class Pools:
         """Return the owner, or while that is away another node. None on a single database."""
         nodes = self.known
         fallback = nodes.owner if nodes else None
-        return next((node for node in nodes if not self.is_unreachable(node)), fallback)
+        return next((node for node in nodes if not self.is_node_unreachable(node)), fallback)
 
     def first_reachable_node_url(self) -> str:
         """Return a connection string for ``first_reachable_node``."""
@@ -334,12 +338,12 @@ class Pools:
         node = self.first_reachable_node()
         return self._url if node is None else self.pool_for_node(node).url
 
-    def is_unreachable(self, node: Node) -> bool:
+    def is_node_unreachable(self, node: Node) -> bool:
         """Return whether a node failed its last health check, or has failed a request since."""
         pool = self._pools.get(node)
         return pool.is_away if pool else not node.is_owner
 
-    def mark_unreachable(self, node: Node, error: BaseException) -> None:
+    def mark_node_unreachable(self, node: Node, error: BaseException) -> None:
         """Mark a node as away, so that requests skip it until it responds again."""
         if pool := self._pools.get(node):
             pool.mark_unreachable(error)
@@ -365,24 +369,24 @@ class Pools:
             pool.close()
 
 
-def pools() -> Pools:
+def connection_pools() -> FleetConnectionPools:
     """Return the current application's pools."""
-    return cast("Pools", current_app.extensions["fencepost_pools"])
+    return cast("FleetConnectionPools", current_app.extensions["fencepost_pools"])
 
 
 def current_fleet() -> Fleet:
     """Return the nodes, which stay the same throughout a request."""
     if not has_request_context():
-        return pools().fleet()
+        return connection_pools().fleet()
     if FLEET_ENVIRON_KEY not in request.environ:
-        request.environ[FLEET_ENVIRON_KEY] = pools().fleet()
+        request.environ[FLEET_ENVIRON_KEY] = connection_pools().fleet()
     return cast("Fleet", request.environ[FLEET_ENVIRON_KEY])
 
 
 def refresh_fleet() -> Fleet:
     """Reread the node list for this request, after it came across an unknown node."""
-    pools().reread_node_list()
-    request.environ[FLEET_ENVIRON_KEY] = pools().known
+    connection_pools().reread_node_list()
+    request.environ[FLEET_ENVIRON_KEY] = connection_pools().known
     if request.environ.get(NODE_ENVIRON_KEY) is None:
         request.environ.pop(NODE_ENVIRON_KEY, None)
     return current_fleet()
@@ -395,7 +399,7 @@ def current_node() -> Node | None:
     if not has_request_context():
         return None
     if NODE_ENVIRON_KEY not in request.environ:
-        node = pools().first_reachable_node() if current_fleet() else None
+        node = connection_pools().first_reachable_node() if current_fleet() else None
         request.environ[NODE_ENVIRON_KEY] = node
     return cast("Node | None", request.environ[NODE_ENVIRON_KEY])
 
@@ -405,13 +409,13 @@ def orm_session_scope_key() -> object:
     return CURRENT_NODE_SWITCH.get() or id(g._get_current_object())  # noqa: SLF001
 
 
-class NodeSession(Session):
+class NodeRoutingOrmSession(Session):
     """Sends statements to the current node."""
 
     def get_bind(self, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - as in SQLAlchemy
         """Return the current node's engine, unless the caller passes ``bind``."""
         if options.get("bind") is None and (node := current_node()) is not None:
-            return pools().engine(node)
+            return connection_pools().engine_for_node(node)
         return super().get_bind(*args, **options)
 
     def close(self) -> None:

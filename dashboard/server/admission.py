@@ -74,7 +74,7 @@ class ProcessAdmissionState:
     )
     known: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
 
-    def classify_raw_request(self, data: bytes) -> TenantQuotaKey | None:
+    def quota_key_for_raw_request(self, data: bytes) -> TenantQuotaKey | None:
         """Identify a raw request's tenant from its first bytes, if its credential is cached."""
         if not self.known:
             return None
@@ -109,7 +109,7 @@ def init_app(app: Flask) -> None:
     app.extensions["fencepost_admission"] = ProcessAdmissionState()
     app.before_request(_admit_request)
     app.after_request(_hold_slot_for_download)
-    app.teardown_request(_release_slots)
+    app.teardown_request(_release_quota_slots)
 
 
 def cache_tenant_and_take_quota(tenant: str | None, *, may_publish: bool = False) -> None:
@@ -133,7 +133,7 @@ def _admission_state() -> ProcessAdmissionState:
 
 def _current_credential_cache_key() -> bytes:
     text = (
-        tabs.current_session_cookie()
+        tabs.current_tab_session_cookie()
         if is_portal_request()
         else request.headers.get("Authorization")
     )
@@ -172,15 +172,15 @@ def _hold_slot_for_download(response: Response) -> Response:
     """Hold the quota slot until a CSV export is fully sent. Live streams have their own limit."""
     if response.mimetype == "text/csv" and response.is_streamed:
         slots = _held_slots_exit_stack().pop_all()
-        response.response = _stream_then_release(response.response, slots)
+        response.response = _stream_then_release_slots(response.response, slots)
         response.call_on_close(slots.close)  # also release the slot if the body is never read
     return response
 
 
-def _stream_then_release(parts: Iterable[str | bytes], slots: ExitStack) -> Iterator[bytes]:
+def _stream_then_release_slots(parts: Iterable[str | bytes], slots: ExitStack) -> Iterator[bytes]:
     with slots:
         yield from cast("Iterable[bytes]", parts)
 
 
-def _release_slots(_error: BaseException | None) -> None:
+def _release_quota_slots(_error: BaseException | None) -> None:
     _held_slots_exit_stack().close()

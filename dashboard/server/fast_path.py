@@ -41,21 +41,21 @@ from fencepost import events
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
     check_event_type_in_path,
-    corrected_content_type,
-    envelope_from_query,
+    correct_curl_content_type,
     publish_event,
+    routing_and_refs_from_query,
 )
 from fencepost.dashboard.api.requests import check_query_parameters
 from fencepost.dashboard.auth import Actor
-from fencepost.dashboard.db.pools import Pools
+from fencepost.dashboard.db.pools import FleetConnectionPools
 from fencepost.dashboard.security import client_socket
 from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.group_commit import GroupCommitter
-from fencepost.dashboard.server.waiting_room import WaitingRoom
+from fencepost.dashboard.server.waiting_room import RequestWaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
 from fencepost.publish import NewEvent
 from fencepost.store.fleet import Node
-from fencepost.store.publishing.publish import PublishRequest
+from fencepost.store.publishing.publish import HttpPublishRequest
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +78,9 @@ _REQUEST_HEAD_PATTERN: Final = re.compile(
 )
 """Matches a publish request's head, more strictly than gunicorn, so that the two never disagree."""
 _JSON_CONTENT_TYPE_LINE: Final = f"Content-Type: {events.JSON_CONTENT_TYPE}\r\n"
-_MAX_HEAD_BYTES: Final = 4000  # below gunicorn's size limits for the request line and headers
+_MAX_REQUEST_HEAD_BYTES: Final = (
+    4000  # below gunicorn's size limits for the request line and headers
+)
 _MAX_REQUEST_BYTES: Final = 65_536
 _MAX_REQUESTS_PER_COMMIT: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
@@ -105,7 +107,7 @@ class RequestHead(NamedTuple):
 
 def parse_request_head(data: bytes) -> RequestHead | None:
     """Parse the start of a request, or return None if it is incomplete or unusual."""
-    match = _REQUEST_HEAD_PATTERN.match(data[:_MAX_HEAD_BYTES].decode("latin-1"))
+    match = _REQUEST_HEAD_PATTERN.match(data[:_MAX_REQUEST_HEAD_BYTES].decode("latin-1"))
     if match is None:
         return None
     prefix, event_type, query, version, block = match.groups("")
@@ -137,7 +139,7 @@ def parse_request_head(data: bytes) -> RequestHead | None:
 
 def parse_publish_request(
     app: Flask, head: RequestHead, body: bytes, actor: Actor
-) -> PublishRequest | None:
+) -> HttpPublishRequest | None:
     """Build a publish call, checking the path and query as the view does. None if a check fails."""
     tenant = actor.tenant
     refs: Mapping[str, str] | None = None
@@ -146,10 +148,12 @@ def parse_publish_request(
         if head.query:
             args = MultiDict(parse_qsl(head.query, keep_blank_values=True))
             check_query_parameters(publish_event, args)
-            tenant, refs, subscription = envelope_from_query(head.query.encode(), args, actor)
+            tenant, refs, subscription = routing_and_refs_from_query(
+                head.query.encode(), args, actor
+            )
             if subscription is not None:
                 return None
-        content_type = corrected_content_type(
+        content_type = correct_curl_content_type(
             head.headers.get("content-type", events.JSON_CONTENT_TYPE), body
         )
         key = head.headers.get("idempotency-key")
@@ -158,7 +162,7 @@ def parse_publish_request(
         return None
     trace = head.headers.get(events.TRACEPARENT_HEADER)
     traceparent = trace if trace and events.is_traceparent(trace) else None
-    return PublishRequest(actor.id, event, traceparent)
+    return HttpPublishRequest(actor.id, event, traceparent)
 
 
 @lru_cache(maxsize=4096)
@@ -185,7 +189,7 @@ class _RequestAwaitingCommit:
     data: bytes
     head: RequestHead
     accepted: _CachedAuthorizedCaller
-    call: PublishRequest
+    call: HttpPublishRequest
 
 
 @dataclass(slots=True)
@@ -210,7 +214,7 @@ class PublishFastPath:
         self._requests_in_view: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete_requests: Final[dict[TConn, tuple[bytes, float]]] = {}
-        self._pools: Final[Pools] = self._app.extensions["fencepost_pools"]
+        self._pools: Final[FleetConnectionPools] = self._app.extensions["fencepost_pools"]
         self._fleet = self._pools.known
         self._queues: Final[dict[Node | None, _CommitQueue]] = {}
         self._keep_alive_future: Final[Future[bool]] = Future()
@@ -218,22 +222,22 @@ class PublishFastPath:
         self._admission: Final[admission.ProcessAdmissionState] = self._app.extensions[
             "fencepost_admission"
         ]
-        self.room: Final = WaitingRoom(
+        self.room: Final = RequestWaitingRoom(
             admission.MAX_TENANT_THREADS_BY_KIND,
             places=waiting_places,
             turn_away=self._refuse_and_close,
         )
         with self._app.app_context():
-            refusal = errors.error_response(admission.quota_exceeded_error())
+            refusal = errors.response_for_exception(admission.quota_exceeded_error())
         self._quota_refusal_bytes: Final = (
             f"HTTP/1.1 {refusal.status}\r\nConnection: close\r\n"
-            f"{_format_headers(refusal, without=set())}\r\n"
+            f"{_format_response_headers(refusal, without=set())}\r\n"
         ).encode() + refusal.get_data()
         request_finished.connect(self._remember_caller, self._app)
 
     # These methods run in gunicorn's event loop, and must not block
 
-    def begin_request(self, conn: TConn) -> None:
+    def begin_reading_request(self, conn: TConn) -> None:
         """Take a connection that is new or has something to read."""
         pipelined = b"" if conn.parser is None else conn.parser.unreader.buf.getvalue()
         if pipelined:
@@ -283,7 +287,7 @@ class PublishFastPath:
 
     def _enter_waiting_room(self, conn: TConn, data: bytes, proceed: Callable[[], None]) -> None:
         self.room.admit_or_queue(
-            conn, self._admission.classify_raw_request(data), len(data), proceed
+            conn, self._admission.quota_key_for_raw_request(data), len(data), proceed
         )
 
     def _refuse_and_close(self, conn: TConn) -> None:
@@ -325,7 +329,7 @@ class PublishFastPath:
         queue.waiting.put(_RequestAwaitingCommit(conn, data, head, accepted, call))
         return True
 
-    def _commit_queue_for(self, call: PublishRequest) -> _CommitQueue | None:
+    def _commit_queue_for(self, call: HttpPublishRequest) -> _CommitQueue | None:
         """Return the queue for the event's database, or None if its node is unknown or down."""
         if self._fleet is not self._pools.known:
             self._fleet = self._pools.known
@@ -336,7 +340,7 @@ class PublishFastPath:
         if self._fleet.nodes:
             tenant = call.event.tenant
             node = self._fleet.owner if tenant is None else self._pools.homes.get(tenant)
-            if node is None or self._pools.is_unreachable(node):
+            if node is None or self._pools.is_node_unreachable(node):
                 return None
         if (queue := self._queues.get(node)) is None:
             queue = self._queues[node] = _CommitQueue()
@@ -429,11 +433,11 @@ class PublishFastPath:
     def _send_error(self, queued: _RequestAwaitingCommit, error: Exception) -> bool:
         try:
             with self._app.app_context():
-                response = errors.error_response(error)
+                response = errors.response_for_exception(error)
         except Exception:  # the commit thread must survive
             log.exception("api.defect")
             return False
-        headers = _format_headers(response, without={"Content-Length", "Cache-Control"})
+        headers = _format_response_headers(response, without={"Content-Length", "Cache-Control"})
         return self._send_response(
             queued, response.status, headers, response.get_data(as_text=True)
         )
@@ -462,14 +466,14 @@ class PublishFastPath:
             return
         if len(self._accepted_callers) >= _MAX_CACHED_CALLERS:
             self._accepted_callers.clear()
-        headers = _format_headers(response, without={"Content-Length", "Content-Type"})
+        headers = _format_response_headers(response, without={"Content-Length", "Content-Type"})
         until = time.monotonic() + _CALLER_CACHE_SECONDS
         self._accepted_callers[head.precedent_key] = _CachedAuthorizedCaller(
             g.actor, headers, until
         )
 
 
-def _format_headers(response: Response, *, without: set[str]) -> str:
+def _format_response_headers(response: Response, *, without: set[str]) -> str:
     return "".join(
         f"{name}: {value}\r\n" for name, value in response.headers if name not in without
     )

@@ -17,8 +17,8 @@ from fencepost.dashboard.db import database
 from fencepost.dashboard.db.pools import ConnectionFactory
 from fencepost.dashboard.runtime import ProcessServices
 from fencepost.publish import validate_and_seal_events
-from fencepost.store.connections import is_outage
-from fencepost.store.publishing.publish import PublishRequest, publish_http_batch
+from fencepost.store.connections import is_database_outage
+from fencepost.store.publishing.publish import HttpPublishRequest, publish_http_batch
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class GroupCommitter:
         self._cache_version = b""
 
     def publish(
-        self, calls: Sequence[PublishRequest], *, may_retry: bool = True
+        self, calls: Sequence[HttpPublishRequest], *, may_retry: bool = True
     ) -> list[UUID | None]:
         """Return each new event's id, or None where it is certain that nothing was published.
 
@@ -60,7 +60,7 @@ class GroupCommitter:
                 conn, batch, stamp=self._cache_version, node=self._producer.node
             )
         except psycopg.Error as error:
-            if conn.closed or is_outage(error):
+            if conn.closed or is_database_outage(error):
                 raise
             log.info("api.commit_not_shared calls=%d sqlstate=%s", len(calls), error.sqlstate)
             if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):

@@ -7,9 +7,9 @@ from typing import Final
 from flask import request
 
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import transaction
+from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.server import admission
 from fencepost.encryption.kms import KeyPurpose
 from fencepost.store.lists import fetch_column
@@ -23,7 +23,7 @@ def prefetch_kms_keys() -> None:
 
     Call this before binding the request to a tenant, whose database role cannot list the keys.
     """
-    app_runtime = runtime()
+    app_runtime = process_services()
     if request.endpoint in admission.PUBLISHING_ROUTES:
         if app_runtime.keyring.seals_with_kms_key:
             db.session.close()
@@ -38,7 +38,7 @@ def prefetch_kms_keys() -> None:
 
 def _read_wrapped_key_ids(purpose: KeyPurpose) -> list[str]:
     def read_key_ids() -> list[str]:
-        with transaction() as conn:
+        with request_transaction() as conn:
             return list(fetch_column(conn, _SQL.read_wrapped_keys, {"purpose": purpose}))
 
     return fleet.run_with_failover(read_key_ids)

@@ -43,7 +43,7 @@ class TenantRequestLimits:
 
 
 @dataclass(slots=True)
-class _TenantState:
+class _TenantQuotaUsage:
     changed: threading.Condition
     waiting: deque[object] = field(default_factory=deque)
     running: int = 0
@@ -62,13 +62,13 @@ class TenantQuotas:
         self._last_refusal = -math.inf  # when the last delayed 429 will be sent
         self._lock: Final = threading.Lock()
         # Only tenants with running or waiting requests have an entry.
-        self._states_by_tenant: Final[dict[str, _TenantState]] = {}
+        self._states_by_tenant: Final[dict[str, _TenantQuotaUsage]] = {}
 
     @contextmanager
     def hold_slot(self, tenant: str) -> Iterator[None]:
         """Run a block once the tenant has a free slot, or raise QuotaExceededError."""
         if (share := self._wait_for_slot(tenant)) is None:
-            self._delay_refusal()
+            self._sleep_before_429()
             raise QuotaExceededError
         began = time.monotonic()
         try:
@@ -84,11 +84,11 @@ class TenantQuotas:
         share = self._states_by_tenant.get(tenant)
         return share.running_and_waiting_count if share else 0
 
-    def _wait_for_slot(self, tenant: str) -> _TenantState | None:
+    def _wait_for_slot(self, tenant: str) -> _TenantQuotaUsage | None:
         ticket = object()
         with self._lock:
             share = self._states_by_tenant.setdefault(
-                tenant, _TenantState(threading.Condition(self._lock))
+                tenant, _TenantQuotaUsage(threading.Condition(self._lock))
             )
             if share.running_and_waiting_count >= self.limits.admitted:
                 return None
@@ -101,7 +101,7 @@ class TenantQuotas:
                 self._notify_and_forget_idle_tenant(tenant, share)
         return share
 
-    def _wait_until_next_in_line(self, share: _TenantState, ticket: object) -> None:
+    def _wait_until_next_in_line(self, share: _TenantQuotaUsage, ticket: object) -> None:
         until = time.monotonic() + self.limits.wait_seconds
         while (now := time.monotonic()) < until:
             is_next = share.waiting[0] is ticket and share.running < self.limits.running
@@ -111,7 +111,7 @@ class TenantQuotas:
             share.changed.wait(wake_at - now)
         raise QuotaExceededError
 
-    def _delay_refusal(self) -> None:
+    def _sleep_before_429(self) -> None:
         """Delay a 429, or a client that retries immediately would keep the process busy."""
         with self._lock:
             now = time.monotonic()
@@ -121,7 +121,7 @@ class TenantQuotas:
             self._last_refusal = at
         threading.Event().wait(at - now)
 
-    def _extend_throttle_delay(self, share: _TenantState, began: float) -> None:
+    def _extend_throttle_delay(self, share: _TenantQuotaUsage, began: float) -> None:
         """Delay the tenant's next requests in proportion to how long the finished request took."""
         if share.running_and_waiting_count > 1 and self.limits.part < 1:
             now = time.monotonic()
@@ -129,7 +129,7 @@ class TenantQuotas:
             since = max(share.rests_until, began - _IDLE_THROTTLE_CREDIT_SECONDS)
             share.rests_until = min(since + cost, now + _MAX_THROTTLE_DELAY_SECONDS)
 
-    def _notify_and_forget_idle_tenant(self, tenant: str, share: _TenantState) -> None:
+    def _notify_and_forget_idle_tenant(self, tenant: str, share: _TenantQuotaUsage) -> None:
         share.changed.notify_all()
         if not share.running_and_waiting_count:
             del self._states_by_tenant[tenant]

@@ -24,7 +24,7 @@ class _WaitingRequest(NamedTuple):
     proceed: Callable[[], None]
 
 
-class WaitingRoom:
+class RequestWaitingRoom:
     """Queues a tenant's requests while it has too many in progress. Not thread-safe.
 
     A "party" is a tenant's publishing or its other requests, limited by ``maximum[is_publishing]``.

@@ -24,7 +24,7 @@ class ActionButton:
     asks_reason: bool = False
 
 
-DELIVERY_ACTIONS: Final[Mapping[Cause, ActionButton]] = {
+DELIVERY_ACTION_BUTTONS: Final[Mapping[Cause, ActionButton]] = {
     Cause.SEND_NOW: ActionButton(
         "replay", "Send now", "The next attempt is made now and counts toward the limit.",
         Role.OPERATOR, "play", asks_reason=True,
@@ -44,7 +44,7 @@ DELIVERY_ACTIONS: Final[Mapping[Cause, ActionButton]] = {
 
 SEND_NOW_AND_REPLAY_CAUSES: Final = frozenset({Cause.SEND_NOW, Cause.REPLAY})
 
-SUBSCRIPTION_ACTIONS: Final = (
+SUBSCRIPTION_ACTION_BUTTONS: Final = (
     ActionButton(
         "pause", "Pause", "Its deliveries are held, not dropped, until it is resumed.",
         Role.OPERATOR, "pause", asks_reason=True,
@@ -106,8 +106,8 @@ _ROTATE_HELP_IF_ONE_SIGNATURE: Final = (
     "until it stops, and the new one from then on. Let the receiver accept both meanwhile."
 )
 
-TENANT_ACTIONS: Final = (
-    *(each for each in SUBSCRIPTION_ACTIONS if each.name in {"pause", "resume"}),
+TENANT_ACTION_BUTTONS: Final = (
+    *(each for each in SUBSCRIPTION_ACTION_BUTTONS if each.name in {"pause", "resume"}),
     ActionButton(
         "update", "Set limits",
         "They apply to all its endpoints together, in addition to each endpoint's own.",
@@ -116,17 +116,19 @@ TENANT_ACTIONS: Final = (
 )  # fmt: skip
 
 
-def actions_for_tenant(tenant: Tenant, actor: Actor) -> list[ActionButton]:
+def buttons_for_tenant(tenant: Tenant, actor: Actor) -> list[ActionButton]:
     """Return the actions that ``actor`` may take on a tenant. A tenant-bound actor gets none."""
     if tenant.removed_at is not None or actor.tenant is not None:
         return []
     hidden = "pause" if tenant.state == "paused" else "resume"
     return [
-        each for each in TENANT_ACTIONS if each.name != hidden and actor.role.is_at_least(each.role)
+        each
+        for each in TENANT_ACTION_BUTTONS
+        if each.name != hidden and actor.role.is_at_least(each.role)
     ]
 
 
-def actions_for_delivery(
+def buttons_for_delivery(
     state: State, *, is_discarded: bool, is_sendable: bool
 ) -> list[ActionButton]:
     """Return the actions available for a delivery in ``state``."""
@@ -135,10 +137,10 @@ def actions_for_delivery(
     possible = causes_from(state)
     if not is_sendable:
         possible -= SEND_NOW_AND_REPLAY_CAUSES
-    return [action for cause, action in DELIVERY_ACTIONS.items() if cause in possible]
+    return [action for cause, action in DELIVERY_ACTION_BUTTONS.items() if cause in possible]
 
 
-def actions_for_subscription(
+def buttons_for_subscription(
     subscription: Subscription, role: Role, *, has_old_secrets: bool
 ) -> list[ActionButton]:
     """Return the actions that ``role`` may take on a subscription."""
@@ -153,7 +155,7 @@ def actions_for_subscription(
         hidden.add("reveal-secret")
     offered = (
         each
-        for each in SUBSCRIPTION_ACTIONS
+        for each in SUBSCRIPTION_ACTION_BUTTONS
         if each.name not in hidden and role.is_at_least(each.role)
     )
     return [reword_action_for_subscription(subscription, each) for each in offered]

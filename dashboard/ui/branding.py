@@ -14,7 +14,7 @@ _WHITE = "#ffffff"
 _LIGHT_PANEL_COLOUR = "#f4f5f7"
 _DARK_PANEL_COLOUR = "#1b2029"
 # The largest share of the accent colour that app.css mixes into a background.
-_MAX_BACKGROUND_TINT: Final = 0.12
+_MAX_BACKGROUND_TINT_FRACTION: Final = 0.12
 _MIN_CONTRAST_RATIO: Final = 4.6  # WCAG AA's contrast ratio of 4.5, plus a margin for rounding
 
 
@@ -61,7 +61,7 @@ def _nearest_readable_shade(colour: str, background: str, towards: str) -> str:
     return next(
         each
         for each in shades
-        if contrast_ratio(each, _mix_colours(background, each, _MAX_BACKGROUND_TINT))
+        if contrast_ratio(each, _mix_colours(background, each, _MAX_BACKGROUND_TINT_FRACTION))
         >= _MIN_CONTRAST_RATIO
     )
 

@@ -11,18 +11,18 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, request_connection
+from fencepost.dashboard.db.database import SLOW_QUERY_TIMEOUT, current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
     MIN_COUNT_FOR_TYPED_CONFIRM,
-    describe_filter,
+    describe_delivery_filter,
     parse_typed_delivery_count,
     read_bulk_action_scope,
     require_typed_count_if_large,
 )
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
-from fencepost.dashboard.ui.names import parse_path_id, subscription_names
+from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
@@ -34,7 +34,7 @@ BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
 def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
     """Return the bulk action with the id from the URL, or raise NotFoundError."""
-    return ops.bulk.find_action(ctx, kind, parse_path_id(id_, kind.thing))
+    return ops.bulk.get_merged_action(ctx, kind, parse_path_id(id_, kind.thing))
 
 
 def describe_covered_deliveries(action: BulkAction) -> str:
@@ -43,7 +43,7 @@ def describe_covered_deliveries(action: BulkAction) -> str:
     since = missed or bulk.read_time_in_stored_filter(action.filter, bulk.FAILED_SINCE_FILTER_KEY)
     if since or is_portal_request():
         recipients = ", ".join(
-            subscription_names(
+            subscription_names_by_id(
                 parse_ids("sub", action.filter.get("sub", ())), with_tenants=True
             ).values()
         )
@@ -58,7 +58,7 @@ def describe_covered_deliveries(action: BulkAction) -> str:
             period = f"from {first} to {last}"
         outcome = "Missed" if missed else "Failed"
         return f"{outcome} {period}, for {recipients}"
-    return describe_filter(DeliveryFilter.from_json(dict(action.filter)))
+    return describe_delivery_filter(DeliveryFilter.from_json(dict(action.filter)))
 
 
 def create_draft_from_form(create_draft: Callable[..., BulkAction]) -> BaseResponse:
@@ -73,7 +73,7 @@ def redirect_to_draft(action: BulkAction) -> BaseResponse:
     return BaseResponse(status=303, headers={"Location": _bulk_action_url(action)})
 
 
-def render_confirmation_form(
+def render_draft_confirmation(
     action: BulkAction, *, faults: Mapping[str, str] | None, status: int, **extra_context: object
 ) -> Response:
     """Render a draft's confirmation form.
@@ -116,7 +116,7 @@ def start_draft_from_form(
     try:
         require_typed_count_if_large(action.eligible, typed_count)
         start_action = partial(start_action, action, reason=reason, confirm=typed_count)
-        ops.bulk.start_action(
+        ops.bulk.start_drafted_action(
             ctx,
             kind,
             action.id,
@@ -133,7 +133,7 @@ def start_draft_from_form(
     except ConflictError:
         action = find_bulk_action(kind, id_)
         if action.state != "DRAFT" or (
-            action.eligible and action.expires_at > read_database_time(request_connection())
+            action.eligible and action.expires_at > read_database_time(current_request_connection())
         ):
             raise
         return render_form(action, status=409)  # the draft has expired, or no delivery is eligible

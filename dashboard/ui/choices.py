@@ -10,12 +10,12 @@ from flask import Blueprint, g, get_template_attribute, request
 from sqlalchemy import func
 
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
-from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names
+from fencepost.dashboard.ui.names import select_subscription_ids, subscription_names_by_id
 from fencepost.deliveries import filters
-from fencepost.health.diagnosis import name_with_tenant
+from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.store.configuration.tenants import search_tenants_by_id
 
 blueprint = Blueprint("choices", __name__)
@@ -48,11 +48,11 @@ class FilterDropdownState:
 def find(name: str) -> str:
     """List the choices of a picker."""
     return str(
-        get_template_attribute("_filters.html", "found")(build_filter_picker(name, is_open=True))
+        get_template_attribute("_filters.html", "found")(build_filter_dropdown(name, is_open=True))
     )
 
 
-def build_filter_picker(name: str, *, is_open: bool = False) -> FilterDropdownState:
+def build_filter_dropdown(name: str, *, is_open: bool = False) -> FilterDropdownState:
     """Return the picker for ``tenant`` or ``sub``. It searches only while it is open."""
     search_text = _read_query_parameter(f"find_{name}")
     chosen = _read_query_parameter(name)
@@ -74,7 +74,7 @@ def _read_query_parameter(name: str) -> str:
 def _search_tenants(part: str) -> dict[str, str]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
     tenants = search_tenants_by_id(
-        request_connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1
+        current_request_connection(), part, first=[part], limit=MAX_MATCHES_SHOWN + 1
     )
     return {each.id: each.id for each in tenants}
 
@@ -95,12 +95,12 @@ def _search_subscriptions(part: str) -> dict[str, str]:
     rows = db.session.execute(query)
     if tenant:
         return {str(row.id): row.name for row in rows}
-    return {str(row.id): name_with_tenant(row.tenant, row.name) for row in rows}
+    return {str(row.id): qualified_subscription_name(row.tenant, row.name) for row in rows}
 
 
 def _subscription_name(text: str) -> str:
-    id_ = filters.parse_id(text)
+    id_ = filters.parse_uuid_or_none(text)
     if not id_:
         return text
-    names = subscription_names([id_], with_tenants=not _read_query_parameter("tenant"))
+    names = subscription_names_by_id([id_], with_tenants=not _read_query_parameter("tenant"))
     return names.get(id_) or text

@@ -14,8 +14,8 @@ from flask import request
 from fencepost.deliveries.causes import FailureCause
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.health.diagnosis import Diagnosis
-from fencepost.health.incidents import Health
+from fencepost.health.diagnosis import HealthDiagnosis
+from fencepost.health.incidents import HealthStatus
 
 _GROUP_HASH_LENGTH: Final = 8
 
@@ -30,7 +30,7 @@ class DeadLetterGroupRow:
 
 
 @dataclass(frozen=True, slots=True)
-class CauseSection:
+class FailureCauseSection:
     """The dead letters of one error class and status. ``cause`` sums them over subscriptions."""
 
     error: str
@@ -63,19 +63,21 @@ def arrange_groups_by_cause(
     list_filter: DeliveryFilter,
     *,
     before: Sequence[str] = (),
-) -> list[CauseSection]:
+) -> list[FailureCauseSection]:
     """Arrange groups in sections by cause. Those already shown (``before``) keep their order."""
     places = {mark: display_position for display_position, mark in enumerate(before)}
 
-    def display_position(each: CauseSection | DeadLetterGroupRow) -> int:
+    def display_position(each: FailureCauseSection | DeadLetterGroupRow) -> int:
         return places.get(each.mark, len(before))
 
-    sections = {(one.error, one.status): CauseSection(one.error, one.status, one) for one in causes}
+    sections = {
+        (one.error, one.status): FailureCauseSection(one.error, one.status, one) for one in causes
+    }
     for row in sorted(
         (_build_group_row(group, list_filter) for group in grouped.rows), key=display_position
     ):
         key = row.group.error, row.group.status
-        sections.setdefault(key, CauseSection(*key)).groups.append(row)
+        sections.setdefault(key, FailureCauseSection(*key)).groups.append(row)
     return sorted(sections.values(), key=display_position)
 
 
@@ -99,15 +101,15 @@ class ReplayableCountsByHealth:
     failing_names: Mapping[UUID, str]
 
     @classmethod
-    def from_groups(cls, grouped: DeadGroups, healths: Mapping[UUID, Diagnosis]) -> Self:
+    def from_groups(cls, grouped: DeadGroups, healths: Mapping[UUID, HealthDiagnosis]) -> Self:
         """Count the groups' replayable dead letters by their subscription's health."""
-        counts = Counter[Health]()
+        counts = Counter[HealthStatus]()
         names = {}
         for group in grouped.rows:
             diagnosis = healths.get(group.subscription_id)
             if diagnosis and not group.obstacle:
                 counts[diagnosis.health] += group.count
-                if diagnosis.health is Health.FAILING:
+                if diagnosis.health is HealthStatus.FAILING:
                     names[group.subscription_id] = diagnosis.subscription_full_name
-        ready = counts[Health.HEALTHY] + counts[Health.RECOVERING]
-        return cls(ready, counts[Health.FAILING], names)
+        ready = counts[HealthStatus.HEALTHY] + counts[HealthStatus.RECOVERING]
+        return cls(ready, counts[HealthStatus.FAILING], names)

@@ -40,7 +40,7 @@ from fencepost.errors import (
     RateLimitedError,
     SchemaError,
 )
-from fencepost.text import escape_keeping_lines
+from fencepost.text import escape_multiline_text
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ def http_status_for_error(error: FencepostError) -> int:
     return next((status for kind, status in _STATUS_BY_ERROR if isinstance(error, kind)), 500)
 
 
-def error_page(
+def error_page_response(
     status: int, message: str, *, field: str | None = None, for_customers: str | None = None
 ) -> Response:
     """Return an error page, or plain text for htmx. ``field`` names the invalid parameter."""
@@ -108,7 +108,7 @@ def error_page(
             for_customers or _PORTAL_MESSAGES_BY_STATUS.get(status) or reword_for_portal(message)
         )
     if is_htmx_fragment_request():
-        response = make_response(escape_keeping_lines(message), status, _PLAIN_TEXT_HEADERS)
+        response = make_response(escape_multiline_text(message), status, _PLAIN_TEXT_HEADERS)
     else:
         page = render_template(
             "errors/error.html",
@@ -118,7 +118,7 @@ def error_page(
             field=field,
             nav=_error_page_navigation(status),
             # On a 503 the session is not looked up, so a session cookie counts as a login.
-            is_known=status == 503 and bool(auth.session_cookie()),  # noqa: PLR2004
+            is_known=status == 503 and bool(auth.read_session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )
@@ -139,8 +139,8 @@ def _error_page_navigation(status: int) -> dict[str, bool]:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
             if actor := g.get("actor") or auth.actor_from_session():
                 g.actor = actor
-                has_tenants = layout.NavigationBarData().has_tenants
-    return {"has_tenants": has_tenants}
+                has_tenants = layout.NavigationBarData().has_selectable_tenants
+    return {"has_selectable_tenants": has_tenants}
 
 
 def _params_except_time_range(field: str | None) -> list[tuple[str, str]] | None:
@@ -185,7 +185,7 @@ def _handle_http_error(error: HTTPException) -> Response:
     status = error.code or 500
     if status < 400:  # noqa: PLR2004  # a redirect that Flask raises
         return make_response(error.get_response())
-    response = error_page(status, error.description or "")
+    response = error_page_response(status, error.description or "")
     for name, value in error.get_headers():
         if name.lower() in {"allow", "retry-after"}:
             response.headers[name] = value
@@ -202,12 +202,12 @@ def _handle_fencepost_error(error: FencepostError) -> Response:
         customer_message = (
             OwnerUnreachableError.FOR_CUSTOMERS if is_owner_away else _NODE_UNREACHABLE_MESSAGE
         )
-        return error_page(status, message, for_customers=customer_message)
+        return error_page_response(status, message, for_customers=customer_message)
     if isinstance(error, DatabaseUnavailableError) and not isinstance(error, StatementTimeoutError):
         db.session().invalidate()  # discard the connection: SQLAlchemy may not know it is dead
         g.pop("actor", None)
     field = error.field if isinstance(error, InvalidInputError) else None
-    response = error_page(status, message, field=field)
+    response = error_page_response(status, message, field=field)
     if isinstance(error, RateLimitedError):
         response.headers["Retry-After"] = str(error.retry_after)
     return response
@@ -219,9 +219,9 @@ def _handle_database_error(error: Exception) -> Response:
         return _handle_fencepost_error(translated)
     cause = error.orig if isinstance(error, DBAPIError) else error
     if isinstance(cause, psycopg.errors.ReadOnlySqlTransaction):
-        return error_page(503, "The database is read-only right now.")
+        return error_page_response(503, "The database is read-only right now.")
     if isinstance(cause, psycopg.OperationalError):  # lock timeout or deadlock; a retry may work
-        return error_page(503, "The database is busy with the same rows; try again.")
+        return error_page_response(503, "The database is busy with the same rows; try again.")
     return _handle_unexpected_error(error)
 
 
@@ -229,10 +229,10 @@ def _handle_unexpected_error(error: Exception) -> Response:
     """Log the traceback under a random id, and show the user only that id."""
     error_id = secrets.token_hex(4)
     log.error("web.defect incident=%s path=%s", error_id, request.path, exc_info=error)
-    return error_page(500, f"An unexpected error occurred. It was logged as {error_id}.")
+    return error_page_response(500, f"An unexpected error occurred. It was logged as {error_id}.")
 
 
-def home_path() -> str:
+def home_page_path() -> str:
     """Return the first page after a login."""
     return "/subscriptions" if is_portal_request() else "/overview"
 
@@ -243,7 +243,7 @@ def safe_redirect_path(target: str | None, root: str = "") -> str:
     Checking the host is not enough: ``////evil.example`` has none, but Werkzeug redirects to it as
     ``//evil.example``.
     """
-    home = root + home_path()
+    home = root + home_page_path()
     if target is None or not target.startswith("/") or target[1:2] in {"/", "\\"}:
         return home
     if "\\" in target or _SPACE_OR_CONTROL_PATTERN.search(target):
@@ -268,7 +268,7 @@ def login_url() -> str:
     elif request.method == "GET":
         return_path = auth.current_page_url()
     else:
-        return_path = root + home_path()
+        return_path = root + home_page_path()
     target = safe_redirect_path(return_path, root)
-    is_home = target == root + home_path()
+    is_home = target == root + home_page_path()
     return url_for("session.login", next=None if is_home else target)

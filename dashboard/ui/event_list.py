@@ -14,11 +14,11 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
@@ -26,7 +26,7 @@ from fencepost.models import Event, EventRoutingStatus
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.history.event_log import (
     MAX_DELIVERIES_SHOWN_PER_EVENT,
-    EventFilter,
+    EventListFilter,
     LoggedEvent,
 )
 from fencepost.store.history.events import RefsAndIdempotencyKey
@@ -37,7 +37,7 @@ _STATUS_TONES_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
 
 
 @dataclass(frozen=True, slots=True)
-class EventRow:
+class EventListRow:
     """An event as its list shows it."""
 
     event: Event
@@ -47,7 +47,7 @@ class EventRow:
     outcome: str
 
 
-def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
+def read_event_filter(args: MultiDict[str, str]) -> tuple[EventListFilter, str]:
     """Parse the event list's filter, and return it with its cursor scope.
 
     Raises InvalidInputError.
@@ -57,8 +57,8 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventFilter, str]:
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
     parsed = DeliveryFilter.from_params(params)
-    times = resolve_relative_times(request_connection(), parsed)
-    scope = EventFilter(
+    times = resolve_relative_times(current_request_connection(), parsed)
+    scope = EventListFilter(
         tenant=next(iter(parsed.tenant), None),
         q=parsed.q,
         since=cast("datetime | None", times.since),
@@ -73,13 +73,13 @@ def load_list_template_context() -> dict[str, Any]:
     raw_params = {name: request.args.get(name, "").strip() for name in _FILTER_PARAMETERS}
     params: dict[str, Any] = {name: value for name, value in raw_params.items() if value}
     scope, cursor_scope = read_event_filter(MultiDict(params))
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     after = request.args.get("after") or None
     limit = rows_per_page()
-    page = ops.event_log.list_page(
+    page = ops.event_log.list_event_page(
         ctx, scope, limit=limit, after=cursors.decode(after, scope=cursor_scope, field="after")
     )
-    names = subscription_names(
+    names = subscription_names_by_id(
         {each.subscription_id for row in page.rows for each in row.deliveries[:1]}
     )
     next_cursor = cursors.encode(page.next, scope=cursor_scope)
@@ -94,15 +94,17 @@ def load_list_template_context() -> dict[str, Any]:
     }
 
 
-def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow:
+def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventListRow:
     event = logged.event
     routing = logged.routing
-    label = RefsAndIdempotencyKey.of(logged.refs, event.idempotency_key).refs_or_key_text
+    label = RefsAndIdempotencyKey.from_refs_and_key(
+        logged.refs, event.idempotency_key
+    ).refs_or_key_text
     styles = [presentation.delivery_status_style(delivery) for delivery in logged.deliveries]
     if not styles:
         is_pending = routing is EventRoutingStatus.PENDING
-        look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
-        return EventRow(event, label, routing, look, explain_no_delivery(event, routing))
+        look = presentation.PENDING_EVENT_STYLE if is_pending else presentation.NOT_SENT_STYLE
+        return EventListRow(event, label, routing, look, explain_why_no_delivery(event, routing))
     if len(styles) > 1:
         counts = Counter(look.label.lower() for look in styles)
         outcome = ", ".join(f"{count} {status}" for status, count in counts.items())
@@ -114,10 +116,10 @@ def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventRow
         styles,
         key=lambda look: (_STATUS_TONES_WORST_FIRST.index(look.tone), look.label == "Delivered"),
     )
-    return EventRow(event, label, routing, worst, outcome)
+    return EventListRow(event, label, routing, worst, outcome)
 
 
-def explain_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
+def explain_why_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
     """Tell an operator why an event has no delivery, without a full stop."""
     tenant_phrase = f"of {event.tenant}" if event.tenant else "without a tenant"
     reasons = {

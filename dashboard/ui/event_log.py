@@ -12,17 +12,17 @@ from flask import g, request, url_for
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
-from fencepost.dashboard.ui.names import read_enum_query_param, subscription_names
+from fencepost.dashboard.ui.names import read_enum_query_param, subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, EventRoutingStatus
-from fencepost.store.history.event_log import EventFilter, LoggedEvent
+from fencepost.store.history.event_log import EventListFilter, LoggedEvent
 from fencepost.store.history.events import RefsAndIdempotencyKey
 
 STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
@@ -57,7 +57,7 @@ def load_log_template_context(
     """
     tab = read_enum_query_param("show", tuple(STATUS_TAB_LABELS))
     q = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     scope = f"log {tab} {q}"
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.decode(cursor, scope=scope, field="after")
@@ -72,7 +72,7 @@ def load_log_template_context(
         "show": tab,
         "q": q,
         "lines": lines,
-        "names": subscription_names(
+        "names": subscription_names_by_id(
             {line.subscription_id for line in lines if line.subscription_id}
         ),
         "has_news": has_news,
@@ -106,18 +106,24 @@ def _read_page_of_lines(
 ) -> tuple[list[EventLogRow], KeysetPosition | None]:
     page: Page[Any]
     if tab == "all":
-        page = ops.event_log.list_page(ctx, EventFilter(q=q, until=until), limit=limit, after=after)
+        page = ops.event_log.list_event_page(
+            ctx, EventListFilter(q=q, until=until), limit=limit, after=after
+        )
         return log_lines_for_events(page.rows), page.next
-    scope = ops.deliveries.complete_list_filter(
+    scope = ops.deliveries.fill_derived_filter_fields(
         ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=q, until=until)
     )
-    page = ops.deliveries.list_page(ctx, scope, limit=limit, after=after)
-    return list(_lines_of_deliveries(page.rows, is_by_entry=tab == "failed").values()), page.next
+    page = ops.deliveries.list_delivery_page(ctx, scope, limit=limit, after=after)
+    return list(
+        _log_rows_by_delivery_id(page.rows, is_by_entry=tab == "failed").values()
+    ), page.next
 
 
 def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[EventLogRow]:
     """Return the log lines of the events, in the events' order."""
-    delivery_lines = _lines_of_deliveries([each for logged in events for each in logged.deliveries])
+    delivery_lines = _log_rows_by_delivery_id(
+        [each for logged in events for each in logged.deliveries]
+    )
     return [line for logged in events for line in _lines_of_one_event(logged, delivery_lines)]
 
 
@@ -125,9 +131,11 @@ def _lines_of_one_event(
     logged: LoggedEvent, delivery_lines: Mapping[UUID, EventLogRow]
 ) -> Iterator[EventLogRow]:
     event = logged.event
-    label = RefsAndIdempotencyKey.of(logged.refs, event.idempotency_key).refs_or_key_text
+    label = RefsAndIdempotencyKey.from_refs_and_key(
+        logged.refs, event.idempotency_key
+    ).refs_or_key_text
     is_pending = logged.routing is EventRoutingStatus.PENDING
-    look = presentation.PENDING_STYLE if is_pending else presentation.NOT_SENT_STYLE
+    look = presentation.PENDING_EVENT_STYLE if is_pending else presentation.NOT_SENT_STYLE
     line = EventLogRow(
         event.id,
         event.event_type,
@@ -144,7 +152,7 @@ def _lines_of_one_event(
         yield line
 
 
-def _lines_of_deliveries(
+def _log_rows_by_delivery_id(
     deliveries: Sequence[Delivery], *, is_by_entry: bool = False
 ) -> dict[UUID, EventLogRow]:
     rows = (

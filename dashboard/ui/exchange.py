@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.header_parts import render_masked_headers
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
 from fencepost.store.history.timelines import StoredResponse
 from fencepost.store.sending.bodies import read_transformed_body
-from fencepost.subscriptions.credentials import MASKED_VALUE
-from fencepost.subscriptions.request import request_headers
-from fencepost.text import escape_keeping_lines, escape_to_one_line
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.request import build_request_headers
+from fencepost.text import escape_multiline_text, escape_to_one_line
 
 _ATTEMPT_END_STATES: Final = frozenset({State.DELIVERED, Fact.FAILED, Fact.LEASE_EXPIRED})
 _REQUEST_PHASE_LABELS: Final[Mapping[str, str]] = {
@@ -52,7 +52,7 @@ _CONTENT_TYPE_CHARSET_PATTERN: Final = re.compile(
 _CHARSET_IN_BODY_PATTERN: Final = re.compile(
     rb"(?:charset|encoding)\s*=\s*[\"']?([\w.:-]+)", re.ASCII | re.IGNORECASE
 )
-_CHARSET_SEARCH_BYTES: Final = 1024
+_MAX_CHARSET_SNIFF_BYTES: Final = 1024
 _TEXT_MEDIA_TYPE_PATTERN: Final = re.compile(
     r"\A\s*(?:\Z|text/)|json|xml|javascript|urlencoded", re.IGNORECASE
 )
@@ -115,7 +115,7 @@ class HttpExchange:
         return str((self.sent.detail or {}).get("url") or "")
 
 
-def read_exchange(
+def build_http_exchange(
     rows: Sequence[TrailRow],
     number: int,
     *,
@@ -140,7 +140,7 @@ def read_exchange(
         sent=sent,
         outcome=outcome,
         after=after,
-        steps=tuple(_request_phases(detail)),
+        steps=tuple(_request_phase_timings(detail)),
         ip=str(detail["ip"]) if detail.get("ip") else None,
         headers=headers,
         response=response,
@@ -159,7 +159,7 @@ def response_decoding_hints(response: StoredResponse) -> BodyDecodingHints:
     )
 
 
-def _request_phases(detail: Mapping[str, object]) -> Iterator[RequestPhaseTiming]:
+def _request_phase_timings(detail: Mapping[str, object]) -> Iterator[RequestPhaseTiming]:
     for name, label in _REQUEST_PHASE_LABELS.items():
         ms = detail.get(name)
         if isinstance(ms, int | float):
@@ -175,32 +175,34 @@ def _rebuild_request_headers(
     dummy_signature = signature.sign(["-"], message_id=str(event.id), timestamp=at, body=b"")
     secret_header_names = {signature.header, "webhook-signature"}
     signature_headers = [
-        (name, MASKED_VALUE if name in secret_header_names else value)
+        (name, CREDENTIAL_MASK if name in secret_header_names else value)
         for name, value in dummy_signature
     ]
-    _, *other_headers = request_headers(
+    _, *other_headers = build_request_headers(
         subscription,
-        runtime().settings.conventions,
+        process_services().settings.conventions,
         content_type=event.content_type,
         event_id=str(event.id),
         event_type=delivery.event_type,
         to_tenant=delivery.tenant is not None,
         delivery_id=delivery.id,
         attempt=number,
-        token=MASKED_VALUE if sent.fencing_token is None else sent.fencing_token,
+        token=CREDENTIAL_MASK if sent.fencing_token is None else sent.fencing_token,
         signed=(at, signature_headers),
         # Name the event's tenant only for a "*" subscription, whose deliveries have no tenant.
         tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[
-            *_masked_secret_headers(subscription, MASKED_VALUE),
+            *_masked_secret_headers(subscription, CREDENTIAL_MASK),
             *render_masked_headers(
-                subscription, delivery, tenant=event.tenant, timestamp=at, mask=MASKED_VALUE
+                subscription, delivery, tenant=event.tenant, timestamp=at, mask=CREDENTIAL_MASK
             ),
         ],
     )
     with suppress(KeyUnavailableError, UndecryptableError):
-        transformed = read_transformed_body(request_connection(), runtime().keyring, delivery.id)
+        transformed = read_transformed_body(
+            current_request_connection(), process_services().keyring, delivery.id
+        )
         yield "Content-Type", (transformed or event).content_type
         size = len(transformed.data) if transformed else event.payload_bytes
         yield "Content-Length", str(size)
@@ -220,9 +222,9 @@ def headers_for_manual_resend(
     ``tenant`` is the event's tenant.
     """
     now = int(time.time())
-    headers = request_headers(
+    headers = build_request_headers(
         subscription,
-        runtime().settings.conventions,
+        process_services().settings.conventions,
         content_type=content_type,
         event_id="",
         event_type=delivery.event_type,
@@ -308,7 +310,7 @@ def _candidate_charsets(data: bytes, content_type: str) -> Iterator[str]:
         yield header[1]
     yield "utf-8"
     # HTML and XML can declare their charset near the start of the body.
-    if declared := _CHARSET_IN_BODY_PATTERN.search(data[:_CHARSET_SEARCH_BYTES]):
+    if declared := _CHARSET_IN_BODY_PATTERN.search(data[:_MAX_CHARSET_SNIFF_BYTES]):
         yield declared[1].decode("ascii", "replace")
 
 
@@ -371,7 +373,7 @@ def prepare_body_for_display(
         coding=encoding.coding,
         is_unpacked=decoded.is_unpacked,
         charset=None if decoded.charset in {"utf-8", "utf-8-sig"} else decoded.charset,
-        is_exact=text is not None and text == escape_keeping_lines(text) and text.encode() == data,
+        is_exact=text is not None and text == escape_multiline_text(text) and text.encode() == data,
     )
 
 

@@ -17,7 +17,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import names, presentation
-from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
@@ -31,7 +31,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.store.lists import resolve_relative_times
 
 _FILTER_BAR_PARAMS: Final = frozenset({"tenant", "sub", "q", "status", "from", "to"})
-_PARAMETER_LABELS: Final = {name: each.label for name, each in FILTER_PARAMETERS.items()} | {
+_FILTER_PARAMETER_LABELS: Final = {name: each.label for name, each in FILTER_PARAMETERS.items()} | {
     "status": "status"
 }
 _STATES_BY_PORTAL_STATUS: Final[Mapping[str, set[str]]] = {
@@ -48,7 +48,7 @@ MIN_COUNT_FOR_TYPED_CONFIRM: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class FilterForm:
+class FilterBarForm:
     """The values and choices of the filter bar."""
 
     chosen: Mapping[str, Sequence[str]]
@@ -81,7 +81,7 @@ class FilterForm:
         return [(state.lower(), presentation.TRAIL_ROW_STYLES[state].label) for state in State]
 
 
-def status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
+def delivery_status_tabs(params: Mapping[str, list[str]]) -> list[tuple[str, dict[str, Any], bool]]:
     """Return the status tabs: each one's label, its filter, and whether it is selected."""
     groups: dict[str, list[str]] = {"All": []}
     for state, look in presentation.DELIVERY_STATUS_STYLES.items():
@@ -112,7 +112,7 @@ def active_filter_chips(
 ) -> Sequence[FilterChip]:
     """Return a chip for each active filter value."""
     result = []
-    is_tab = any(is_chosen for *_, is_chosen in status_tabs(params))
+    is_tab = any(is_chosen for *_, is_chosen in delivery_status_tabs(params))
     for name, values in params.items():
         for value in values:
             others = [other for other in values if other != value]
@@ -123,7 +123,10 @@ def active_filter_chips(
             url = url_for(endpoint, **rest)
             result.append(
                 FilterChip(
-                    portal_or_dashboard_noun(_PARAMETER_LABELS[name]), value_label, url, is_in_bar
+                    portal_or_dashboard_noun(_FILTER_PARAMETER_LABELS[name]),
+                    value_label,
+                    url,
+                    is_in_bar,
                 )
             )
     return result
@@ -171,7 +174,7 @@ def read_delivery_filter(source: MultiDict[str, str] | None = None) -> DeliveryF
         params = {name: params[name] for name in _FILTERS_ALLOWED_IN_PORTAL if name in params}
         if status := names.read_enum_query_param("status", ("", *_STATES_BY_PORTAL_STATUS)):
             params |= {"state": list(_STATES_BY_PORTAL_STATUS[status]), "discarded": ["0"]}
-    return ops.deliveries.complete_list_filter(
+    return ops.deliveries.fill_derived_filter_fields(
         ctx, DeliveryFilter.from_params(params, known_only=True)
     )
 
@@ -215,9 +218,9 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     )
 
 
-def describe_filter(scope: DeliveryFilter) -> str:
+def describe_delivery_filter(scope: DeliveryFilter) -> str:
     """Describe a scope, with subscription names instead of ids."""
-    names = subscription_names(set(scope.sub), with_tenants=True)
+    names = subscription_names_by_id(set(scope.sub), with_tenants=True)
     subscription_list = ", ".join(names.get(each, str(each)) for each in scope.sub)
     causes = " or ".join(f"“{presentation.error_class_label(each)}”" for each in scope.err)
     bounds = {"from": scope.since, "to": scope.until}

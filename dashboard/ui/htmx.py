@@ -21,16 +21,16 @@ from flask import (
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import layout, zones
 from fencepost.store.lists import read_database_time
 
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """Varying on htmx's headers keeps caches from serving a fragment in place of a whole page."""
 
-_BLANK_CSRF_INPUT: Final = b'<input type="hidden" name="csrf_token" value="">'
+_BLANK_CSRF_INPUT_HTML: Final = b'<input type="hidden" name="csrf_token" value="">'
 
 
 def is_htmx_fragment_request() -> bool:
@@ -43,7 +43,7 @@ def is_htmx_fragment_request() -> bool:
     )
 
 
-def target_element_id() -> str | None:
+def swap_target_element_id() -> str | None:
     """Return the id of the element to swap, if any. htmx 4 sends it as ``div#results``."""
     if not is_htmx_fragment_request():
         return None
@@ -52,11 +52,11 @@ def target_element_id() -> str | None:
 
 def render_page_or_fragment(template: str, *, status: int = 200, **context: Any) -> Response:  # noqa: ANN401
     """Render the target's block (``new_rows`` for ``div#new-rows``) if any, or the whole page."""
-    block = (target_element_id() or "").replace("-", "_")
+    block = (swap_target_element_id() or "").replace("-", "_")
     context["in_dialog"] = block == "modal_body"
     page = current_app.jinja_env.get_template(template)
     if block and block in page.blocks:
-        response = make_response(_render_block(template, block, context), status)
+        response = make_response(_render_template_block(template, block, context), status)
     else:
         response = make_response(render_template(template, **context), status)
     response.headers["Vary"] = VARY_HEADER_VALUE
@@ -68,7 +68,7 @@ def render_list_and_push_url(template: str, *, url: str, **context: Any) -> Resp
     response = render_page_or_fragment(template, **context)
     if (
         is_htmx_fragment_request()
-        and target_element_id() != "modal-body"
+        and swap_target_element_id() != "modal-body"
         and url != _current_browser_url()
     ):
         response.headers["HX-Push-Url"] = url
@@ -96,7 +96,7 @@ def render_block_or_304(
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
         response = make_response("", 304)
     else:
-        response = make_response(_render_block(template, block, context))
+        response = make_response(_render_template_block(template, block, context))
     response.set_etag(tag, weak=True)
     response.headers["Cache-Control"] = "private, no-cache"
     response.headers["Vary"] = VARY_HEADER_VALUE
@@ -112,10 +112,10 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
     @wraps(view)
     def wrapper(**values: str) -> Response:
         def render_once() -> Response:
-            g.now = read_database_time(request_connection())
+            g.now = read_database_time(current_request_connection())
             g.is_shared = True
             response = fleet.add_node_warning_headers(
-                runtime().settings.conventions, view(**values)
+                process_services().settings.conventions, view(**values)
             )
             g.is_shared = False
             return response
@@ -128,11 +128,11 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
             zones.request_time_zone(),
             *layout.current_preferences().values(),
         )
-        rendered = runtime().coalescer.run_or_join(key, render_once)
+        rendered = process_services().coalescer.run_or_join(key, render_once)
         response = Response(rendered.data, rendered.status, rendered.headers)
-        if _BLANK_CSRF_INPUT in rendered.data:
+        if _BLANK_CSRF_INPUT_HTML in rendered.data:
             field = get_template_attribute("_ui.html", "token")()
-            response.data = rendered.data.replace(_BLANK_CSRF_INPUT, field.encode())
+            response.data = rendered.data.replace(_BLANK_CSRF_INPUT_HTML, field.encode())
         response.make_conditional(request.environ)
         return response
 
@@ -146,7 +146,7 @@ def redirect_after_post(url: str) -> BaseResponse:
     return redirect(url, 303)
 
 
-def _render_block(template: str, block: str, context: dict[str, Any]) -> str:
+def _render_template_block(template: str, block: str, context: dict[str, Any]) -> str:
     page = current_app.jinja_env.get_template(template)
     values = dict(context)
     current_app.update_template_context(values)

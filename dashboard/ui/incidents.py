@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, cast
 from flask import g, url_for
 from werkzeug.datastructures import MultiDict
 
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import filter_to_query_params
@@ -22,7 +22,7 @@ from fencepost.deliveries.reasons import reason_for_code
 from fencepost.errors import InvalidInputError
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
-    Health,
+    HealthStatus,
     HistoryStepKind,
     Incident,
     IncidentStage,
@@ -30,8 +30,8 @@ from fencepost.health.incidents import (
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
     IncidentReport,
-    TimelineEntry,
-    TimelineEntryKind,
+    IncidentTimelineEntry,
+    IncidentTimelineEntryKind,
     affected_delivery_filters,
     build_incident_timeline,
     format_missing_event_count,
@@ -47,12 +47,12 @@ _BADGES_BY_STAGE: Final[Mapping[IncidentStage, StateStyle]] = {
     IncidentStage.SETTLED: StateStyle("Settled", "ok", "healthy"),
 }
 _TIMELINE_COLOURS_AND_ICONS: Final[Mapping[str, tuple[str, str]]] = {
-    TimelineEntryKind.EDITED: ("quiet", "pen"),
-    TimelineEntryKind.FIRST_FAILURE: ("bad", "cross"),
-    TimelineEntryKind.LAST_FAILURE: ("bad", "cross"),
-    TimelineEntryKind.MAIL: ("quiet", "inbox"),
-    TimelineEntryKind.REPLAY: ("busy", "replay"),
-    TimelineEntryKind.SETTLED: ("ok", "healthy"),
+    IncidentTimelineEntryKind.EDITED: ("quiet", "pen"),
+    IncidentTimelineEntryKind.FIRST_FAILURE: ("bad", "cross"),
+    IncidentTimelineEntryKind.LAST_FAILURE: ("bad", "cross"),
+    IncidentTimelineEntryKind.MAIL: ("quiet", "inbox"),
+    IncidentTimelineEntryKind.REPLAY: ("busy", "replay"),
+    IncidentTimelineEntryKind.SETTLED: ("ok", "healthy"),
     HistoryStepKind.OPENED: ("bad", "failing"),
     HistoryStepKind.TOLD: ("quiet", "arrow"),
     HistoryStepKind.REMINDED: ("warn", "clock"),
@@ -78,7 +78,7 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
         "unsettled", next(iter(params.pop("unsettled")), None)
     )
     parsed = DeliveryFilter.from_params(params)
-    times = resolve_relative_times(request_connection(), parsed)
+    times = resolve_relative_times(current_request_connection(), parsed)
     scope = IncidentFilter(
         sub=next(iter(parsed.sub), None),
         tenant=next(iter(parsed.tenant), None),
@@ -91,8 +91,8 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
 
 def incident_status_badge(incident: Incident) -> StateStyle:
     """Return the badge of an incident."""
-    if incident.is_open and incident.health is Health.RECOVERING:
-        return presentation.SUBSCRIPTION_HEALTH_STYLES[Health.RECOVERING]
+    if incident.is_open and incident.health is HealthStatus.RECOVERING:
+        return presentation.SUBSCRIPTION_HEALTH_STYLES[HealthStatus.RECOVERING]
     if is_portal_request() and incident.stage is IncidentStage.TOLD:
         return _BADGES_BY_STAGE[IncidentStage.FAILING]
     return _BADGES_BY_STAGE[incident.stage]
@@ -154,7 +154,7 @@ def _delivery_list_url(scope: DeliveryFilter) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class NextStep:
+class NextStepAdvice:
     """Advice on an incident. ``button`` labels the button that sends the missing events."""
 
     advice: str
@@ -162,53 +162,55 @@ class NextStep:
     button: str | None = None
 
 
-def suggest_next_step(report: IncidentReport) -> NextStep | None:
+def suggest_next_step(report: IncidentReport) -> NextStepAdvice | None:
     """Return what to do now, or None if nothing is left to do."""
     incident = report.incident
     account = report.account
     if report.subscription.removed_at or not (incident.is_open or account.waiting_or_dead):
         return None
     if report.is_tenant_paused:
-        return NextStep(
+        return NextStepAdvice(
             f"Nothing is sent while the {portal_or_dashboard_noun('tenant')} is paused.", "warn"
         )
     send_label = (
         f"Send {format_missing_event_count(account)} now" if account.waiting_or_dead else None
     )
-    if report.is_paused:
+    if report.is_subscription_paused:
         resume = (
             f"Resume and send {format_missing_event_count(account)}"
             if account.waiting_or_dead
             else "Resume"
         )
-        return NextStep("Nothing is sent while it is paused. Repair it first.", "warn", resume)
+        return NextStepAdvice(
+            "Nothing is sent while it is paused. Repair it first.", "warn", resume
+        )
     if incident.is_open and not report.is_endpoint_answering:
         follow_up = " Then send what is missing." if account.waiting_or_dead else ""
         button = None if report.is_replaying else send_label
-        return NextStep(f"{_repair_advice(report)}{follow_up}".strip(), "bad", button)
+        return NextStepAdvice(f"{_suggest_endpoint_fix(report)}{follow_up}".strip(), "bad", button)
     return _next_step_after_recovery(report, send_label)
 
 
-def _next_step_after_recovery(report: IncidentReport, send_label: str | None) -> NextStep:
+def _next_step_after_recovery(report: IncidentReport, send_label: str | None) -> NextStepAdvice:
     account = report.account
     if account.dead and not report.is_replaying:
-        return NextStep(
+        return NextStepAdvice(
             "What has failed is not sent again until you ask for it.", "warn", send_label
         )
     if account.waiting_or_dead:
         button = None if report.is_replaying else send_label
-        return NextStep("The rest is on its way.", "busy", button)
-    return NextStep(
+        return NextStepAdvice("The rest is on its way.", "busy", button)
+    return NextStepAdvice(
         f"The incident ends after {RECOVERED_AFTER_NO_FAILURE_FOR.seconds} s without a failure.",
         "busy",
     )
 
 
-def _repair_advice(report: IncidentReport) -> str:
+def _suggest_endpoint_fix(report: IncidentReport) -> str:
     incident = report.incident
     failure = report.last_failure
     if is_portal_request():
-        return customer_wording.suggest_fix(
+        return customer_wording.suggest_fix_for_failure(
             incident.status, incident.cause, failure and failure.message
         )
     reason = reason_for_code(incident.cause)
@@ -216,10 +218,10 @@ def _repair_advice(report: IncidentReport) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class TimelineLine:
+class IncidentTimelineRow:
     """A line of the timeline as it is shown. ``quote`` is the start of the server's response."""
 
-    entry: TimelineEntry
+    entry: IncidentTimelineEntry
     tone: str
     glyph: str
     link: str | None = None
@@ -227,25 +229,25 @@ class TimelineLine:
     quote: str | None = None
 
 
-def timeline_lines(report: IncidentReport) -> Sequence[TimelineLine]:
+def build_timeline_rows(report: IncidentReport) -> Sequence[IncidentTimelineRow]:
     """Return the incident's timeline, worded for an operator or, in the portal, a customer."""
     return [
-        _build_timeline_line(entry)
+        _build_timeline_row(entry)
         for entry in build_incident_timeline(report, for_customer=is_portal_request())
     ]
 
 
-def _build_timeline_line(entry: TimelineEntry) -> TimelineLine:
+def _build_timeline_row(entry: IncidentTimelineEntry) -> IncidentTimelineRow:
     tone, glyph = _TIMELINE_COLOURS_AND_ICONS[entry.kind]
     if entry.is_bad:
         tone = "bad"
     if entry.replay_id:
         url = url_for("replays.show", replay_id=entry.replay_id)
-        return TimelineLine(entry, tone, glyph, "See the replay", url)
+        return IncidentTimelineRow(entry, tone, glyph, "See the replay", url)
     if failure := entry.failure:
         url = url_for("deliveries.show", delivery_id=failure.delivery_id)
         quote = None
         if failure.attempt:
             quote = read_response_excerpt(failure.delivery_id, failure.attempt)
-        return TimelineLine(entry, tone, glyph, "See the delivery", url, quote)
-    return TimelineLine(entry, tone, glyph)
+        return IncidentTimelineRow(entry, tone, glyph, "See the delivery", url, quote)
+    return IncidentTimelineRow(entry, tone, glyph)

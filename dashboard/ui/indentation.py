@@ -10,10 +10,10 @@ from jinja2.ext import Extension
 from jinja2.lexer import TOKEN_DATA, Token, TokenStream
 
 _PREFORMATTED_TAG_PATTERN: Final = re.compile(r"(</?(?:pre|textarea)\b)")
-_WHITESPACE: Final = re.compile(r"[ \n]+")
+_WHITESPACE_RUN_PATTERN: Final = re.compile(r"[ \n]+")
 
 
-class CollapseWhitespace(Extension):
+class WhitespaceCollapsingExtension(Extension):
     """Turns each run of whitespace in a template's own text into one space, as a browser would.
 
     It runs once, when the template is compiled. Values and preformatted text stay as they are.
@@ -34,6 +34,6 @@ class CollapseWhitespace(Extension):
             for part in _PREFORMATTED_TAG_PATTERN.split(token.value):
                 if _PREFORMATTED_TAG_PATTERN.fullmatch(part):
                     is_preformatted = not part.startswith("</")
-                text = part if is_preformatted else _WHITESPACE.sub(" ", part)
+                text = part if is_preformatted else _WHITESPACE_RUN_PATTERN.sub(" ", part)
                 parts.append(text)
             yield token._replace(value="".join(parts))

@@ -36,19 +36,19 @@ from fencepost.dashboard.auth import (
     also_in_portal,
     portal_only,
     portal_return_url,
-    public,
+    requires_no_login,
 )
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import (
-    cookie_options,
-    cookie_prefix,
+    cookie_name_prefix,
     event_type_display_name,
     is_in_iframe,
     is_portal_request,
+    login_cookie_attributes,
     portal_or_dashboard_noun,
     portal_or_dashboard_path,
-    runtime,
+    process_services,
 )
 from fencepost.dashboard.ui import (
     branding,
@@ -63,14 +63,14 @@ from fencepost.dashboard.ui import (
 )
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.errors import InvalidInputError, NodeUnreachableError
-from fencepost.health.diagnosis import name_with_tenant
+from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.local import practice
 from fencepost.models import Replay
 from fencepost.resources import resource_path
 from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
-from fencepost.text import escape_keeping_lines, format_count_with_noun
+from fencepost.text import escape_multiline_text, format_count_with_noun
 
 YEAR_SECONDS: Final = 365 * 86400
 # CSS refers to font files by name, so their names contain a version instead of a content hash.
@@ -106,7 +106,7 @@ class NavigationBarData:
     @cached_property
     def database_environment_mismatch(self) -> AcceptedEnvironments | None:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
-        name = runtime().settings.environment
+        name = process_services().settings.environment
         with suppress(NodeUnreachableError):
             per_node = ctx.run_on_each_node(
                 lambda conn: environment.read_accepted_environments(conn, name)
@@ -115,9 +115,9 @@ class NavigationBarData:
         return None
 
     @cached_property
-    def has_tenants(self) -> bool:
+    def has_selectable_tenants(self) -> bool:
         """Whether there are tenants to choose from."""
-        return g.actor.tenant is None and names.has_tenants()
+        return g.actor.tenant is None and names.any_tenant_exists()
 
     @cached_property
     def running_replays(self) -> Sequence[Replay]:
@@ -141,12 +141,12 @@ def init_app(app: Flask) -> None:
         logo=_logo_url,
     )
     app.jinja_env.globals.update(
-        all_nodes=fleet.fleet, nodes_unreachable=fleet.unreachable_node_names
+        all_nodes=fleet.fleet_nodes, nodes_unreachable=fleet.unreachable_node_names
     )
     app.jinja_env.globals.update(
-        picker=choices.build_filter_picker,
+        picker=choices.build_filter_dropdown,
         opened=names.side_panel_delivery_id,
-        full_name_of=name_with_tenant,
+        full_name_of=qualified_subscription_name,
     )
     app.jinja_env.globals.update(framed=is_in_iframe, way_back=portal_return_url)
     app.jinja_env.globals.update(
@@ -156,8 +156,8 @@ def init_app(app: Flask) -> None:
     )
     app.jinja_env.globals.update(
         first_event=first_steps.example_publish_urls,
-        has_practice=first_steps.offers_practice_receiver,
-        is_practice=first_steps.uses_practice_receiver,
+        has_practice=first_steps.is_practice_receiver_offered,
+        is_practice=first_steps.sends_to_practice_receiver,
         practice_status=first_steps.practice_receiver_http_status,
         practice_statuses=practice.OUTCOME_BY_HTTP_STATUS,
     )
@@ -170,21 +170,21 @@ def init_app(app: Flask) -> None:
     for name, template in _JINJA_MACRO_FILES.items():
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
-    app.context_processor(_template_context)
+    app.context_processor(_shared_template_context)
 
 
 def _escape_bidi_and_surrogates(value: object) -> object:
     """Escape bidirectional controls and characters that UTF-8 cannot encode."""
     # Test the exact type, because text that is already escaped is a subclass of str.
-    return escape_keeping_lines(value) if type(value) is str else value
+    return escape_multiline_text(value) if type(value) is str else value
 
 
 def _asset_url(name: str) -> str:
-    return _assets().url(name)
+    return _hashed_static_files().url(name)
 
 
 def _logo_url() -> str:
-    settings = runtime().settings
+    settings = process_services().settings
     if not settings.portal_logo or branding.external_logo_url_origin(settings):
         return settings.portal_logo
     return _asset_url(branding.logo_file_name(settings))
@@ -200,19 +200,23 @@ def _may_see_operator_details(actor: Actor | None) -> bool:
     return actor.tenant is None
 
 
-def _template_context() -> dict[str, Any]:
+def _shared_template_context() -> dict[str, Any]:
     actor: Actor | None = g.get("actor")
     name = request.blueprint or ""
     nav_sections = _PORTAL_NAV_BY_BLUEPRINT if is_portal_request() else _NAV_SECTION_BY_BLUEPRINT
     return {
         "actor": actor,
         "may": lambda role: actor is not None and actor.role.is_at_least(Role(role)),
-        "environment": runtime().settings.environment if _may_see_operator_details(actor) else "",
-        "notice": runtime().settings.notice if actor and _may_see_operator_details(actor) else None,
-        "company": runtime().settings.portal_name,
-        "accent": runtime().settings.portal_accent,
-        "cookie_prefix": cookie_prefix(),
-        "is_partitioned": cookie_options()["partitioned"],
+        "environment": process_services().settings.environment
+        if _may_see_operator_details(actor)
+        else "",
+        "notice": process_services().settings.notice
+        if actor and _may_see_operator_details(actor)
+        else None,
+        "company": process_services().settings.portal_name,
+        "accent": process_services().settings.portal_accent,
+        "cookie_prefix": cookie_name_prefix(),
+        "is_partitioned": login_cookie_attributes()["partitioned"],
         "nav": NavigationBarData(),
         # The nodes that the view could not reach, noted before the navigation runs its own queries.
         "nodes_missed": fleet.sorted_omitted_node_names(),
@@ -227,7 +231,7 @@ def _template_context() -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Preference:
+class DisplayPreference:
     """A display setting, with its allowed values and their labels."""
 
     label: str
@@ -239,9 +243,9 @@ class Preference:
         return next(iter(self.values))
 
 
-PREFERENCES: Final[Mapping[str, Preference]] = {
-    "theme": Preference("Theme", {"system": "system", "light": "light", "dark": "dark"}),
-    "times": Preference(
+PREFERENCES: Final[Mapping[str, DisplayPreference]] = {
+    "theme": DisplayPreference("Theme", {"system": "system", "light": "light", "dark": "dark"}),
+    "times": DisplayPreference(
         "Times",
         {
             "relative": "relative: 12 s ago",
@@ -249,13 +253,13 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
             "UTC": "date and time, always in UTC",
         },
     ),
-    "zone": Preference(
+    "zone": DisplayPreference(
         "Time zone",
         {"browser": "this browser's", "UTC": "UTC"}
         | {name: name.replace("_", " ") for name in sorted(zones.known_zone_names())},
     ),
-    "shortcuts": Preference("Single-key shortcuts", {"on": "on", "off": "off"}),
-    "window": Preference(
+    "shortcuts": DisplayPreference("Single-key shortcuts", {"on": "on", "off": "off"}),
+    "window": DisplayPreference(
         "Show deliveries from",
         {
             "1d": "the last 24 hours",
@@ -265,7 +269,7 @@ PREFERENCES: Final[Mapping[str, Preference]] = {
             "any": "any time",
         },
     ),
-    "rows": Preference("Rows per page", {"50": "50", "25": "25", "100": "100"}),
+    "rows": DisplayPreference("Rows per page", {"50": "50", "25": "25", "100": "100"}),
 }
 """Each preference is stored in the cookie ``fencepost_<name>``, which ``app.js`` also writes."""
 
@@ -306,7 +310,7 @@ def read_preferences_form() -> Mapping[str, str]:
 
 def preference_cookie_name(name: str) -> str:
     """Return the name of a preference's cookie."""
-    return cookie_prefix() + name
+    return cookie_name_prefix() + name
 
 
 # Static assets: names include a content hash, so browsers can cache them forever
@@ -348,11 +352,11 @@ def register_asset_routes(app: Flask, added: Mapping[str, bytes]) -> HashedStati
 
 
 @blueprint.get("/static/<path:name>")
-@public
+@requires_no_login
 @also_in_portal
 def file(name: str) -> Response:
     """Serve a static file as immutable."""
-    content = _assets().content_by_hashed_name(name)
+    content = _hashed_static_files().content_by_hashed_name(name)
     if content is None:
         abort(404)
     media = _MEDIA_TYPES_BY_SUFFIX.get(Path(name).suffix)
@@ -364,30 +368,34 @@ def file(name: str) -> Response:
 
 
 @blueprint.get("/embed.js")
-@public
+@requires_no_login
 @portal_only
 def embed_script() -> Response:
     """Serve the portal's embed script at a stable URL, without a content hash."""
-    response = file(_assets().names["embed.js"])
+    response = file(_hashed_static_files().names["embed.js"])
     response.headers["Cache-Control"] = "public, max-age=600"
     del response.headers["Expires"], response.headers["Content-Disposition"]
     return response
 
 
 @blueprint.get("/favicon.ico")
-@public
+@requires_no_login
 def favicon() -> BaseResponse:
     """Redirect browsers that request the default icon path."""
     return redirect(_asset_url("favicon.svg"))
 
 
 @blueprint.get("/robots.txt")
-@public
+@requires_no_login
 def robots() -> Response:
     """Keep crawlers out of all but public documentation."""
-    allow = f"Allow: {request.script_root}/portal/docs\n" if runtime().settings.public_docs else ""
+    allow = (
+        f"Allow: {request.script_root}/portal/docs\n"
+        if process_services().settings.public_docs
+        else ""
+    )
     return Response(f"User-agent: *\n{allow}Disallow: /\n", mimetype="text/plain")
 
 
-def _assets() -> HashedStaticFiles:
+def _hashed_static_files() -> HashedStaticFiles:
     return cast("HashedStaticFiles", current_app.extensions["fencepost_assets"])

@@ -18,9 +18,13 @@ from psycopg import Connection
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import StatementTimeoutError, request_connection, transaction
+from fencepost.dashboard.db.database import (
+    StatementTimeoutError,
+    current_request_connection,
+    request_transaction,
+)
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.filters import (
     FilterChip,
@@ -31,7 +35,7 @@ from fencepost.dashboard.ui.filters import (
     url_with_absolute_times,
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
-from fencepost.dashboard.ui.names import has_tenants, subscription_names
+from fencepost.dashboard.ui.names import any_tenant_exists, subscription_names_by_id
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
@@ -45,7 +49,7 @@ from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
 )
-from fencepost.text import escape_keeping_lines, format_timestamp
+from fencepost.text import escape_multiline_text, format_timestamp
 
 PAGE_SIZES: Final = sorted(map(int, PREFERENCES["rows"].values))
 MAX_NEW_ROWS_COUNTED: Final = 100
@@ -56,7 +60,7 @@ MAX_EXPORT_ROWS: Final = 100_000  # per CSV file; spreadsheets struggle with mor
 EXPORT_BATCH_ROWS: Final = 1_000  # rows per export query, about 10 ms
 # If counting an export's rows takes longer than this, the CSV file's name omits the total.
 _EXPORT_COUNT_TIMEOUT: Final = "500 ms"
-_UNLIMITED_ROW_COUNT: Final = 2**62
+_UNREACHABLE_COUNT_CAP: Final = 2**62
 # Characters that can start a spreadsheet formula. Excel also accepts their full-width forms.
 _SPREADSHEET_FORMULA_PREFIXES: Final = tuple("=+-@\t\r\n＝＋－＠")  # noqa: RUF001
 _BYTE_ORDER_MARK: Final = "\ufeff"  # makes Excel read the CSV as UTF-8, not the locale's encoding
@@ -123,16 +127,16 @@ def read_delivery_list_page(
         user_filter = replace(requested_filter, state=(), discarded=None)
     limit = _read_page_size()
     fingerprint = scope.fingerprint()
-    after, before = _read_cursors()
+    after, before = _read_cursor_params()
     params = filter_to_query_params(user_filter)
     preserved_params = preserved_params or {}
     share_url = url_with_absolute_times(conn, endpoint, user_filter, preserved_params)
-    page = _read_page(scope, limit, after=after, before=before)
+    page = _fetch_delivery_page(scope, limit, after=after, before=before)
     is_default_window = default_window is not None and user_filter == DeliveryFilter(
         since=default_window
     )
     query = dict(preserved_params)
-    names = subscription_names({*scope.sub, *(row.subscription_id for row in page.rows)})
+    names = subscription_names_by_id({*scope.sub, *(row.subscription_id for row in page.rows)})
     chips: Sequence[FilterChip] = []
     if not is_default_window:
         query = {**_params_without_default_window(params, default_window), **preserved_params}
@@ -144,7 +148,7 @@ def read_delivery_list_page(
         return url_for(endpoint, **{**query, **cursor})
 
     def encode_cursor(position: KeysetPosition | None) -> str | None:
-        return runtime().cursor_codec().encode(position, scope=fingerprint)
+        return process_services().cursor_codec().encode(position, scope=fingerprint)
 
     is_first_page = not (after or before)
     stopped_at = _partial_scan_cutoff_time(page, limit)
@@ -183,7 +187,7 @@ def _read_filter_or_default(default_window: timedelta | None) -> DeliveryFilter:
     return requested_filter
 
 
-def _read_cursors() -> tuple[str | None, str | None]:
+def _read_cursor_params() -> tuple[str | None, str | None]:
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     if after and before:
@@ -191,12 +195,12 @@ def _read_cursors() -> tuple[str | None, str | None]:
     return after, before
 
 
-def _read_page(
+def _fetch_delivery_page(
     scope: DeliveryFilter, limit: int, *, after: str | None, before: str | None
 ) -> Page[Delivery]:
-    read = partial(runtime().cursor_codec().decode, scope=scope.fingerprint())
+    read = partial(process_services().cursor_codec().decode, scope=scope.fingerprint())
     is_from_end = before == LAST_PAGE_CURSOR
-    return ops.deliveries.list_page(
+    return ops.deliveries.list_delivery_page(
         ctx,
         scope,
         limit=limit,
@@ -234,11 +238,11 @@ class RowsAddedSinceLoad:
         return f"{self.count}{plus} new, show"
 
 
-def count_new_rows(scope: DeliveryFilter) -> RowsAddedSinceLoad:
+def count_rows_since_load(scope: DeliveryFilter) -> RowsAddedSinceLoad:
     """Count the rows newer than the ``top`` cursor, which must belong to this list."""
     top = request.args.get("top") or None
-    before = runtime().cursor_codec().decode(top, scope=scope.fingerprint(), field="top")
-    page = ops.deliveries.list_page(ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before)
+    before = process_services().cursor_codec().decode(top, scope=scope.fingerprint(), field="top")
+    page = ops.deliveries.list_delivery_page(ctx, scope, limit=MAX_NEW_ROWS_COUNTED, before=before)
     return RowsAddedSinceLoad(len(page.rows), top)
 
 
@@ -283,17 +287,17 @@ class FilterMatchCount:
 def count_matching_deliveries(scope: DeliveryFilter) -> FilterMatchCount:
     """Count the deliveries of all nodes that match a filter."""
     counts = fleet.run_on_each_node(
-        lambda: count_within_scan_limit(request_connection(), scope, MAX_ROWS_COUNTED),
+        lambda: count_within_scan_limit(current_request_connection(), scope, MAX_ROWS_COUNTED),
         ops.deliveries.nodes_for_list_filter(ctx, scope),
     )
     matches = merge_capped_counts(counts, MAX_ROWS_COUNTED)
     if fleet.sorted_omitted_node_names():
         return FilterMatchCount(matches.count, matches.count > MAX_ROWS_COUNTED)
-    estimate = _estimate_count(scope) if matches.count > MAX_ROWS_COUNTED else None
+    estimate = _estimate_match_count(scope) if matches.count > MAX_ROWS_COUNTED else None
     return FilterMatchCount(matches.count, matches.is_whole, estimate)
 
 
-def _estimate_count(scope: DeliveryFilter) -> int | None:
+def _estimate_match_count(scope: DeliveryFilter) -> int | None:
     """Estimate the count from the statistics, if they can express the filter."""
     if scope.since is None:
         return None  # for all time, the statistics would also count deliveries since deleted
@@ -308,7 +312,7 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
     subs: Sequence[UUID | None] = scope.sub or (None,)
 
     def count_received_on_node() -> int:
-        conn = request_connection()
+        conn = current_request_connection()
         return sum(
             read_counters_and_histograms(
                 conn, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS, tenant=tenant
@@ -331,8 +335,8 @@ def _estimate_count(scope: DeliveryFilter) -> int | None:
 
 def export_deliveries_as_csv(scope: DeliveryFilter, *, name: str) -> Response:
     """Stream the matching deliveries as CSV. The file name says if the export is incomplete."""
-    scope = resolve_relative_times(request_connection(), scope)
-    total = _count_exactly(scope)
+    scope = resolve_relative_times(current_request_connection(), scope)
+    total = _count_matches_exactly(scope)
     if total is None or total > MAX_EXPORT_ROWS:
         name += f"-first-{MAX_EXPORT_ROWS}"
         if total is not None:
@@ -366,7 +370,7 @@ def format_csv_lines(rows: Iterable[Iterable[object]]) -> str:
 
 def escape_csv_cell(value: object) -> str:
     """Escape a cell against spreadsheet formulas and terminal control sequences."""
-    text = "" if value is None else escape_keeping_lines(str(value))
+    text = "" if value is None else escape_multiline_text(str(value))
     return (
         f"'{text}"
         if isinstance(value, str) and text.startswith(_SPREADSHEET_FORMULA_PREFIXES)
@@ -374,14 +378,14 @@ def escape_csv_cell(value: object) -> str:
     )
 
 
-def _count_exactly(scope: DeliveryFilter) -> int | None:
+def _count_matches_exactly(scope: DeliveryFilter) -> int | None:
     """Return the exact count, or None if counting takes too long."""
 
     def count_on_node() -> int:
-        with transaction(
-            timeout=_EXPORT_COUNT_TIMEOUT, conn=runtime().replica.connection()
+        with request_transaction(
+            timeout=_EXPORT_COUNT_TIMEOUT, conn=process_services().replica.connection()
         ) as conn:
-            return deliveries.count_capped(conn, scope, _UNLIMITED_ROW_COUNT)
+            return deliveries.count_deliveries_up_to_cap(conn, scope, _UNREACHABLE_COUNT_CAP)
 
     try:
         return sum(
@@ -392,20 +396,24 @@ def _count_exactly(scope: DeliveryFilter) -> int | None:
 
 
 def _read_export_batch(scope: DeliveryFilter, after: KeysetPosition | None) -> Page[Delivery]:
-    return ops.deliveries.list_page(
-        ctx, scope, limit=EXPORT_BATCH_ROWS, after=after, replica=runtime().replica.connection
+    return ops.deliveries.list_delivery_page(
+        ctx,
+        scope,
+        limit=EXPORT_BATCH_ROWS,
+        after=after,
+        replica=process_services().replica.connection,
     )
 
 
 def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[str]:
     all_but_tenant = slice(-1)
-    columns = slice(None) if has_tenants() else all_but_tenant
+    columns = slice(None) if any_tenant_exists() else all_but_tenant
     db.session.remove()
     yield format_csv_lines([(*_CSV_COLUMNS[columns], "references")])
     rows_left = MAX_EXPORT_ROWS
     away = fleet.sorted_omitted_node_names()
     while True:
-        names = subscription_names({row.subscription_id for row in page.rows})
+        names = subscription_names_by_id({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_event_references(ctx, scope, page.rows)
         # Abort if a node went down during the export: the file name does not say rows are missing.
         if fleet.sorted_omitted_node_names() != away:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from markupsafe import Markup
 
-from fencepost.text import escape_keeping_lines
+from fencepost.text import escape_multiline_text
 
 if TYPE_CHECKING:
     from markdown_it import MarkdownIt
@@ -27,7 +27,7 @@ def _markdown_parser() -> MarkdownIt:
 def as_html(text: object) -> Markup:
     """Render a description. Links open in a new tab, because the portal may be in a frame."""
     parser = _markdown_parser()
-    tokens = parser.parse(escape_keeping_lines(str(text)))
+    tokens = parser.parse(escape_multiline_text(str(text)))
     for token in tokens:
         # Drop the alignment of table columns, because the CSP forbids inline styles.
         token.attrs.pop("style", None)

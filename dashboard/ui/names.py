@@ -15,9 +15,9 @@ from sqlalchemy import Select, select
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.models import Subscription, Tenant, db, equals_any_id
-from fencepost.deliveries.filters import parse_id
+from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import InvalidInputError, NotFoundError
-from fencepost.health.diagnosis import name_with_tenant
+from fencepost.health.diagnosis import qualified_subscription_name
 
 # A form's menu lists at most this many subscriptions. Any other is reached from its own page.
 MAX_SUBSCRIPTION_CHOICES: Final = 500
@@ -25,7 +25,9 @@ _MAX_IDS_PACKED_IN_URL: Final = 100
 _BASE64_ID_LENGTH: Final = 22  # a UUID's 16 bytes in base64, without padding
 
 
-def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> Mapping[UUID, str]:
+def subscription_names_by_id(
+    ids: Collection[UUID], *, with_tenants: bool = False
+) -> Mapping[UUID, str]:
     """Return subscription names by id, omitting unknown ids.
 
     ``with_tenants`` prefixes each name with its tenant, except for a tenant-bound user.
@@ -35,11 +37,11 @@ def subscription_names(ids: Collection[UUID], *, with_tenants: bool = False) -> 
     query = select(Subscription.id, Subscription.name, Subscription.tenant)
     rows = db.session.execute(query.where(equals_any_id(Subscription.id, ids)))
     if with_tenants and not g.actor.tenant:
-        return {row.id: name_with_tenant(row.tenant, row.name) for row in rows}
+        return {row.id: qualified_subscription_name(row.tenant, row.name) for row in rows}
     return {row.id: row.name for row in rows}
 
 
-def has_tenants() -> bool:
+def any_tenant_exists() -> bool:
     """Return whether any tenant exists. If none does, lists do not mention tenants."""
     return db.session.scalar(select(Tenant.id).limit(1)) is not None
 
@@ -73,7 +75,7 @@ def subscription_choices() -> Sequence[tuple[UUID, str]]:
 
 def parse_path_id(text: str, noun: str) -> UUID:
     """Parse an id from a URL path. A malformed id raises NotFoundError."""
-    id_ = parse_id(text)
+    id_ = parse_uuid_or_none(text)
     if id_ is None:
         raise NotFoundError(f"There is no {noun} {text[:80]}.")
     return id_
@@ -81,10 +83,10 @@ def parse_path_id(text: str, noun: str) -> UUID:
 
 def side_panel_delivery_id() -> UUID | None:
     """Return the id of the delivery that ``?open=`` asks to show beside the list, if any."""
-    return parse_id(request.args.get("open", ""))
+    return parse_uuid_or_none(request.args.get("open", ""))
 
 
-def read_attempt_number(text: str) -> int:
+def parse_attempt_number(text: str) -> int:
     """Parse an attempt number from a URL path. A malformed one raises NotFoundError."""
     if not (text.isascii() and text.isdecimal() and len(text) < 10):  # noqa: PLR2004
         raise NotFoundError(f"There is no attempt {text[:80]}.")

@@ -17,7 +17,7 @@ from fencepost.dashboard.ui.names import read_enum_query_param
 from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
 from fencepost.deliveries import filters as read
-from fencepost.events import TENANT_WILDCARD, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.publish import uuid7_timestamp
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
@@ -39,7 +39,7 @@ COMPARISON_PERIOD_LABELS: Final = {
     "week": "last week",
 }
 _SHORTEST_DEFAULT_PERIOD: Final = timedelta(minutes=15)
-_WIDENED_DEFAULT_PERIODS: Final = (
+_LONGER_DEFAULT_PERIODS: Final = (
     timedelta(hours=6),
     *(timedelta(days=days) for days in (1, 7, 30)),
 )
@@ -52,7 +52,7 @@ _CHART_STEP_SIZES: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
+class StatisticsPageParams:
     """The query parameters of a statistics page."""
 
     since: datetime | timedelta  # absolute, or relative to now
@@ -71,7 +71,7 @@ class Period:
         return self.tenant or cast("str | None", g.actor.tenant)
 
     @property
-    def length(self) -> timedelta:
+    def window_length(self) -> timedelta:
         """The length of the period."""
         return self.window.until - self.window.since
 
@@ -121,8 +121,8 @@ class Period:
         """The period widened to whole rollups, which is the time that its statistics cover."""
         since, until = self.window.since, self.window.until
         return TimeWindow(
-            round_down_to_period(since, rollup_duration_at(since)),
-            round_up_to_period(until, rollup_duration_at(until)),
+            round_down_to_period(since, rollup_bucket_size_at(since)),
+            round_up_to_period(until, rollup_bucket_size_at(until)),
         )
 
     def delivery_list_url(
@@ -150,17 +150,17 @@ class Period:
         return params
 
 
-def rollup_duration_at(at: datetime) -> timedelta:
+def rollup_bucket_size_at(at: datetime) -> timedelta:
     """Return the size of the rollups that cover a time: a minute, or an hour for older data."""
     return HOUR if at < round_down_to_period(g.now - MINUTE_ROLLUP_RETENTION, HOUR) else MINUTE
 
 
-def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period:
+def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> StatisticsPageParams:
     """Parse the query string, with ``sub`` taking precedence. Raises InvalidInputError.
 
     ``allow_every`` accepts the tenant ``*``, which only subscriptions have.
     """
-    tenant = _read_tenant(allow_every=allow_every)
+    tenant = _read_tenant_param(allow_every=allow_every)
     if sub is None and (sub_param := request.args.get("sub")):
         (sub,) = read.parse_ids("sub", [sub_param])
     requested_since = read.parse_time_bound("from", request.args.get("from") or None)
@@ -182,16 +182,16 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Period
     end = now if until is None else _time_bound_to_datetime(until, now)
     window = TimeWindow(start, end)
     check_start_before_end(window.since, window.until)
-    step = max(choose_chart_step(window), rollup_duration_at(window.since))
+    step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
     vs = read_enum_query_param("vs", tuple(COMPARISON_PERIOD_LABELS))
     is_default = since == default == DEFAULT_PERIOD
-    return Period(since, until, window, step, sub, seg, tenant, vs, is_default)
+    return StatisticsPageParams(since, until, window, step, sub, seg, tenant, vs, is_default)
 
 
-def _read_tenant(*, allow_every: bool) -> str | None:
+def _read_tenant_param(*, allow_every: bool) -> str | None:
     tenant = request.args.get("tenant") or None
     if tenant is not None and not (allow_every and tenant == TENANT_WILDCARD):
-        check_tenant(tenant)
+        check_tenant_id(tenant)
     return tenant
 
 
@@ -211,7 +211,7 @@ def _choose_default_period(sub: UUID | None, tenant: str | None, now: datetime) 
         return _SHORTEST_DEFAULT_PERIOD
     age = now - max(times)
     return next(
-        (length for length in (DEFAULT_PERIOD, *_WIDENED_DEFAULT_PERIODS) if age < length),
+        (length for length in (DEFAULT_PERIOD, *_LONGER_DEFAULT_PERIODS) if age < length),
         DEFAULT_PERIOD,
     )
 
@@ -237,7 +237,7 @@ def first_chart_step_start(window: TimeWindow, step: timedelta) -> datetime:
     return round_down_to_period(window.since, step)
 
 
-def choose_chart_step(window: TimeWindow) -> timedelta:
+def choose_chart_step_size(window: TimeWindow) -> timedelta:
     """Return a step size that divides a window into at most 60 steps."""
     length = window.until - window.since
     for step in _CHART_STEP_SIZES:

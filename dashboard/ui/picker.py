@@ -11,10 +11,10 @@ from flask import g, request
 
 from fencepost.catalogue.entries import EventType
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.errors import InvalidInputError
-from fencepost.store.configuration.event_types import list_event_types
-from fencepost.store.configuration.typos import unknown_type_warnings
+from fencepost.store.configuration.event_types import list_event_type_summaries
+from fencepost.store.configuration.typos import unknown_event_type_warnings
 
 _MAX_TYPES_TO_EXPAND_ALL: Final = 30
 
@@ -36,12 +36,12 @@ class EventTypeGroup:
 def event_type_groups() -> list[EventTypeGroup]:
     """Group the catalogue's event types. A type without a group goes under its name's prefix."""
     types = visible_catalogue_types()
-    count_by_wildcard = Counter(_wildcard_pattern_for(event_type) for event_type in types)
+    count_by_wildcard = Counter(_prefix_wildcard_for(event_type) for event_type in types)
     types_by_group = defaultdict(list)
     for event_type in types:
         if event_type.group:
             name = event_type.group
-        elif _wildcard_pattern_for(event_type):
+        elif _prefix_wildcard_for(event_type):
             name = event_type.name.split(".")[0]
         else:
             name = "Other"
@@ -49,7 +49,7 @@ def event_type_groups() -> list[EventTypeGroup]:
     groups = []
     for name in sorted(types_by_group, key=str.casefold):
         wildcard, *other_wildcards = {
-            _wildcard_pattern_for(event_type) for event_type in types_by_group[name]
+            _prefix_wildcard_for(event_type) for event_type in types_by_group[name]
         }
         is_exact_match = (
             not other_wildcards and count_by_wildcard[wildcard] == len(types_by_group[name]) > 1
@@ -63,18 +63,18 @@ def visible_catalogue_types() -> list[EventType]:
     """Load the described event types that the caller may see. Private types need a login."""
     return [
         each
-        for each in list_event_types(request_connection())
+        for each in list_event_type_summaries(current_request_connection())
         if "actor" in g or not each.is_hidden_from_some_tenants
     ]
 
 
-def _wildcard_pattern_for(event_type: EventType) -> str | None:
+def _prefix_wildcard_for(event_type: EventType) -> str | None:
     first, dot, _ = event_type.name.partition(".")
     return f"{first}.*" if dot else None
 
 
 @dataclass(frozen=True, slots=True)
-class PickerState:
+class EventTypePickerState:
     """The state of the event type picker in a form."""
 
     groups: Sequence[EventTypeGroup]
@@ -88,13 +88,13 @@ class PickerState:
         return self.is_short or not group.checkbox_values.isdisjoint(self.chosen)
 
 
-def build_picker_state(saved: str) -> PickerState:
+def build_picker_state(saved: str) -> EventTypePickerState:
     """Fill the picker with what was just submitted, or else with the ``saved`` patterns."""
     groups = event_type_groups()
     patterns = read_submitted_patterns() if request.method == "POST" else saved
     chosen = patterns.split()
     checkbox_values = {box for group in groups for box in ("*", *group.checkbox_values)}
-    return PickerState(
+    return EventTypePickerState(
         groups,
         set(chosen),
         typed=[each for each in chosen if each not in checkbox_values],
@@ -122,11 +122,11 @@ def read_submitted_patterns(saved: str = "") -> str:
 
 def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
-    warnings = unknown_type_warnings(request_connection(), patterns)
+    warnings = unknown_event_type_warnings(current_request_connection(), patterns)
     # A tenant sees only the catalogue's types, so only an operator's check asks every node.
     if warnings and g.actor.tenant is None and fleet.nodes_for_request():
         node_results = fleet.run_on_each_node(
-            lambda: unknown_type_warnings(request_connection(), warnings)
+            lambda: unknown_event_type_warnings(current_request_connection(), warnings)
         )
         return {
             pattern: text

@@ -20,7 +20,7 @@ from fencepost.deliveries.explanation import (
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import type_test_event_is_sent_as
-from fencepost.health.incidents import Health
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
     MAX_ROWS_COUNTED,
@@ -40,7 +40,7 @@ _ATTEMPT_OUTCOME_STATES: Final = frozenset(
 )
 
 format_duration_ms: Final = format_duration
-reader_time_zone: Final = zones.request_time_zone
+viewer_time_zone: Final = zones.request_time_zone
 describe_attempt_outcome: Final = customer_wording.describe_attempt_outcome
 describe_trail_row_with_error: Final = customer_wording.describe_trail_row_with_error
 fixable_wait_reason_texts: Final = customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON
@@ -66,19 +66,19 @@ def format_rfc3339(moment: datetime) -> str:
 
 def format_time_to_minute(moment: datetime) -> str:
     """Format a timestamp to the minute in the reader's zone, with a Z if that zone is UTC."""
-    local = _to_reader_zone(moment)
+    local = _to_viewer_time_zone(moment)
     suffix = "Z" if local.tzinfo is UTC else ""
     return f"{local:%Y-%m-%d %H:%M}{suffix}"
 
 
 def format_time_to_second(moment: datetime) -> str:
     """Format a timestamp to the second, with the offset of the reader's zone."""
-    return _to_reader_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
+    return _to_viewer_time_zone(moment).isoformat(" ", "seconds").replace("+00:00", "Z")
 
 
 def format_time_to_millisecond(moment: datetime) -> str:
     """Format a timestamp to the millisecond, with the offset of the reader's zone."""
-    return _to_reader_zone(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
+    return _to_viewer_time_zone(moment).isoformat(" ", "milliseconds").replace("+00:00", "Z")
 
 
 def localize_timestamps(sentence: str) -> str:
@@ -93,9 +93,9 @@ def localize_timestamps(sentence: str) -> str:
     return _UTC_TIME_PATTERN.sub(localize_match, sentence)
 
 
-def _to_reader_zone(moment: datetime) -> datetime:
+def _to_viewer_time_zone(moment: datetime) -> datetime:
     try:
-        return moment.astimezone(reader_time_zone())
+        return moment.astimezone(viewer_time_zone())
     except OverflowError:  # converting the last hours of the year 9999 can overflow
         return moment.astimezone(UTC)
 
@@ -249,7 +249,7 @@ TRAIL_ROW_STYLES: Final[Mapping[str, StateStyle]] = {
 
 FILTERED_OUT_STYLE: Final = StateStyle("filtered out", "quiet", "square")
 NOT_SENT_STYLE: Final = StateStyle("Not sent", "quiet", "square")
-PENDING_STYLE: Final = StateStyle("Pending", "quiet", "clock")
+PENDING_EVENT_STYLE: Final = StateStyle("Pending", "quiet", "clock")
 _DISCARDED_STYLE: Final = replace(TRAIL_ROW_STYLES[Fact.DISCARDED], label="Discarded")
 
 FILTER_PREVIEW_STYLES: Final[Mapping[str, StateStyle]] = {
@@ -365,11 +365,11 @@ TENANT_STATE_STYLES: Final[Mapping[str, StateStyle]] = {
 }
 
 SUBSCRIPTION_HEALTH_STYLES: Final[Mapping[str, StateStyle]] = {
-    Health.HEALTHY: StateStyle("Healthy", "ok", "healthy"),
-    Health.DEGRADED: StateStyle("Degraded", "warn", "degraded"),
-    Health.RECOVERING: StateStyle("Recovering", "busy", "recovering"),
-    Health.FAILING: StateStyle("Failing", "bad", "failing"),
-    Health.PAUSED: SUBSCRIPTION_STATE_STYLES["paused"],
+    HealthStatus.HEALTHY: StateStyle("Healthy", "ok", "healthy"),
+    HealthStatus.DEGRADED: StateStyle("Degraded", "warn", "degraded"),
+    HealthStatus.RECOVERING: StateStyle("Recovering", "busy", "recovering"),
+    HealthStatus.FAILING: StateStyle("Failing", "bad", "failing"),
+    HealthStatus.PAUSED: SUBSCRIPTION_STATE_STYLES["paused"],
     "unknown": StateStyle("Unknown", "quiet", "square"),
 }
 
@@ -423,7 +423,7 @@ def describe_last_attempt_outcome(delivery: Delivery) -> str:
     return describe_attempt_outcome(delivery.last_status, delivery.last_error)
 
 
-def certificate_warning(expires_at: datetime | None, now: datetime) -> StateStyle | None:
+def certificate_expiry_warning(expires_at: datetime | None, now: datetime) -> StateStyle | None:
     """Return a warning if a client certificate has expired or soon will."""
     if expires_at is None or expires_at - now > CERTIFICATE_WARNING_PERIOD:
         return None
@@ -455,7 +455,7 @@ def timeline_segment_style(kind: SegmentKind) -> StateStyle:
 def trail_row_style(row: TrailRow) -> StateStyle:
     """Return how a trail row is shown. To a customer, an expired lease is one more failure."""
     is_filtered_out = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
-    if is_filtered_out or customer_wording.failed_filter_condition(row):
+    if is_filtered_out or customer_wording.unmet_filter_condition(row):
         return FILTERED_OUT_STYLE
     if is_portal_request() and row.state == Fact.LEASE_EXPIRED:
         return TRAIL_ROW_STYLES[Fact.FAILED]

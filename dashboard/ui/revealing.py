@@ -14,8 +14,8 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import Role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui.exchange import (
     BodyDecodingHints,
     body_excerpt,
@@ -42,21 +42,21 @@ from fencepost.text import mask_url
 MAX_SHOWN_PAYLOAD_BYTES: Final = 65_536  # the portal offers a larger payload as a download
 
 
-def unmasked_urls(ids: Collection[UUID]) -> dict[UUID, str]:
+def endpoint_urls_if_admin(ids: Collection[UUID]) -> dict[UUID, str]:
     """Return the unmasked endpoint URLs if the user is an admin, otherwise nothing."""
     if not g.actor.role.is_at_least(Role.ADMIN):
         return {}
-    return unseal_urls(request_connection(), runtime().endpoint_keyring, ids)
+    return unseal_urls(current_request_connection(), process_services().endpoint_keyring, ids)
 
 
-def unmasked_url(subscription_id: UUID) -> str | None:
+def endpoint_url_if_admin(subscription_id: UUID) -> str | None:
     """Return one unmasked URL, or None if it must stay masked."""
-    return unmasked_urls([subscription_id]).get(subscription_id)
+    return endpoint_urls_if_admin([subscription_id]).get(subscription_id)
 
 
 def keyrings_by_env_var() -> Mapping[str, Keyring]:
     """Return the payload keyring and the endpoint keyring, by the name of their setting."""
-    state = runtime()
+    state = process_services()
     return {"FENCEPOST_KEYS": state.keyring, "FENCEPOST_ENDPOINT_KEYS": state.endpoint_keyring}
 
 
@@ -69,15 +69,17 @@ def list_encryption_key_ids() -> list[Key]:
     ]
 
 
-def list_kms_errors() -> dict[str, str]:
+def kms_errors_by_setting() -> dict[str, str]:
     """Return the current AWS KMS error of each setting that has one."""
     return {
-        setting: ring.kms_error for setting, ring in keyrings_by_env_var().items() if ring.kms_error
+        setting: ring.kms_load_error
+        for setting, ring in keyrings_by_env_var().items()
+        if ring.kms_load_error
     }
 
 
 @dataclass(frozen=True, slots=True)
-class LastFailure:
+class LastSubscriptionFailure:
     """The most recent failure of a subscription."""
 
     delivery_id: UUID
@@ -88,14 +90,14 @@ class LastFailure:
     hint: str = ""  # how the receiver's owner can fix the failure
 
 
-def read_last_failure(sub: UUID) -> LastFailure | None:
+def read_last_subscription_failure(sub: UUID) -> LastSubscriptionFailure | None:
     """Return the last failure among a subscription's undelivered deliveries, if any."""
     failures = filter(None, fleet.run_on_each_node(lambda: _read_last_failure_on_node(sub)))
     return max(failures, key=lambda failure: failure.at, default=None)
 
 
-def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
-    failure = read_last_failures(request_connection(), [sub]).get(sub)
+def _read_last_failure_on_node(sub: UUID) -> LastSubscriptionFailure | None:
+    failure = read_last_failures(current_request_connection(), [sub]).get(sub)
     if failure is None:
         return None
     attempt, message = _read_failure_message(failure.delivery_id, failure.attempt)
@@ -103,8 +105,8 @@ def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
         failure.delivery_id, failure.attempt, failure.status, failure.error, message
     )
     if is_portal_request():
-        message = _customer_outcome_text(failure.status, failure.error, message)
-    return LastFailure(
+        message = _describe_attempt_for_customer(failure.status, failure.error, message)
+    return LastSubscriptionFailure(
         failure.delivery_id,
         attempt,
         failure.at,
@@ -117,7 +119,7 @@ def _read_last_failure_on_node(sub: UUID) -> LastFailure | None:
 def describe_last_attempt(delivery: Delivery) -> str:
     """Return how a delivery's last attempt ended, in plain words."""
     _, message = _read_failure_message(delivery.id, delivery.attempt_count)
-    return _customer_outcome_text(delivery.last_status, delivery.last_error, message)
+    return _describe_attempt_for_customer(delivery.last_status, delivery.last_error, message)
 
 
 def read_failure_hint(delivery: Delivery) -> str:
@@ -137,19 +139,23 @@ def _suggest_fix_for_failure(
     response = read_response_if_permitted(id_, attempt)[0] if error == ErrorClass.REDIRECT else None
     headers = response.headers if response else ()
     targets = (value for name, value in headers if name.lower() == "location")
-    return customer_wording.suggest_fix(status, error, message, next(map(mask_url, targets), None))
+    return customer_wording.suggest_fix_for_failure(
+        status, error, message, next(map(mask_url, targets), None)
+    )
 
 
 def _read_failure_message(delivery_id: UUID, attempt: int) -> tuple[int | None, str | None]:
     """Return an attempt's number, if it was made, and the message of its failure."""
     try:
-        rows = read_attempt_trail_rows(request_connection(), delivery_id, attempt)
+        rows = read_attempt_trail_rows(current_request_connection(), delivery_id, attempt)
     except NotFoundError:
         return None, None
     return attempt, next((row.error_message for row in rows if row.state == Fact.FAILED), None)
 
 
-def _customer_outcome_text(status: int | None, error: str | None, message: str | None) -> str:
+def _describe_attempt_for_customer(
+    status: int | None, error: str | None, message: str | None
+) -> str:
     detail = f": {message}" if message and error == ErrorClass.TOKEN_UNAVAILABLE else ""
     return customer_wording.describe_attempt_outcome(status, error) + detail
 
@@ -160,8 +166,8 @@ def read_response_if_permitted(
     """Return an attempt's response or why the user cannot see it, or neither if none is stored."""
     if not (is_portal_request() or g.actor.role.is_at_least(Role.OPERATOR)):
         return None, "Only operators can view responses."
-    conn = request_connection()
-    state = runtime()
+    conn = current_request_connection()
+    state = process_services()
     try:
         response = decrypt_response(conn, state.endpoint_keyring, delivery_id, attempt)
     except (KeyUnavailableError, UndecryptableError) as error:

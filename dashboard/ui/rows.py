@@ -31,7 +31,7 @@ class DeliveryListRow(NamedTuple):
 
     delivery: Delivery
     label: events.RefsAndIdempotencyKey
-    line: lines.RowTimeline
+    line: lines.DeliveryRowTimeline
     outcome: str
     fenced: int  # the number of fenced writes
 

@@ -16,7 +16,7 @@ from werkzeug.datastructures import ImmutableMultiDict
 
 from fencepost.errors import InvalidInputError
 
-_HASHES_FIELD_NAME: Final = "was"
+_ORIGINAL_HASHES_FIELD: Final = "was"
 WRITE_ONLY_FIELD_SUFFIX: Final = "*"
 """The suffix for the name of a saved value that its field does not show, such as a secret."""
 _LIST_FIELD_SEPARATORS: Final = {"event_types": " ", "headers": "\n"}
@@ -26,7 +26,7 @@ _MAX_QUOTED_VALUE_LENGTH: Final = 100
 
 def original_value_hashes(saved: Mapping[str, str]) -> str:
     """Return hashes of the saved values for a hidden field. A resubmitted form keeps its hashes."""
-    return request.form.get(_HASHES_FIELD_NAME) or _hash_saved_values(saved)
+    return request.form.get(_ORIGINAL_HASHES_FIELD) or _hash_saved_values(saved)
 
 
 def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
@@ -50,7 +50,7 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
     conflict_notes = []
     for name in changed:
         if name in _LIST_FIELD_SEPARATORS:
-            form[name] = _merge_list_edits(
+            form[name] = _three_way_merge_list(
                 name, original_hashes.get(name, ""), form.get(name, ""), saved[name]
             )
         elif not differs_from_original(form, name):
@@ -61,19 +61,19 @@ def refuse_stale_form(saved: Mapping[str, str], **typed: str) -> None:
         ):
             conflict_notes.append(
                 f" Yours would replace the new {_field_label(name)},"
-                f" {_quote_truncated(saved[name])}."
+                f" {_truncate_and_quote(saved[name])}."
             )
-    request.form = ImmutableMultiDict(form | {_HASHES_FIELD_NAME: _hash_saved_values(saved)})
+    request.form = ImmutableMultiDict(form | {_ORIGINAL_HASHES_FIELD: _hash_saved_values(saved)})
     names = dict.fromkeys(map(_field_label, changed))
     raise InvalidInputError(
-        _HASHES_FIELD_NAME,
+        _ORIGINAL_HASHES_FIELD,
         f"Nothing was saved, because this was changed elsewhere after you opened the form:"
         f" {', '.join(names)}. The form now has the new values, except where you typed your own."
         f"{''.join(conflict_notes)} Check it, and save again.",
     )
 
 
-def _merge_list_edits(name: str, original_hashes: str, typed: str, saved: str) -> str:
+def _three_way_merge_list(name: str, original_hashes: str, typed: str, saved: str) -> str:
     """Return the typed list, less the items that the other edit removed, plus those it added."""
     old = set(original_hashes.split("."))
     ours = _split_and_hash_items(name, typed)
@@ -97,7 +97,7 @@ def _field_label(name: str) -> str:
     return name.removesuffix(WRITE_ONLY_FIELD_SUFFIX).replace("_", " ")
 
 
-def _quote_truncated(text: str) -> str:
+def _truncate_and_quote(text: str) -> str:
     ellipsis = "…" if len(text) > _MAX_QUOTED_VALUE_LENGTH else ""
     return f"“{text[:_MAX_QUOTED_VALUE_LENGTH]}{ellipsis}”" if text else "which is empty"
 

@@ -11,19 +11,21 @@ from flask import request
 from fencepost import operations as ops
 from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import picker, stale_forms
-from fencepost.dashboard.ui.revealing import unmasked_url
+from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
 from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
 from fencepost.store.configuration.subscriptions import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
-from fencepost.subscriptions.credentials import MASKED_VALUE
-from fencepost.subscriptions.options import OPTIONS, Option
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, OptionDefinition
 from fencepost.subscriptions.spec import BACKOFF_FIELDS
 
-_OPTIONS_SHOWN_IN_FORM: Final = {name: option for name, option in OPTIONS.items() if option.form}
+_OPTIONS_SHOWN_IN_FORM: Final = {
+    name: option for name, option in OPTIONS_BY_NAME.items() if option.form
+}
 _OPERATOR_ONLY_FIELDS: Final = tuple(
     name for name, option in _OPTIONS_SHOWN_IN_FORM.items() if not option.by_customers
 )
@@ -39,7 +41,8 @@ _OAUTH2_FIELDS: Final = (
 _INPUT_NAME_BY_ERROR_FIELD: Final = {"oauth2": "token_url", "client_certificate": "certificate"}
 _FIELD_LABELS: Final = {
     **{
-        name: f"the {name.replace('_', ' ')}" for name in (*OPTIONS, *_OAUTH2_FIELDS, "client_auth")
+        name: f"the {name.replace('_', ' ')}"
+        for name in (*OPTIONS_BY_NAME, *_OAUTH2_FIELDS, "client_auth")
     },
     "client_certificate": "a client certificate",
     "deadline_seconds": "the deadline",
@@ -76,7 +79,7 @@ def inputs_with_inline_errors() -> tuple[str, ...]:
     )
 
 
-def options_in_form_section(group: str) -> list[Option]:
+def options_in_form_section(group: str) -> list[OptionDefinition]:
     """Return the options that the form shows in a group."""
     return [
         option
@@ -89,7 +92,7 @@ def options_in_form_section(group: str) -> list[Option]:
 
 def saved_form_values(subscription: Subscription) -> dict[str, str]:
     """Return a subscription's form values. Secrets are masked, as is the URL outside the portal."""
-    full_url = unmasked_url(subscription.id) if is_portal_request() else None
+    full_url = endpoint_url_if_admin(subscription.id) if is_portal_request() else None
     url = full_url or subscription.endpoint_masked
     values = {
         name: getattr(subscription, name, None)
@@ -101,7 +104,7 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
         if is_portal_request() and _is_named_after_url_host(subscription.name, url)
         else subscription.name,
         "url": url,
-        "headers": "\n".join(f"{name}: {MASKED_VALUE}" for name in subscription.header_names),
+        "headers": "\n".join(f"{name}: {CREDENTIAL_MASK}" for name in subscription.header_names),
         "header_templates": "\n".join(subscription.header_templates),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
@@ -110,21 +113,21 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
         values |= {"transform_kind": subscription.transform, "transform": None}
     elif subscription.transform:
         values["transform_kind"] = "expression"
-    return {name: _to_input_text(value) for name, value in values.items()}
+    return {name: _format_field_value(value) for name, value in values.items()}
 
 
 def default_form_values() -> dict[str, str]:
     """Return a new subscription's form values, from the installation's default settings."""
     conventions = ctx.settings.conventions
-    values = {name: _to_input_text(value) for name, value in conventions.signature.items()}
+    values = {name: _format_field_value(value) for name, value in conventions.signature.items()}
     return values | {
         "header_templates": "\n".join(conventions.header_templates),
         "http_method": conventions.http_method,
-        "off_when_gone": _to_input_text(conventions.off_when_gone),
+        "off_when_gone": _format_field_value(conventions.off_when_gone),
     }
 
 
-def _to_input_text(value: object) -> str:
+def _format_field_value(value: object) -> str:
     match value:
         case float():
             return f"{value:g}"
@@ -142,7 +145,7 @@ def values_for_stale_check(
     values = (
         defaults | dict(form_values) | {"event_types": " ".join(sorted(subscription.event_types))}
     )
-    fingerprints = read_secret_fingerprints(request_connection(), subscription.id)
+    fingerprints = read_secret_fingerprints(current_request_connection(), subscription.id)
     values |= {
         name + stale_forms.WRITE_ONLY_FIELD_SUFFIX: fingerprint
         for name, fingerprint in fingerprints.items()
@@ -151,7 +154,7 @@ def values_for_stale_check(
     return {name: text for name, text in values.items() if name not in hidden}
 
 
-def read_submitted_text() -> dict[str, str]:
+def read_submitted_form_values() -> dict[str, str]:
     """Return the submitted text of each field. Browsers send line breaks as CRLF."""
     return {name: text.replace("\r\n", "\n") for name, text in request.form.items()}
 
@@ -164,7 +167,9 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
         stale_forms.refuse_stale_form(
             values_for_stale_check(current, initial), event_types=patterns, picked=""
         )
-    submitted = {name: text.strip() for name, text in {**initial, **read_submitted_text()}.items()}
+    submitted = {
+        name: text.strip() for name, text in {**initial, **read_submitted_form_values()}.items()
+    }
     submitted["signature_prefix"] = request.form.get(
         "signature_prefix", initial.get("signature_prefix", "")
     ).lstrip()
@@ -180,7 +185,7 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
     operator_fields = () if is_portal_request() else _OPERATOR_ONLY_FIELDS
     for name in (*_CUSTOMER_EDITABLE_FIELDS, *operator_fields):
         if submitted.get(name, "") != initial.get(name, ""):
-            fields[name] = to_api_value(name, submitted[name])
+            fields[name] = field_text_to_api_value(name, submitted[name])
     if "signature_scheme" in fields and not submitted["standard_signature"]:
         # Send the unchecked box explicitly, or the installation's default would override it.
         fields["standard_signature"] = False
@@ -250,9 +255,9 @@ def _default_endpoint_name(url: str, current: Subscription | None) -> str:
     return ops.subscriptions.default_endpoint_name(ctx, url, own_id=current.id if current else None)
 
 
-def to_api_value(name: str, text: str) -> object:
+def field_text_to_api_value(name: str, text: str) -> object:
     """Convert a form field to the type that the API takes."""
-    written_as = OPTIONS[name].kind.written_as if name in OPTIONS else name
+    written_as = OPTIONS_BY_NAME[name].kind.written_as if name in OPTIONS_BY_NAME else name
     if written_as == "flag":
         return bool(text)
     if written_as == "lines":

@@ -14,13 +14,13 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import portal_or_dashboard_noun
 from fencepost.dashboard.ui import presentation, zones
 from fencepost.deliveries.filters import format_time_bound, parse_ids, parse_time_bound
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_tenant
-from fencepost.store.history.outages import find_outage_start, find_tenant_outage_start
+from fencepost.events import check_tenant_id
+from fencepost.store.history.outages import find_endpoint_outage_start, find_tenant_outage_start
 
 CUSTOM_RANGE_CHOICE: Final = "custom"
 SINCE_LAST_SUCCESS_CHOICE: Final = "last-success"
@@ -81,7 +81,7 @@ def time_range_controls(
     if typed and "shown" in typed:
         chosen, from_at, to_at = (typed.get(name, "") for name in ("from", "from_at", "to_at"))
         return TimeRangeControls(
-            choices, chosen, from_at, to_at, str(_form_time_zone(typed)), typed["shown"]
+            choices, chosen, from_at, to_at, str(_time_zone_of_form(typed)), typed["shown"]
         )
     is_preset = since in choices and (since or not until)
     chosen = since if is_preset else CUSTOM_RANGE_CHOICE
@@ -115,21 +115,21 @@ def read_time_range(
     chosen, from_at, to_at = (form.get(name, "") for name in ("from", "from_at", "to_at"))
     is_new_choice = chosen not in {CUSTOM_RANGE_CHOICE, was_since}
     if from_at and from_at != was_from_at:
-        since = _local_time_to_utc("from", from_at, _form_time_zone(form))
+        since = _local_time_to_utc("from", from_at, _time_zone_of_form(form))
     elif chosen == YESTERDAY_RANGE_CHOICE:
-        since = _midnight_days_ago(_form_time_zone(form), days_ago=1)
+        since = _midnight_days_ago(_time_zone_of_form(form), days_ago=1)
     elif chosen == SINCE_LAST_SUCCESS_CHOICE:
         subs = [str(sub)] if sub else form.getlist("sub")
         tenants = [tenant] if tenant else form.getlist("tenant")
-        since = _last_success_time(subs, tenants)
+        since = _outage_start_time_bound(subs, tenants)
     elif chosen == CUSTOM_RANGE_CHOICE:
         since = was_since if from_at else ""
     else:
         since = chosen
     if to_at != was_to_at:
-        until = to_at and _local_time_to_utc("to", to_at, _form_time_zone(form))
+        until = to_at and _local_time_to_utc("to", to_at, _time_zone_of_form(form))
     elif chosen == YESTERDAY_RANGE_CHOICE:
-        until = _midnight_days_ago(_form_time_zone(form), days_ago=0)
+        until = _midnight_days_ago(_time_zone_of_form(form), days_ago=0)
     else:
         default_until = "" if is_new_choice else was_until
         until = form.get("to", default_until)
@@ -159,7 +159,7 @@ def _time_bound_to_datetime(bound: datetime | timedelta) -> datetime:
     return now - bound
 
 
-def _form_time_zone(form: Mapping[str, str]) -> tzinfo:
+def _time_zone_of_form(form: Mapping[str, str]) -> tzinfo:
     """Return the time zone that the form was shown in. Another tab may have changed the setting."""
     if form.get("tz") in zones.known_zone_names():
         return zones.zone_by_name(form["tz"])
@@ -193,16 +193,20 @@ def _midnight_days_ago(zone: tzinfo, *, days_ago: int) -> str:
     return format_time_bound(datetime.combine(day, time(), zone))[0]
 
 
-def _last_success_time(subs: Sequence[str], tenants: Sequence[str]) -> str:
+def _outage_start_time_bound(subs: Sequence[str], tenants: Sequence[str]) -> str:
     subscription_ids = parse_ids("sub", filter(None, subs))
-    tenants = [check_tenant(each) for each in tenants if each] or [g.actor.tenant]
+    tenants = [check_tenant_id(each) for each in tenants if each] or [g.actor.tenant]
     if len(subscription_ids) == 1:
-        start = find_outage_start(
-            request_connection(), subscription_ids[0], ops.statistics.make_node_query_runner(ctx)
+        start = find_endpoint_outage_start(
+            current_request_connection(),
+            subscription_ids[0],
+            ops.statistics.make_node_query_runner(ctx),
         )
     elif not subscription_ids and len(tenants) == 1 and tenants[0]:
         start = find_tenant_outage_start(
-            request_connection(), tenants[0], ops.statistics.make_node_query_runner(ctx, tenants[0])
+            current_request_connection(),
+            tenants[0],
+            ops.statistics.make_node_query_runner(ctx, tenants[0]),
         )
     else:
         noun = portal_or_dashboard_noun("subscription")

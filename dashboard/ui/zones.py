@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from flask import has_request_context, request
 
-from fencepost.dashboard.runtime import cookie_prefix
+from fencepost.dashboard.runtime import cookie_name_prefix
 
 _TIME_ZONE_ENVIRON_KEY: Final = "fencepost.zone"
 _RELATIVE_TIMES_ENVIRON_KEY: Final = "fencepost.is_relative"
@@ -64,4 +64,4 @@ def wants_relative_times() -> bool:
 
 
 def _read_cookie(name: str) -> str:
-    return request.cookies.get(cookie_prefix() + name, "")
+    return request.cookies.get(cookie_name_prefix() + name, "")

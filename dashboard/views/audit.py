@@ -15,11 +15,11 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_list_and_push_url
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import subscription_names
-from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, parse_id
+from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, parse_uuid_or_none
 from fencepost.errors import InvalidInputError
 from fencepost.models import AuditEntry
 
@@ -41,7 +41,7 @@ _BLUEPRINT_BY_TARGET_KIND: Final = {
 def index() -> Response:
     """List audit entries, newest first."""
     scope = AuditLogFilter.from_params(request.args.to_dict(flat=False), known_only=True)
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     fingerprint = scope.fingerprint()
     after, before = request.args.get("after"), request.args.get("before")
     if after and before:
@@ -54,8 +54,8 @@ def index() -> Response:
         before=cursors.decode(before or None, scope=fingerprint, field="before"),
     )
     filter_params: dict[str, Any] = dict(scope.to_params())
-    targets = {id_ for each in page.rows if (id_ := parse_id(each.row.target))}
-    names = subscription_names(targets, with_tenants=True)
+    targets = {id_ for each in page.rows if (id_ := parse_uuid_or_none(each.row.target))}
+    names = subscription_names_by_id(targets, with_tenants=True)
     return render_list_and_push_url(
         "audit/index.html",
         url=url_for(".index", **filter_params, after=after or None, before=before or None),
@@ -66,7 +66,7 @@ def index() -> Response:
             filter_params, before=cursors.encode(page.prev, scope=fingerprint)
         ),
         next_url=_pagination_url(filter_params, after=cursors.encode(page.next, scope=fingerprint)),
-        in_fleet=bool(fleet.fleet()),
+        in_fleet=bool(fleet.fleet_nodes()),
     )
 
 
@@ -92,11 +92,11 @@ def _to_display_entry(
     row = entry.row
     params = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = params.pop("reason", None)
-    kind = _target_kind(row)
+    kind = _target_kind_of_entry(row)
     # Show the actor's tenant too: tenants name their own tokens, so a name alone is ambiguous.
     if row.tenant != g.actor.tenant:
         params["by_tenant"] = row.tenant
-    id_ = parse_id(row.target)
+    id_ = parse_uuid_or_none(row.target)
     url_values: dict[str, Any] = {f"{kind}_id": id_}
     return DisplayedAuditEntry(
         row,
@@ -113,7 +113,7 @@ def _to_display_entry(
     )
 
 
-def _target_kind(row: AuditEntry) -> str | None:
+def _target_kind_of_entry(row: AuditEntry) -> str | None:
     """Return the kind of an entry's target. A denied request's action is its route's name."""
     prefix = row.action.partition(".")[0]
     return next(

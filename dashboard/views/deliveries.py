@@ -7,17 +7,21 @@ from flask import Blueprint, Response, g, request
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import filters, layout
 from fencepost.dashboard.ui.filters import read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_list_and_push_url
 from fencepost.dashboard.ui.lists import (
-    count_new_rows,
+    count_rows_since_load,
     export_deliveries_as_csv,
     read_delivery_list_page,
 )
-from fencepost.dashboard.ui.names import decode_ids_from_url, encode_ids_for_url, subscription_names
+from fencepost.dashboard.ui.names import (
+    decode_ids_from_url,
+    encode_ids_for_url,
+    subscription_names_by_id,
+)
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.dashboard.views.overview import has_no_deliveries
 from fencepost.models import delivery_phase
@@ -32,7 +36,7 @@ def index() -> Response:
     """List deliveries, newest first, within the preferred time window by default."""
     default_window = None if is_portal_request() else layout.preferred_time_window()
     listing = read_delivery_list_page(
-        request_connection(), "deliveries.index", default_window=default_window
+        current_request_connection(), "deliveries.index", default_window=default_window
     )
     return render_list_and_push_url(
         "deliveries/list.html",
@@ -42,9 +46,9 @@ def index() -> Response:
         drawn=DeliveryListRows.with_auto_fit_time_axis(
             listing.rows, ops.deliveries.nodes_for_list_filter(ctx, listing.scope)
         ),
-        tabs=filters.status_tabs(listing.params),
+        tabs=filters.delivery_status_tabs(listing.params),
         gone=frozenset(),
-        form=filters.FilterForm(listing.params),
+        form=filters.FilterBarForm(listing.params),
         is_new=not listing.rows and has_no_deliveries(),
     )
 
@@ -81,7 +85,7 @@ def rows() -> Response:
         gone=unmatched_ids,
         ids=packed_ids,
         params=filters.filter_to_query_params(scope),
-        names=subscription_names({row.subscription_id for row in rows}),
+        names=subscription_names_by_id({row.subscription_id for row in rows}),
     )
 
 
@@ -91,7 +95,7 @@ def rows() -> Response:
 def new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
     scope = read_delivery_filter()
-    news = count_new_rows(scope)
+    news = count_rows_since_load(scope)
     return render_block_or_304(
         "deliveries/list.html",
         "new_rows",

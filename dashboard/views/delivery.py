@@ -17,15 +17,15 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import waterfall
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.exchange import (
     BodyDecodingHints,
     DisplayedBody,
+    build_http_exchange,
     headers_for_manual_resend,
     prepare_body_for_display,
-    read_exchange,
 )
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
@@ -35,8 +35,8 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.lists import csv_download_response, format_csv_lines
 from fencepost.dashboard.ui.names import (
     node_name_to_show,
+    parse_attempt_number,
     parse_delivery_and_switch_node,
-    read_attempt_number,
     read_enum_query_param,
 )
 from fencepost.dashboard.ui.revealing import (
@@ -158,18 +158,20 @@ def _read_int_param(name: str) -> int | None:
 @also_in_portal
 def show(delivery_id: str) -> Response:
     """Show one tab of a delivery. The portal has everything on one page."""
-    return _render_page(parse_delivery_and_switch_node(delivery_id), read_delivery_page_params())
+    return _render_delivery_page(
+        parse_delivery_and_switch_node(delivery_id), read_delivery_page_params()
+    )
 
 
-def _render_page(delivery_id: UUID, view: DeliveryPageParams) -> Response:
-    context = read_page_context(delivery_id, view)
+def _render_delivery_page(delivery_id: UUID, view: DeliveryPageParams) -> Response:
+    context = read_delivery_page_context(delivery_id, view)
     if is_portal_request():
         context |= _read_payload_context(context["delivery"])
     return render_page_or_fragment(f"deliveries/{view.tab}.html", **context)
 
 
 def _read_payload_context(delivery: Delivery) -> dict[str, Any]:
-    event = get_event(request_connection(), delivery.event_id)
+    event = get_event(current_request_connection(), delivery.event_id)
     context = payload_template_context(
         event, lambda: ops.payloads.reveal_delivery_payload(ctx, delivery.id).payload
     )
@@ -183,7 +185,7 @@ def _read_payload_context(delivery: Delivery) -> dict[str, Any]:
 
 
 def _has_transformed_body(delivery_id: UUID) -> bool:
-    contexts = read_expression_inputs(request_connection(), [delivery_id])
+    contexts = read_expression_inputs(current_request_connection(), [delivery_id])
     return any(each.sealed is not None for each in contexts.values())
 
 
@@ -219,7 +221,7 @@ def answer_part(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
     # Locate the delivery before getting a connection, because that may switch the request's node.
     id_ = parse_delivery_and_switch_node(delivery_id)
-    details = read_detailed_delivery(request_connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
+    details = read_detailed_delivery(current_request_connection(), id_, limit=TRAIL_ROWS_PER_PAGE)
     delivery = details.delivery
     context = (
         _read_attempt_context(details, delivery.attempt_count) if delivery.attempt_count else {}
@@ -228,7 +230,7 @@ def answer_part(delivery_id: str) -> Response:
         "events/_answer.html",
         story=details,
         delivery=delivery,
-        actions=_available_actions(details),
+        actions=_offered_action_buttons(details),
         **context | _read_payload_context(delivery) | {"causes": _troubleshooting_hints(details)},
     )
 
@@ -239,7 +241,9 @@ def _troubleshooting_hints(details: DetailedDelivery) -> Sequence[str]:
     causes = details.explanation.causes
     if delivery.last_error != ErrorClass.REDIRECT:
         return causes
-    generic_hint = customer_wording.suggest_fix(delivery.last_status, delivery.last_error)
+    generic_hint = customer_wording.suggest_fix_for_failure(
+        delivery.last_status, delivery.last_error
+    )
     return [read_failure_hint(delivery) if cause == generic_hint else cause for cause in causes]
 
 
@@ -255,7 +259,7 @@ def head_region(delivery_id: str) -> Response:
 def panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
     tab = read_enum_query_param("tab", tuple(SIDE_PANEL_TAB_LABELS))
-    context = read_page_context(
+    context = read_delivery_page_context(
         parse_delivery_and_switch_node(delivery_id),
         DeliveryPageParams(until=_read_int_param("until")),
     )
@@ -273,7 +277,9 @@ def _load_and_render_region(delivery_id: str, template: str, block: str) -> Resp
         else read_delivery_page_params()
     )
     return _render_block_if_changed(
-        template, block, read_page_context(parse_delivery_and_switch_node(delivery_id), view)
+        template,
+        block,
+        read_delivery_page_context(parse_delivery_and_switch_node(delivery_id), view),
     )
 
 
@@ -293,7 +299,7 @@ def _render_block_if_changed(template: str, block: str, context: dict[str, Any])
 def as_json(delivery_id: str) -> Response:
     """Return the timeline in the API's format to a logged-in browser."""
     id_ = parse_delivery_and_switch_node(delivery_id)
-    details = read_detailed_delivery(request_connection(), id_)
+    details = read_detailed_delivery(current_request_connection(), id_)
     return jsonify(convert.timeline_json(details.timeline, details.explanation))
 
 
@@ -302,11 +308,12 @@ def as_json(delivery_id: str) -> Response:
 def as_csv(delivery_id: str) -> Response:
     """Export the trail as CSV."""
     id_ = parse_delivery_and_switch_node(delivery_id)
-    conn = request_connection()
+    conn = current_request_connection()
     delivery = get_delivery(conn, id_)
     rows = [convert.trail_row_json(row) for row in read_trail(conn, delivery.id)]
     lines = [
-        {**row, "detail": waterfall.format_detail_json(row["detail"])}.values() for row in rows
+        {**row, "detail": waterfall.format_trail_detail_json(row["detail"])}.values()
+        for row in rows
     ]
     return csv_download_response(
         [format_csv_lines([*rows[:1], *lines])], name=f"delivery-{delivery.id}"
@@ -318,11 +325,13 @@ def as_csv(delivery_id: str) -> Response:
 @also_in_portal
 def attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
-    attempt_number = read_attempt_number(number)
+    attempt_number = parse_attempt_number(number)
     id_ = parse_delivery_and_switch_node(delivery_id)
     if is_portal_request():
-        return _render_page(id_, replace(read_delivery_page_params(), attempt=attempt_number))
-    context = read_page_context(id_, DeliveryPageParams(tab="attempts"))
+        return _render_delivery_page(
+            id_, replace(read_delivery_page_params(), attempt=attempt_number)
+        )
+    context = read_delivery_page_context(id_, DeliveryPageParams(tab="attempts"))
     return render_page_or_fragment(
         "deliveries/attempt.html",
         **_read_attempt_context(context["story"], attempt_number),
@@ -331,10 +340,10 @@ def attempt(delivery_id: str, number: str) -> Response:
 
 
 def _read_attempt_context(details: DetailedDelivery, attempt_number: int) -> dict[str, Any]:
-    conn = request_connection()
+    conn = current_request_connection()
     rows = timelines.read_attempt_trail_rows(conn, details.delivery.id, attempt_number)
     response, why_hidden = read_response_if_permitted(details.delivery.id, attempt_number)
-    exchange = read_exchange(
+    exchange = build_http_exchange(
         rows,
         attempt_number,
         delivery=details.delivery,
@@ -348,9 +357,9 @@ def _read_attempt_context(details: DetailedDelivery, attempt_number: int) -> dic
     return {"exchange": exchange, "fault": why_hidden, "then": next_step}
 
 
-def read_page_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str, Any]:
+def read_delivery_page_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str, Any]:
     """Load the template context for the summary and the selected tab."""
-    conn = request_connection()
+    conn = current_request_connection()
     details = read_detailed_delivery(
         conn, delivery_id, before=view.before, limit=TRAIL_ROWS_PER_PAGE
     )
@@ -372,7 +381,7 @@ def read_page_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str, 
         "refusals": refusals,
         "is_held": explanation.is_held_by_pause(delivery, about),
         "words": excerpt,
-        "actions": _available_actions(details),
+        "actions": _offered_action_buttons(details),
         "causes": _troubleshooting_hints(details) if is_portal_request() else (),
         "tabs": TAB_LABELS,
         "label": None if is_portal_request() else _read_producer_supplied_ids(delivery.event_id),
@@ -395,8 +404,8 @@ def read_page_context(delivery_id: UUID, view: DeliveryPageParams) -> dict[str, 
             context["is_transformed"] = _has_transformed_body(delivery.id)
             context["by_api"] = replay_api_command(request.url_root.rstrip("/"), delivery.id)
         case _:
-            context["lines"] = list(waterfall.trail_lines(details.timeline))
-            context["as_json"] = waterfall.format_detail_json
+            context["lines"] = list(waterfall.build_displayed_trail_rows(details.timeline))
+            context["as_json"] = waterfall.format_trail_detail_json
             audit_page = ops.audit.list_audit_entries(ctx, AuditLogFilter(target=str(delivery.id)))
             context["acts"] = [each.row for each in audit_page.rows]
     return context
@@ -416,7 +425,7 @@ def _read_timeline_tab(details: DetailedDelivery, view: DeliveryPageParams) -> d
         "fall": chart,
         "until": until,
         "shares": waterfall.time_per_segment_kind(timeline),
-        "lines": list(waterfall.trail_lines(timeline)),
+        "lines": list(waterfall.build_displayed_trail_rows(timeline)),
         "text": explanation.format_trail(timeline.rows, timeline.fenced),
     }
     number = view.attempt or details.delivery.attempt_count
@@ -426,9 +435,9 @@ def _read_timeline_tab(details: DetailedDelivery, view: DeliveryPageParams) -> d
 
 
 def _read_producer_supplied_ids(event_id: UUID) -> RefsAndIdempotencyKey:
-    return read_refs_and_idempotency_keys(request_connection(), ctx.keyring, [event_id]).get(
-        event_id, RefsAndIdempotencyKey()
-    )
+    return read_refs_and_idempotency_keys(
+        current_request_connection(), ctx.keyring, [event_id]
+    ).get(event_id, RefsAndIdempotencyKey())
 
 
 def _to_epoch_ms(moment: datetime) -> int:
@@ -478,7 +487,7 @@ def manual_send_commands(
         f"BODY={shell_quote(body_or_file)}",
         f"ID={shell_quote(message_id)}; TS=$(date +%s)",
     ]
-    commands, signature_headers = _signing_commands(signature, body_out)
+    commands, signature_headers = _signing_shell_commands(signature, body_out)
     lines += commands
     lines.append(f'{body_out} | curl -sS -i -X {method} "$URL" \\')
     lines += [f"  -H {shell_quote(f'{name}: {value}')} \\" for name, value in headers]
@@ -495,7 +504,7 @@ def manual_send_commands(
     return "\n".join(lines)
 
 
-def _signing_commands(
+def _signing_shell_commands(
     signature: signing.SignatureFormat, body_out: str
 ) -> tuple[list[str], dict[str, str]]:
     """Return the commands that sign, and the headers with values for the shell to expand."""
@@ -560,10 +569,14 @@ def act(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = parse_delivery_and_switch_node(delivery_id)
     if is_portal_request() and (
-        name != "replay" or get_delivery(request_connection(), id_).discarded_at
+        name != "replay" or get_delivery(current_request_connection(), id_).discarded_at
     ):
         return _render_confirmation(id_, name, status=409)
-    operation = ops.deliveries.replay if name == "replay" else ops.deliveries.discard
+    operation = (
+        ops.deliveries.replay_one_delivery
+        if name == "replay"
+        else ops.deliveries.discard_one_delivery
+    )
     try:
         operation(ctx, id_, reason=request.form.get("reason"))
     except InvalidInputError as error:
@@ -572,7 +585,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
         if not is_portal_request():
             raise
         if explanation.why_not_sendable(
-            read_detailed_delivery(request_connection(), id_, limit=1).about
+            read_detailed_delivery(current_request_connection(), id_, limit=1).about
         ):
             return _render_confirmation(id_, name, status=409)
         # The delivery is already being sent, as after a double click, so just show its page.
@@ -592,20 +605,20 @@ def reveal(delivery_id: str) -> Response:
             ops.payloads.reveal_transformed_body(ctx, id_) if _has_transformed_body(id_) else None
         )
     except ConflictError as error:
-        context = read_page_context(id_, DeliveryPageParams(tab="payload"))
+        context = read_delivery_page_context(id_, DeliveryPageParams(tab="payload"))
         return render_page_or_fragment(
             "deliveries/payload.html", status=409, fault=str(error), **context
         )
-    context = read_page_context(id_, DeliveryPageParams(tab="payload"))
+    context = read_delivery_page_context(id_, DeliveryPageParams(tab="payload"))
     content_type = revealed.event.content_type
     sent_body = prepare_body_for_display(revealed.payload, BodyDecodingHints(content_type))
     context["content"] = sent_body
-    file_name = _download_file_name(f"event-{revealed.event.id}", content_type)
+    file_name = _file_name_for_download(f"event-{revealed.event.id}", content_type)
     if body is not None:
         context |= _transformed_body_context(body)
         sent_body = context["body"]
         content_type = body.content_type
-        file_name = _download_file_name(f"body-{id_}", content_type)
+        file_name = _file_name_for_download(f"body-{id_}", content_type)
     command = _manual_send_script(
         context["story"], sent_body, content_type, file_name, revealed.event.tenant
     )
@@ -636,25 +649,25 @@ def _download_payload_or_body(delivery_id: UUID, *, is_body: bool) -> Response:
     if is_body:
         body = ops.payloads.reveal_transformed_body(ctx, delivery_id)
         data = body.data
-        name = _download_file_name(f"body-{delivery_id}", body.content_type)
+        name = _file_name_for_download(f"body-{delivery_id}", body.content_type)
     else:
         revealed = ops.payloads.reveal_delivery_payload(ctx, delivery_id)
         event = revealed.event
         data = revealed.payload
-        name = _download_file_name(f"event-{event.id}", event.content_type)
+        name = _file_name_for_download(f"event-{event.id}", event.content_type)
     response = make_response(data)
     response.headers["Content-Type"] = "application/octet-stream"
     response.headers["Content-Disposition"] = f'attachment; filename="{name}"'
     return response
 
 
-def _download_file_name(stem: str, content_type: str) -> str:
+def _file_name_for_download(stem: str, content_type: str) -> str:
     media_type = content_type.partition(";")[0].strip().lower()
     return f"{stem}.{_EXTENSION_BY_MEDIA_TYPE.get(media_type, 'bin')}"
 
 
-def _available_actions(details: DetailedDelivery) -> list[actions.ActionButton]:
-    possible = actions.actions_for_delivery(
+def _offered_action_buttons(details: DetailedDelivery) -> list[actions.ActionButton]:
+    possible = actions.buttons_for_delivery(
         details.delivery.current_state,
         is_discarded=details.delivery.discarded_at is not None,
         is_sendable=explanation.why_not_sendable(details.about) is None,
@@ -671,9 +684,10 @@ def _render_confirmation(
 ) -> Response:
     if not _is_action_offered(name):
         abort(404)
-    details = read_detailed_delivery(request_connection(), delivery_id, limit=1)
+    details = read_detailed_delivery(current_request_connection(), delivery_id, limit=1)
     action = next(
-        (candidate for candidate in _available_actions(details) if candidate.name == name), None
+        (candidate for candidate in _offered_action_buttons(details) if candidate.name == name),
+        None,
     )
     obstacle = (
         details.explanation.next

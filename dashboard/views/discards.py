@@ -30,7 +30,7 @@ def draft() -> BaseResponse:
 @requires_role("viewer")
 def show(discard_id: str) -> Response:
     """Show a draft's confirmation form, or a discard's progress."""
-    return _render_discard(bulk_pages.find_bulk_action(Discard, discard_id))
+    return _render_discard_page(bulk_pages.find_bulk_action(Discard, discard_id))
 
 
 @blueprint.get("/_f/discards/<discard_id>/progress")
@@ -39,7 +39,7 @@ def progress(discard_id: str) -> Response:
     """Refresh a bulk discard's progress."""
     discard = bulk_pages.find_bulk_action(Discard, discard_id)
     return render_block_or_304(
-        "discards/show.html", "progress", version=discard, **_template_context(discard)
+        "discards/show.html", "progress", version=discard, **_discard_progress_context(discard)
     )
 
 
@@ -47,7 +47,9 @@ def progress(discard_id: str) -> Response:
 @requires_role("operator")
 def start(discard_id: str) -> BaseResponse:
     """Start a drafted discard."""
-    return bulk_pages.start_draft_from_form(Discard, discard_id, _start_discard, _render_discard)
+    return bulk_pages.start_draft_from_form(
+        Discard, discard_id, _start_discard, _render_discard_page
+    )
 
 
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
@@ -69,14 +71,14 @@ def _start_discard(discard: Discard, conn: Connection[Any], **options: Any) -> D
     return started
 
 
-def _render_discard(
+def _render_discard_page(
     discard: Discard, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if discard.state != "DRAFT":
         return render_page_or_fragment(
-            "discards/show.html", status=status, **_template_context(discard)
+            "discards/show.html", status=status, **_discard_progress_context(discard)
         )
-    return bulk_pages.render_confirmation_form(
+    return bulk_pages.render_draft_confirmation(
         discard,
         faults=faults,
         status=status,
@@ -85,5 +87,5 @@ def _render_discard(
     )
 
 
-def _template_context(discard: Discard) -> Mapping[str, object]:
+def _discard_progress_context(discard: Discard) -> Mapping[str, object]:
     return {"discard": discard, "scope_in_words": bulk_pages.describe_covered_deliveries(discard)}

@@ -15,7 +15,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Event, Subscription, db
 from fencepost.dashboard.ui import filters
 from fencepost.dashboard.ui.dead_groups import (
@@ -35,11 +35,11 @@ from fencepost.dashboard.ui.htmx import (
     render_list_and_push_url,
 )
 from fencepost.dashboard.ui.lists import (
-    count_new_rows,
+    count_rows_since_load,
     export_deliveries_as_csv,
     read_delivery_list_page,
 )
-from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
@@ -60,7 +60,7 @@ _FLAT_LIST_PARAMS: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING_DISCARDS_SHOWN: Final = 20
 RECENT_DEAD_LETTER_WINDOW: Final = timedelta(hours=1)
-REPLAY_COUNT_WINDOW: Final = timedelta(days=7)
+RECENT_REPLAYS_WINDOW: Final = timedelta(days=7)
 
 
 @blueprint.get("/dlq")
@@ -78,7 +78,7 @@ def index() -> Response:
 
 def _render_flat_list() -> Response:
     listing = read_delivery_list_page(
-        request_connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
+        current_request_connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
     )
     return render_list_and_push_url(
         "dlq/list.html",
@@ -97,7 +97,7 @@ def _render_flat_list() -> Response:
 
 
 def _render_grouped_view() -> Response:
-    conn = request_connection()
+    conn = current_request_connection()
     list_filter = _read_list_filter()
     params = list_filter.to_params()
     query: dict[str, Any] = dict(params)
@@ -133,7 +133,7 @@ def _grouped_view_context(
         ),
         "scope": narrow_to_dead_letters(list_filter).to_params(),
         "chips": active_filter_chips(
-            "dlq.index", params, subscription_names(set(list_filter.sub)), {}
+            "dlq.index", params, subscription_names_by_id(set(list_filter.sub)), {}
         ),
         "past": None if grouped.rows else read_recent_dlq_activity(),
         "params": params,
@@ -146,7 +146,7 @@ def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
     return {
         "totals": read_dlq_totals(),
         "running": ops.bulk.list_running_actions(ctx, Discard, _MAX_RUNNING_DISCARDS_SHOWN),
-        "form": filters.FilterForm(params),
+        "form": filters.FilterBarForm(params),
     }
 
 
@@ -187,7 +187,7 @@ def groups() -> Response:
 @requires_role("viewer")
 def new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
-    news = count_new_rows(narrow_to_dead_letters(_read_list_filter()))
+    news = count_rows_since_load(narrow_to_dead_letters(_read_list_filter()))
     params = {**_read_list_filter().to_params(), **_FLAT_LIST_PARAMS}
     return render_block_or_304("dlq/list.html", "new_rows", version=news, news=news, params=params)
 
@@ -240,11 +240,11 @@ def read_recent_dlq_activity() -> RecentDlqActivity:
 
 
 def _read_dlq_activity_on_node() -> RecentDlqActivity:
-    conn = request_connection()
+    conn = current_request_connection()
     now = read_database_time(conn)
     week = read_counters_and_histograms(
         conn,
-        TimeWindow(now - REPLAY_COUNT_WINDOW, now),
+        TimeWindow(now - RECENT_REPLAYS_WINDOW, now),
         of=NO_DURATIONS_OR_DLQ_REASONS,
         tenant=g.actor.tenant,
     )

@@ -20,11 +20,16 @@ from flask.blueprints import BlueprintSetupState
 from werkzeug.wrappers import Response
 
 from fencepost.catalogue.entries import EventType
-from fencepost.catalogue.examples import resolve_ref
+from fencepost.catalogue.examples import resolve_schema_ref
 from fencepost.dashboard.access import customers
 from fencepost.dashboard.auth import also_in_portal, requires_role
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import PORTAL_PATH, is_portal_request, portal_root_path, runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import (
+    PORTAL_PATH,
+    is_portal_request,
+    portal_root_path,
+    process_services,
+)
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.picker import (
     build_picker_state,
@@ -33,9 +38,9 @@ from fencepost.dashboard.ui.picker import (
 )
 from fencepost.deliveries import retry
 from fencepost.errors import NotFoundError
-from fencepost.health.notices import MAX_RECIPIENTS, Notice
+from fencepost.health.notices import MAX_RECIPIENT_ENDPOINTS, EndpointNotice
 from fencepost.resources import resource_path
-from fencepost.store.configuration.event_types import get_event_type, get_event_types
+from fencepost.store.configuration.event_types import get_event_type, get_event_types_by_name
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.subscriptions import signing, templates
 
@@ -65,7 +70,7 @@ def index() -> Response:
     }
     context: dict[str, Any] = {"fields": list_payload_fields, "pretty": _pretty_json}
     if name := request.args.get("type"):
-        event_type = notices.get(name) or get_event_type(request_connection(), name)
+        event_type = notices.get(name) or get_event_type(current_request_connection(), name)
         if event_type.is_hidden_from_some_tenants and "actor" not in g:
             raise NotFoundError(f"There is no event type {name}.")
         return render_page_or_fragment("docs/type.html", event_type=event_type, **context)
@@ -73,7 +78,7 @@ def index() -> Response:
     signatures, presets, header_templates = _delivery_settings_to_document()
     names = [each.name for group in groups for each in group.types]
     inline = (
-        get_event_types(request_connection(), names)
+        get_event_types_by_name(current_request_connection(), names)
         if len(names) <= _MAX_INLINE_EVENT_TYPES
         else ()
     )
@@ -82,16 +87,16 @@ def index() -> Response:
         groups=groups,
         inline={each.name: each for each in inline} | notices,
         notices=notices.values(),
-        max_told=MAX_RECIPIENTS,
+        max_told=MAX_RECIPIENT_ENDPOINTS,
         retry=retry,
         signatures=signatures,
         header_templates=header_templates,
         template_parts=templates.list_used_placeholders(header_templates),
-        conventions=runtime().settings.conventions,
+        conventions=process_services().settings.conventions,
         presets=presets,
         api_url=_api_base_url(),
         routes=_list_customer_routes(),
-        settings=runtime().settings,
+        settings=process_services().settings,
         **context,
     )
 
@@ -103,11 +108,11 @@ def _delivery_settings_to_document() -> tuple[
 
     They cover what the customer uses or can choose. The most used signature format is first.
     """
-    conventions = runtime().settings.conventions
+    conventions = process_services().settings.conventions
     header_templates: Sequence[str] = conventions.header_templates
     schemes = (
         (None, "standard")
-        if templates.needs_secret(header_templates)
+        if templates.needs_signing_secret(header_templates)
         else (None, "standard", "ed25519")
     )
     scheme_fields = [{"signature_scheme": scheme} for scheme in schemes]
@@ -118,7 +123,7 @@ def _delivery_settings_to_document() -> tuple[
     presets: set[str | None] = {conventions.retry_preset}
     if "actor" in g and g.actor.tenant:
         subscriptions = list_subscriptions(
-            request_connection(), tenant=g.actor.tenant, limit=200
+            current_request_connection(), tenant=g.actor.tenant, limit=200
         ).rows
         signatures[:0] = (
             each for each, _ in Counter(one.signature_format for one in subscriptions).most_common()
@@ -146,7 +151,7 @@ def _route_param_in_braces(placeholder: re.Match[str]) -> str:
 
 
 def _catalogue_entry_for_notice(kind: str) -> EventType:
-    example = Notice(
+    example = EndpointNotice(
         id=UUID("019b7d2e-5c40-7a11-8f3b-6d0c9e4a7b52"),
         kind=kind,
         reason="failing",
@@ -156,7 +161,7 @@ def _catalogue_entry_for_notice(kind: str) -> EventType:
         name="billing",
         url="https://example.com/webhooks",
     )
-    payload = example.payload_for_customer(runtime().settings.conventions)
+    payload = example.payload_for_customer(process_services().settings.conventions)
     return EventType(str(payload["type"]), _ENDPOINT_NOTICE_DESCRIPTIONS[kind], example=payload)
 
 
@@ -172,7 +177,7 @@ def _register_template_globals(state: BlueprintSetupState) -> None:
         described_types=visible_catalogue_types,
         picker_form=build_picker_state,
         snippets=_verification_snippets,
-        as_standard=signing.to_standard_secret,
+        as_standard=signing.to_standard_webhooks_secret,
         public_keys_url=_public_keys_url,
     )
     jinja.globals["pick"] = jinja.get_template("_event_types.html").module
@@ -201,7 +206,7 @@ def _verification_snippets(signature: signing.SignatureFormat) -> Mapping[str, s
 
 def _api_base_url() -> str:
     root = request.host_url.rstrip("/") + portal_root_path().removesuffix(PORTAL_PATH)
-    return (runtime().settings.public_url or root).rstrip("/")
+    return (process_services().settings.public_url or root).rstrip("/")
 
 
 def _public_keys_url(subscription_id: object) -> str:
@@ -253,18 +258,18 @@ def list_payload_fields(root: object) -> tuple[list[PayloadField], bool]:
             break
         field, position, followed_refs = queue.popleft()
         ref = _schema_keyword_value(field.schema, "$ref", str)
-        field = replace(field, schema=resolve_ref(root, ref) | field.schema)
+        field = replace(field, schema=resolve_schema_ref(root, ref) | field.schema)
         if field.path and not field.path.endswith("[]"):
             fields_by_path.setdefault(field.path, (position, field))
         if not ref or ref not in followed_refs:
-            children = enumerate(_child_fields(field))
+            children = enumerate(_nested_payload_fields(field))
             queue.extend(
                 (child, (*position, index), followed_refs | {ref}) for index, child in children
             )
     return [field for _, field in sorted(fields_by_path.values(), key=itemgetter(0))], bool(queue)
 
 
-def _child_fields(parent: PayloadField) -> Iterator[PayloadField]:
+def _nested_payload_fields(parent: PayloadField) -> Iterator[PayloadField]:
     path, schema = parent.path, parent.schema
     required = _schema_keyword_value(schema, "required", list)
     for subschema in _schema_keyword_value(schema, "allOf", list):

@@ -20,9 +20,9 @@ from fencepost.catalogue.entries import (
 from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.ui.errors import error_page, http_status_for_error
+from fencepost.dashboard.ui.errors import error_page_response, http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.errors import ConflictError, InvalidInputError
@@ -43,7 +43,7 @@ def _allow_large_forms(_endpoint: object, _values: object) -> None:
 
 @blueprint.errorhandler(RequestEntityTooLarge)
 def _too_large(_error: Exception) -> Response:
-    return error_page(413, importing.FILE_TOO_LARGE_MESSAGE)
+    return error_page_response(413, importing.FILE_TOO_LARGE_MESSAGE)
 
 
 @blueprint.get("/event-types")
@@ -53,7 +53,7 @@ def index() -> Response:
     search_text = request.args.get("find", "").strip()
     entries = [
         each
-        for each in ops.statistics.run_merged_query(ctx, event_types.list_catalogue_entries)
+        for each in ops.statistics.query_nodes_and_merge(ctx, event_types.list_catalogue_entries)
         if search_text.casefold() in f"{each.name} {each.group} {each.description}".casefold()
     ]
     entries.sort(key=lambda each: each.described)
@@ -75,7 +75,7 @@ def index() -> Response:
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
     entry = event_types.get_catalogue_entry(
-        request_connection(), event_type, ops.statistics.make_node_query_runner(ctx)
+        current_request_connection(), event_type, ops.statistics.make_node_query_runner(ctx)
     )
     return render_page_or_fragment(
         "event_types/show.html",
@@ -100,7 +100,9 @@ def new() -> Response:
 @requires_role("admin")
 def edit(event_type: str) -> Response:
     """Show the form that edits an event type."""
-    form = _event_type_to_form_values(event_types.get_event_type(request_connection(), event_type))
+    form = _event_type_to_form_values(
+        event_types.get_event_type(current_request_connection(), event_type)
+    )
     return render_page_or_fragment(
         "event_types/form.html", form=form, existing=event_type, was=original_value_hashes(form)
     )
@@ -112,7 +114,7 @@ def add() -> BaseResponse:
     """Add an event type to the catalogue."""
     name = request.form.get("name", "").strip()
     try:
-        with ctx.audited_action("event_type.add", name) as (conn, actor):
+        with ctx.audited_transaction("event_type.add", name) as (conn, actor):
             event_types.add_event_type(
                 conn, {"name": name, **_parse_submitted_fields()}, actor=actor
             )
@@ -126,7 +128,7 @@ def add() -> BaseResponse:
 def change(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
-        with ctx.audited_action("event_type.update", event_type) as (conn, actor):
+        with ctx.audited_transaction("event_type.update", event_type) as (conn, actor):
             refuse_stale_form(
                 _event_type_to_form_values(event_types.get_event_type(conn, event_type))
             )
@@ -140,8 +142,8 @@ def change(event_type: str) -> BaseResponse:
 @requires_role("admin")
 def confirm(event_type: str) -> Response:
     """Ask for confirmation before removing an event type."""
-    entry = event_types.get_event_type(request_connection(), event_type)
-    event_types.check_removable(entry)
+    entry = event_types.get_event_type(current_request_connection(), event_type)
+    event_types.refuse_removal_if_private(entry)
     return render_page_or_fragment("event_types/confirm.html", name=entry.name)
 
 
@@ -149,7 +151,7 @@ def confirm(event_type: str) -> Response:
 @requires_role("admin")
 def remove(event_type: str) -> BaseResponse:
     """Remove a type from the catalogue."""
-    with ctx.audited_action("event_type.remove", event_type) as (conn, actor):
+    with ctx.audited_transaction("event_type.remove", event_type) as (conn, actor):
         event_types.remove_event_type(conn, event_type, actor=actor)
     return redirect_after_post(url_for(".index"))
 
@@ -174,7 +176,7 @@ def import_file() -> Response:
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
         )
-        with ctx.audited_action("event_type.import") as (conn, actor):
+        with ctx.audited_transaction("event_type.import") as (conn, actor):
             result = event_types.import_event_types(
                 conn, contents, actor=actor, dry_run="dry_run" in request.form
             )

@@ -15,9 +15,9 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, portal_only, requires_role
 from fencepost.dashboard.charts import strips
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import is_portal_request, runtime
-from fencepost.dashboard.ui.event_list import explain_no_delivery, load_list_template_context
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.dashboard.ui.event_list import explain_why_no_delivery, load_list_template_context
 from fencepost.dashboard.ui.event_log import (
     LOG_PREVIEW_ROWS,
     ROWS_PER_PAGE,
@@ -25,7 +25,7 @@ from fencepost.dashboard.ui.event_log import (
     log_lines_for_events,
 )
 from fencepost.dashboard.ui.exchange import BodyDecodingHints, prepare_body_for_display
-from fencepost.dashboard.ui.first_steps import offers_practice_receiver
+from fencepost.dashboard.ui.first_steps import is_practice_receiver_offered
 from fencepost.dashboard.ui.htmx import (
     redirect_after_post,
     render_block_or_304,
@@ -36,7 +36,7 @@ from fencepost.dashboard.ui.names import (
     node_name_to_show,
     parse_event_and_switch_node,
     read_enum_query_param,
-    subscription_names,
+    subscription_names_by_id,
 )
 from fencepost.dashboard.ui.revealing import payload_template_context
 from fencepost.errors import (
@@ -45,11 +45,11 @@ from fencepost.errors import (
     KeyUnavailableError,
     UndecryptableError,
 )
-from fencepost.events import trace_id
+from fencepost.events import extract_trace_id
 from fencepost.local import practice
 from fencepost.models import source_name_from_event_host
 from fencepost.store.history import deliveries, events
-from fencepost.store.history.event_log import explain_unsent, load_event_details
+from fencepost.store.history.event_log import build_logged_events, explain_unsent
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.sending.bodies import list_filter_rejections
 from fencepost.store.sending.refused_rows import read_refusals_of_row
@@ -104,7 +104,7 @@ def _render_publish_form(
         status=422 if faults else 200,
         given=values,
         faults=faults,
-        is_for_practice=offers_practice_receiver()
+        is_for_practice=is_practice_receiver_offered()
         and values["event_type"].startswith(practice.EVENT_TYPE_PREFIX),
     )
 
@@ -128,10 +128,12 @@ def show(event_id: str) -> Response:
     id_ = parse_event_and_switch_node(event_id)
     if not is_portal_request():
         return _render_event_page(id_)
-    event = events.get_event(request_connection(), id_)
-    (details,) = load_event_details(request_connection(), ctx.keyring, [event])
+    event = events.get_event(current_request_connection(), id_)
+    (details,) = build_logged_events(current_request_connection(), ctx.keyring, [event])
     lines = log_lines_for_events([details])
-    names = subscription_names({line.subscription_id for line in lines if line.subscription_id})
+    names = subscription_names_by_id(
+        {line.subscription_id for line in lines if line.subscription_id}
+    )
     return render_page_or_fragment(
         "events/own.html", refs=details.refs, lines=lines, names=names, **_payload_context(id_)
     )
@@ -149,7 +151,7 @@ def payload_part(event_id: str) -> Response:
 
 
 def _payload_context(event_id: UUID) -> dict[str, Any]:
-    event = events.get_event(request_connection(), event_id)
+    event = events.get_event(current_request_connection(), event_id)
     return payload_template_context(
         event, partial(ops.payloads.reveal_event_payload, ctx, event_id)
     )
@@ -160,7 +162,7 @@ def _payload_context(event_id: UUID) -> dict[str, Any]:
 def reveal(event_id: str) -> Response:
     """Show or download the payload, after recording the access."""
     id_ = parse_event_and_switch_node(event_id)
-    event = events.get_event(request_connection(), id_)
+    event = events.get_event(current_request_connection(), id_)
     try:
         payload = ops.payloads.reveal_event_payload(ctx, event.id)
     except ConflictError as error:
@@ -177,15 +179,15 @@ def _render_event_page(event_id: UUID, **extra_context: Any) -> Response:  # noq
     context = _read_event_context(event_id) | extra_context
     try:
         refs = events.read_decrypted_refs(
-            request_connection(), runtime().keyring, context["event"].id
+            current_request_connection(), process_services().keyring, context["event"].id
         )
     except (KeyUnavailableError, UndecryptableError):
         refs = None
-    finding = events.read_payload_check_failure(request_connection(), context["event"].id)
+    finding = events.read_payload_check_failure(current_request_connection(), context["event"].id)
     if source := source_name_from_event_host(context["event"].node):
         context |= {
             "source": source,
-            "relayed_at": events.read_relayed_at(request_connection(), event_id),
+            "relayed_at": events.read_relayed_at(current_request_connection(), event_id),
         }
     return render_page_or_fragment(
         "events/show.html", refs=refs, finding=finding, node=node_name_to_show(), **context
@@ -206,7 +208,7 @@ def show_deliveries(event_id: str) -> Response:
 
 
 def _read_event_context(event_id: UUID) -> dict[str, Any]:
-    conn = request_connection()
+    conn = current_request_connection()
     scale = read_enum_query_param("scale", ("linear", "compressed"))
     event = events.get_event(conn, event_id)
     rows = deliveries.list_event_deliveries(
@@ -216,15 +218,15 @@ def _read_event_context(event_id: UUID) -> dict[str, Any]:
     routing = None if rows else explain_unsent(conn, event)
     return {
         "event": event,
-        "trace": event.traceparent and trace_id(event.traceparent),
+        "trace": event.traceparent and extract_trace_id(event.traceparent),
         "refusals": read_refusals_of_row(conn, event.id),
         "left_out": list_filter_rejections(conn, event.id, limit=MAX_DELIVERIES_SHOWN + 1),
         "routing": routing,
-        "why_unsent": routing and explain_no_delivery(event, routing),
+        "why_unsent": routing and explain_why_no_delivery(event, routing),
         "max_shown": MAX_DELIVERIES_SHOWN,
         "rows": shown_rows,
         "is_cut": len(rows) > len(shown_rows),
-        "names": subscription_names({row.subscription_id for row in shown_rows}),
+        "names": subscription_names_by_id({row.subscription_id for row in shown_rows}),
         "strips": strips.lay_out_delivery_strips(
             read_timelines(conn, shown_rows, g.now), is_compressed=scale == "compressed"
         ),

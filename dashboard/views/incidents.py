@@ -11,7 +11,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import incidents
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -21,7 +21,7 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import rows_per_page
-from fencepost.dashboard.ui.names import parse_path_id, subscription_names
+from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.health.story import incident_headline
 
 blueprint = Blueprint("incidents", __name__)
@@ -37,9 +37,9 @@ def index() -> Response:
         name: request.args[name] for name in names if request.args.get(name)
     }
     scope, fingerprint = incidents.read_incident_filter(MultiDict(filter_params))
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     after = request.args.get("after") or None
-    page = ops.incidents.list_page(
+    page = ops.incidents.list_incident_page(
         ctx,
         scope,
         limit=rows_per_page(),
@@ -51,7 +51,7 @@ def index() -> Response:
         url=url_for(".index", **filter_params, after=after),
         chosen=filter_params,
         incidents=page.rows,
-        names=subscription_names({incident.subscription_id for incident in page.rows}),
+        names=subscription_names_by_id({incident.subscription_id for incident in page.rows}),
         newest_url=after and url_for(".index", **filter_params),
         older_url=next_cursor and url_for(".index", **filter_params, after=next_cursor),
     )
@@ -62,7 +62,7 @@ def index() -> Response:
 def latest() -> BaseResponse:
     """Redirect to the newest incident, optionally of a ``sub`` or ``tenant``. Made for runbooks."""
     scope, _ = incidents.read_incident_filter(request.args)
-    for incident in ops.incidents.list_page(ctx, scope, limit=1).rows:
+    for incident in ops.incidents.list_incident_page(ctx, scope, limit=1).rows:
         return redirect(url_for(".show", incident_id=incident.id), 303)
     return redirect(url_for(".index", sub=scope.sub, tenant=scope.tenant), 303)
 
@@ -72,7 +72,7 @@ def latest() -> BaseResponse:
 @also_in_portal
 def show(incident_id: str) -> Response:
     """Show an incident."""
-    return render_page_or_fragment("incidents/show.html", **_read_page_context(incident_id))
+    return render_page_or_fragment("incidents/show.html", **_read_incident_context(incident_id))
 
 
 @blueprint.get("/_f/incidents/<incident_id>")
@@ -81,7 +81,7 @@ def show(incident_id: str) -> Response:
 @coalesce_identical_requests
 def region(incident_id: str) -> Response:
     """Refresh an incident's page."""
-    context = _read_page_context(incident_id)
+    context = _read_incident_context(incident_id)
     version = (context, str(g.actor.role))
     return render_block_or_304("incidents/show.html", "incident", version=version, **context)
 
@@ -96,7 +96,7 @@ def send_missing(incident_id: str) -> BaseResponse:
     return redirect_after_post(url_for(".show", incident_id=id_))
 
 
-def _read_page_context(incident_id: str) -> dict[str, Any]:
+def _read_incident_context(incident_id: str) -> dict[str, Any]:
     report = ops.incidents.read_incident_report(ctx, parse_path_id(incident_id, "incident"))
     return {
         "story": report,
@@ -104,5 +104,5 @@ def _read_page_context(incident_id: str) -> dict[str, Any]:
         "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
         "counts": incidents.delivery_counts_by_outcome(report),
         "step": incidents.suggest_next_step(report),
-        "lines": incidents.timeline_lines(report),
+        "lines": incidents.build_timeline_rows(report),
     }

@@ -18,21 +18,21 @@ from fencepost.dashboard.auth import also_in_portal, requires_role, session_or_t
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.models import Delivery, Replay, db
 from fencepost.dashboard.live import SseSubscriber, StreamHub
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.security import client_socket
 from fencepost.errors import InvalidInputError
 
 blueprint = Blueprint("live", __name__)
 
 _UUID_PATTERN: Final = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"
-_TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID_PATTERN}")
+_STREAM_TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUID_PATTERN}")
 _LAST_EVENT_ID_PATTERN: Final = re.compile("[0-9]{1,18}")
 _MAX_TOPICS_PER_STREAM: Final = 16
 _HEARTBEAT_INTERVAL_SECONDS: Final = (
     3.0  # heartbeats need no query; live.js gives up after missing three
 )
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
-_LIFETIME_JITTER_SECONDS: Final = 4 * 60
+_STREAM_LIFETIME_JITTER_SECONDS: Final = 4 * 60
 _DISCONNECT_CHECK_SECONDS: Final = 1.0
 _TCP_ACK_TIMEOUT_MS: Final = 15_000
 
@@ -44,13 +44,13 @@ def stream() -> Response:
     """Open a stream for the topics in ``t``, unless this process is at its stream limit."""
     topics = frozenset(filter(None, request.args.get("t", "").split(",")))
     if (
-        not all(_TOPIC_PATTERN.fullmatch(topic) for topic in topics)
+        not all(_STREAM_TOPIC_PATTERN.fullmatch(topic) for topic in topics)
         or len(topics) > _MAX_TOPICS_PER_STREAM
     ):
         raise InvalidInputError("t", "Invalid or too many topics.")
     if g.actor.tenant is not None:
         topics = frozenset(filter(_may_see_topic, topics))
-    hub = runtime().hub
+    hub = process_services().hub
     client = client_socket()
     last_event_id = None if g.actor.tenant else _read_last_event_id()
     viewer = hub.open_stream(
@@ -98,7 +98,9 @@ def _stream_sse_events(
     if client is not None:
         _set_tcp_ack_timeout(client)
     ends_at = (
-        time.monotonic() + _STREAM_LIFETIME_SECONDS + secrets.randbelow(_LIFETIME_JITTER_SECONDS)
+        time.monotonic()
+        + _STREAM_LIFETIME_SECONDS
+        + secrets.randbelow(_STREAM_LIFETIME_JITTER_SECONDS)
     )
     # The first heartbeat waits a second, by when the hub has read the database clock.
     next_heartbeat_at = time.monotonic() + 1

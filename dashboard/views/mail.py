@@ -23,14 +23,14 @@ from fencepost.health.messages import NOT_SENT_YET_MESSAGE
 blueprint = Blueprint("mail", __name__)
 
 _TEST_MAIL_LATE_AFTER: Final = timedelta(seconds=20)
-_MAX_UNSENT_SHOWN: Final = 50
+_MAX_UNSENT_MAILS_SHOWN: Final = 50
 
 
 @blueprint.get("/settings/mail")
 @requires_role("admin")
 def index() -> Response:
     """List the unsent messages, and ask for the address of a test message."""
-    return _render_page(recipient=next(iter(ctx.settings.alert_emails), ""))
+    return _render_mail_page(recipient=next(iter(ctx.settings.alert_emails), ""))
 
 
 @blueprint.post("/settings/mail")
@@ -42,7 +42,7 @@ def send_test() -> BaseResponse:
         message = ops.mail.queue_test_mail(ctx, recipient)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
-        return _render_page(status=422, recipient=recipient, faults=faults)
+        return _render_mail_page(status=422, recipient=recipient, faults=faults)
     return redirect_after_post(url_for(".show_test", mail_id=message.id))
 
 
@@ -57,7 +57,7 @@ def show_test(mail_id: str) -> Response:
     if is_htmx_fragment_request() and request.args.get("shown") == state:
         # The status is unchanged, so send nothing: screen readers would repeat replaced text.
         return Response(status=204)
-    return _render_page(
+    return _render_mail_page(
         recipient=message.recipient,
         message=message,
         state=state,
@@ -65,11 +65,11 @@ def show_test(mail_id: str) -> Response:
     )
 
 
-def _render_page(*, status: int = 200, **context: object) -> Response:
+def _render_mail_page(*, status: int = 200, **context: object) -> Response:
     return render_page_or_fragment(
         "settings/mail.html",
         status=status,
-        unsent=ops.mail.list_unsent_mail(ctx, limit=_MAX_UNSENT_SHOWN),
-        max_unsent=_MAX_UNSENT_SHOWN,
+        unsent=ops.mail.list_unsent_mail(ctx, limit=_MAX_UNSENT_MAILS_SHOWN),
+        max_unsent=_MAX_UNSENT_MAILS_SHOWN,
         **context,
     )

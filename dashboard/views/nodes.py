@@ -11,7 +11,7 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -27,7 +27,7 @@ blueprint = Blueprint("nodes", __name__)
 @requires_role("viewer")
 def index() -> Response:
     """List the nodes."""
-    return render_page_or_fragment("nodes/index.html", **_read_page_context())
+    return render_page_or_fragment("nodes/index.html", **_read_nodes_page_context())
 
 
 @blueprint.get("/_f/nodes")
@@ -35,7 +35,7 @@ def index() -> Response:
 @coalesce_identical_requests
 def table() -> Response:
     """Refresh the list of nodes."""
-    context = _read_page_context()
+    context = _read_nodes_page_context()
     return render_block_or_304("nodes/index.html", "table", version=context, **context)
 
 
@@ -53,11 +53,11 @@ def banner() -> Response:
     return response
 
 
-def _read_page_context() -> Mapping[str, Any]:
-    rows = ops.nodes.read_health(ctx)
+def _read_nodes_page_context() -> Mapping[str, Any]:
+    rows = ops.nodes.read_health_of_nodes(ctx)
     has_owner = rows and current_node() == rows[0].node
     return {
         "rows": rows,
         "advice": ops.nodes.ADVICE_BY_PROBLEM,
-        "moves": list_unfinished_moves(request_connection()) if has_owner else (),
+        "moves": list_unfinished_moves(current_request_connection()) if has_owner else (),
     }

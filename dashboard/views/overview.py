@@ -15,16 +15,19 @@ from sqlalchemy import func, select
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
-from fencepost.dashboard.auth import also_in_portal, public, requires_role
+from fencepost.dashboard.auth import also_in_portal, requires_no_login, requires_role
 from fencepost.dashboard.charts.comparison import ComparisonPeriod
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
-from fencepost.dashboard.charts.retries import RetryRatesBySubscription, read_retry_breakdown
+from fencepost.dashboard.charts.retries import (
+    RetryRatesBySubscription,
+    read_top_retrying_subscriptions,
+)
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
 from fencepost.dashboard.ui import names
-from fencepost.dashboard.ui.errors import home_path
+from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
@@ -32,16 +35,16 @@ from fencepost.dashboard.ui.htmx import (
     render_page_or_fragment,
 )
 from fencepost.dashboard.ui.layout import NavigationBarData
-from fencepost.dashboard.ui.names import subscription_names
-from fencepost.dashboard.ui.periods import Period, read_period
+from fencepost.dashboard.ui.names import subscription_names_by_id
+from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.views.subscriptions import SubscriptionTable, read_subscription_table
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
 from fencepost.deliveries.reasons import ResponsibleParty
 from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
-from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
-from fencepost.health.incidents import Health, Incident
-from fencepost.models import MissingKeyBacklog, Worker
+from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
+from fencepost.health.incidents import HealthStatus, Incident
+from fencepost.models import MissingEncryptionKeyBacklog, Worker
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
@@ -54,7 +57,7 @@ from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics.backlog import (
-    Backlog,
+    BacklogCounts,
     FencedWriteCount,
     count_fenced_writes,
     read_backlog,
@@ -74,7 +77,7 @@ _MAX_OVERDUE_DELIVERY_ROWS: Final = 50
 _ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
-_DELIVERING_STATUS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
+_RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
 _QUEUE_WAIT_WARNING_THRESHOLD: Final = timedelta(minutes=1)
 _MAX_UNHEALTHY_NAMES_SHOWN: Final = (
     3  # the overview names at most this many unhealthy subscriptions
@@ -84,11 +87,11 @@ _HIDE_SILENT_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for long
 
 
 @blueprint.get("/")
-@public
+@requires_no_login
 @also_in_portal
 def home() -> BaseResponse:
     """Redirect to the home page."""
-    return redirect(request.script_root + home_path())
+    return redirect(request.script_root + home_page_path())
 
 
 @blueprint.get("/overview")
@@ -117,8 +120,8 @@ def waiting() -> Response:
     reads = ops.statistics.QueryBatch(ctx, period.effective_tenant)
     sub = period.sub
     tenant = period.effective_tenant
-    outbox = None if sub or tenant else reads.add(read_oldest_outbox_event)
-    rows = reads.add(
+    outbox = None if sub or tenant else reads.add_query(read_oldest_outbox_event)
+    rows = reads.add_query(
         list_overdue_deliveries,
         sub,
         tenant=tenant,
@@ -134,7 +137,7 @@ def waiting() -> Response:
         is_live=is_live,
         rows=rows[:_MAX_OVERDUE_DELIVERY_ROWS],
         is_cut=len(rows) > _MAX_OVERDUE_DELIVERY_ROWS,
-        names=subscription_names(subscription_ids),
+        names=subscription_names_by_id(subscription_ids),
         outbox=outbox and outbox(),
     )
 
@@ -163,7 +166,7 @@ def charts() -> Response:
     """Refresh the charts and the percentiles."""
     period = read_period()
     context = _common_template_context(period)
-    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
+    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
         read_rollup_checksum, period.step_aligned_window, period.sub, tenant=period.effective_tenant
     )()
     charts = PeriodCharts(period)
@@ -187,7 +190,7 @@ def tables() -> Response:
     period = read_period()
     context = _tables_context(period)
     rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
-    checksum = ops.statistics.run_merged_query(
+    checksum = ops.statistics.query_nodes_and_merge(
         ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
     )
     version = (
@@ -214,7 +217,7 @@ def nav_count() -> Response:
     return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_count, nav=nav)
 
 
-def _common_template_context(period: Period) -> dict[str, Any]:
+def _common_template_context(period: StatisticsPageParams) -> dict[str, Any]:
     def overview_url(**overrides: str) -> str:
         return url_for(".index", **period.query_params(**overrides))
 
@@ -226,7 +229,9 @@ def _common_template_context(period: Period) -> dict[str, Any]:
     }
 
 
-def _metric_tiles_context(period: Period, figures: DeliveryMetrics | None = None) -> dict[str, Any]:
+def _metric_tiles_context(
+    period: StatisticsPageParams, figures: DeliveryMetrics | None = None
+) -> dict[str, Any]:
     query = names.select_subscription_ids(period.effective_tenant)
     return {
         "overview": read_overview(period, g.now, figures),
@@ -237,7 +242,9 @@ def _metric_tiles_context(period: Period, figures: DeliveryMetrics | None = None
     }
 
 
-def _tables_context(period: Period, overview: Overview | None = None) -> dict[str, Any]:
+def _tables_context(
+    period: StatisticsPageParams, overview: Overview | None = None
+) -> dict[str, Any]:
     """Return the context for the tables, reusing the tiles' data if available."""
 
     @cache
@@ -247,12 +254,14 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
         return ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
 
     @cache
-    def retry_breakdown() -> RetryRatesBySubscription:
+    def retries_by_subscription() -> RetryRatesBySubscription:
         figures = overview.figures if overview else None
-        return read_retry_breakdown(period, unhealthy_subscriptions().ids_worst_first(), figures)
+        return read_top_retrying_subscriptions(
+            period, unhealthy_subscriptions().ids_worst_first(), figures
+        )
 
     def subscription_table() -> SubscriptionTable:
-        retrying = [row.id for row, _ in retry_breakdown().rows]
+        retrying = [row.id for row, _ in retries_by_subscription().rows]
         return read_subscription_table(
             period, limit=_MAX_SUBSCRIPTION_ROWS, survey=unhealthy_subscriptions(), then=retrying
         )
@@ -260,7 +269,7 @@ def _tables_context(period: Period, overview: Overview | None = None) -> dict[st
     return {
         "workers": read_worker_summary(g.now) if overview is None else overview.workers,
         "read_table": subscription_table,
-        "read_retries": retry_breakdown,
+        "read_retries": retries_by_subscription,
     }
 
 
@@ -324,7 +333,7 @@ class SubscriptionCounts:
     paused_tenants: Sequence[str]
     estimated: int = 0  # estimated number of failing subscriptions among those not examined
     degraded: int = 0
-    attention: Sequence[tuple[UUID, Diagnosis]] = ()  # the few least healthy subscriptions
+    attention: Sequence[tuple[UUID, HealthDiagnosis]] = ()  # the few least healthy subscriptions
 
     @property
     def failing_count(self) -> int:
@@ -336,16 +345,16 @@ class SubscriptionCounts:
 class Overview:
     """The data for the overview's status line and metric tiles."""
 
-    period: Period
+    period: StatisticsPageParams
     now: datetime
-    standing: Backlog
+    standing: BacklogCounts
     figures: DeliveryMetrics
     before: DeliveryMetrics  # the statistics of the comparison period; empty if none is chosen
-    recent: int  # deliveries that succeeded within _DELIVERING_STATUS_WINDOW
+    recent: int  # deliveries that succeeded within _RECENT_SUCCESS_WINDOW
     fenced: FencedWriteCount
     workers: WorkerSummary
     census: SubscriptionCounts
-    keyless: Sequence[MissingKeyBacklog]
+    keyless: Sequence[MissingEncryptionKeyBacklog]
     refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
     # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
@@ -391,7 +400,7 @@ class Overview:
         return since is None or since - window.since <= window.until - since
 
     @property
-    def status_line(self) -> str:
+    def status_headline(self) -> str:
         """The status line: a short statement of whether deliveries are being sent."""
         if not (self.workers.healthy_count or self.is_bound or self.is_partial):
             return "Not delivering"
@@ -435,9 +444,9 @@ class Overview:
         return next(iter(counts.worst.values()))
 
     @property
-    def side_causing_failures(self) -> ResponsibleParty | None:
+    def party_at_fault(self) -> ResponsibleParty | None:
         """Which side is at fault for the failures, if that is clear without comparing causes."""
-        failing = [each for _, each in self.census.attention if each.health is Health.FAILING]
+        failing = [each for _, each in self.census.attention if each.health is HealthStatus.FAILING]
         parties = {problem.reason.whose for each in failing for problem in each.problems[:1]}
         if (
             self.is_bound
@@ -463,12 +472,13 @@ class Overview:
             sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
-            [(worker.worker_id, health) for worker, health in self.workers.rows], self.status_line,
+            [(worker.worker_id, health) for worker, health in self.workers.rows],
+            self.status_headline,
         )  # fmt: skip
 
 
 def read_overview(
-    period: Period, now: datetime, figures: DeliveryMetrics | None = None
+    period: StatisticsPageParams, now: datetime, figures: DeliveryMetrics | None = None
 ) -> Overview:
     """Load the overview's tiles. Pass the period's ``figures`` if they are already loaded."""
     sub = period.sub
@@ -478,38 +488,38 @@ def read_overview(
     all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
     # Skip missing keys and refused rows in a filtered view: the subscriptions' health shows them.
     is_filtered = bool(sub or tenant)
-    missing_keys = tuple if is_filtered else reads.add(read_missing_encryption_keys)
-    refused = tuple if is_filtered else reads.add(read_refused_row_groups)
-    alerts = tuple if is_bound else all_node_reads.add(read_open_alerts)
+    missing_keys = tuple if is_filtered else reads.add_query(read_missing_encryption_keys)
+    refused = tuple if is_filtered else reads.add_query(read_refused_row_groups)
+    alerts = tuple if is_bound else all_node_reads.add_query(read_open_alerts)
     before: Callable[[], DeliveryMetrics] = DeliveryMetrics
     if period.vs:
         earlier_window = ComparisonPeriod(period).window
-        before = reads.add(
+        before = reads.add_query(
             read_counters_and_histograms,
             earlier_window,
             sub,
             of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=tenant,
         )
-    recent = reads.add(
+    recent = reads.add_query(
         read_counters_and_histograms,
-        TimeWindow(now - _DELIVERING_STATUS_WINDOW, now),
+        TimeWindow(now - _RECENT_SUCCESS_WINDOW, now),
         sub,
         of=NO_DURATIONS_OR_DLQ_REASONS,
         tenant=tenant,
     )
-    backlog = reads.add(read_backlog, sub, tenant=tenant)
-    fenced = reads.add(count_fenced_writes, sub, tenant=tenant)
-    survey = reads.add(survey_subscription_health, tenant=tenant, sub=sub)
+    backlog = reads.add_query(read_backlog, sub, tenant=tenant)
+    fenced = reads.add_query(count_fenced_writes, sub, tenant=tenant)
+    survey = reads.add_query(survey_subscription_health, tenant=tenant, sub=sub)
     if figures is None:
-        figures = reads.add(
+        figures = reads.add_query(
             read_counters_and_histograms,
             period.window,
             sub,
             of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=tenant,
         )()
-    unhealthy = ops.health.drop_inactive_subscriptions(ctx, survey())
+    unhealthy = ops.health.omit_paused_and_removed(ctx, survey())
     counts = count_subscriptions(tenant, unhealthy, sub)
     return Overview(
         period=period,
@@ -534,11 +544,13 @@ def read_overview(
 
 
 def _paused_or_unreplayed_incidents(
-    period: Period, unhealthy: UnhealthySubscriptions
+    period: StatisticsPageParams, unhealthy: UnhealthySubscriptions
 ) -> Sequence[tuple[str, Incident]]:
     """Return the newest incidents that are paused, or have recovered but still miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.effective_tenant, only="stalled")
-    stalled = ops.incidents.list_page(ctx, scope, limit=2 * _MAX_UNHEALTHY_NAMES_SHOWN).rows
+    stalled = ops.incidents.list_incident_page(
+        ctx, scope, limit=2 * _MAX_UNHEALTHY_NAMES_SHOWN
+    ).rows
     shown_ids = {
         unhealthy.found[id_].incident_id
         for id_ in unhealthy.worst_n_ids(_MAX_UNHEALTHY_NAMES_SHOWN)
@@ -546,7 +558,7 @@ def _paused_or_unreplayed_incidents(
     unlisted = [incident for incident in stalled if incident.id not in shown_ids][
         :_MAX_UNHEALTHY_NAMES_SHOWN
     ]
-    name_by_id = subscription_names(
+    name_by_id = subscription_names_by_id(
         {incident.subscription_id for incident in unlisted},
         with_tenants=not period.effective_tenant,
     )
@@ -562,7 +574,7 @@ def has_no_deliveries() -> bool:
     newest = select(Delivery.id).order_by(Delivery.id.desc()).limit(1)
     if db.session.scalar(newest) is not None:
         return False
-    if not fleet.fleet():
+    if not fleet.fleet_nodes():
         return True
     return not (
         any(fleet.run_on_each_node(lambda: db.session.scalar(newest)))
@@ -602,7 +614,7 @@ def count_subscriptions(
         paused_tenants = paused_tenants.where(
             Tenant.id.in_(ids_query.with_only_columns(Subscription.tenant))
         )
-    failing = unhealthy.ids_with_health(Health.FAILING)
+    failing = unhealthy.ids_with_health(HealthStatus.FAILING)
     ranked = unhealthy.ids_worst_first()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_UNHEALTHY_NAMES_SHOWN]}
     # Use a UNION, because each condition has an index, but an OR of both could use none.
@@ -620,12 +632,14 @@ def count_subscriptions(
         else names.first_subscription_added_at(),
         ids_failing=failing,
         worst=worst_names,
-        affected=tenants_of_subscriptions(request_connection(), failing) if tenant is None else (),
+        affected=tenants_of_subscriptions(current_request_connection(), failing)
+        if tenant is None
+        else (),
         paused_tenants=db.session.scalars(
             paused_tenants.order_by(Tenant.id).limit(_MAX_LISTED_TENANTS + 1)
         ).all(),
-        estimated=unhealthy.estimates[Health.FAILING],
-        degraded=unhealthy.counts_by_health_and_reason()[Health.DEGRADED],
+        estimated=unhealthy.estimates[HealthStatus.FAILING],
+        degraded=unhealthy.counts_by_health_and_reason()[HealthStatus.DEGRADED],
         attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_UNHEALTHY_NAMES_SHOWN]],
     )
 
@@ -688,7 +702,9 @@ _INSTALLATION_WIDE_ALERT_KINDS: Final = frozenset(
 )
 
 
-def _should_show_alert(alert: Alert, period: Period, counts: SubscriptionCounts) -> bool:
+def _should_show_alert(
+    alert: Alert, period: StatisticsPageParams, counts: SubscriptionCounts
+) -> bool:
     """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
     if alert.kind in _INSTALLATION_WIDE_ALERT_KINDS:
         return not (period.sub or period.effective_tenant)

@@ -13,7 +13,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import CUSTOMER_ROLE
 from fencepost.dashboard.auth import portal_only, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError, NotFoundError
@@ -24,7 +24,7 @@ from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 blueprint = Blueprint("own_tokens", __name__, url_prefix="/tokens")
 
 MAX_TOKENS_PER_TENANT: Final = 20
-_LIFETIME_CHOICES: Final = {
+_EXPIRY_LABELS_BY_DAYS: Final = {
     "30": "in 30 days",
     "90": "in 90 days",
     "365": "in a year",
@@ -47,12 +47,12 @@ def create() -> Response:
     """Create a token and show it once."""
     name = request.form.get("name", "")
     days = request.form.get("days", "90")
-    if days not in _LIFETIME_CHOICES:
+    if days not in _EXPIRY_LABELS_BY_DAYS:
         return _render_token_list({"days": "Choose when it expires."})
     lifetime = timedelta(days=int(days)) if days.isdecimal() else None
     try:
-        with ctx.audited_action("token.create") as (conn, actor):
-            _check_token_limit(conn)
+        with ctx.audited_transaction("token.create") as (conn, actor):
+            _check_tenant_token_count(conn)
             token, secret = accounts.create_token(
                 conn, name, role=CUSTOMER_ROLE, life=lifetime, tenant=g.actor.tenant, actor=actor
             )
@@ -68,14 +68,14 @@ def create() -> Response:
 def revoke(token_id: str) -> BaseResponse:
     """Revoke one of the customer's tokens immediately."""
     id_ = parse_path_id(token_id, "token")
-    with ctx.audited_action("token.revoke", id_) as (conn, actor):
+    with ctx.audited_transaction("token.revoke", id_) as (conn, actor):
         if all(token.id != id_ for token in _active_customer_tokens(conn)):
             raise NotFoundError(f"There is no token {id_} to revoke.")
         accounts.revoke_token(conn, id_, actor=actor)
     return redirect_after_post(url_for(".index"))
 
 
-def _check_token_limit(conn: Connection[Any]) -> None:
+def _check_tenant_token_count(conn: Connection[Any]) -> None:
     if len(_active_customer_tokens(conn)) >= MAX_TOKENS_PER_TENANT:
         raise InvalidInputError(
             "name", f"You can have {MAX_TOKENS_PER_TENANT} tokens. Revoke one first."
@@ -96,8 +96,8 @@ def _render_token_list(faults: Mapping[str, str] | None = None) -> Response:
     return render_page_or_fragment(
         "settings/own_tokens.html",
         status=422 if faults else 200,
-        tokens=_active_customer_tokens(request_connection()),
-        lives=_LIFETIME_CHOICES,
+        tokens=_active_customer_tokens(current_request_connection()),
+        lives=_EXPIRY_LABELS_BY_DAYS,
         given=request.form,
         faults=faults or {},
     )

@@ -10,7 +10,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import (
     is_htmx_fragment_request,
     redirect_after_post,
@@ -35,8 +35,8 @@ _PRACTICE_SUBSCRIPTION_CONFIG: Final = {
 @requires_role("admin")
 def subscribe() -> BaseResponse:
     """Subscribe the practice receiver if necessary, and redirect to the publishing form."""
-    fields = _PRACTICE_SUBSCRIPTION_CONFIG | {"url": practice.receiver_url(_receiver_port())}
-    ops.subscriptions.add(ctx, fields, if_exists="keep")
+    fields = _PRACTICE_SUBSCRIPTION_CONFIG | {"url": practice.receiver_url(_practice_port_or_404())}
+    ops.subscriptions.create_subscription(ctx, fields, if_exists="keep")
     return _redirect_to_publish_form()
 
 
@@ -44,7 +44,7 @@ def subscribe() -> BaseResponse:
 @requires_role("operator")
 def set_status() -> BaseResponse:
     """Set the HTTP status that the practice receiver returns from now on."""
-    port = _receiver_port()
+    port = _practice_port_or_404()
     statuses = {str(status): status for status in practice.OUTCOME_BY_HTTP_STATUS}
     status = statuses.get(request.form.get("status", ""))
     if status is None:
@@ -55,8 +55,8 @@ def set_status() -> BaseResponse:
     return _redirect_to_publish_form()
 
 
-def _receiver_port() -> int:
-    return runtime().settings.practice_port or abort(404)
+def _practice_port_or_404() -> int:
+    return process_services().settings.practice_port or abort(404)
 
 
 def _redirect_to_publish_form() -> BaseResponse:

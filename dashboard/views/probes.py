@@ -15,13 +15,13 @@ from sqlalchemy import func, select
 
 from fencepost import operations as ops
 from fencepost.dashboard.access import disclosure
-from fencepost.dashboard.auth import public, requires_role
+from fencepost.dashboard.auth import requires_no_login, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection, translating_db_errors
+from fencepost.dashboard.db.database import current_request_connection, translating_db_errors
 from fencepost.dashboard.db.models import Delivery, db, delivery_state_in
 from fencepost.dashboard.db.pools import current_node
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.reasons import REASON_BY_CODE, reason_for_code
 from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
@@ -97,19 +97,19 @@ class Unready(TypedDict):
 
 
 @blueprint.get("/healthz")
-@public
+@requires_no_login
 def healthz() -> ProbeResult:
     """Check that the process is running."""
     return {"status": "ok"}
 
 
 @blueprint.get("/readyz")
-@public
+@requires_no_login
 def readyz() -> ProbeResult | tuple[Unready, Literal[503]]:
     """Check that the database is reachable and has the required schema."""
     try:
         with translating_db_errors():
-            fleet.run_with_failover(lambda: check_schema_compatible(request_connection()))
+            fleet.run_with_failover(lambda: check_schema_compatible(current_request_connection()))
     except FencepostError as error:
         return {"status": "unavailable", "reason": disclosure.disclosable_error_message(error)}, 503
     return {"status": "ok"}
@@ -134,16 +134,16 @@ class MetricsCollector(Collector):
             yield _merge_node_samples(of_each_node)
         yield _certificate_expiry_gauge()
         yield from _subscription_health_gauges(
-            ops.health.drop_inactive_subscriptions(
+            ops.health.omit_paused_and_removed(
                 ctx, diagnoses.merge_health_surveys([each.survey for each in scrapes])
             )
         )
         yield _latency_percentile_gauge(DeliveryMetrics.sum_of(each.lately for each in scrapes))
         yield _make_gauge(
-            "live_streams", "Open streams of this process.", runtime().hub.stream_count
+            "live_streams", "Open streams of this process.", process_services().hub.stream_count
         )
-        if fleet.fleet():
-            yield from _node_gauges(scrapes)
+        if fleet.fleet_nodes():
+            yield from _fleet_node_health_gauges(scrapes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +160,7 @@ class _NodeScrapeResult:
 
 def _read_node_metrics() -> _NodeScrapeResult:
     """Read the current node's metrics, labelled by node so that no counter drops in an outage."""
-    conn = request_connection()
+    conn = current_request_connection()
     node = current_node()
     totals = read_all_time_counters(conn)
     node_metrics: list[Metric] = [
@@ -180,7 +180,7 @@ def _read_node_metrics() -> _NodeScrapeResult:
             each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
             for each in metric.samples
         ]
-    slots = nodes.read_replication_slots(conn, fleet.fleet()) if node.is_owner else {}
+    slots = nodes.read_replication_slots(conn, fleet.fleet_nodes()) if node.is_owner else {}
     return _NodeScrapeResult(
         node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey
     )
@@ -191,11 +191,11 @@ def _merge_node_samples(families: Sequence[Metric]) -> Metric:
     return families[0]
 
 
-def _node_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[Metric]:
+def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[Metric]:
     statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
     slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
     values: dict[str, dict[str, float | None]] = {
-        "node_up": {node.name: node.name in statuses for node in fleet.fleet()},
+        "node_up": {node.name: node.name in statuses for node in fleet.fleet_nodes()},
         "node_copy_age_seconds": {name: each.mark_age for name, each in statuses.items()},
         "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
         "node_slot_lost": {name: each.state in {"lost", "missing"} for name, each in slots.items()},
@@ -213,7 +213,7 @@ def _source_gauges() -> Iterator[Metric]:
         name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
         for name, description in SOURCE_GAUGE_HELP_TEXTS.items()
     }
-    for source in list_sources(request_connection()):
+    for source in list_sources(current_request_connection()):
         values = {
             "source_up": source.state not in {SourceState.FAILING, SourceState.UNREAD},
             "source_paused": source.state is SourceState.PAUSED,
@@ -232,7 +232,7 @@ def _make_gauge(name: str, description: str, value: float) -> GaugeMetricFamily:
 
 
 def _backlog_and_worker_gauges() -> Iterator[Metric]:
-    conn = request_connection()
+    conn = current_request_connection()
     now = g.now
     counts = backlog.count_or_estimate_backlog(conn)
     states = GaugeMetricFamily(
@@ -281,11 +281,11 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
 
 def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:
     """Count subscriptions by health across all nodes, since one can have deliveries on several."""
-    totals = diagnoses.count_subscriptions(request_connection())
+    totals = diagnoses.count_total_and_paused(current_request_connection())
     counts = survey.counts_by_health_and_reason()
-    healths = {health: counts.pop(health, 0) for health in incidents.Health}
-    healths[incidents.Health.PAUSED] = totals.paused + totals.tenant_paused
-    healths[incidents.Health.HEALTHY] = max(0, totals.total - sum(healths.values()))
+    healths = {health: counts.pop(health, 0) for health in incidents.HealthStatus}
+    healths[incidents.HealthStatus.PAUSED] = totals.paused + totals.tenant_paused
+    healths[incidents.HealthStatus.HEALTHY] = max(0, totals.total - sum(healths.values()))
     counts.update(paused=totals.paused, tenant_paused=totals.tenant_paused)
     family = GaugeMetricFamily(
         "fencepost_subscriptions", "Subscriptions by health.", labels=["health"]
@@ -309,14 +309,14 @@ def _certificate_expiry_gauge() -> Metric:
         "Client certificates that expire within so many days, or have expired.",
         labels=["days"],
     )
-    for days, count in notices.count_expiring_certs(request_connection()).items():
+    for days, count in notices.count_expiring_certs(current_request_connection()).items():
         certificates.add_metric([str(days)], count)
     return certificates
 
 
 def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
-    count, as_of = backlog.count_dead_letters(request_connection())
+    count, as_of = backlog.count_dead_letters(current_request_connection())
     if as_of is None and count > backlog.DLQ_SIZE_CACHE_THRESHOLD:
         query = select(func.count()).where(
             delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)

@@ -17,19 +17,19 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, db
-from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import bulk_pages, names, window
 from fencepost.dashboard.ui.filters import read_delivery_filter
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
 from fencepost.dashboard.ui.layout import NavigationBarData
-from fencepost.dashboard.ui.names import subscription_names
+from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import format_estimated_duration
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
 from fencepost.errors import InvalidInputError
-from fencepost.health.incidents import Health
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.lists import read_database_time
@@ -38,7 +38,7 @@ from fencepost.store.sending import bulk
 blueprint = Blueprint("replays", __name__)
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 8
-_CURSOR_NAMESPACE: Final = "replays"
+_PAGE_CURSOR_SCOPE: Final = "replays"
 _PORTAL_SKIP_REASON_LABELS: Final = {
     "discarded": "cancelled",
     "held": "being sent now",
@@ -54,23 +54,23 @@ _PORTAL_SKIP_REASON_LABELS: Final = {
 @requires_role("viewer")
 def index() -> Response:
     """List replays, newest first."""
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     page = ops.bulk.list_started_actions(
         ctx,
         Replay,
         after=cursors.decode(
-            request.args.get("after") or None, scope=_CURSOR_NAMESPACE, field="after"
+            request.args.get("after") or None, scope=_PAGE_CURSOR_SCOPE, field="after"
         ),
         before=cursors.decode(
-            request.args.get("before") or None, scope=_CURSOR_NAMESPACE, field="before"
+            request.args.get("before") or None, scope=_PAGE_CURSOR_SCOPE, field="before"
         ),
     )
     return render_page_or_fragment(
         "replays/list.html",
         rows=page.rows,
         words={row.id: bulk_pages.describe_covered_deliveries(row) for row in page.rows},
-        next=cursors.encode(page.next, scope=_CURSOR_NAMESPACE),
-        prev=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE),
+        next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
+        prev=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
     )
 
 
@@ -90,7 +90,7 @@ def new() -> BaseResponse:
         MultiDict({key: request.values.getlist(key) for key in ("sub", "tenant")})
     )
     scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
-    subscriptions = [get_subscription(request_connection(), each) for each in scope.sub]
+    subscriptions = [get_subscription(current_request_connection(), each) for each in scope.sub]
     return _ask_period_then_draft_replay(
         # ``until`` limits when a delivery was received, not when it failed, because retries
         # continue after an outage ends.
@@ -108,9 +108,9 @@ def new() -> BaseResponse:
 def backfill(subscription_id: str) -> BaseResponse:
     """Ask for a period, then draft a backfill of the events that a subscription missed in it."""
     sub = get_subscription(
-        request_connection(), names.parse_path_id(subscription_id, "subscription")
+        current_request_connection(), names.parse_path_id(subscription_id, "subscription")
     )
-    now = read_database_time(request_connection())
+    now = read_database_time(current_request_connection())
     return _ask_period_then_draft_replay(
         lambda since, until: ops.bulk.draft_backfill(
             ctx, sub.id, since, until or now, may_leave_out=True
@@ -128,7 +128,7 @@ def _ask_period_then_draft_replay(
     if request.method != "POST":
         return render_page_or_fragment("replays/new.html", scope=scope, **context)
     try:
-        since, until = _read_submitted_period(scope)
+        since, until = _read_submitted_time_range(scope)
     except InvalidInputError as error:
         faults = {error.field: str(error)}
         return render_page_or_fragment(
@@ -137,7 +137,7 @@ def _ask_period_then_draft_replay(
     return bulk_pages.redirect_to_draft(make_draft(since, until))
 
 
-def _read_submitted_period(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
+def _read_submitted_time_range(scope: DeliveryFilter) -> tuple[datetime, datetime | None]:
     """Read the From and To controls, or the plain fields that an expired draft's form submits."""
     form = request.form
     if "shown" in form:
@@ -148,7 +148,7 @@ def _read_submitted_period(scope: DeliveryFilter) -> tuple[datetime, datetime | 
         first = form.get("exact") or form.get("since", "")
         last = form.get("to", "")
     try:
-        since = bulk.parse_past_time(request_connection(), "from", first)
+        since = bulk.parse_past_time(current_request_connection(), "from", first)
     except InvalidInputError:
         raise InvalidInputError("from", "From must be a date and time in the past.") from None
     until = (
@@ -165,7 +165,7 @@ def _read_submitted_period(scope: DeliveryFilter) -> tuple[datetime, datetime | 
 @requires_role("viewer")
 def show(replay_id: str) -> Response:
     """Show a draft's confirmation form, or a replay's progress."""
-    return _render_replay(bulk_pages.find_bulk_action(Replay, replay_id))
+    return _render_replay_page(bulk_pages.find_bulk_action(Replay, replay_id))
 
 
 @blueprint.get("/_f/replays/<replay_id>/progress")
@@ -176,7 +176,7 @@ def progress(replay_id: str) -> Response:
     replay = bulk_pages.find_bulk_action(Replay, replay_id)
     failures = _read_first_replay_failures(replay)
     version = (replay, [(each.id, each.current_state, each.last_status) for each in failures])
-    context = _template_context(replay, failures)
+    context = _replay_progress_context(replay, failures)
     return render_block_or_304("replays/show.html", "progress", version=version, **context)
 
 
@@ -198,7 +198,7 @@ def estimate_of(replay_id: str) -> Response:
     try:
         text = describe_requeue_duration(
             parts.largest,
-            bulk.check_replay_rate(_parse_rate_per_second(request.args.get("rate", ""))),
+            bulk.validate_replay_rate(_parse_rate_per_second(request.args.get("rate", ""))),
         )
     except InvalidInputError:
         text = ""
@@ -210,7 +210,7 @@ def estimate_of(replay_id: str) -> Response:
 @requires_role("operator")
 def start(replay_id: str) -> BaseResponse:
     """Start a drafted replay."""
-    return bulk_pages.start_draft_from_form(Replay, replay_id, _start_replay, _render_replay)
+    return bulk_pages.start_draft_from_form(Replay, replay_id, _start_replay, _render_replay_page)
 
 
 @blueprint.get("/replays/<replay_id>/confirm/cancel")
@@ -260,27 +260,29 @@ def _start_replay(replay: Replay, conn: Connection[Any], **options: Any) -> Repl
     )
 
 
-def _render_replay(
+def _render_replay_page(
     replay: Replay, *, faults: Mapping[str, str] | None = None, status: int = 200
 ) -> Response:
     if replay.state != "DRAFT":
         return render_page_or_fragment(
             "replays/show.html",
             status=status,
-            **_template_context(replay, _read_first_replay_failures(replay)),
+            **_replay_progress_context(replay, _read_first_replay_failures(replay)),
         )
     parts = ops.bulk.summarize_replay_parts(ctx, replay)
     shown_parts = ops.bulk.list_replay_parts(ctx, replay, limit=_MAX_SUBSCRIPTIONS_SHOWN)
-    names = subscription_names({part.subscription_id for part in shown_parts}, with_tenants=True)
+    names = subscription_names_by_id(
+        {part.subscription_id for part in shown_parts}, with_tenants=True
+    )
     healths = ops.health.read_subscription_health(ctx, list(names))
 
-    def subscription_names_in_state(health: Health) -> list[str]:
+    def subscription_names_in_state(health: HealthStatus) -> list[str]:
         return sorted(names[id_] for id_, each in healths.items() if each.health is health)
 
     estimate = ""
     if not request.form.get("rate"):
         estimate = describe_requeue_duration(parts.largest, replay.rate_per_second)
-    return bulk_pages.render_confirmation_form(
+    return bulk_pages.render_draft_confirmation(
         replay,
         faults=faults,
         status=status,
@@ -288,8 +290,8 @@ def _render_replay(
         reasons=_describe_skip_reasons(replay.not_eligible),
         parts=shown_parts,
         part_names=names,
-        paused=subscription_names_in_state(Health.PAUSED),
-        failing=subscription_names_in_state(Health.FAILING),
+        paused=subscription_names_in_state(HealthStatus.PAUSED),
+        failing=subscription_names_in_state(HealthStatus.FAILING),
         part_count=round(parts.count),
         estimate=estimate,
     )
@@ -314,7 +316,7 @@ def _describe_skip_reasons(not_eligible: Mapping[str, int]) -> str:
     )
 
 
-def _template_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
+def _replay_progress_context(replay: Replay, failures: Sequence[Delivery]) -> Mapping[str, object]:
     return {
         "replay": replay,
         "is_backfill": bulk.MISSED_SINCE_FILTER_KEY in replay.filter,

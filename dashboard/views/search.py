@@ -12,8 +12,8 @@ from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
@@ -24,7 +24,7 @@ from fencepost.store.history.deliveries import (
     NAME_SEARCH_SCAN_LIMIT,
     SearchHit,
     merge_search_results,
-    search_with_substrings,
+    search_exact_then_substring,
 )
 
 blueprint = Blueprint("search", __name__)
@@ -46,12 +46,12 @@ def index() -> BaseResponse:
     """List the results. If a complete search has exactly one result, redirect to it."""
     text = request.args.get("q", "").strip()[:_MAX_SEARCH_TEXT_LENGTH]
     start = parse_path_id(request.args["start"], "event") if request.args.get("start") else None
-    keyring = runtime().keyring
+    keyring = process_services().keyring
     is_bound = bool(g.actor.tenant)
     results = merge_search_results(
         fleet.run_on_each_node(
-            lambda: search_with_substrings(
-                request_connection(), text, keyring=keyring, is_bound=is_bound, start=start
+            lambda: search_exact_then_substring(
+                current_request_connection(), text, keyring=keyring, is_bound=is_bound, start=start
             )
         )
     )

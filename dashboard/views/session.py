@@ -22,27 +22,31 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import normalize_user_name
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import tabs
-from fencepost.dashboard.auth import also_in_portal, public
+from fencepost.dashboard.auth import also_in_portal, requires_no_login
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection, transaction
+from fencepost.dashboard.db.database import current_request_connection, request_transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import (
-    cookie_options,
     is_in_iframe,
     is_portal_request,
+    login_cookie_attributes,
     portal_root_path,
-    runtime,
+    process_services,
 )
 from fencepost.dashboard.security import csrf_failure_response
 from fencepost.dashboard.ui import layout
-from fencepost.dashboard.ui.errors import error_page, portal_logged_out_page, safe_redirect_path
+from fencepost.dashboard.ui.errors import (
+    error_page_response,
+    portal_logged_out_page,
+    safe_redirect_path,
+)
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NodeUnreachableError
 from fencepost.models import User
 from fencepost.settings import Settings
 from fencepost.store.access import accounts, logins
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 
 if TYPE_CHECKING:
     from fencepost.access.oidc import AuthenticatedUser
@@ -61,28 +65,28 @@ _MAX_CLAIM_VALUES_LOGGED: Final = 20
 
 
 @blueprint.get("/login")
-@public
+@requires_no_login
 @also_in_portal
 def login() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
     if auth.actor_from_session() is not None:
-        return redirect(_url_after_login(auth.session_cookie()), 303)
+        return redirect(_url_after_login(auth.read_session_cookie()), 303)
     return portal_logged_out_page("out") if is_portal_request() else _render_login_form()
 
 
 @blueprint.post("/login")
-@public
+@requires_no_login
 def log_in() -> BaseResponse:
     """Log in. An unknown name gets the same response and timing as a wrong password."""
-    fleet.use_owner_node()
+    fleet.pin_request_to_owner()
     name = request.form.get("name", "")
     password = request.form.get("password", "")
     result = logins.log_in(
-        transaction,
+        request_transaction,
         name,
         password,
         client=auth.client_address_and_agent(),
-        device=auth.read_known_device(),
+        device=auth.read_known_device_cookie(),
     )
     if result.wait_seconds:
         response = _render_login_form(
@@ -108,14 +112,14 @@ def renew_form(error: CSRFError) -> BaseResponse:
 
 
 @blueprint.get("/login/sso")
-@public
+@requires_no_login
 def start_sso() -> BaseResponse:
     """Redirect to the OpenID provider. This is a GET, as the CSP keeps forms on this site."""
     settings = _sso_settings()
     next_url = _url_after_login()
     if auth.actor_from_session() is not None:
         return redirect(next_url, 303)
-    fleet.use_owner_node()
+    fleet.pin_request_to_owner()
     from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     try:
@@ -131,14 +135,14 @@ def start_sso() -> BaseResponse:
 
 
 @blueprint.get("/login/sso/callback")
-@public
+@requires_no_login
 def finish_sso() -> BaseResponse:
     """Log in the person whom the provider sent back, if this browser began that login."""
     settings = _sso_settings()
     pending = auth.pending_sso_logins()
     state = request.args.get("state", "")
     if state in pending:
-        fleet.use_owner_node()
+        fleet.pin_request_to_owner()
         response = _redeem_sso_code(settings, state, *pending.pop(state))
         auth.store_pending_sso_logins(response, pending)
         return response
@@ -150,7 +154,7 @@ def finish_sso() -> BaseResponse:
 
 
 @blueprint.get("/login/<token>")
-@public
+@requires_no_login
 @also_in_portal
 def link(token: str) -> BaseResponse:
     """Show a one-time link's confirmation page, so that link previews do not use it up.
@@ -159,8 +163,8 @@ def link(token: str) -> BaseResponse:
     """
     if not is_portal_request():
         return make_response(render_template("session/link.html"))
-    if not logins.is_portal_link_usable(request_connection(), token):
-        return _unusable_link_response(token)
+    if not logins.is_portal_link_usable(current_request_connection(), token):
+        return _respond_to_bad_portal_link(token)
     response = portal_logged_out_page("ready")
     if is_in_iframe():
         auth.set_probe_cookie(response)
@@ -168,14 +172,14 @@ def link(token: str) -> BaseResponse:
 
 
 @blueprint.post("/login/<token>")
-@public
+@requires_no_login
 @also_in_portal
 def use_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
-    fleet.use_owner_node()
+    fleet.pin_request_to_owner()
     if is_portal_request():
         return _log_in_to_portal(token)
-    with transaction() as conn:
+    with request_transaction() as conn:
         result = logins.redeem_login_link(conn, token, client=auth.client_address_and_agent())
     if result.user is None or result.session is None:
         fault = (
@@ -187,17 +191,17 @@ def use_link(token: str) -> BaseResponse:
 
 
 @blueprint.post("/logout")
-@public
+@requires_no_login
 @also_in_portal
 def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login"), 303))
     try:
-        fleet.use_owner_node()
-        with fleet.on_node(current_node()):
+        fleet.pin_request_to_owner()
+        with fleet.using_node(current_node()):
             auth.end_session()
     except NodeUnreachableError as error:
-        response = error_page(
+        response = error_page_response(
             503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
         )
     else:
@@ -221,7 +225,7 @@ def _render_login_form(
     sso_fault: str | None = None,
     next_url: str | None = None,
 ) -> Response:
-    settings = runtime().settings
+    settings = process_services().settings
     page = render_template(
         "session/login.html",
         fault=fault,
@@ -241,9 +245,9 @@ def _log_in_and_redirect(user: User, session: str) -> Response:
 
 
 def _sso_settings() -> Settings:
-    if not runtime().settings.oidc_issuer:
+    if not process_services().settings.oidc_issuer:
         raise NotFound("Single sign-on is not set up.")
-    return runtime().settings
+    return process_services().settings
 
 
 def _redeem_sso_code(
@@ -255,7 +259,7 @@ def _redeem_sso_code(
         reason = ": ".join(filter(None, map(request.args.get, ("error", "error_description"))))
         reason = escape_and_truncate(reason or "no code", limit=300)
         return _render_sso_failure(f"it did not log you in ({reason})", next_url, 403)
-    attempt = oidc.PendingLogin(state, nonce, verifier)
+    attempt = oidc.PendingLoginSecrets(state, nonce, verifier)
     try:
         identity = oidc.finish_login(
             settings, url_for(".finish_sso", _external=True), attempt, code
@@ -269,7 +273,7 @@ def _redeem_sso_code(
 
 
 def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response:
-    with transaction() as conn:
+    with request_transaction() as conn:
         user = accounts.sync_sso_user(
             conn,
             issuer=identity.issuer,
@@ -295,7 +299,7 @@ def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response
         target,
         f"{name} {reason}",
         subject=identity.subject,
-        claim=runtime().settings.oidc_role_claim,
+        claim=process_services().settings.oidc_role_claim,
         values=[
             escape_and_truncate(value, limit=200)
             for value in identity.values[:_MAX_CLAIM_VALUES_LOGGED]
@@ -307,8 +311,8 @@ def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response
 
 def _audit_refused_sso_login(actor: str, target: str, reason: str, **details: object) -> None:
     params = {"by": "sso", "denied": reason, **details}
-    with transaction() as conn:
-        log_action(
+    with request_transaction() as conn:
+        write_audit_entry(
             conn, actor=actor, action="user.login", target=target, params=params, outcome="denied"
         )
 
@@ -320,10 +324,10 @@ def _render_sso_failure(reason: str, next_url: str, status: int = 503) -> Respon
 
 
 def _log_in_to_portal(token: str) -> BaseResponse:
-    with transaction() as conn:
+    with request_transaction() as conn:
         result = logins.redeem_portal_link(conn, token)
     if result.session is None:
-        return _unusable_link_response(token)
+        return _respond_to_bad_portal_link(token)
     url = _url_after_login(result.session)
     response = make_response(redirect(url, 303))
     # A script that logs in gets JSON instead of the redirect, because it navigates by itself.
@@ -333,19 +337,19 @@ def _log_in_to_portal(token: str) -> BaseResponse:
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
     auth.begin_session(response, result.session, result.tenant, result.role)
     if result.return_url:
-        auth.remember_return_url(response, result.session, result.return_url)
+        auth.set_portal_return_cookie(response, result.session, result.return_url)
     if "theme" in request.args:
         response.set_cookie(
             layout.preference_cookie_name("theme"),
             layout.current_preferences()["theme"],
-            **cookie_options(),
+            **login_cookie_attributes(),
         )
     return response
 
 
-def _unusable_link_response(token: str) -> BaseResponse:
+def _respond_to_bad_portal_link(token: str) -> BaseResponse:
     """Respond to an unusable portal link. If this browser has used it, redirect to its session."""
     actor = auth.actor_from_session()
     if actor and actor.guest and actor.guest.link_hash == logins.hash_session_token(token):
-        return redirect(_url_after_login(auth.session_cookie()), 303)
+        return redirect(_url_after_login(auth.read_session_cookie()), 303)
     return portal_logged_out_page("gone", 410, current=actor)

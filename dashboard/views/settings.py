@@ -12,11 +12,11 @@ from fencepost.dashboard import auth
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection, transaction
+from fencepost.dashboard.db.database import current_request_connection, request_transaction
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
-from fencepost.dashboard.ui.revealing import list_encryption_key_ids, list_kms_errors
+from fencepost.dashboard.ui.revealing import kms_errors_by_setting, list_encryption_key_ids
 from fencepost.errors import InvalidInputError
 from fencepost.store.access import accounts, logins
 from fencepost.store.access.logins import list_sessions
@@ -36,7 +36,7 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
     sessions = []
     if g.actor.kind == "user":
         sessions = list_sessions(
-            request_connection(), g.actor.id, current=auth.session_token_hash()
+            current_request_connection(), g.actor.id, current=auth.session_token_hash()
         )
     return render_page_or_fragment(
         "settings/index.html",
@@ -46,7 +46,7 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
         needs_password=not any(one.is_current and one.by_link for one in sessions),
         faults=faults or {},
         keys=list_encryption_key_ids(),
-        troubles=list_kms_errors(),
+        troubles=kms_errors_by_setting(),
     )
 
 
@@ -76,8 +76,8 @@ def change_password() -> BaseResponse:
 
     The current password is required unless this session came from a one-time link.
     """
-    fleet.use_owner_node()
-    with transaction() as conn:
+    fleet.pin_request_to_owner()
+    with request_transaction() as conn:
         sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_token_hash())
     if not any(one.is_current and one.by_link for one in sessions):
         fault = _check_current_password(request.form.get("current", ""))
@@ -87,7 +87,7 @@ def change_password() -> BaseResponse:
         password_hash = hash_password(request.form.get("password", ""))
     except InvalidInputError as error:
         return render_settings_page(faults={error.field: str(error)}, status=422)
-    with transaction() as conn:
+    with request_transaction() as conn:
         accounts.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
         session = logins.open_session(conn, g.actor.id, client=auth.client_address_and_agent())
     response = redirect_after_post(url_for("settings.index", saved=1))
@@ -100,13 +100,15 @@ def change_password() -> BaseResponse:
 @requires_role("viewer")
 def end_sessions() -> BaseResponse:
     """End one of the user's sessions, or all except the current one."""
-    fleet.use_owner_node()
-    with transaction() as conn:
+    fleet.pin_request_to_owner()
+    with request_transaction() as conn:
         if session_id_text := request.form.get("session_id"):
             session_id = parse_path_id(session_id_text, "session")
             logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
         else:
-            logins.end_sessions(conn, g.actor.id, actor=str(g.actor), but=auth.session_token_hash())
+            logins.end_user_sessions(
+                conn, g.actor.id, actor=str(g.actor), but=auth.session_token_hash()
+            )
     ctx.propagate_edits()
     return redirect_after_post(url_for("settings.index", saved=1))
 
@@ -115,11 +117,11 @@ def _check_current_password(password: str) -> str | None:
     """Verify the current password. Return an error message if that fails."""
     name = g.actor.name
     result = logins.check_name_and_password(
-        transaction,
+        request_transaction,
         name,
         password,
         client=auth.client_address_and_agent(),
-        device=auth.read_known_device(),
+        device=auth.read_known_device_cookie(),
     )
     if result.wait_seconds:
         return f"Too many attempts. Wait {result.wait_seconds} s, then try again."

@@ -31,7 +31,7 @@ _MAX_REFUSED_ROWS_SHOWN: Final = 100
 @requires_role("viewer")
 def index() -> Response:
     """List the sources."""
-    return render_page_or_fragment("sources/list.html", sources=ops.sources.list_all(ctx))
+    return render_page_or_fragment("sources/list.html", sources=ops.sources.list_all_sources(ctx))
 
 
 @blueprint.get("/_f/sources")
@@ -39,7 +39,7 @@ def index() -> Response:
 @coalesce_identical_requests
 def table() -> Response:
     """Refresh the list of sources."""
-    sources = ops.sources.list_all(ctx)
+    sources = ops.sources.list_all_sources(ctx)
     return render_block_or_304("sources/list.html", "table", version=sources, sources=sources)
 
 
@@ -47,7 +47,7 @@ def table() -> Response:
 @requires_role("viewer")
 def show(name: str) -> Response:
     """Show a source and its refused rows."""
-    return render_page_or_fragment("sources/show.html", **_read_page_context(name))
+    return render_page_or_fragment("sources/show.html", **_read_source_page_context(name))
 
 
 @blueprint.get("/_f/sources/<name>")
@@ -55,14 +55,14 @@ def show(name: str) -> Response:
 @coalesce_identical_requests
 def region(name: str) -> Response:
     """Refresh a source's page."""
-    context = _read_page_context(name)
+    context = _read_source_page_context(name)
     version = (context, str(g.actor.role))
     return render_block_or_304("sources/show.html", "source", version=version, **context)
 
 
-def _read_page_context(name: str) -> dict[str, Any]:
+def _read_source_page_context(name: str) -> dict[str, Any]:
     return {
-        "source": ops.sources.get(ctx, name),
+        "source": ops.sources.get_source_by_name(ctx, name),
         "refusals": ops.sources.list_refused_rows(ctx, name, limit=_MAX_REFUSED_ROWS_SHOWN).rows,
     }
 
@@ -71,7 +71,7 @@ def _read_page_context(name: str) -> dict[str, Any]:
 @requires_role("admin")
 def set_paused(name: str, verb: str) -> BaseResponse:
     """Pause or resume a source."""
-    ops.sources.set_paused(ctx, name, is_paused=verb == "pause")
+    ops.sources.pause_or_resume_source(ctx, name, is_paused=verb == "pause")
     return redirect_after_post(url_for(".show", name=name))
 
 
@@ -79,7 +79,7 @@ def set_paused(name: str, verb: str) -> BaseResponse:
 @requires_role("operator")
 def confirm_discard(name: str) -> Response:
     """Ask for confirmation before discarding one refused row, or all current ones."""
-    source = ops.sources.get(ctx, name)
+    source = ops.sources.get_source_by_name(ctx, name)
     row = request.args.get("row")
     return render_page_or_fragment(
         "sources/discard.html",

@@ -15,8 +15,8 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
-from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
 from fencepost.dashboard.ui.exchange import prepare_body_for_display
@@ -27,7 +27,7 @@ from fencepost.deliveries.retry import RETRY_PRESETS
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
 from fencepost.store.configuration import subscriptions
-from fencepost.store.history.event_log import EventFilter
+from fencepost.store.history.event_log import EventListFilter
 from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
@@ -43,7 +43,7 @@ _DEFAULT_SECRET_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.tot
 @also_in_portal
 def confirm(subscription_id: str, name: str) -> Response:
     """Ask for confirmation of an action on a subscription."""
-    return _render_confirmation(parse_path_id(subscription_id, "subscription"), name)
+    return _render_action_confirmation(parse_path_id(subscription_id, "subscription"), name)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume):name>")
@@ -61,11 +61,11 @@ def act(subscription_id: str, name: str) -> BaseResponse:
             stop = (
                 subscriptions.turn_off_subscription if is_off else subscriptions.pause_subscription
             )
-            with ctx.audited_action("subscription.pause", id_) as (conn, actor):
+            with ctx.audited_transaction("subscription.pause", id_) as (conn, actor):
                 stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
     except InvalidInputError as error:
         action_name = "turn-off" if is_off else name
-        return _render_confirmation(id_, action_name, fault=error)
+        return _render_action_confirmation(id_, action_name, fault=error)
     return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
@@ -80,7 +80,7 @@ def send_test(subscription_id: str) -> BaseResponse:
             ctx, id_, request.form.get("event_type") or None
         )
     except InvalidInputError as error:
-        return _render_confirmation(id_, "test", fault=error)
+        return _render_action_confirmation(id_, "test", fault=error)
     return redirect_after_post(url_for(".test_result", subscription_id=id_, event_id=event_id))
 
 
@@ -90,15 +90,15 @@ def send_test(subscription_id: str) -> BaseResponse:
 def reveal(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action("subscription.reveal_secret", id_) as (conn, actor):
-        subscription, secret = subscriptions.reveal_secret(
-            conn, runtime().endpoint_keyring, id_, actor=actor
+    with ctx.audited_transaction("subscription.reveal_secret", id_) as (conn, actor):
+        subscription, secret = subscriptions.reveal_verification_key(
+            conn, process_services().endpoint_keyring, id_, actor=actor
         )
     return render_page_or_fragment(
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
-        stops_at=subscriptions.read_old_secrets_expiry(request_connection(), id_),
+        stops_at=subscriptions.read_old_secrets_expiry(current_request_connection(), id_),
     )
 
 
@@ -111,20 +111,20 @@ def rotate(subscription_id: str) -> Response:
     seconds = request.form.get("overlap_seconds", _DEFAULT_SECRET_OVERLAP_SECONDS)
     if seconds not in _SECRET_OVERLAP_CHOICES:
         fault = InvalidInputError("overlap_seconds", "Choose when the old secret stops.")
-        return _render_confirmation(id_, "rotate-secret", fault=fault)
+        return _render_action_confirmation(id_, "rotate-secret", fault=fault)
     typed_secret = request.form.get("secret", "").strip() or None
     try:
-        subscription, secret = ops.subscriptions.rotate_secret(
+        subscription, secret = ops.subscriptions.rotate_signing_secret(
             ctx, id_, timedelta(seconds=int(seconds)), secret=typed_secret
         )
     except InvalidInputError as error:
-        return _render_confirmation(id_, "rotate-secret", fault=error)
+        return _render_action_confirmation(id_, "rotate-secret", fault=error)
     return render_page_or_fragment(
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
         stops=_SECRET_OVERLAP_CHOICES[seconds],
-        stops_at=subscriptions.read_old_secrets_expiry(request_connection(), id_),
+        stops_at=subscriptions.read_old_secrets_expiry(current_request_connection(), id_),
     )
 
 
@@ -134,7 +134,7 @@ def rotate(subscription_id: str) -> Response:
 def administer(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_action(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
+    with ctx.audited_transaction(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "remove":
             subscriptions.remove_subscription(conn, id_, actor=actor)
         else:
@@ -142,16 +142,16 @@ def administer(subscription_id: str, name: str) -> BaseResponse:
     return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
-def _render_confirmation(
+def _render_action_confirmation(
     id_: UUID, name: str, *, fault: InvalidInputError | None = None
 ) -> Response:
-    action = next((each for each in actions.SUBSCRIPTION_ACTIONS if each.name == name), None)
+    action = next((each for each in actions.SUBSCRIPTION_ACTION_BUTTONS if each.name == name), None)
     if action is None:
         abort(404)
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
-    subscription = subscriptions.get_subscription(request_connection(), id_)
-    current_backlog = ops.statistics.run_merged_query(
+    subscription = subscriptions.get_subscription(current_request_connection(), id_)
+    current_backlog = ops.statistics.query_nodes_and_merge(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
     waiting = None
@@ -181,7 +181,7 @@ def _render_confirmation(
 @also_in_portal
 def new() -> Response:
     """Show the form for a new subscription."""
-    return _render_form()
+    return _render_subscription_form()
 
 
 @blueprint.post("/subscriptions")
@@ -192,13 +192,13 @@ def add() -> Response:
     if "try" in request.form:
         return _preview_filter_and_transform(None)
     try:
-        subscription, secret = ops.subscriptions.add(
+        subscription, secret = ops.subscriptions.create_subscription(
             ctx, form.read_changed_fields(), review=_reject_unknown_types_once
         )
     except ops.subscriptions.DuplicateSubscriptionError as error:
-        return _render_form(fault=InvalidInputError("url", str(error)))
+        return _render_subscription_form(fault=InvalidInputError("url", str(error)))
     except InvalidInputError as error:
-        return _render_form(fault=error)
+        return _render_subscription_form(fault=error)
     return render_page_or_fragment(
         "subscriptions/secret.html",
         subscription=subscription,
@@ -214,9 +214,9 @@ def add() -> Response:
 def edit(subscription_id: str) -> Response:
     """Show the edit form."""
     subscription = subscriptions.get_subscription(
-        request_connection(), parse_path_id(subscription_id, "subscription")
+        current_request_connection(), parse_path_id(subscription_id, "subscription")
     )
-    return _render_form(subscription)
+    return _render_subscription_form(subscription)
 
 
 @blueprint.post("/subscriptions/<subscription_id>/update")
@@ -227,13 +227,17 @@ def change(subscription_id: str) -> BaseResponse:
     id_ = parse_path_id(subscription_id, "subscription")
     if "try" in request.form:
         return _preview_filter_and_transform(
-            subscriptions.get_subscription(request_connection(), id_)
+            subscriptions.get_subscription(current_request_connection(), id_)
         )
     try:
-        fields = form.read_changed_fields(subscriptions.get_subscription(request_connection(), id_))
-        ops.subscriptions.update(ctx, id_, fields, review=_reject_unknown_types_once)
+        fields = form.read_changed_fields(
+            subscriptions.get_subscription(current_request_connection(), id_)
+        )
+        ops.subscriptions.edit_subscription(ctx, id_, fields, review=_reject_unknown_types_once)
     except InvalidInputError as error:
-        return _render_form(subscriptions.get_subscription(request_connection(), id_), fault=error)
+        return _render_subscription_form(
+            subscriptions.get_subscription(current_request_connection(), id_), fault=error
+        )
     tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
@@ -244,7 +248,7 @@ def _reject_unknown_types_once(options: SubscriptionOptions, old: Subscription |
 
 def _preview_filter_and_transform(current: Subscription | None) -> Response:
     """Show the form again with its filter and transformation tried on past events, unsaved."""
-    submitted = form.read_submitted_text()
+    submitted = form.read_submitted_form_values()
     fields = {
         "event_types": picker.read_submitted_patterns().split(),
         "tenant": (current and current.tenant) or submitted.get("tenant") or None,
@@ -256,11 +260,11 @@ def _preview_filter_and_transform(current: Subscription | None) -> Response:
             ctx, fields | {"transform": form.read_chosen_transform(submitted)}
         )
     except InvalidInputError as error:
-        return _render_form(current, fault=error)
-    return _render_form(current, trials=trials)
+        return _render_subscription_form(current, fault=error)
+    return _render_subscription_form(current, trials=trials)
 
 
-def _render_form(
+def _render_subscription_form(
     current: Subscription | None = None,
     *,
     fault: InvalidInputError | None = None,
@@ -269,7 +273,7 @@ def _render_form(
     """Render the form with what was just submitted, or else with the saved values."""
     saved = form.saved_form_values(current) if current else {}
     if request.method == "POST":
-        values = form.read_submitted_text()
+        values = form.read_submitted_form_values()
     elif saved:
         values = saved
     else:
@@ -277,7 +281,7 @@ def _render_form(
     hashes = ""
     if current:
         hashes = stale_forms.original_value_hashes(form.values_for_stale_check(current, saved))
-    schemes: Sequence[str] = signing.SCHEMES
+    schemes: Sequence[str] = signing.SIGNATURE_SCHEMES
     if is_portal_request():
         schemes = ops.subscriptions.customer_signature_schemes(ctx, current)
     return render_page_or_fragment(
@@ -293,7 +297,7 @@ def _render_form(
         schemes=schemes,
         usual_scheme=ctx.settings.conventions.default_signature_scheme,
         presets=list(RETRY_PRESETS),
-        usual_deadline=runtime().settings.deadline_seconds,
+        usual_deadline=process_services().settings.deadline_seconds,
         trials=trials,
         sample=_find_sample_event(values.get("event_types", "").split()),
         read_content=prepare_body_for_display,
@@ -305,8 +309,8 @@ def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     if not is_portal_request():
         return None
     all_patterns = [*request.form.getlist("picked"), *patterns] or ["*"]
-    for entry in ops.event_log.list_page(
-        ctx, EventFilter(), limit=_MAX_EVENTS_SCANNED_FOR_SAMPLE
+    for entry in ops.event_log.list_event_page(
+        ctx, EventListFilter(), limit=_MAX_EVENTS_SCANNED_FOR_SAMPLE
     ).rows:
         event = entry.event
         is_real = event.only_subscription_id is None and not event.erased_at

@@ -19,10 +19,10 @@ from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodChar
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription as SubscriptionRow
 from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
-from fencepost.dashboard.runtime import is_portal_request, runtime
+from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.event_log import LOG_PREVIEW_ROWS, load_log_template_context
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
@@ -39,14 +39,14 @@ from fencepost.dashboard.ui.names import (
     read_enum_query_param,
     select_subscription_ids,
 )
-from fencepost.dashboard.ui.periods import Period, read_period
+from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.revealing import (
     describe_last_attempt,
+    endpoint_url_if_admin,
     read_failure_hint,
-    read_last_failure,
+    read_last_subscription_failure,
     read_response_if_permitted,
-    unmasked_url,
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import customer_wording, filters
@@ -55,8 +55,8 @@ from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
-from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions
-from fencepost.health.incidents import Health
+from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Subscription
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
@@ -65,27 +65,29 @@ from fencepost.stats.figures import (
     Percentiles,
 )
 from fencepost.store.configuration import subscriptions
-from fencepost.store.configuration.subscriptions import has_old_secrets
+from fencepost.store.configuration.subscriptions import has_valid_old_secrets
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
-from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
+    read_metrics_by_subscription,
     read_rollup_checksum,
-    read_subscription_figures,
 )
 from fencepost.store.statistics.trends import read_backlog_trend
 
 blueprint = Blueprint("subscriptions", __name__)
 
-_CURSOR_NAMESPACE: Final = "subscriptions"
+_PAGE_CURSOR_SCOPE: Final = "subscriptions"
 _DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"
 DETAIL_PAGE_TABS: Final = ("activity", "deliveries", "settings")
-_MAX_TABLE_ROWS: Final = 100  # subscriptions listed in the sort orders that are not paged
+_MAX_UNPAGED_SUBSCRIPTIONS: Final = (
+    100  # subscriptions listed in the sort orders that are not paged
+)
 SORT_ORDERS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
@@ -135,7 +137,7 @@ def show(subscription_id: str) -> Response:
     context = (
         page_context
         | read_health_and_backlog_context(id_)
-        | read_tab_context(id_, period, page_context["tab"])
+        | read_detail_tab_context(id_, period, page_context["tab"])
     )
     return render_list_and_push_url(
         _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=PeriodCharts(period), **context
@@ -164,8 +166,10 @@ def charts_region(subscription_id: str) -> Response:
     page_context = _detail_page_context(subscription_id)
     id_ = page_context["id"]
     period = page_context["period"]
-    subscription = subscriptions.get_subscription(request_connection(), id_, with_removed=True)
-    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add(
+    subscription = subscriptions.get_subscription(
+        current_request_connection(), id_, with_removed=True
+    )
+    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
         read_rollup_checksum, period.step_aligned_window, id_, tenant=period.effective_tenant
     )()
     charts = PeriodCharts(period)
@@ -192,7 +196,9 @@ def charts_region(subscription_id: str) -> Response:
 def lists_region(subscription_id: str) -> Response:
     """Refresh the responses, dead letters and newest deliveries."""
     page_context = _detail_page_context(subscription_id)
-    context = read_tab_context(page_context["id"], page_context["period"], page_context["tab"])
+    context = read_detail_tab_context(
+        page_context["id"], page_context["period"], page_context["tab"]
+    )
     newest = [(row.id, row.seq) for row in context.get("rows", ())]
     stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
     version = (
@@ -254,7 +260,7 @@ def _operator_list_context() -> dict[str, Any]:
     }  # fmt: skip
     if sort != NEWEST_FIRST_SORT:
         table = read_subscription_table(
-            period, sort=sort, state=state, name=name, limit=_MAX_TABLE_ROWS
+            period, sort=sort, state=state, name=name, limit=_MAX_UNPAGED_SUBSCRIPTIONS
         )
         return context | {"table": table}
     page, links = _paginate_subscriptions(period.tenant, list_url)
@@ -267,11 +273,11 @@ def _portal_list_context() -> dict[str, Any]:
     page, links = _paginate_subscriptions(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
     statuses = _fill_in_missing_health(
-        ops.statistics.run_merged_query(ctx, backlog.read_subscription_health, ids), ids
+        ops.statistics.query_nodes_and_merge(ctx, backlog.read_subscription_health, ids), ids
     )
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
-    backlogs = ops.statistics.run_merged_query(
+    backlogs = ops.statistics.query_nodes_and_merge(
         ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
     )
     is_paused = any(each.tenant_paused_at for each in statuses.values())
@@ -282,8 +288,8 @@ def _portal_list_context() -> dict[str, Any]:
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
         "paused_reason": is_paused
-        and get_tenant(request_connection(), g.actor.tenant).paused_reason,
-        "why_full": ops.subscriptions.endpoint_limit_message(ctx),
+        and get_tenant(current_request_connection(), g.actor.tenant).paused_reason,
+        "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }
 
 
@@ -294,28 +300,28 @@ def _fill_in_missing_health(
     missing = [id_ for id_ in ids if id_ not in healths]
     if not missing:
         return healths
-    return {**healths, **backlog.read_subscription_health(request_connection(), missing)}
+    return {**healths, **backlog.read_subscription_health(current_request_connection(), missing)}
 
 
 def _paginate_subscriptions(
     tenant: str | None, link: Callable[..., str]
 ) -> tuple[Page[Subscription], dict[str, Any]]:
     """Return the requested page, newest first, and the links to it and its neighbours."""
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
-        request_connection(),
-        after=cursors.decode(after, scope=_CURSOR_NAMESPACE, field="after"),
-        before=cursors.decode(before, scope=_CURSOR_NAMESPACE, field="before"),
+        current_request_connection(),
+        after=cursors.decode(after, scope=_PAGE_CURSOR_SCOPE, field="after"),
+        before=cursors.decode(before, scope=_PAGE_CURSOR_SCOPE, field="before"),
         tenant=tenant,
     )
     return page, {
         "here": link(after=after, before=before),
-        "next": link(after=cursors.encode(page.next, scope=_CURSOR_NAMESPACE))
+        "next": link(after=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE))
         if page.next
         else None,
-        "prev": link(before=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE))
+        "prev": link(before=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE))
         if page.prev
         else None,
     }
@@ -339,10 +345,10 @@ class SubscriptionTableRow:
     per_minute: float  # successful deliveries per minute
     total: Percentiles | None  # percentiles of the end-to-end delivery time
     standing: backlog.SubscriptionBacklog
-    failure: backlog.LastFailure | None  # the subscription's most recent failure
+    failure: backlog.SubscriptionLastFailure | None  # the subscription's most recent failure
     streak: backlog.FailureStreak
     away: str | None  # the name of its tenant's node, if that node is unreachable
-    diagnosis: Diagnosis | None = None
+    diagnosis: HealthDiagnosis | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,7 +366,7 @@ class SubscriptionTable:
 
 
 def read_subscription_table(
-    period: Period,
+    period: StatisticsPageParams,
     *,
     sort: str = "failing",
     state: str | None = None,
@@ -377,19 +383,19 @@ def read_subscription_table(
         survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
     worst = list(dict.fromkeys([*survey.ids_worst_first(), *then]))
     unexamined = 0
-    if state and state != Health.PAUSED:
-        worst = survey.ids_with_health(Health(state))
+    if state and state != HealthStatus.PAUSED:
+        worst = survey.ids_with_health(HealthStatus(state))
         unexamined = 0 if name else survey.estimates[state]
     query = _select_ids_by_list_filter(period, state, name, worst)
     if sort == "waiting":
         worst = [
             each.id
-            for each in ops.statistics.run_merged_query(
+            for each in ops.statistics.query_nodes_and_merge(
                 ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
             )
         ]
     # Keep only the ``limit`` worst subscriptions if no list filter can remove any of them.
-    if sort == "failing" and not name and state != Health.PAUSED:
+    if sort == "failing" and not name and state != HealthStatus.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
         candidate_ids, total = _candidate_ids_and_match_count(
@@ -397,14 +403,14 @@ def read_subscription_table(
         )
     else:
         candidate_ids, total = _candidate_ids_and_match_count(
-            query, _MAX_METRIC_SORT_CANDIDATES, worst[:_MAX_TABLE_ROWS]
+            query, _MAX_METRIC_SORT_CANDIDATES, worst[:_MAX_UNPAGED_SUBSCRIPTIONS]
         )
     ids = _sort_ids_by_metric(candidate_ids, sort, worst, period)[:limit]
     return SubscriptionTable(_read_table_rows(ids, period, survey), total + unexamined, sort)
 
 
 def _select_ids_by_list_filter(
-    period: Period, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
+    period: StatisticsPageParams, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
 ) -> Select[Any]:
     query = select_subscription_ids(period.effective_tenant)
     if name:
@@ -412,13 +418,13 @@ def _select_ids_by_list_filter(
     if period.sub is not None:
         query = query.where(SubscriptionRow.id == period.sub)
     if state == "paused":
-        query = query.where(_paused_sql_condition())
+        query = query.where(_is_paused_sql_condition())
     elif state:
         query = query.where(equals_any_id(SubscriptionRow.id, ids_in_state[: MAX_ROWS_COUNTED + 1]))
     return query
 
 
-def _paused_sql_condition() -> ColumnElement[bool]:
+def _is_paused_sql_condition() -> ColumnElement[bool]:
     """Return the condition that a subscription or its tenant is paused."""
     paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
     return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
@@ -437,7 +443,7 @@ def _candidate_ids_and_match_count(
 
 
 def _sort_ids_by_metric(
-    ids: Sequence[UUID], sort: str, worst: Sequence[UUID], period: Period
+    ids: Sequence[UUID], sort: str, worst: Sequence[UUID], period: StatisticsPageParams
 ) -> Sequence[UUID]:
     """Sort ids that are in name order by a metric: worst first, missing values last."""
     scores: Mapping[UUID, float | None]
@@ -445,9 +451,9 @@ def _sort_ids_by_metric(
         case "failing" | "waiting":
             scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
         case "retry_rate":
-            figures = ops.statistics.run_merged_query(
+            figures = ops.statistics.query_nodes_and_merge(
                 ctx,
-                read_subscription_figures,
+                read_metrics_by_subscription,
                 period.window,
                 ids,
                 of=NO_DURATIONS_OR_DLQ_REASONS,
@@ -455,9 +461,9 @@ def _sort_ids_by_metric(
             )
             scores = {id_: each.retry_rate for id_, each in figures.items()}
         case "p95":
-            figures = ops.statistics.run_merged_query(
+            figures = ops.statistics.query_nodes_and_merge(
                 ctx,
-                read_subscription_figures,
+                read_metrics_by_subscription,
                 period.window,
                 ids,
                 of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
@@ -469,7 +475,7 @@ def _sort_ids_by_metric(
             }
             scores = {id_: total.p95_ms for id_, total in totals.items() if total}
         case "dlq":
-            backlogs = ops.statistics.run_merged_query(
+            backlogs = ops.statistics.query_nodes_and_merge(
                 ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
             )
             scores = {id_: each.dead for id_, each in backlogs.items()}
@@ -484,20 +490,20 @@ def _sort_ids_by_metric(
 
 
 def _read_table_rows(
-    ids: Sequence[UUID], period: Period, survey: UnhealthySubscriptions | None
+    ids: Sequence[UUID], period: StatisticsPageParams, survey: UnhealthySubscriptions | None
 ) -> Sequence[SubscriptionTableRow]:
     reads = ops.statistics.QueryBatch(ctx)
     pending_reads = (
-        reads.add(
-            read_subscription_figures,
+        reads.add_query(
+            read_metrics_by_subscription,
             period.window,
             ids,
             of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
             tenant=period.effective_tenant,
         ),
-        reads.add(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
-        reads.add(backlog.read_last_failures, ids),
-        reads.add(backlog.read_failure_streaks, ids),
+        reads.add_query(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
+        reads.add_query(backlog.read_last_failures, ids),
+        reads.add_query(backlog.read_failure_streaks, ids),
     )
     figures = pending_reads[0]()
     backlogs = pending_reads[1]()
@@ -528,7 +534,7 @@ def _read_table_rows(
         SubscriptionTableRow(
             *row_by_id[subscription_id][:6],
             is_failing=subscription_id in healths
-            and healths[subscription_id].health is Health.FAILING,
+            and healths[subscription_id].health is HealthStatus.FAILING,
             figures=figures[subscription_id],
             per_minute=figures[subscription_id].delivered
             / period.length_in_minutes(row_by_id[subscription_id].created_at),
@@ -549,16 +555,16 @@ def _read_table_rows(
 
 def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
-    conn = request_connection()
+    conn = current_request_connection()
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
     reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != TENANT_WILDCARD else None
-    healths = reads.add(backlog.read_subscription_health, [id_])
-    streaks = reads.add(backlog.read_failure_streaks, [id_])
-    slowdowns = reads.add(read_slowdowns, [id_])
-    failures = reads.add(backlog.read_last_failures, [id_])
-    current_backlog = reads.add(
+    healths = reads.add_query(backlog.read_subscription_health, [id_])
+    streaks = reads.add_query(backlog.read_failure_streaks, [id_])
+    slowdowns = reads.add_query(read_endpoint_slowdowns, [id_])
+    failures = reads.add_query(backlog.read_last_failures, [id_])
+    current_backlog = reads.add_query(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
     )()
     health = _fill_in_missing_health(healths(), [id_])[id_]
@@ -567,8 +573,10 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
     backlog_in_words = ""
     if slowdown or is_limited:
-        trend = ops.statistics.run_merged_query(ctx, read_backlog_trend, id_, tenant=g.actor.tenant)
-        backlog_in_words = trend.backlog_sentence
+        trend = ops.statistics.query_nodes_and_merge(
+            ctx, read_backlog_trend, id_, tenant=g.actor.tenant
+        )
+        backlog_in_words = trend.size_and_trend_sentence
     has_key_pair = subscription.signature_scheme == "ed25519"
     return {
         "subscription": subscription,
@@ -578,14 +586,14 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
         "backlog_in_words": backlog_in_words,
-        "whole_url": unmasked_url(id_),
-        "paused_by": _who_paused(health) if subscription.state == "paused" else None,
-        "knows_pauser": not fleet.fleet()
-        or fleet.fleet().owner.name not in fleet.sorted_omitted_node_names(),
+        "whole_url": endpoint_url_if_admin(id_),
+        "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
+        "knows_pauser": not fleet.fleet_nodes()
+        or fleet.fleet_nodes().owner.name not in fleet.sorted_omitted_node_names(),
         "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
-        "is_failing": diagnosis is not None and diagnosis.health is Health.FAILING,
-        "failure": read_last_failure(id_),
+        "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
+        "failure": read_last_subscription_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
         "standing": current_backlog,
         "release": _read_fixable_wait_reason(subscription),
@@ -594,8 +602,8 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
         "success": read_success_charts([id_])[id_] if is_portal_request() else None,
         "overlap_end": subscriptions.read_old_secrets_expiry(conn, id_),
-        "actions": actions.actions_for_subscription(
-            subscription, g.actor.role, has_old_secrets=has_old_secrets(conn, id_)
+        "actions": actions.buttons_for_subscription(
+            subscription, g.actor.role, has_old_secrets=has_valid_old_secrets(conn, id_)
         ),
     }
 
@@ -612,7 +620,9 @@ def _is_held_up_by_limits(
     )
     return (
         has_limits
-        and ops.statistics.QueryBatch(ctx, subscription.tenant).add(backlog.has_running_workers)()
+        and ops.statistics.QueryBatch(ctx, subscription.tenant).add_query(
+            backlog.has_running_workers
+        )()
     )
 
 
@@ -622,23 +632,31 @@ def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason 
         return None
     list_filter = DeliveryFilter(sub=(subscription.id,))
     return _first_retry_wait_reason(
-        ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
+        ops.deliveries.list_delivery_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
     )
 
 
-def read_tab_context(id_: UUID, period: Period, tab: str | None) -> dict[str, Any]:
+def read_detail_tab_context(
+    id_: UUID, period: StatisticsPageParams, tab: str | None
+) -> dict[str, Any]:
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     list_filter = DeliveryFilter(sub=(id_,))
     context: dict[str, Any] = {
-        "subscription": subscriptions.get_subscription(request_connection(), id_, with_removed=True)
+        "subscription": subscriptions.get_subscription(
+            current_request_connection(), id_, with_removed=True
+        )
     }
     if tab == "settings":
         return context
     if tab != "deliveries":
-        recent = ops.incidents.list_page(ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS)
+        recent = ops.incidents.list_incident_page(
+            ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS
+        )
         context["incidents"] = recent.rows
     if tab != "activity":
-        rows = ops.deliveries.list_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
+        rows = ops.deliveries.list_delivery_page(
+            ctx, list_filter, limit=_MAX_RECENT_DELIVERIES
+        ).rows
         return context | {"rows": rows, "drawn": DeliveryListRows.with_auto_fit_time_axis(rows)}
     samples = ops.statistics.make_node_query_runner(ctx)(
         lambda node: backlog.count_by_http_status(node, id_, period.window)
@@ -665,8 +683,10 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
-    with fleet.on_node(ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))):
-        details = read_detailed_delivery(request_connection(), waiting.id, limit=2)
+    with fleet.using_node(
+        ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
+    ):
+        details = read_detailed_delivery(current_request_connection(), waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
         if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
@@ -674,7 +694,7 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     return None
 
 
-def _who_paused(health: backlog.SubscriptionHealth) -> str | None:
+def _find_pausing_actor(health: backlog.SubscriptionHealth) -> str | None:
     """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
     pauses = AuditLogFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
@@ -685,7 +705,7 @@ def _who_paused(health: backlog.SubscriptionHealth) -> str | None:
 
 
 @dataclass(frozen=True, slots=True)
-class ScheduledAttempt:
+class RetryScheduleEntry:
     """An attempt in the retry schedule."""
 
     number: int
@@ -697,7 +717,7 @@ class ScheduledAttempt:
 class RetrySchedule:
     """A retry schedule. Times are relative to the first attempt."""
 
-    tries: Sequence[ScheduledAttempt]
+    tries: Sequence[RetryScheduleEntry]
     left_out: int  # the number of later attempts that ``tries`` omits
     ends_after: timedelta  # the latest time of the last attempt
     horizon: timedelta | None  # the retry preset's time limit, after which no attempt is made
@@ -713,12 +733,12 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
         preset=subscription.retry_preset,
     )
     horizon = RETRY_PRESETS[policy.preset].horizon if policy.preset else None
-    attempts = [ScheduledAttempt(1, None, timedelta(0))]
+    attempts = [RetryScheduleEntry(1, None, timedelta(0))]
     at = timedelta(0)
     for number in range(2, policy.max_attempts + 1):
         step = policy.delay_before_jitter(number - 1)
         at += step * policy.jitter_range[1]
-        attempts.append(ScheduledAttempt(number, step, at))
+        attempts.append(RetryScheduleEntry(number, step, at))
     ends_after = at if horizon is None else min(at, horizon)
     return RetrySchedule(
         attempts[:_MAX_SCHEDULE_ATTEMPTS_SHOWN],
@@ -738,10 +758,10 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
     sub = subscriptions.get_subscription(
-        request_connection(), parse_path_id(subscription_id, "subscription")
+        current_request_connection(), parse_path_id(subscription_id, "subscription")
     )
     id_ = parse_event_and_switch_node(event_id)
-    conn = request_connection()
+    conn = current_request_connection()
     event = get_event(conn, id_)
     rows = deliveries.list_event_deliveries(conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)
@@ -754,7 +774,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
         "delivery": delivery,
     }
     if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
-        context |= _read_test_outcome(delivery)
+        context |= _test_delivery_context(delivery)
     else:
         release = _first_retry_wait_reason([delivery]) if delivery else None
         wait_reason = release.reason if release else ""
@@ -766,7 +786,7 @@ def test_result(subscription_id: str, event_id: str) -> Response:
     return render_page_or_fragment("subscriptions/test.html", **context)
 
 
-def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
+def _test_delivery_context(delivery: Delivery) -> dict[str, Any]:
     response, _ = read_response_if_permitted(delivery.id, delivery.attempt_count)
     return {
         "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
@@ -780,11 +800,13 @@ def _read_test_outcome(delivery: Delivery) -> dict[str, Any]:
 
 def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
-    if backlog.read_subscription_health(request_connection(), [sub.id])[sub.id].tenant_paused_at:
+    if backlog.read_subscription_health(current_request_connection(), [sub.id])[
+        sub.id
+    ].tenant_paused_at:
         return "tenant"
     if sub.state == "paused":
         return "paused"
-    if not backlog.has_running_workers(request_connection()):
+    if not backlog.has_running_workers(current_request_connection()):
         return "stopped"
     if wait_reason:
         return wait_reason

@@ -18,9 +18,9 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription, db
-from fencepost.dashboard.runtime import base_url, runtime
+from fencepost.dashboard.runtime import process_services, public_base_url
 from fencepost.dashboard.ui import actions
 from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_group_hashes
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
@@ -34,7 +34,7 @@ from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import read_enum_query_param, select_subscription_ids
 from fencepost.dashboard.ui.periods import read_period
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
-from fencepost.dashboard.ui.subscription_form import to_api_value
+from fencepost.dashboard.ui.subscription_form import field_text_to_api_value
 from fencepost.dashboard.views.subscriptions import read_subscription_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
@@ -48,8 +48,8 @@ from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
 
-_CURSOR_NAMESPACE: Final = "tenants"
-_MAX_TABLE_ROWS: Final = 20
+_PAGE_CURSOR_SCOPE: Final = "tenants"
+_MAX_SUBSCRIPTIONS_SHOWN: Final = 20
 _LIMIT_FIELD_LABELS: Final = {
     "rate_limit_per_second": "Requests per second",
     "max_in_flight": "Max. in flight",
@@ -60,7 +60,7 @@ _LIMIT_FIELD_LABELS: Final = {
 @requires_role("viewer")
 def index() -> Response:
     """Page through tenants by id, or list those that match a search or have the most waiting."""
-    cursors = runtime().cursor_codec()
+    cursors = process_services().cursor_codec()
     limit = rows_per_page()
     search_text = filters.parse_search_text(
         "tenant", request.args.get("tenant", "").strip() or None
@@ -76,18 +76,18 @@ def index() -> Response:
         is_truncated = len(matches) > limit
     else:
         page = tenants.list_tenants(
-            request_connection(),
+            current_request_connection(),
             limit=limit,
             after=cursors.decode(
-                request.args.get("after") or None, scope=_CURSOR_NAMESPACE, field="after"
+                request.args.get("after") or None, scope=_PAGE_CURSOR_SCOPE, field="after"
             ),
             before=cursors.decode(
-                request.args.get("before") or None, scope=_CURSOR_NAMESPACE, field="before"
+                request.args.get("before") or None, scope=_PAGE_CURSOR_SCOPE, field="before"
             ),
         )
-    owners = _tenant_by_subscription(Subscription.tenant.in_([row.id for row in page.rows]))
+    owners = _tenants_by_subscription_id(Subscription.tenant.in_([row.id for row in page.rows]))
     streaks: dict[str, list[backlog.FailureStreak]] = {row.id: [] for row in page.rows}
-    for id_, streak in ops.statistics.run_merged_query(
+    for id_, streak in ops.statistics.query_nodes_and_merge(
         ctx, backlog.read_failure_streaks, owners
     ).items():
         streaks[owners[id_]].append(streak)
@@ -102,18 +102,18 @@ def index() -> Response:
         streaks=streaks,
         healths=ops.health.read_tenant_health(ctx, page.rows),
         away=fleet.sorted_omitted_node_names(),
-        next=cursors.encode(page.next, scope=_CURSOR_NAMESPACE),
-        prev=cursors.encode(page.prev, scope=_CURSOR_NAMESPACE),
+        next=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE),
+        prev=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE),
     )
 
 
 def _search_tenants(part: str | None, first: Sequence[str], limit: int) -> Sequence[Tenant]:
     """Return the tenants whose id contains ``part``, with an exact match first."""
     matches = tenants.search_tenants_by_id(
-        request_connection(), part or "", first=first, limit=limit
+        current_request_connection(), part or "", first=first, limit=limit
     )
     with suppress(NotFoundError, InvalidInputError):
-        exact = ops.tenants.read(ctx, part or "")
+        exact = ops.tenants.read_tenant(ctx, part or "")
         return [exact, *(each for each in matches if each.id != exact.id)]
     return matches
 
@@ -122,19 +122,19 @@ def _count_due_deliveries() -> Counter[str]:
     """Count the due deliveries of each tenant's own subscriptions."""
     counts = {
         each.id: each.count
-        for each in ops.statistics.run_merged_query(
+        for each in ops.statistics.query_nodes_and_merge(
             ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
         )
     }
     waiting: Counter[str] = Counter()
-    for id_, tenant in _tenant_by_subscription(
+    for id_, tenant in _tenants_by_subscription_id(
         Subscription.id.in_(list(counts)[:MAX_ROWS_COUNTED])
     ).items():
         waiting[tenant] += counts[id_]
     return waiting
 
 
-def _tenant_by_subscription(condition: ColumnElement[bool]) -> dict[UUID, str]:
+def _tenants_by_subscription_id(condition: ColumnElement[bool]) -> dict[UUID, str]:
     """Return the tenant of each matching subscription that has one."""
     query = select_subscription_ids(None).add_columns(Subscription.tenant).where(condition)
     return {row.id: row.tenant for row in db.session.execute(query) if row.tenant}
@@ -145,7 +145,7 @@ def _tenant_by_subscription(condition: ColumnElement[bool]) -> dict[UUID, str]:
 def show(tenant: str) -> Response:
     """Show one tenant."""
     return render_page_or_fragment(
-        "tenants/show.html", **_read_page_context(tenant), **CHART_TEMPLATE_CONTEXT
+        "tenants/show.html", **_read_tenant_page_context(tenant), **CHART_TEMPLATE_CONTEXT
     )
 
 
@@ -153,30 +153,32 @@ def show(tenant: str) -> Response:
 @requires_role("viewer")
 def region(tenant: str) -> Response:
     """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
-    context = _read_page_context(tenant)
+    context = _read_tenant_page_context(tenant)
     version = ({**context, "period": None}, str(g.actor.role))
     return render_block_or_304(
         "tenants/show.html", "state", version=version, **context, **CHART_TEMPLATE_CONTEXT
     )
 
 
-def _read_page_context(id_: str) -> dict[str, Any]:
-    tenant = ops.tenants.read(ctx, id_)
+def _read_tenant_page_context(id_: str) -> dict[str, Any]:
+    tenant = ops.tenants.read_tenant(ctx, id_)
     period = replace(read_period(), tenant=id_, sub=None)
     # Read from all nodes, so that the tenant can still be paused here while its own node is down.
     reads = ops.statistics.QueryBatch(ctx)
-    current_backlog = reads.add(backlog.read_backlog, tenant=id_)()
+    current_backlog = reads.add_query(backlog.read_backlog, tenant=id_)()
     dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
     try:
-        grouped = ops.dead_letters.group_by_subscription(ctx, dlq_filter, maximum=_MAX_TABLE_ROWS)
+        grouped = ops.dead_letters.group_by_subscription(
+            ctx, dlq_filter, maximum=_MAX_SUBSCRIPTIONS_SHOWN
+        )
     except NodeUnreachableError:
         grouped = DeadGroups(())
-    table = read_subscription_table(period, limit=_MAX_TABLE_ROWS)
+    table = read_subscription_table(period, limit=_MAX_SUBSCRIPTIONS_SHOWN)
     return {
         "tenant": tenant,
         "period": period,
         # The page shows only two fields of the activity: its last success and ``failing_since``.
-        "activity": reads.add(tenants.read_health_and_erasure, tenant, current_backlog)(),
+        "activity": reads.add_query(tenants.read_health_and_erasure, tenant, current_backlog)(),
         "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(id_),
         "standing": current_backlog,
         "table": table,
@@ -186,10 +188,10 @@ def _read_page_context(id_: str) -> dict[str, Any]:
         "sections": arrange_groups_by_cause(
             grouped, (), dlq_filter, before=read_displayed_group_hashes()
         ),
-        "actions": actions.actions_for_tenant(tenant, g.actor),
+        "actions": actions.buttons_for_tenant(tenant, g.actor),
         "is_away": tenant.node in fleet.sorted_omitted_node_names(),
         # A bound user sees no moves, because ``tenant.node`` is hidden from them.
-        "moves": list_unfinished_moves(request_connection(), id_) if tenant.node else (),
+        "moves": list_unfinished_moves(current_request_connection(), id_) if tenant.node else (),
     }
 
 
@@ -197,7 +199,7 @@ def _read_page_context(id_: str) -> dict[str, Any]:
 @requires_role("operator")
 def confirm(tenant: str, name: str) -> Response:
     """Ask for confirmation before pausing or resuming a tenant."""
-    return _render_action_form(tenant, name)
+    return _render_action_confirmation(tenant, name)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/<any(pause, resume):name>")
@@ -209,13 +211,15 @@ def act(tenant: str, name: str) -> BaseResponse:
         if name == "resume":
             ops.pauses.resume_tenant(ctx, tenant, discard=request.form.get("waiting") == "discard")
         else:
-            with ctx.audited_action("tenant.pause", tenant, request_params={"reason": reason}) as (
+            with ctx.audited_transaction(
+                "tenant.pause", tenant, request_params={"reason": reason}
+            ) as (
                 conn,
                 actor,
             ):
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
     except InvalidInputError as error:
-        return _render_action_form(tenant, name, fault=error)
+        return _render_action_confirmation(tenant, name, fault=error)
     return redirect_after_post(url_for(".show", tenant=tenant))
 
 
@@ -223,7 +227,7 @@ def act(tenant: str, name: str) -> BaseResponse:
 @requires_role("admin")
 def edit(tenant: str) -> Response:
     """Show the form for a tenant's rate and concurrency limits."""
-    return _render_action_form(tenant, "update")
+    return _render_action_confirmation(tenant, "update")
 
 
 @blueprint.post("/tenants/<tenant:tenant>/update")
@@ -231,14 +235,15 @@ def edit(tenant: str) -> Response:
 def change(tenant: str) -> BaseResponse:
     """Set a tenant's limits. An empty field removes its limit."""
     limits = {
-        name: to_api_value(name, request.form.get(name, "").strip()) for name in _LIMIT_FIELD_LABELS
+        name: field_text_to_api_value(name, request.form.get(name, "").strip())
+        for name in _LIMIT_FIELD_LABELS
     }
     try:
-        with ctx.audited_action("tenant.update", tenant) as (conn, actor):
+        with ctx.audited_transaction("tenant.update", tenant) as (conn, actor):
             refuse_stale_form(_tenant_limits_as_form_values(tenants.get_tenant(conn, tenant)))
             tenants.update_tenant(conn, tenant, limits, actor=actor)
     except InvalidInputError as error:
-        return _render_action_form(tenant, "update", fault=error)
+        return _render_action_confirmation(tenant, "update", fault=error)
     return redirect_after_post(url_for(".show", tenant=tenant))
 
 
@@ -247,7 +252,7 @@ def change(tenant: str) -> BaseResponse:
 def portal(tenant: str) -> Response:
     """Offer to create a portal link, or to end the tenant's sessions."""
     return render_page_or_fragment(
-        "tenants/portal.html", tenant=tenants.get_tenant(request_connection(), tenant).id
+        "tenants/portal.html", tenant=tenants.get_tenant(current_request_connection(), tenant).id
     )
 
 
@@ -255,11 +260,11 @@ def portal(tenant: str) -> Response:
 @requires_role("admin")
 def create_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
-    with ctx.audited_action("tenant.portal_link", tenant) as (conn, actor):
+    with ctx.audited_transaction("tenant.portal_link", tenant) as (conn, actor):
         link = accounts.make_portal_link(
             conn,
             tenant,
-            base_url=base_url(),
+            base_url=public_base_url(),
             read_only="read_only" in request.form,
             actor=actor,
             parent=g.actor.token,
@@ -271,7 +276,7 @@ def create_link(tenant: str) -> Response:
 @requires_role("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
-    with ctx.audited_action("tenant.end_sessions", tenant) as (conn, actor):
+    with ctx.audited_transaction("tenant.end_sessions", tenant) as (conn, actor):
         tenants.get_tenant(conn, tenant)
         ended = accounts.end_portal_sessions(conn, tenant, actor=actor)
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
@@ -285,8 +290,10 @@ def _tenant_limits_as_form_values(tenant: Tenant) -> dict[str, str]:
     return values
 
 
-def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None = None) -> Response:
-    tenant = tenants.get_tenant(request_connection(), id_)
+def _render_action_confirmation(
+    id_: str, name: str, *, fault: InvalidInputError | None = None
+) -> Response:
+    tenant = tenants.get_tenant(current_request_connection(), id_)
     saved = _tenant_limits_as_form_values(tenant)
     waiting = None
     if name == "resume":
@@ -300,7 +307,7 @@ def _render_action_form(id_: str, name: str, *, fault: InvalidInputError | None 
         tenant=tenant,
         saved=saved,
         was=original_value_hashes(saved),
-        action=next(each for each in actions.TENANT_ACTIONS if each.name == name),
+        action=next(each for each in actions.TENANT_ACTION_BUTTONS if each.name == name),
         limits=_LIMIT_FIELD_LABELS if name == "update" else {},
         faults={fault.field: str(fault)} if fault else {},
     )

@@ -12,7 +12,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES
 from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
@@ -38,13 +38,13 @@ def create() -> Response:
     """Create a token and show it once."""
     form = request.form
     try:
-        with ctx.audited_action("token.create") as (conn, actor):
+        with ctx.audited_transaction("token.create") as (conn, actor):
             token, secret = accounts.create_token(
                 conn,
                 form.get("name", ""),
                 role=form.get("role", ""),
                 scopes=form.getlist("scopes") or None,
-                life=_parse_lifetime(form.get("days", "")),
+                life=_parse_token_lifetime(form.get("days", "")),
                 tenant=resolve_acting_tenant(form.get("tenant") or None),
                 actor=actor,
                 parent=g.actor.token,
@@ -60,7 +60,7 @@ def create() -> Response:
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and list the tokens that were created with it."""
     id_ = parse_path_id(token_id, "token")
-    with ctx.audited_action("token.revoke", id_) as (conn, actor):
+    with ctx.audited_transaction("token.revoke", id_) as (conn, actor):
         accounts.revoke_token(conn, id_, actor=actor)
         children = accounts.list_descendant_tokens(conn, id_)
     if children:
@@ -68,7 +68,7 @@ def revoke(token_id: str) -> BaseResponse:
     return redirect_after_post(url_for(".index"))
 
 
-def _parse_lifetime(days: str) -> timedelta | None:
+def _parse_token_lifetime(days: str) -> timedelta | None:
     if not days:
         return None
     if not (days.isascii() and days.isdecimal() and len(days) <= 4):  # noqa: PLR2004 - 3650 at most
@@ -84,7 +84,7 @@ def _render_token_list(
     return render_page_or_fragment(
         "settings/tokens.html",
         status=status,
-        tokens=accounts.list_tokens(request_connection(), tenant=tenant, max_bound=maximum),
+        tokens=accounts.list_tokens(current_request_connection(), tenant=tenant, max_bound=maximum),
         max_bound=maximum,
         children=children,
         roles=TOKEN_ROLES,

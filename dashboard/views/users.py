@@ -10,7 +10,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost.access.accounts import USER_ROLES, hash_random_password
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_connection
+from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
@@ -35,11 +35,11 @@ def add() -> Response:
     role = request.form.get("role", "")
     unusable_hash = hash_random_password()
     try:
-        with ctx.audited_action("user.add") as (conn, actor):
+        with ctx.audited_transaction("user.add") as (conn, actor):
             user = accounts.add_user(
                 conn, name, password_hash=unusable_hash, role=role, actor=actor
             )
-            link = accounts.issue_login_link(conn, user.id, actor=actor)
+            link = accounts.issue_audited_login_link(conn, user.id, actor=actor)
     except InvalidInputError as error:
         return _render_user_list(faults={error.field: str(error)}, status=422)
     return _render_login_link(user, link, is_new=True)
@@ -52,8 +52,8 @@ def show(user_id: str) -> Response:
     id_ = parse_path_id(user_id, "user")
     return render_page_or_fragment(
         "settings/user.html",
-        user=accounts.get_user(request_connection(), id_),
-        sessions=logins.list_sessions(request_connection(), id_),
+        user=accounts.get_user_by_id(current_request_connection(), id_),
+        sessions=logins.list_sessions(current_request_connection(), id_),
         roles=USER_ROLES,
     )
 
@@ -64,7 +64,7 @@ def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
     id_ = parse_path_id(user_id, "user")
     unusable_hash = hash_random_password()
-    with ctx.audited_action("user.reset_password", id_) as (conn, actor):
+    with ctx.audited_transaction("user.reset_password", id_) as (conn, actor):
         user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
     return _render_login_link(user, link, is_new=False)
 
@@ -74,7 +74,7 @@ def reset_password(user_id: str) -> Response:
 def change(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = parse_path_id(user_id, "user")
-    with ctx.audited_action(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
+    with ctx.audited_transaction(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
         if name == "set-role":
             accounts.set_role(conn, id_, request.form.get("role", ""), actor=actor)
         elif name == "disable":
@@ -84,7 +84,7 @@ def change(user_id: str, name: str) -> BaseResponse:
         elif session_id := request.form.get("session_id"):
             logins.end_session(conn, id_, parse_path_id(session_id, "session"), actor=actor)
         else:
-            logins.end_sessions(conn, id_, actor=actor)
+            logins.end_user_sessions(conn, id_, actor=actor)
     if id_ == g.actor.id:
         # An admin who changed their own account may have lost access to this page.
         return redirect_after_post(url_for("overview.home"))
@@ -95,7 +95,7 @@ def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 
     return render_page_or_fragment(
         "settings/users.html",
         status=status,
-        users=accounts.list_users(request_connection()),
+        users=accounts.list_users(current_request_connection()),
         roles=USER_ROLES,
         given=request.form,
         faults=faults or {},

@@ -27,7 +27,7 @@ blueprint = Blueprint("workers", __name__)
 @requires_role("viewer")
 def index() -> Response:
     """List the workers seen in the last few days."""
-    return render_page_or_fragment("workers/index.html", **_read_page_context(g.now))
+    return render_page_or_fragment("workers/index.html", **_read_workers_page_context(g.now))
 
 
 @blueprint.get("/_f/workers")
@@ -35,11 +35,11 @@ def index() -> Response:
 @coalesce_identical_requests
 def table() -> Response:
     """Refresh the tables of workers and fenced writes."""
-    context = _read_page_context(g.now)
+    context = _read_workers_page_context(g.now)
     return render_block_or_304("workers/index.html", "table", version=context, **context)
 
 
-def _read_page_context(now: datetime) -> Mapping[str, Any]:
+def _read_workers_page_context(now: datetime) -> Mapping[str, Any]:
     workers = ops.workers.read_workers(ctx, now)
     mismatches = ctx.run_on_each_node(
         partial(find_settings_mismatches, conventions=ctx.settings.conventions)
@@ -51,5 +51,5 @@ def _read_page_context(now: datetime) -> Mapping[str, Any]:
         "rows": workers.rows,
         "fenced": workers.fenced,
         "unserved": workers.unserved,
-        "in_fleet": bool(fleet.fleet()),
+        "in_fleet": bool(fleet.fleet_nodes()),
     }

@@ -55,8 +55,8 @@ _PASSWORD_HASHER: Final = PasswordHasher()
 
 # A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
 # of logins cannot exhaust the server's memory or threads.
-_CONCURRENT_HASHING_SLOTS: Final = threading.BoundedSemaphore(2)
-_HASHING_QUEUE_SLOTS: Final = threading.BoundedSemaphore(16)
+_RUNNING_HASHES_SEMAPHORE: Final = threading.BoundedSemaphore(2)
+_HASHING_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
 
 def check_user_name(name: object) -> str:
@@ -85,7 +85,7 @@ def hash_password(password: str) -> str:
         raise InvalidInputError(
             "password", f"the password must be at most {_MAX_PASSWORD_BYTES} bytes long"
         )
-    with _hold_hashing_slot():
+    with _limit_concurrent_hashing():
         return _PASSWORD_HASHER.hash(_password_to_utf8(password))
 
 
@@ -103,7 +103,7 @@ def password_matches(password: str, password_hash: str | None) -> bool:
     decoy = _decoy_password_hash()
     too_long = len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES
     candidate = b"" if too_long else _password_to_utf8(password)
-    with _hold_hashing_slot():
+    with _limit_concurrent_hashing():
         try:
             _PASSWORD_HASHER.verify(password_hash or decoy, candidate)
         except (VerificationError, InvalidHashError):
@@ -112,14 +112,14 @@ def password_matches(password: str, password_hash: str | None) -> bool:
 
 
 @contextmanager
-def _hold_hashing_slot() -> Iterator[None]:
-    if not _HASHING_QUEUE_SLOTS.acquire(blocking=False):
+def _limit_concurrent_hashing() -> Iterator[None]:
+    if not _HASHING_QUEUE_SEMAPHORE.acquire(blocking=False):
         raise OverloadedError("Too many logins right now; try again in a few seconds.")
     try:
-        with _CONCURRENT_HASHING_SLOTS:
+        with _RUNNING_HASHES_SEMAPHORE:
             yield
     finally:
-        _HASHING_QUEUE_SLOTS.release()
+        _HASHING_QUEUE_SEMAPHORE.release()
 
 
 @cache

@@ -31,7 +31,7 @@ from fencepost.settings.values import is_https_or_loopback
 from fencepost.trust.adapter import SystemTrustAdapter
 
 PROVIDER_TIMEOUT_SECONDS: Final = 4.0
-_CLOCK_SKEW_SECONDS: Final = 60
+_MAX_CLOCK_SKEW_SECONDS: Final = 60
 _ID_TOKEN_ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512",
 )  # fmt: skip
@@ -54,7 +54,7 @@ class InvalidIdTokenError(ProviderError):
 
 
 @dataclass(frozen=True, slots=True)
-class PendingLogin:
+class PendingLoginSecrets:
     """The secrets of a login that has begun. Only the browser that began it may finish it."""
 
     state: str
@@ -83,17 +83,17 @@ class _OidcClient(OAuth2Mixin[Any], OpenIDMixin, BaseApp[Any]):
     client_cls = _ProviderHttpSession
 
 
-def begin_login(settings: Settings, redirect_uri: str) -> tuple[str, PendingLogin]:
+def begin_login(settings: Settings, redirect_uri: str) -> tuple[str, PendingLoginSecrets]:
     """Return the URL of the provider's login page, or raise ProviderError."""
     with _connect_to_provider(settings) as client:
         authorization = client.create_authorization_url(redirect_uri)
-    return authorization["url"], PendingLogin(
+    return authorization["url"], PendingLoginSecrets(
         authorization["state"], authorization["nonce"], authorization["code_verifier"]
     )
 
 
 def finish_login(
-    settings: Settings, redirect_uri: str, attempt: PendingLogin, code: str
+    settings: Settings, redirect_uri: str, attempt: PendingLoginSecrets, code: str
 ) -> AuthenticatedUser:
     """Redeem an authorization code and validate the ID token, or raise ProviderError."""
     with _connect_to_provider(settings) as client:
@@ -102,7 +102,7 @@ def finish_login(
         lacks_role = settings.oidc_roles and not read_claim_as_strings(
             claims, settings.oidc_role_claim
         )
-        needs_userinfo = lacks_role or not _name_from_claims(claims)
+        needs_userinfo = lacks_role or not _user_name_from_claims(claims)
         if needs_userinfo and client.server_metadata.get("userinfo_endpoint"):
             # Omit the expiry, or Authlib would try to refresh a token with under a minute left.
             bearer = {"access_token": token["access_token"], "token_type": "bearer"}
@@ -113,11 +113,11 @@ def finish_login(
     roles = [role for value, role in settings.oidc_roles if value in values]
     role = max(roles, key=USER_ROLES.index, default=settings.oidc_default_role)
     return AuthenticatedUser(
-        claims["iss"], claims["sub"], _name_from_claims(claims) or claims["sub"], role, values
+        claims["iss"], claims["sub"], _user_name_from_claims(claims) or claims["sub"], role, values
     )
 
 
-def check_provider(settings: Settings) -> None:
+def check_provider_is_usable(settings: Settings) -> None:
     """Raise ProviderError unless the provider's metadata and keys are usable."""
     with _connect_to_provider(settings) as client:
         KeySet.import_key_set(client.fetch_jwk_set())
@@ -141,14 +141,14 @@ def read_claim_as_strings(claims: Mapping[str, Any], name: str) -> tuple[str, ..
     return ()
 
 
-def _name_from_claims(claims: Mapping[str, Any]) -> str | None:
+def _user_name_from_claims(claims: Mapping[str, Any]) -> str | None:
     names = (claims.get(each) for each in _USER_NAME_CLAIMS)
     return next((name for name in names if isinstance(name, str) and name.strip()), None)
 
 
 def _validate_id_token(client: _OidcClient, token: Mapping[str, Any], nonce: str) -> dict[str, Any]:
     try:
-        claims = client.parse_id_token(token, nonce, leeway=_CLOCK_SKEW_SECONDS)
+        claims = client.parse_id_token(token, nonce, leeway=_MAX_CLOCK_SKEW_SECONDS)
     except AuthlibBaseError as error:
         raise InvalidIdTokenError(
             f"its ID token is not valid ({_describe_oauth_error(error)})"
@@ -208,7 +208,7 @@ def _discover_provider(settings: Settings) -> _OidcClient:
         client_kwargs={
             "scope": " ".join(settings.oidc_scopes),
             "code_challenge_method": "S256",
-            "token_endpoint_auth_method": _client_auth_method(settings, metadata),
+            "token_endpoint_auth_method": _choose_client_auth_method(settings, metadata),
             "default_timeout": PROVIDER_TIMEOUT_SECONDS,
         },
     )
@@ -216,7 +216,7 @@ def _discover_provider(settings: Settings) -> _OidcClient:
     return client
 
 
-def _client_auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
+def _choose_client_auth_method(settings: Settings, metadata: Mapping[str, Any]) -> str:
     if settings.oidc_client_secret is None:
         return "none"
     if settings.oidc_auth_method:

@@ -38,7 +38,7 @@ _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the me
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 
 
-def measure_api(
+def run_api_benchmarks(
     db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers
 ) -> dict[str, PublishBenchmarkResults]:
     """Run the plan's HTTP parts. No worker may be running."""
@@ -59,7 +59,7 @@ def measure_api(
             ("latency", f"http://127.0.0.1:{caller.port}/"),
         ):
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
-            caller.post("subscriptions", json.dumps(fields).encode())
+            caller.post_and_wait("subscriptions", json.dumps(fields).encode())
         run = _ApiBenchmark(plan, receivers, programs, caller, conn)
         return {part: run.run_benchmark_part(part) for part in parts}
 

@@ -107,7 +107,7 @@ class SimulatedAppConnection:
             raise psycopg.errors.error_from_result(result)
 
 
-def _run_client_process(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
+def _run_database_client(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
     with psycopg.connect(config["url"], autocommit=True) as conn:
         client = SimulatedAppConnection(
             conn, index, config["clients"], config["tenants"], config["size"], config["event_type"]
@@ -124,7 +124,7 @@ def main() -> None:
     for index in range(config["clients"]):
         ours, theirs = context.Pipe()
         context.Process(
-            target=_run_client_process, args=(theirs, index, config), daemon=True
+            target=_run_database_client, args=(theirs, index, config), daemon=True
         ).start()
         theirs.close()
         pipes.append(ours)

@@ -52,7 +52,7 @@ class ApiCaller:
         for sock in (self._listener, *self._receive_buffers):
             sock.close()
 
-    def post(self, path: str, body: bytes) -> None:
+    def post_and_wait(self, path: str, body: bytes) -> None:
         """Make one call and wait for its success."""
         self._send_request(self.build_request(path, body))
         self._poll_sockets_until(lambda: not self._busy_sockets)
@@ -119,13 +119,13 @@ class ApiCaller:
 
     def _send_request(self, request: bytes) -> None:
         try:
-            sock = self._get_connection()
+            sock = self._reuse_or_open_connection()
             sock.sendall(request)
         except OSError as error:
             raise ApiCallError(f"cannot call the API: {error}") from error
         self._busy_sockets.add(sock)
 
-    def _get_connection(self) -> socket.socket:
+    def _reuse_or_open_connection(self) -> socket.socket:
         while self._idle_since:
             sock, since = self._idle_since.popitem()
             if time.perf_counter() - since < _MAX_CONNECTION_IDLE_SECONDS:

@@ -22,7 +22,7 @@ class Certificate:
     key: ec.EllipticCurvePrivateKey
 
     @property
-    def pem(self) -> bytes:
+    def certificate_pem(self) -> bytes:
         """The certificate as PEM, without its key."""
         return self.signed.public_bytes(Encoding.PEM)
 

@@ -16,7 +16,7 @@ from fencepost.bench import hosts
 from fencepost.bench.certificates import issue_certificate
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
 from fencepost.bench.receivers import ReceiverError, find_unused_port
-from fencepost.bench.responder import RESPONSE_HEADERS
+from fencepost.bench.responder import REALISTIC_RESPONSE_HEADERS
 from fencepost.local.processes import argv_exiting_with_parent
 
 _FIRST_RECEIVER_IP: Final = IPv4Address("127.16.0.1")
@@ -37,7 +37,7 @@ class TrafficProfile:
     rate: float | None = None  # events per second, or None for full speed
 
 
-HTTPS_TRAFFIC: Final = TrafficProfile(is_tls=True, latency=(0.1, 0.1))
+HTTPS_TRAFFIC_PROFILE: Final = TrafficProfile(is_tls=True, latency=(0.1, 0.1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class CustomerServers:
             raise ReceiverError("the receivers ended; they need all of 127.0.0.0/8, as Linux has")
         return response
 
-    def read_counters(self, since: int | None = None) -> Any:  # noqa: ANN401
+    def read_webhook_stats(self, since: int | None = None) -> Any:  # noqa: ANN401
         """Return the hosts' counters, and the delay of each event from number ``since`` on."""
         return json.loads(self.exchange_json_line(since))
 
@@ -67,7 +67,7 @@ class CustomerServers:
         """Wait for a total of ``events``. The timeout grows with the ``seconds`` of publishing."""
         programs.wait_until(
             f"{events} webhooks",
-            lambda: self.read_counters()["events"] >= events,
+            lambda: self.read_webhook_stats()["events"] >= events,
             timeout=_BASE_WEBHOOK_TIMEOUT_SECONDS + 20 * seconds,
         )
 
@@ -98,7 +98,7 @@ def running_customer_servers(
         "port": port,
         "latency": traffic.latency,
         "failing": traffic.failing,
-        "headers": RESPONSE_HEADERS,
+        "headers": REALISTIC_RESPONSE_HEADERS,
         "hosts": [
             (address, files.get(address), idle[n % len(idle)])
             for n, address in enumerate(addresses)
@@ -125,13 +125,13 @@ def _subscribe_tenants(db: BenchmarkDatabase, urls: dict[str, str]) -> None:
 def _write_certificates(addresses: Sequence[str], root_file: Path) -> dict[str, str]:
     """Write all certificates, and return the path of each address's key and chain."""
     root = issue_certificate("Benchmark root")
-    root_file.write_bytes(root.pem)
+    root_file.write_bytes(root.certificate_pem)
     intermediate = issue_certificate("Benchmark intermediate", root)
     files: dict[str, str] = {}
     for first in range(0, len(addresses), _ADDRESSES_PER_CERTIFICATE):
         group = addresses[first : first + _ADDRESSES_PER_CERTIFICATE]
         leaf = issue_certificate("Receiver", intermediate, group)
         path = root_file.with_name(f"host-{first}.pem")
-        path.write_bytes(leaf.key_pem + leaf.pem + intermediate.pem)
+        path.write_bytes(leaf.key_pem + leaf.certificate_pem + intermediate.certificate_pem)
         files |= dict.fromkeys(group, str(path))
     return files

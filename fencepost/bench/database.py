@@ -165,7 +165,7 @@ def benchmark_environ(plan: BenchmarkPlan, folder: Path, url: str) -> dict[str, 
     return inherited | {f"FENCEPOST_{name}": text for name, text in overrides.items()}
 
 
-class ProcessError(FencepostError):
+class SubprocessFailedError(FencepostError):
     """A process failed, or did not finish its work in time."""
 
 
@@ -187,13 +187,13 @@ class RunningSubprocesses:
         *,
         timeout: float = _PROCESS_START_TIMEOUT_SECONDS,
     ) -> None:
-        """Poll a condition. Raise ProcessError on timeout, or if a process exits."""
+        """Poll a condition. Raise SubprocessFailedError on timeout, or if a process exits."""
         until = time.monotonic() + timeout
         tick = threading.Event()
         while not is_done():
             self.raise_if_any_exited()
             if time.monotonic() > until:
-                raise ProcessError(f"timed out waiting for {description}")
+                raise SubprocessFailedError(f"timed out waiting for {description}")
             tick.wait(0.02)
 
     def wait_until_delivered(self, conn: Connection[Any], event_type: str, events: int) -> None:
@@ -205,14 +205,16 @@ class RunningSubprocesses:
         )
 
     def raise_if_any_exited(self) -> None:
-        """Raise ProcessError if a process has exited."""
+        """Raise SubprocessFailedError if a process has exited."""
         for log, process in self._processes.items():
             if (status := process.poll()) is not None:
-                raise ProcessError(f"{log.stem} {describe_exit(status)}: {_read_log_tail(log)}")
+                raise SubprocessFailedError(
+                    f"{log.stem} {describe_exit(status)}: {_read_log_tail(log)}"
+                )
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
-        return sum(results.cpu_seconds(process.pid) for process in self._processes.values())
+        return sum(results.process_cpu_seconds(process.pid) for process in self._processes.values())
 
     def largest_rss_mb(self, *, peak: bool = False) -> float | None:
         """Return the current or peak RSS of the largest process, or None if unknown."""
@@ -234,12 +236,14 @@ class RunningSubprocesses:
 
 
 def run_fencepost_command(python: str, environ: Mapping[str, str], *arguments: str) -> str:
-    """Run a ``fencepost`` command and return its output. Raise ProcessError if it fails."""
+    """Run a ``fencepost`` command and return its output, or raise SubprocessFailedError."""
     argv = argv_exiting_with_parent(_fencepost_argv(python, *arguments))
     result = subprocess.run(argv, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - our own program
     if result.returncode:
         output = (result.stdout + result.stderr)[-1000:]
-        raise ProcessError(f"fencepost {arguments[0]} {describe_exit(result.returncode)}: {output}")
+        raise SubprocessFailedError(
+            f"fencepost {arguments[0]} {describe_exit(result.returncode)}: {output}"
+        )
     return result.stdout.strip()
 
 
@@ -249,7 +253,7 @@ def running_workers(
     """Start workers, wait until all are ready, and stop them when the block exits."""
     argv = [db.python, "-P", "-m", "fencepost.worker"]
     commands = {f"worker-{index + 1}": argv for index in range(count)}
-    return _running_processes(db, commands, db.environ, count)
+    return _running_fencepost_processes(db, commands, db.environ, count)
 
 
 def running_workers_and_api(
@@ -260,7 +264,7 @@ def running_workers_and_api(
         "workers": _fencepost_argv(db.python, "worker", f"--processes={count}"),
         "API": _fencepost_argv(db.python, "dashboard"),
     }
-    return _running_processes(
+    return _running_fencepost_processes(
         db, commands, {**db.environ, "FENCEPOST_BIND": f"127.0.0.1:{port}"}, count
     )
 
@@ -270,7 +274,7 @@ def _fencepost_argv(python: str, *arguments: str) -> list[str]:
 
 
 @contextmanager
-def _running_processes(
+def _running_fencepost_processes(
     db: BenchmarkDatabase, commands: Mapping[str, list[str]], environ: Mapping[str, str], count: int
 ) -> Iterator[RunningSubprocesses]:
     by_log = {db.folder / f"{name}.log": argv for name, argv in commands.items()}

@@ -27,8 +27,8 @@ _FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Len
 _IDLE_SWEEP_INTERVAL_SECONDS: Final = 0.25
 # An event's number times a multiplier, mod 1, is a repeatable stand-in for a random number. The
 # two multipliers give evenly spread sequences that are independent of each other.
-_LATENCY_PSEUDORANDOM_STEP = 0.7548776662466927
-_FAILURE_PSEUDORANDOM_STEP = 0.5698402909980532
+_LATENCY_HASH_MULTIPLIER = 0.7548776662466927
+_FAILURE_HASH_MULTIPLIER = 0.5698402909980532
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class HostConnectionSettings:
 
 
 @dataclass(eq=False, slots=True)
-class ClientConnection:
+class AcceptedConnection:
     """An open connection from a worker to one of the hosts."""
 
     sock: socket.socket
@@ -58,8 +58,8 @@ class MultiHostReceiver:
     failing: float
     headers: str  # the response headers, in which "ID" is replaced by a request id
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
-    peers: set[ClientConnection] = field(default_factory=set)
-    responses: list[tuple[float, int, ClientConnection, bytes]] = field(default_factory=list)
+    peers: set[AcceptedConnection] = field(default_factory=set)
+    responses: list[tuple[float, int, AcceptedConnection, bytes]] = field(default_factory=list)
     order: itertools.count[int] = field(default_factory=itertools.count)
     # The time from each event's publication to its first webhook, by event number.
     delays_ms: dict[int, float] = field(default_factory=dict)
@@ -74,12 +74,12 @@ class MultiHostReceiver:
         while True:
             wakes_at = min(sweeps_at, self.responses[0][0]) if self.responses else sweeps_at
             for key, _ in self.selector.select(wakes_at - time.monotonic()):
-                if isinstance(key.data, ClientConnection):
+                if isinstance(key.data, AcceptedConnection):
                     self._read_request(key.data)
                 elif isinstance(key.fileobj, socket.socket):
                     self._accept_connection(key.fileobj, key.data)
                 elif line := sys.stdin.readline():
-                    print(json.dumps(self._build_report(json.loads(line))), flush=True)  # noqa: T201
+                    print(json.dumps(self._build_webhook_stats(json.loads(line))), flush=True)  # noqa: T201
                 else:
                     return
             now = time.monotonic()
@@ -90,7 +90,7 @@ class MultiHostReceiver:
                 for peer in [each for each in self.peers if _is_idle_too_long(each, now)]:
                     self._close_connection(peer)
 
-    def _build_report(self, since: int | None) -> dict[str, Any]:
+    def _build_webhook_stats(self, since: int | None) -> dict[str, Any]:
         delays = () if since is None else self.delays_ms.items()
         return {
             "events": len(self.delays_ms),
@@ -106,12 +106,12 @@ class MultiHostReceiver:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if host.context:
             sock = host.context.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        peer = ClientConnection(sock, host, host.context is not None, time.monotonic())
+        peer = AcceptedConnection(sock, host, host.context is not None, time.monotonic())
         self.selector.register(sock, selectors.EVENT_READ, peer)
         self.peers.add(peer)
         self.connections += 1
 
-    def _read_request(self, peer: ClientConnection) -> None:
+    def _read_request(self, peer: AcceptedConnection) -> None:
         try:
             if peer.in_handshake and isinstance(peer.sock, ssl.SSLSocket):
                 peer.sock.do_handshake()
@@ -135,38 +135,38 @@ class MultiHostReceiver:
             peer.idle_since = None
             self._handle_webhook(peer, int(event[1]), float(event[2]))
 
-    def _handle_webhook(self, peer: ClientConnection, number: int, sent_at: float) -> None:
+    def _handle_webhook(self, peer: AcceptedConnection, number: int, sent_at: float) -> None:
         now = time.monotonic()
         status = _SUCCESS_RESPONSE_HEAD
         if number not in self.delays_ms:
             self.delays_ms[number] = (now - sent_at) * 1000
             self.last_at = now
             self.first_at = self.first_at or now
-            if number * _FAILURE_PSEUDORANDOM_STEP % 1 < self.failing:
+            if number * _FAILURE_HASH_MULTIPLIER % 1 < self.failing:
                 status = _FAILURE_RESPONSE_HEAD
         response = (status + self.headers.replace("ID", f"{next(self.order):016x}")).encode()
         minimum, maximum = self.latency
         if maximum:
-            wait = minimum * (maximum / minimum) ** (number * _LATENCY_PSEUDORANDOM_STEP % 1)
+            wait = minimum * (maximum / minimum) ** (number * _LATENCY_HASH_MULTIPLIER % 1)
             heapq.heappush(self.responses, (now + wait, next(self.order), peer, response))
         else:
             self._send_response(peer, response)
 
-    def _send_response(self, peer: ClientConnection, response: bytes) -> None:
+    def _send_response(self, peer: AcceptedConnection, response: bytes) -> None:
         peer.idle_since = time.monotonic()
         try:
             peer.sock.sendall(response)
         except OSError:
             self._close_connection(peer)
 
-    def _close_connection(self, peer: ClientConnection) -> None:
+    def _close_connection(self, peer: AcceptedConnection) -> None:
         if peer in self.peers:
             self.peers.remove(peer)
             self.selector.unregister(peer.sock)
             peer.sock.close()
 
 
-def _is_idle_too_long(peer: ClientConnection, now: float) -> bool:
+def _is_idle_too_long(peer: AcceptedConnection, now: float) -> bool:
     return peer.idle_since is not None and now - peer.idle_since > peer.host.idle_seconds
 
 

@@ -19,7 +19,7 @@ from fencepost.bench.database import BenchmarkDatabase
 from fencepost.bench.receivers import RunningReceivers
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.errors import FencepostError
-from fencepost.local.processes import argv_exiting_with_parent, module_argv
+from fencepost.local.processes import argv_exiting_with_parent, argv_to_run_module
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import fanout
@@ -64,7 +64,7 @@ def add_due_deliveries(
         db.connect("worker") as conn,
     ):
         while done < count:
-            fanned_out = _fan_out_batch(conn)
+            fanned_out = _fan_out_outbox_batch(conn)
             if not fanned_out:
                 producer.raise_if_failed()
                 pause.wait(_OUTBOX_POLL_SECONDS)
@@ -84,7 +84,7 @@ def add_deliveries_due_tomorrow(
             show(done + batch)
 
 
-def _fan_out_batch(conn: Connection[Any]) -> int:
+def _fan_out_outbox_batch(conn: Connection[Any]) -> int:
     """Fan out one batch and return its size."""
     with conn.transaction():
         rows = fanout.read_outbox(conn, _EVENTS_PER_BATCH)
@@ -127,7 +127,7 @@ def running_producer(
     log = db.folder / "producer.log"
     with log.open("ab") as out:
         process = subprocess.Popen(  # noqa: S603 - our own program
-            argv_exiting_with_parent(module_argv("fencepost.bench.producer", *options)),
+            argv_exiting_with_parent(argv_to_run_module("fencepost.bench.producer", *options)),
             env=dict(db.environ),
             stdout=out,
             stderr=out,

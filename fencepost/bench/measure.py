@@ -16,20 +16,20 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost.bench import load, results
-from fencepost.bench.api import measure_api
+from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.load import ProducerProcess, running_producer
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter
-from fencepost.bench.relay import measure_relay
+from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
     DEFAULT_BENCHMARKS,
     HEALTHY_SUBSCRIPTION_PREFIX,
     BenchmarkPlan,
     BenchmarkResults,
-    DrainResults,
+    DrainBenchmarkResults,
     ProgressAndCpuSample,
-    SampleSeries,
+    ProgressSampleSeries,
     SteadyRateResults,
 )
 from fencepost.bench.traffic import run_tenant_traffic_benchmarks
@@ -39,7 +39,7 @@ from fencepost.store.history.verify import verify_database
 from fencepost.store.queries import load_named_statements as load_sql
 
 _SQL: Final = load_sql("bench.sql")
-_SAMPLE_INTERVAL_SECONDS: Final = 0.1
+_RESOURCE_SAMPLE_SECONDS: Final = 0.1
 _STALL_TIMEOUT_SECONDS: Final = 90.0  # a run fails if no webhook arrives for this long
 
 WORKER_CPU_SAMPLE_KEY: Final = "worker"
@@ -72,11 +72,13 @@ def run_benchmark(
         began = run.read_database_clock()
         drained, published, steady, peak_rss_mb = run.run_default_benchmarks()
         one_endpoint = run.measure_one_endpoint_drain() if "one-endpoint" in plan.parts else None
-        call_results = measure_api(db, plan, receivers) | run_tenant_traffic_benchmarks(db, plan)
+        call_results = run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(
+            db, plan
+        )
         overload = measure_overload(db, plan) if "overload" in plan.parts else None
         relayed = None
         if "relay" in plan.parts:
-            commit_results, relayed = measure_relay(db, plan)
+            commit_results, relayed = run_relay_benchmark(db, plan)
             call_results |= commit_results
         producers = None
         # The "transaction" part runs last, because it leaves events in the outbox.
@@ -113,7 +115,7 @@ class _BenchmarkRun:
     server: int | None
 
     @property
-    def _drain_delivery_count(self) -> int:
+    def _deliveries_to_drain(self) -> int:
         return self.plan.deliveries if "drain" in self.plan.parts else 0
 
     @property
@@ -122,20 +124,20 @@ class _BenchmarkRun:
 
     def create_backlog(self) -> None:
         """Create the backlog before any worker starts."""
-        if self._drain_delivery_count:
-            with self.watch("Creating deliveries", self._drain_delivery_count) as show:
-                load.add_due_deliveries(self.db, self.plan, self._drain_delivery_count, show=show)
+        if self._deliveries_to_drain:
+            with self.watch("Creating deliveries", self._deliveries_to_drain) as show:
+                load.add_due_deliveries(self.db, self.plan, self._deliveries_to_drain, show=show)
         if self.plan.backlog:
             with self.watch("Creating the extra backlog", self.plan.backlog) as show:
                 if self.plan.is_sleeping:
                     load.add_deliveries_due_tomorrow(self.db, self.plan.backlog, show=show)
                 else:
-                    start = self._drain_delivery_count
+                    start = self._deliveries_to_drain
                     load.add_due_deliveries(
                         self.db, self.plan, self.plan.backlog, start=start, show=show
                     )
 
-    def measure_one_endpoint_drain(self) -> DrainResults | None:
+    def measure_one_endpoint_drain(self) -> DrainBenchmarkResults | None:
         """Create a backlog for a single subscription, and drain it with new workers."""
         plan = replace(self.plan, parts=("drain",), subscriptions=1, backlog=0)
         run = replace(self, plan=plan)
@@ -144,7 +146,7 @@ class _BenchmarkRun:
 
     def run_default_benchmarks(
         self,
-    ) -> tuple[DrainResults | None, float | None, SteadyRateResults | None, float | None]:
+    ) -> tuple[DrainBenchmarkResults | None, float | None, SteadyRateResults | None, float | None]:
         """Start the workers, run the parts in order, and stop the workers."""
         if set(self.plan.parts).isdisjoint(DEFAULT_BENCHMARKS):
             return None, None, None, None
@@ -155,7 +157,7 @@ class _BenchmarkRun:
         sampler = ResourceSampler(self.to, self.server)
         with running_workers(self.db, self.plan.workers) as pool:
             sampler.pool = pool
-            waiter = DeliveryWaiter(
+            waiter = DeliveryCompletionWaiter(
                 conn=self.conn,
                 pool=pool,
                 well=[
@@ -166,10 +168,10 @@ class _BenchmarkRun:
                 is_endless=self._has_due_backlog,
                 watch=self.watch,
             )
-            if self._drain_delivery_count:
+            if self._deliveries_to_drain:
                 series = waiter(
                     "Draining",
-                    self.plan.count_healthy_deliveries(self._drain_delivery_count),
+                    self.plan.count_healthy_deliveries(self._deliveries_to_drain),
                     sampler,
                 )
                 drained = self._compute_drain_results(series, since)
@@ -182,9 +184,11 @@ class _BenchmarkRun:
                 steady = self._measure_steady_rate(waiter, self.plan.rate or best_rate / 2)
             return drained, published, steady, pool.largest_rss_mb(peak=True)
 
-    def _compute_drain_results(self, series: SampleSeries, since: object) -> DrainResults:
+    def _compute_drain_results(
+        self, series: ProgressSampleSeries, since: object
+    ) -> DrainBenchmarkResults:
         steady_series = series.without_warm_up_and_cool_down()
-        return DrainResults(
+        return DrainBenchmarkResults(
             per_second=results.drain_deliveries_per_second(self.conn, since)
             or series.requests_per_second,
             worker_cpu_us=steady_series.cpu_us_per_request(WORKER_CPU_SAMPLE_KEY),
@@ -197,13 +201,15 @@ class _BenchmarkRun:
             },
         )
 
-    def _measure_end_to_end_rate(self, waiter: DeliveryWaiter) -> float | None:
+    def _measure_end_to_end_rate(self, waiter: DeliveryCompletionWaiter) -> float | None:
         since = self.read_database_clock()
         count = max(1, self.plan.deliveries // 2)
         self._publish_and_await_deliveries("Publishing and delivering", count, None, waiter)
         return results.end_to_end_events_per_second(self.conn, since)
 
-    def _measure_steady_rate(self, waiter: DeliveryWaiter, rate: float) -> SteadyRateResults:
+    def _measure_steady_rate(
+        self, waiter: DeliveryCompletionWaiter, rate: float
+    ) -> SteadyRateResults:
         since = self.read_database_clock()
         count = max(1, int(rate * self.plan.seconds))
         self._publish_and_await_deliveries("Delivering at a steady rate", count, rate, waiter)
@@ -212,9 +218,9 @@ class _BenchmarkRun:
         return SteadyRateResults(rate=rate, queue_wait_ms=wait, ingest_ms=ingest)
 
     def _publish_and_await_deliveries(
-        self, label: str, count: int, rate: float | None, waiter: DeliveryWaiter
+        self, label: str, count: int, rate: float | None, waiter: DeliveryCompletionWaiter
     ) -> None:
-        start = self._drain_delivery_count
+        start = self._deliveries_to_drain
         sampler = ResourceSampler(self.to, self.server, waiter.pool)
         with running_producer(self.db, self.plan, count, start=start, rate=rate) as producer:
             waiter(label, self.plan.count_healthy_deliveries(count, start=start), sampler, producer)
@@ -230,7 +236,7 @@ def _read_postgres_info(conn: Connection[Any]) -> dict[str, Any]:
         return cur.execute(_SQL.read_server).fetchone() or {}
 
 
-class StalledError(FencepostError):
+class DeliveriesStalledError(FencepostError):
     """Deliveries remain, but no more requests are arriving."""
 
 
@@ -264,7 +270,7 @@ class ResourceSampler:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeliveryWaiter:
+class DeliveryCompletionWaiter:
     """Waits for each part of a run to finish."""
 
     conn: Connection[Any]
@@ -279,7 +285,7 @@ class DeliveryWaiter:
         expected: int,
         sampler: ResourceSampler,
         producer: ProducerProcess | None = None,
-    ) -> SampleSeries:
+    ) -> ProgressSampleSeries:
         """Wait until ``expected`` requests have arrived and their outcomes are recorded."""
         ticker = threading.Event()
         last_progress = sampler.samples[0]
@@ -291,12 +297,12 @@ class DeliveryWaiter:
                 sample = sampler.take_sample()
                 show(min(sample.done, expected))
                 if sample.done >= expected and (self.is_endless or self._are_deliveries_finished()):
-                    return SampleSeries(sampler.samples, expected)
+                    return ProgressSampleSeries(sampler.samples, expected)
                 if sample.done > last_progress.done:
                     last_progress = sample
                 if sample.at - last_progress.at > _STALL_TIMEOUT_SECONDS:
-                    raise StalledError(f"{label}: stalled at {sample.done} of {expected}")
-                ticker.wait(_SAMPLE_INTERVAL_SECONDS)
+                    raise DeliveriesStalledError(f"{label}: stalled at {sample.done} of {expected}")
+                ticker.wait(_RESOURCE_SAMPLE_SECONDS)
 
     def _are_deliveries_finished(self) -> bool:
         return self.conn.execute(_SQL.count_unfinished, {"ids": self.well}).fetchone() == (0,)

@@ -17,17 +17,21 @@ from psycopg import Connection
 from psycopg.rows import tuple_row
 
 from fencepost.bench.application import invoice_payload
-from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
+from fencepost.bench.customers import (
+    HTTPS_TRAFFIC_PROFILE,
+    CustomerServers,
+    running_customer_servers,
+)
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.results import BenchmarkPlan, OverloadResults
 from fencepost.publish import NewEvent, Producer
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -44,11 +48,11 @@ _BatchInsertSqlParams = Mapping[str, object]
 
 def measure_overload(db: BenchmarkDatabase, plan: BenchmarkPlan) -> OverloadResults:
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
-    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
+    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
-        generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
+        generator = _LoadGenerator(plan, servers, conn, Producer.from_settings(db.settings))
         for first in range(0, plan.deliveries, _EVENTS_PER_BACKLOG_BATCH):
-            generator.insert_batch(
+            generator.publish_sealed_events(
                 generator.seal_events(min(_EVENTS_PER_BACKLOG_BATCH, plan.deliveries - first))
             )
         with running_workers(servers.db, plan.workers) as programs:
@@ -79,7 +83,7 @@ class _LoadGenerator:
     sealed: int = 0  # number of events encrypted so far
 
     def seal_events(self, count: int) -> _BatchInsertSqlParams:
-        """Encrypt the next ``count`` events, and return the parameters for ``insert_batch``."""
+        """Encrypt the next ``count`` events, as parameters for ``publish_sealed_events``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
         invoice = invoice_payload(0, self.plan.tenant_payload)
@@ -89,21 +93,21 @@ class _LoadGenerator:
         return {
             "event_type": _EVENT_TYPE,
             "count": count,
-            "ids": uuid_array(event.id for event in events),
-            "sizes": bigint_array(map(len, bodies)),
-            "key_ids": text_array(event.key_id for event in events),
-            "sealed": bytea_array(event.sealed for event in events),
-            "tenants": text_array(tenants[number % len(tenants)] for number in numbers),
+            "ids": encode_uuid_array(event.id for event in events),
+            "sizes": encode_bigint_array(map(len, bodies)),
+            "key_ids": encode_text_array(event.key_id for event in events),
+            "sealed": encode_bytea_array(event.sealed for event in events),
+            "tenants": encode_text_array(tenants[number % len(tenants)] for number in numbers),
         }
 
-    def insert_batch(self, batch: _BatchInsertSqlParams) -> None:
+    def publish_sealed_events(self, batch: _BatchInsertSqlParams) -> None:
         """Publish a batch of encrypted events."""
         fetch_all_with_raw_cursor(self.conn, _SQL.publish_batch, batch, tuple_row)
 
     def measure_drain_rate(self, programs: RunningSubprocesses) -> float:
         """Wait for the backlog, and return deliveries per second from first to last arrival."""
         self.to.wait_for_webhooks(self.sealed, programs, seconds=self.sealed / 1000)
-        report = self.to.read_counters()
+        report = self.to.read_webhook_stats()
         return float(self.sealed / max(report["last_at"] - report["first_at"], 0.001))
 
     def measure_at_offered_rate(self, rate: float, programs: RunningSubprocesses) -> float:
@@ -115,15 +119,15 @@ class _LoadGenerator:
 
         def publish_batches(indexes: range) -> None:
             for index in indexes:
-                self.insert_batch(batches[index])
+                self.publish_sealed_events(batches[index])
                 threading.Event().wait(began + (index + 1) * size / rate - time.monotonic())
 
         publish_batches(range(count // 4))
-        before = self.to.read_counters()["events"]
+        before = self.to.read_webhook_stats()["events"]
         since = time.monotonic()
         publish_batches(range(count // 4, count))
         # Wait for at least one webhook, so that a stall gives a low rate instead of zero.
         self.to.wait_for_webhooks(before + 1, programs, seconds=0)
-        delivered = (self.to.read_counters()["events"] - before) / (time.monotonic() - since)
+        delivered = (self.to.read_webhook_stats()["events"] - before) / (time.monotonic() - since)
         self.to.wait_for_webhooks(self.sealed, programs, seconds=self.plan.seconds)
         return float(delivered)

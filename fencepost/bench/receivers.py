@@ -117,13 +117,17 @@ def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[RunningRece
         else:
             kind = _nginx_version(nginx)
             argv = [nginx, "-p", str(folder), "-c", _write_nginx_config(plan, folder, port)]
-        pid = stack.enter_context(_run_receiver(argv, folder / "receiver.log", port))
+        pid = stack.enter_context(_running_receiver_process(argv, folder / "receiver.log", port))
         if plan.hanging:
             argv = _responder_argv(hanging_port, "--hang")
-            stack.enter_context(_run_receiver(argv, folder / "hanging.log", hanging_port))
+            stack.enter_context(
+                _running_receiver_process(argv, folder / "hanging.log", hanging_port)
+            )
         if plan.failing:
             argv = _responder_argv(failing_port, "--fail")
-            stack.enter_context(_run_receiver(argv, folder / "failing.log", failing_port))
+            stack.enter_context(
+                _running_receiver_process(argv, folder / "failing.log", failing_port)
+            )
         max_rate = measure_max_request_rate(port, payload=plan.payload)
         yield RunningReceivers(kind, port, hanging_port, max_rate, failing_port, pid)
 
@@ -139,7 +143,7 @@ def _nginx_version(nginx: str) -> str:
 
 def _write_nginx_config(plan: BenchmarkPlan, folder: Path, port: int) -> str:
     return_directive = f'return 200 "{"x" * plan.response}";' if plan.response else "return 204;"
-    pairs = (line.split(": ") for line in responder.RESPONSE_HEADERS.strip().splitlines())
+    pairs = (line.split(": ") for line in responder.REALISTIC_RESPONSE_HEADERS.strip().splitlines())
     headers = " ".join(
         f'add_header {name} "{value}";'
         for name, value in pairs
@@ -152,7 +156,7 @@ def _write_nginx_config(plan: BenchmarkPlan, folder: Path, port: int) -> str:
 
 
 @contextmanager
-def _run_receiver(argv: list[str], log: Path, port: int) -> Iterator[int]:
+def _running_receiver_process(argv: list[str], log: Path, port: int) -> Iterator[int]:
     with log.open("ab") as out:
         process = subprocess.Popen(argv_exiting_with_parent(argv), stdout=out, stderr=out)  # noqa: S603 - nginx or our responder
     try:
@@ -195,10 +199,10 @@ def measure_max_request_rate(port: int, *, payload: int, seconds: float = 0.3) -
     Each socket has one request in flight, like a worker's. The client shares the machine, so the
     result is a lower bound.
     """
-    return statistics.median(_measure_rate_once(port, payload, seconds) for _ in range(3))
+    return statistics.median(_sample_max_request_rate(port, payload, seconds) for _ in range(3))
 
 
-def _measure_rate_once(port: int, payload: int, seconds: float) -> float:
+def _sample_max_request_rate(port: int, payload: int, seconds: float) -> float:
     request = (
         b"POST /webhooks HTTP/1.1\r\nHost: receiver\r\nContent-Type: application/json\r\n"
         b"Content-Length: %d\r\n\r\n" % payload

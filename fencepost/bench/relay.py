@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.customers import HTTPS_TRAFFIC, running_customer_servers
+from fencepost.bench.customers import HTTPS_TRAFFIC_PROFILE, running_customer_servers
 from fencepost.bench.database import (
     BenchmarkDatabase,
     RunningSubprocesses,
@@ -25,11 +25,11 @@ from fencepost.bench.results import (
     BenchmarkPlan,
     PublishBenchmarkResults,
     RelayResults,
-    SourceBacklogResults,
+    SourceDrainResults,
 )
 from fencepost.bench.transaction import (
     PublishMethod,
-    TransactionBenchmark,
+    TransactionalPublishBenchmark,
     measure_publish_methods,
     running_application,
 )
@@ -37,21 +37,21 @@ from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.connections import connect_without_role
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
-from fencepost.store.relay.outbox import create_table_sql
+from fencepost.store.relay.outbox import outbox_table_ddl
 
 _SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
-_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
+_SOURCE_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
 _SMALL_PAYLOAD_BYTES: Final = 500
 _RELAY_GOES_IDLE_AFTER_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
 _DRAIN_TIMING_INTERVAL_COUNT: Final = 4
 
 
-def measure_relay(
+def run_relay_benchmark(
     db: BenchmarkDatabase, plan: BenchmarkPlan
 ) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
-    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
+    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with (
         _running_source_database(db) as (url, source),
         running_customer_servers(db, "relay", traffic) as servers,
@@ -61,15 +61,16 @@ def measure_relay(
         environ = {**db.environ, "FENCEPOST_DATABASE_URL": url, "FENCEPOST_OUTBOX": "1"}
         with running_application(servers, plan, environ=environ, event_type=_EVENT_TYPE) as app:
             with running_workers(servers.db, plan.workers) as programs:
-                run = TransactionBenchmark(
+                run = TransactionalPublishBenchmark(
                     replace(plan, aged=0), app, servers, programs, conn, source
                 )
                 call_results = {
                     f"relay-{way}-latency": run.measure_at_fixed_rate(way)
-                    for way in _PUBLISH_METHODS
+                    for way in _SOURCE_PUBLISH_METHODS
                 }
                 call_results |= {
-                    f"relay-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
+                    f"relay-{way}": run.measure_at_full_speed(way)
+                    for way in _SOURCE_PUBLISH_METHODS
                 }
                 wal_kb = _measure_wal_per_event(run)
                 after_silence_ms = _max_latency_after_idle_ms(run)
@@ -81,7 +82,7 @@ def measure_relay(
                     timeout=60 + plan.deliveries / 100,
                 )
             db.run_fencepost_cli("source", "remove", "bench", "--yes")
-            producers = measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
+            producers = measure_publish_methods(app, plan.seconds, _SOURCE_PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,
         wal_kb=wal_kb,
@@ -99,12 +100,12 @@ def _running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Conne
         preallocate_wal(server.superuser_url())
         with connect_without_role(server.url()) as conn:
             conn.execute(_SQL.create_application)
-            conn.execute(create_table_sql().encode())
+            conn.execute(outbox_table_ddl().encode())
         with connect_without_role(server.superuser_url()) as admin:
             yield server.url(), admin
 
 
-def _measure_wal_per_event(run: TransactionBenchmark) -> float:
+def _measure_wal_per_event(run: TransactionalPublishBenchmark) -> float:
     """Return the kB of WAL that one small event costs the source, from insert to vacuum."""
 
     def wal_bytes_per_commit(way: PublishMethod) -> float:
@@ -121,7 +122,7 @@ def _measure_wal_per_event(run: TransactionBenchmark) -> float:
     return (wal_bytes_per_commit("insert") - wal_bytes_per_commit("invoice")) / 1000
 
 
-def _max_latency_after_idle_ms(run: TransactionBenchmark) -> float:
+def _max_latency_after_idle_ms(run: TransactionalPublishBenchmark) -> float:
     """Publish a few events after idle gaps, and return the longest delay to a webhook, in ms."""
     rng = random.Random(0)  # noqa: S311 - the same moments in every run
     count = max(1, round(run.plan.seconds))
@@ -132,7 +133,7 @@ def _max_latency_after_idle_ms(run: TransactionBenchmark) -> float:
     )
     run.published += count
     run.to.wait_for_webhooks(run.published, run.programs, seconds=run.plan.seconds)
-    return float(max(run.to.read_counters(since=first)["delays_ms"].values()))
+    return float(max(run.to.read_webhook_stats(since=first)["delays_ms"].values()))
 
 
 def _idle_relay_writes_and_sessions(source: Connection[Any]) -> tuple[int, list[str]]:
@@ -149,7 +150,7 @@ def _measure_source_backlog_drain(
     url: str,
     source: Connection[Any],
     programs: RunningSubprocesses,
-) -> SourceBacklogResults:
+) -> SourceDrainResults:
     """Relay a backlog without subscribers, while a transaction that has published stays open."""
     rows = max(plan.deliveries, _DRAIN_TIMING_INTERVAL_COUNT)
     db.run_fencepost_cli("source", "pause", "bench")
@@ -173,7 +174,7 @@ def _measure_source_backlog_drain(
             moments.append(time.monotonic())
             memory.append(programs.largest_rss_mb())
     seconds = [later - earlier for earlier, later in pairwise(moments)]
-    return SourceBacklogResults(
+    return SourceDrainResults(
         rows=rows,
         per_second=[rows / _DRAIN_TIMING_INTERVAL_COUNT / max(each, 0.001) for each in seconds],
         worker_mb=memory[1:],

@@ -17,7 +17,7 @@ _END_OF_HEADERS: Final = b"\r\n\r\n"
 _FAILURE_RESPONSE_HEAD: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _SUCCESS_RESPONSE_HEAD: Final = b"HTTP/1.1 204 No Content\r\n"
 
-RESPONSE_HEADERS: Final = (
+REALISTIC_RESPONSE_HEADERS: Final = (
     "Date: Tue, 01 Dec 2026 12:00:00 GMT\r\n"
     "Server: cloudflare\r\n"
     "Connection: keep-alive\r\n"
@@ -33,7 +33,7 @@ RESPONSE_HEADERS: Final = (
 )
 """Every receiver's response headers. "ID" is replaced per request, so no two responses match."""
 
-_ENCODED_RESPONSE_HEADERS: Final = RESPONSE_HEADERS.encode()
+_ENCODED_RESPONSE_HEADERS: Final = REALISTIC_RESPONSE_HEADERS.encode()
 _request_id_counter: Final = itertools.count()
 
 
@@ -79,9 +79,9 @@ class FixedResponseProtocol(asyncio.Protocol):
         if self._status is None:
             return
         requests, self._receive_buffer = split_http_messages(self._receive_buffer + data)
-        self._transport.write(b"".join(map(self._response_to, requests)))
+        self._transport.write(b"".join(map(self._handle_request, requests)))
 
-    def _response_to(self, request: bytes) -> bytes:
+    def _handle_request(self, request: bytes) -> bytes:
         FixedResponseProtocol.requests += 1
         if request.startswith(b"GET /-/count "):
             body = b" 1 1 %d \n" % FixedResponseProtocol.requests

@@ -137,7 +137,7 @@ class BenchmarkPlan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DrainResults:
+class DrainBenchmarkResults:
     """Results of ``drain``, between 10% and 90% done. None means it could not be measured.
 
     CPU times are per delivery. ``memory_mb`` maps percent done to the largest worker's RSS.
@@ -185,7 +185,7 @@ class PublishMethodResults:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SourceBacklogResults:
+class SourceDrainResults:
     """How a source's backlog was drained. Each list has a value for each quarter of it."""
 
     rows: int
@@ -202,7 +202,7 @@ class RelayResults:
     after_silence_ms: float  # the longest time from commit to webhook after an idle period
     idle_writes: int  # write transactions at the source while nothing is published
     idle_sessions: Sequence[str]  # the state of each of the relay's connections to the source
-    backlog: SourceBacklogResults
+    backlog: SourceDrainResults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,10 +228,10 @@ class BenchmarkResults:
     """Results of a run. None means skipped or not measurable on this system."""
 
     plan: BenchmarkPlan
-    drained: DrainResults | None
+    drained: DrainBenchmarkResults | None
     published_to_delivered_per_second: float | None  # from the first commit to the last outcome
     steady: SteadyRateResults | None
-    one_endpoint: DrainResults | None
+    one_endpoint: DrainBenchmarkResults | None
     called: Mapping[str, PublishBenchmarkResults]
     producers: PublishMethodResults | None = None
     relayed: RelayResults | None = None
@@ -244,9 +244,11 @@ class BenchmarkResults:
     timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
-    def cpu_results_by_benchmark(self) -> dict[str, DrainResults | PublishBenchmarkResults]:
+    def cpu_results_by_benchmark(
+        self,
+    ) -> dict[str, DrainBenchmarkResults | PublishBenchmarkResults]:
         """The results of the parts that measure CPU time."""
-        drains: dict[str, DrainResults | None] = {
+        drains: dict[str, DrainBenchmarkResults | None] = {
             "drain": self.drained,
             "one-endpoint": self.one_endpoint,
         }
@@ -274,8 +276,8 @@ class BenchmarkResults:
             "memory_mb": {
                 str(share): _round_to_tenth(memory) for share, memory in memory_mb.items()
             },
-            "queue_wait_ms": _rounded_percentiles(queue_wait_ms),
-            "ingest_ms": _rounded_percentiles(ingest_ms),
+            "queue_wait_ms": _latencies_to_rounded_dict(queue_wait_ms),
+            "ingest_ms": _latencies_to_rounded_dict(ingest_ms),
             "parts": {
                 part: asdict(result) | {"cpu_seconds_per_1000": result.cpu_seconds_per_1000}
                 for part, result in self.cpu_results_by_benchmark.items()
@@ -340,7 +342,7 @@ def _read_proc_value_by_key(path: str, name: str) -> str | None:
     return next(values, None)
 
 
-def _rounded_percentiles(waits: LatencyPercentiles | None) -> dict[str, float] | None:
+def _latencies_to_rounded_dict(waits: LatencyPercentiles | None) -> dict[str, float] | None:
     if waits is None:
         return None
     return {name: round(value, 2) for name, value in asdict(waits).items()}
@@ -364,7 +366,7 @@ class ProgressAndCpuSample:
 
 
 @dataclass(frozen=True, slots=True)
-class SampleSeries:
+class ProgressSampleSeries:
     """One or more samples, in order, from a run of ``total`` requests."""
 
     samples: Sequence[ProgressAndCpuSample]
@@ -408,7 +410,7 @@ class SampleSeries:
 # CPU time and memory, from Linux's /proc
 
 
-def cpu_seconds(pid: int) -> float:
+def process_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and its reaped children, or 0 if it has exited."""
     stat = _read_proc_stat(pid)
     if stat is None:
@@ -419,7 +421,7 @@ def cpu_seconds(pid: int) -> float:
 
 def cpu_seconds_with_children(parent: int) -> float:
     """Return the CPU time of a process and all its children, running or exited."""
-    return sum(map(cpu_seconds, pid_and_child_pids(parent)))
+    return sum(map(process_cpu_seconds, pid_and_child_pids(parent)))
 
 
 def cpu_seconds_per_1000_events(
@@ -520,12 +522,12 @@ class LatencyPercentiles:
 
 def drain_deliveries_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return deliveries per second between 10% and 90% done, or None if there were too few."""
-    return _first_column(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
+    return _first_value_or_none(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
 
 
 def end_to_end_events_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return events per second from the first publish to the last outcome."""
-    return _first_column(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
+    return _first_value_or_none(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
 
 
 def queue_and_ingest_latency(
@@ -544,5 +546,5 @@ def queue_and_ingest_latency(
     return wait, ingest
 
 
-def _first_column(row: Sequence[Any] | None) -> float | None:
+def _first_value_or_none(row: Sequence[Any] | None) -> float | None:
     return None if row is None else row[0]

@@ -17,7 +17,7 @@ from fencepost.bench import results
 from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.caller import ApiCaller
 from fencepost.bench.customers import (
-    HTTPS_TRAFFIC,
+    HTTPS_TRAFFIC_PROFILE,
     CustomerServers,
     TrafficProfile,
     running_customer_servers,
@@ -35,7 +35,7 @@ from fencepost.bench.results import (
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
 TRAFFIC_PROFILE_BY_BENCHMARK: Final[Mapping[BenchmarkName, TrafficProfile]] = {
-    "https": HTTPS_TRAFFIC,
+    "https": HTTPS_TRAFFIC_PROFILE,
     "long-tail": TrafficProfile(
         tenants=10_000,
         is_tls=True,
@@ -78,11 +78,13 @@ def _run_one_traffic_benchmark(
         closing(ApiCaller(port, token)) as caller,
     ):
         programs.wait_until("the API to start", lambda: is_listening(port))
-        return _TrafficBenchmark(db, plan, part, traffic, servers, programs, caller).measure()
+        return _TenantTrafficBenchmark(
+            db, plan, part, traffic, servers, programs, caller
+        ).warm_up_and_measure()
 
 
 @dataclass(frozen=True, slots=True)
-class _TrafficBenchmark:
+class _TenantTrafficBenchmark:
     db: BenchmarkDatabase
     plan: BenchmarkPlan
     part: BenchmarkName
@@ -91,7 +93,7 @@ class _TrafficBenchmark:
     programs: RunningSubprocesses
     caller: ApiCaller
 
-    def measure(self) -> PublishBenchmarkResults:
+    def warm_up_and_measure(self) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         calls = self._generate_api_requests()
         receiver = {"receiver": self.to.process.pid}
@@ -99,12 +101,12 @@ class _TrafficBenchmark:
             warm_up = self._publish_and_await_webhooks(
                 calls, self.plan.seconds * _WARM_UP_FRACTION, done=0
             )
-            start = self.to.read_counters()
+            start = self.to.read_webhook_stats()
             began = time.monotonic()
             before = cpu_seconds_by_program(conn, self.programs, receiver)
             events = self._publish_and_await_webhooks(calls, self.plan.seconds, done=warm_up)
             after = cpu_seconds_by_program(conn, self.programs, receiver)
-            end = self.to.read_counters(since=warm_up)
+            end = self.to.read_webhook_stats(since=warm_up)
             self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
         pids_by_program = {
             name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()

@@ -21,11 +21,15 @@ from psycopg import Connection
 
 from fencepost.bench import application, results
 from fencepost.bench.api import cpu_seconds_by_program
-from fencepost.bench.customers import HTTPS_TRAFFIC, CustomerServers, running_customer_servers
+from fencepost.bench.customers import (
+    HTTPS_TRAFFIC_PROFILE,
+    CustomerServers,
+    running_customer_servers,
+)
 from fencepost.bench.database import (
     BenchmarkDatabase,
-    ProcessError,
     RunningSubprocesses,
+    SubprocessFailedError,
     running_workers,
 )
 from fencepost.bench.results import (
@@ -61,7 +65,7 @@ def measure_transactional_publish(
 
     No worker may be running.
     """
-    traffic = replace(HTTPS_TRAFFIC, tenants=plan.tenants or HTTPS_TRAFFIC.tenants)
+    traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with (
         running_customer_servers(db, "transaction", traffic) as servers,
         connect_without_role(db.admin_url) as admin,
@@ -78,7 +82,7 @@ def measure_transactional_publish(
             conn.execute(_SQL.vacuum_old_events)
         with running_application(servers, plan, environ=servers.db.environ) as app:
             with running_workers(servers.db, plan.workers) as programs:
-                run = TransactionBenchmark(plan, app, servers, programs, conn, admin)
+                run = TransactionalPublishBenchmark(plan, app, servers, programs, conn, admin)
                 call_results = {
                     f"transaction-{way}-latency": run.measure_at_fixed_rate(way)
                     for way in _PUBLISH_METHODS
@@ -91,7 +95,7 @@ def measure_transactional_publish(
 
 
 @dataclass(slots=True)
-class ApplicationProcess:
+class SimulatedAppProcess:
     """The running process of ``bench.application``, which commits invoices and events."""
 
     process: subprocess.Popen[str]
@@ -107,7 +111,7 @@ class ApplicationProcess:
         assert self.process.stdout  # noqa: S101 - stdout is a pipe
         self.send_json_line({"way": way, "first": self.next_number, **order})
         if not (line := self.process.stdout.readline()):
-            raise ProcessError("the application failed; its error is above")
+            raise SubprocessFailedError("the application failed; its error is above")
         committed = {int(number): seconds for number, seconds in json.loads(line).items()}
         self.next_number = max(committed) + 1
         return committed
@@ -126,12 +130,12 @@ def running_application(
     *,
     environ: Mapping[str, str],
     event_type: str = "bench.transaction",
-) -> Iterator[ApplicationProcess]:
+) -> Iterator[SimulatedAppProcess]:
     """Start the application, on the database that ``environ`` names."""
     argv = argv_exiting_with_parent([servers.db.python, "-P", application.__file__])
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, env=environ, stdin=pipe, stdout=pipe, text=True) as process:  # noqa: S603 - our own program
-        app = ApplicationProcess(process, event_type)
+        app = SimulatedAppProcess(process, event_type)
         app.send_json_line(
             {
                 "url": environ["FENCEPOST_DATABASE_URL"],
@@ -145,7 +149,7 @@ def running_application(
 
 
 def measure_publish_methods(
-    app: ApplicationProcess, seconds: float, ways: Sequence[PublishMethod]
+    app: SimulatedAppProcess, seconds: float, ways: Sequence[PublishMethod]
 ) -> PublishMethodResults:
     """Measure the publishing methods in short turns, since a shared machine's speed fluctuates."""
     rates: dict[str, list[float]] = defaultdict(list)
@@ -170,11 +174,11 @@ def measure_publish_methods(
 
 
 @dataclass(slots=True)
-class TransactionBenchmark:
+class TransactionalPublishBenchmark:
     """Measurements with workers. ``admin`` reads the WAL position of the application's server."""
 
     plan: BenchmarkPlan
-    app: ApplicationProcess
+    app: SimulatedAppProcess
     to: CustomerServers
     programs: RunningSubprocesses
     conn: Connection[Any]
@@ -202,14 +206,14 @@ class TransactionBenchmark:
         self.publish_and_await_webhooks(way, self.plan.seconds * _WARM_UP_FRACTION, rate)
         self._wait_until_delivered()
         first = self.app.next_number
-        start = self.to.read_counters()
+        start = self.to.read_webhook_stats()
         wal_before = self.wal_position()
         cpu_before = self._cpu_seconds_by_program()
         began = time.monotonic()
         before_commit = self.publish_and_await_webhooks(way, self.plan.seconds, rate)
         cpu = self._cpu_seconds_by_program()
         self._wait_until_delivered()
-        end = self.to.read_counters(since=first)
+        end = self.to.read_webhook_stats(since=first)
         events = len(before_commit)
         delays = end["delays_ms"].items()
         return PublishBenchmarkResults(

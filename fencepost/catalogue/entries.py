@@ -10,21 +10,23 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
-from fencepost.catalogue.examples import make_example
+from fencepost.catalogue.examples import make_example_payload
 from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
 from fencepost.catalogue.schema_repairs import repair_schema
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, MAX_JSON_DEPTH, check_event_type, encode_payload
-from fencepost.text import check_single_line_text, escape_keeping_lines, escape_to_one_line
+from fencepost.text import check_single_line_text, escape_multiline_text, escape_to_one_line
 
-ValidationMode = Literal["off", "note", "refuse"]
-VALIDATION_MODES: Final = get_args(ValidationMode)
+PayloadValidationMode = Literal["off", "note", "refuse"]
+VALIDATION_MODES: Final = get_args(PayloadValidationMode)
 MAX_DESCRIPTION_LENGTH: Final = 20_000
 MAX_GROUP_OR_LABEL_LENGTH: Final = 100
 MAX_SCHEMA_MISMATCHES_COUNTED: Final = 1000
 FEATURE_FLAG_NAME_PATTERN: Final = r"^[A-Za-z0-9_.:-]{1,64}$"
 
-_MAX_JSON_BYTES: Final = 500_000  # the size limit of an event type's example, and of its schema
+_MAX_SCHEMA_OR_EXAMPLE_BYTES: Final = (
+    500_000  # the size limit of an event type's example, and of its schema
+)
 _SURROGATE_PATTERN: Final = re.compile("[\ud800-\udfff]")
 _JSON_SCHEMA_KEYWORDS: Final = frozenset({
     "type", "properties", "required", "items", "prefixItems", "enum", "const", "allOf", "anyOf",
@@ -58,7 +60,7 @@ class EventType:
     group: str = ""
     example: Any = None
     schema: Any = None
-    validation: ValidationMode = "off"
+    validation: PayloadValidationMode = "off"
     deprecated: bool = False
     updated_at: datetime | None = None
     _: KW_ONLY
@@ -69,7 +71,7 @@ class EventType:
     @property
     def stored_or_generated_example(self) -> object:
         """The stored example, or else one generated from the schema, or None."""
-        return make_example(self.schema) if self.example is None else self.example
+        return make_example_payload(self.schema) if self.example is None else self.example
 
     @property
     def is_hidden_from_some_tenants(self) -> bool:
@@ -148,7 +150,7 @@ def example_mismatch_warning(example: object, schema: object) -> str | None:
     return mismatch and f"the example does not match the schema at {mismatch}"
 
 
-def _check_name(value: object) -> str:
+def _check_event_type_name(value: object) -> str:
     if not isinstance(value, str):
         raise InvalidInputError("name", "name must be given as text, such as invoice.paid")
     try:
@@ -165,12 +167,12 @@ def _check_description(value: object) -> str:
             f"description must be text of at most {MAX_DESCRIPTION_LENGTH} characters",
         )
     text = "\n".join(value.splitlines()).strip()
-    if escape_keeping_lines(text) != text:
+    if escape_multiline_text(text) != text:
         raise InvalidInputError("description", "description must not contain control characters")
     return text
 
 
-def _check_group(value: object) -> str:
+def _check_group_name(value: object) -> str:
     return (
         ""
         if value == ""
@@ -187,7 +189,7 @@ def _check_header_label(value: object) -> str:
     return label
 
 
-def _check_schema(value: object) -> object:
+def _check_payload_schema(value: object) -> object:
     if _check_storable_json("schema", value) is None:
         return None
     value = repair_schema(value)
@@ -225,8 +227,10 @@ def _check_storable_json(field: str, document: object) -> object:
     text = json.dumps(document, ensure_ascii=False, separators=(",", ":"))
     if _SURROGATE_PATTERN.search(text):
         raise InvalidInputError(field, f"{field} must not contain an unpaired surrogate")
-    if len(text.encode()) > _MAX_JSON_BYTES:
-        raise InvalidInputError(field, f"{field} must be at most {_MAX_JSON_BYTES} bytes as JSON")
+    if len(text.encode()) > _MAX_SCHEMA_OR_EXAMPLE_BYTES:
+        raise InvalidInputError(
+            field, f"{field} must be at most {_MAX_SCHEMA_OR_EXAMPLE_BYTES} bytes as JSON"
+        )
     return document
 
 
@@ -243,12 +247,12 @@ def _check_boolean(field: str, value: object) -> bool:
 
 
 _VALIDATOR_BY_FIELD: Final[Mapping[str, Callable[[object], object]]] = {
-    "name": _check_name,
+    "name": _check_event_type_name,
     "description": _check_description,
-    "group": _check_group,
+    "group": _check_group_name,
     "label": _check_header_label,
     "example": lambda value: _check_storable_json("example", value),
-    "schema": _check_schema,
+    "schema": _check_payload_schema,
     "validation": _check_validation_mode,
     "deprecated": lambda value: _check_boolean("deprecated", value),
     "internal": lambda value: _check_boolean("internal", value),

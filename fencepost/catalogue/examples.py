@@ -28,7 +28,7 @@ _EXAMPLE_BY_FORMAT: Final = {
 }  # fmt: skip
 
 
-def make_example(schema: object) -> object:
+def make_example_payload(schema: object) -> object:
     """Return a payload that matches a schema, or None if none was found."""
     if not isinstance(schema, dict):
         return None
@@ -39,13 +39,13 @@ def make_example(schema: object) -> object:
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
                 ValueError, re.error,
             ):  # fmt: skip
-                example = _ExampleGenerator(schema, variant).make_value(schema, depth)
+                example = _ExampleGenerator(schema, variant).make_value_for_schema(schema, depth)
                 if compile_schema(schema).is_valid(example):
                     return example
     return None
 
 
-def resolve_ref(root: object, ref: str) -> dict[str, Any]:
+def resolve_schema_ref(root: object, ref: str) -> dict[str, Any]:
     """Return the part of a schema that a ``$ref`` points to, or an empty one."""
     start, *steps = unquote(ref).split("/")
     node = root if start == "#" else None
@@ -73,7 +73,7 @@ class _ExampleGenerator:
         merged = dict(schema) if isinstance(schema, dict) else {}
         parts = list(merged.pop("allOf", ()))
         if "$ref" in merged:
-            parts.append(resolve_ref(self._root, merged.pop("$ref")))
+            parts.append(resolve_schema_ref(self._root, merged.pop("$ref")))
         for keyword in ("anyOf", "oneOf"):
             options = sorted(merged.pop(keyword, ()), key=lambda option: option == {"type": "null"})
             parts += options[: self._variant + 1][-1:]
@@ -96,7 +96,7 @@ class _ExampleGenerator:
             )
         return merged
 
-    def make_value(self, raw_schema: object, depth: int, name: str = "text") -> object:
+    def make_value_for_schema(self, raw_schema: object, depth: int, name: str = "text") -> object:
         schema = self._merge_refs_and_subschemas(raw_schema)
         single_examples = [
             schema[keyword] for keyword in ("example", "default") if keyword in schema
@@ -119,7 +119,7 @@ class _ExampleGenerator:
             optional = [key for key in fields if depth > 0 and fields[key] is not False]
             additional_schema = schema.get("additionalProperties")
             return {
-                key: self.make_value(fields.get(key, additional_schema), depth - 1, key)
+                key: self.make_value_for_schema(fields.get(key, additional_schema), depth - 1, key)
                 for key in dict.fromkeys([*optional, *required])
             }
         if kind == "array":
@@ -129,7 +129,9 @@ class _ExampleGenerator:
             count = max(schema.get("minItems", 0), default_count)
             count = min(count, schema.get("maxItems", math.inf))
             rest = [items] * self._spend_step_budget(max(0, int(count) - len(prefix_items)))
-            return [self.make_value(each, depth - 1, name) for each in (*prefix_items, *rest)]
+            return [
+                self.make_value_for_schema(each, depth - 1, name) for each in (*prefix_items, *rest)
+            ]
         if kind in {"integer", "number"}:
             return _make_number(schema, is_whole=kind == "integer")
         if kind == "string":

@@ -77,7 +77,7 @@ def find_schema_violation(
         path = _format_json_path(error.instance_path)
         reason = error.message
         if not may_quote_keys:
-            path = _format_json_path(_masked_error_path(error, document))
+            path = _format_json_path(_error_path_with_keys_masked(error, document))
             if error.kind.name in _ERRORS_NAMING_PAYLOAD_KEYS:
                 reason = "a property is not allowed"
         path_text, reason_text, rule_text = map(_truncate_as_ascii, (path, reason, str(rule)))
@@ -85,7 +85,7 @@ def find_schema_violation(
     return None
 
 
-def _masked_error_path(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
+def _error_path_with_keys_masked(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
     for step in error.instance_path:  # the validator reports a numeric key as an int, like an index
         if isinstance(value, list):
             yield step

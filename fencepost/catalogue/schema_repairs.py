@@ -30,7 +30,7 @@ _CHAR_CLASS_PATTERN: Final = rf"\[(?:{_REGEX_ESCAPE_PATTERN}|[^\]\\])*\]"
 _REGEX_TOKEN_PATTERN: Final = re.compile(
     rf"{_CHAR_CLASS_PATTERN}|{_REGEX_ESCAPE_PATTERN}|\{{[\d,]+\}}|.", re.DOTALL
 )
-_CLASS_SHORTHAND_PATTERN: Final = re.compile(r"\\[dDsSwWpP].*")
+_SHORTHAND_ESCAPE_PATTERN: Final = re.compile(r"\\[dDsSwWpP].*")
 _COUNTED_REPEAT_PATTERN: Final = re.compile(
     rf"\^({_CHAR_CLASS_PATTERN}|{_REGEX_ESCAPE_PATTERN}|\.)\{{(\d{{1,9}})(?:(,)(\d{{0,9}}))?\}}\$"
 )
@@ -89,7 +89,9 @@ def _try_repair_regex_in_place(schema: dict[str, Any]) -> bool:
     pattern = schema["pattern"] = _translate_js_regex(schema["pattern"])
     # The validator expands a counted repetition such as [a-z]{1,5000} and hits its size limit, so
     # move the counts to minLength and maxLength.
-    repetition = None if _pattern_compiles(pattern) else _COUNTED_REPEAT_PATTERN.fullmatch(pattern)
+    repetition = (
+        None if _validator_accepts_regex(pattern) else _COUNTED_REPEAT_PATTERN.fullmatch(pattern)
+    )
     if repetition:
         atom, minimum, comma, maximum = repetition.groups()
         lengths = {"minLength": int(minimum)}
@@ -101,12 +103,12 @@ def _try_repair_regex_in_place(schema: dict[str, Any]) -> bool:
             schema[key] = (
                 max(existing_limit, length) if key == "minLength" else min(existing_limit, length)
             )
-    return _pattern_compiles(schema["pattern"])
+    return _validator_accepts_regex(schema["pattern"])
 
 
 def _translate_js_regex(pattern: str) -> str:
     r"""Escape what JavaScript takes literally, such as the hyphen in ``[\w-.]``."""
-    if _pattern_compiles(pattern):
+    if _validator_accepts_regex(pattern):
         return pattern
     return _REGEX_TOKEN_PATTERN.sub(
         lambda token: _JS_REGEX_REPLACEMENTS.get(token[0]) or _repair_char_class(token[0]), pattern
@@ -119,15 +121,15 @@ def _repair_char_class(token: str) -> str:
     members = re.findall(f"{_REGEX_ESCAPE_PATTERN}|.", token, re.DOTALL)
     for n, member in enumerate(members[1:-1], 1):
         if member == "-" and (
-            _CLASS_SHORTHAND_PATTERN.match(members[n - 1])
-            or _CLASS_SHORTHAND_PATTERN.match(members[n + 1])
+            _SHORTHAND_ESCAPE_PATTERN.match(members[n - 1])
+            or _SHORTHAND_ESCAPE_PATTERN.match(members[n + 1])
         ):
             members[n] = r"\-"
     return "".join({r"\b": r"\x08", r"\0": r"\x00"}.get(member, member) for member in members)
 
 
 @lru_cache(maxsize=4096)
-def _pattern_compiles(pattern: str) -> bool:
+def _validator_accepts_regex(pattern: str) -> bool:
     try:
         compile_schema({"pattern": pattern})
     except InvalidInputError:

@@ -27,15 +27,20 @@ from fencepost.cli.terminal import (
     print_to_stderr,
     tenant_option,
 )
-from fencepost.deliveries.filters import parse_id
+from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.settings import values
-from fencepost.shapes.convert import new_token_json, token_json, user_json, user_with_sessions_json
+from fencepost.shapes.convert import (
+    api_token_json,
+    new_token_json,
+    user_json,
+    user_with_sessions_json,
+)
 from fencepost.store.access import accounts
 from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
 from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
-from fencepost.store.access.logins import end_sessions, list_sessions
+from fencepost.store.access.logins import end_user_sessions, list_sessions
 from fencepost.text import format_count_with_noun
 
 _USERNAME_ARGUMENT = click.argument("name")
@@ -47,7 +52,7 @@ _ROLE_OPTION = click.option(
     "--role", type=click.Choice(USER_ROLES), required=True, help=_ROLES_HELP
 )
 _TENANT_OPTION = tenant_option("Only this tenant's tokens.")
-_PASSWORD_OPTION = click.option(
+_PASSWORD_STDIN_OPTION = click.option(
     "--password-stdin", is_flag=True, help="Read the password from standard input."
 )
 
@@ -69,7 +74,7 @@ def user_command() -> None:
 )
 @_USERNAME_ARGUMENT
 @_ROLE_OPTION
-@_PASSWORD_OPTION
+@_PASSWORD_STDIN_OPTION
 def add(name: str, role: str, *, password_stdin: bool) -> None:
     """Add a user.
 
@@ -78,7 +83,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with (
         open_session() as db,
-        db.audited_action("user.add", request_params={"name": name}) as (conn, actor),
+        db.audited_transaction("user.add", request_params={"name": name}) as (conn, actor),
     ):
         user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
     click.echo(f"Added {user.name}, {user.role}.")
@@ -108,7 +113,7 @@ def user_list(*, as_json: bool) -> None:
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
+        user = accounts.get_user_by_name(db.conn, name)
         logins = list_sessions(db.conn, user.id)
     if as_json:
         print_json(user_with_sessions_json(user, logins))
@@ -126,21 +131,21 @@ def show(name: str, *, as_json: bool) -> None:
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.set_role", user.id) as (conn, actor):
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.set_role", user.id) as (conn, actor):
             updated_user = accounts.set_role(conn, user.id, role, actor=actor)
     click.echo(f"{updated_user.name} is {updated_user.role}.")
 
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
 @_USERNAME_ARGUMENT
-@_PASSWORD_OPTION
+@_PASSWORD_STDIN_OPTION
 def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.set_password", user.id) as (conn, actor):
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.set_password", user.id) as (conn, actor):
             accounts.set_password(conn, user.id, password_hash, actor=actor)
     click.echo(f"{user.name} has a new password.")
 
@@ -167,12 +172,12 @@ def link(name: str, base_url: str) -> None:
     new password.
     """
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.make_link", user.id) as (conn, actor):
-            secret = accounts.issue_login_link(conn, user.id, actor=actor)
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.make_link", user.id) as (conn, actor):
+            secret = accounts.issue_audited_login_link(conn, user.id, actor=actor)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
-        print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.base_url}")
+        print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.link_base_url}")
 
 
 @user_command.command("disable", examples=("fencepost user disable dana",))
@@ -180,8 +185,8 @@ def link(name: str, base_url: str) -> None:
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.disable", user.id) as (conn, actor):
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.disable", user.id) as (conn, actor):
             accounts.disable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} is disabled.")
 
@@ -191,8 +196,8 @@ def disable(name: str) -> None:
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.enable", user.id) as (conn, actor):
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.enable", user.id) as (conn, actor):
             accounts.enable_user(conn, user.id, actor=actor)
     click.echo(f"{user.name} may log in.")
 
@@ -202,9 +207,9 @@ def enable(name: str) -> None:
 def logout(name: str) -> None:
     """End all of a user's sessions."""
     with open_session() as db:
-        user = accounts.find_user(db.conn, name)
-        with db.audited_action("user.end_sessions", user.id) as (conn, actor):
-            session_count = end_sessions(conn, user.id, actor=actor)
+        user = accounts.get_user_by_name(db.conn, name)
+        with db.audited_transaction("user.end_sessions", user.id) as (conn, actor):
+            session_count = end_user_sessions(conn, user.id, actor=actor)
     click.echo(f"{format_count_with_noun(session_count, 'session')} of {user.name} ended.")
 
 
@@ -264,7 +269,7 @@ def create(
     life = None if days is None else timedelta(days=days)
     with (
         open_session() as db,
-        db.audited_action("token.create", request_params={"name": name}) as (conn, actor),
+        db.audited_transaction("token.create", request_params={"name": name}) as (conn, actor),
     ):
         token, text = create_token(
             conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
@@ -284,7 +289,9 @@ def token_list(*, tenant: str | None, as_json: bool) -> None:
     with open_session() as db:
         tokens = list_tokens(db.conn, tenant=tenant)
     if as_json:
-        print_json({"data": [token_json(token) for token in tokens], "next": None, "prev": None})
+        print_json(
+            {"data": [api_token_json(token) for token in tokens], "next": None, "prev": None}
+        )
     else:
         _print_tokens(tokens)
 
@@ -305,7 +312,7 @@ def revoke(which: str, tenant: str | None) -> None:
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
-    with open_session() as db, db.audited_action("token.revoke", which) as (conn, actor):
+    with open_session() as db, db.audited_transaction("token.revoke", which) as (conn, actor):
         tokens = _find_tokens_to_revoke(list_tokens(db.conn, tenant=tenant), which)
         for token in tokens:
             revoke_token(conn, token.id, actor=actor)
@@ -322,7 +329,7 @@ def revoke(which: str, tenant: str | None) -> None:
 
 def _find_tokens_to_revoke(all_tokens: Sequence[ApiToken], name_or_id: str) -> list[ApiToken]:
     """Return the unrevoked tokens with this id or name. Raise if they span several tenants."""
-    matches = [token for token in all_tokens if token.id == parse_id(name_or_id)]
+    matches = [token for token in all_tokens if token.id == parse_uuid_or_none(name_or_id)]
     matches = matches or [token for token in all_tokens if token.name == name_or_id]
     # An unbound token takes precedence even if it is revoked, so that repeating the command
     # cannot revoke a tenant's token of the same name.

@@ -18,7 +18,7 @@ from fencepost.bench.results import (
     DEFAULT_BENCHMARKS,
     BenchmarkPlan,
     BenchmarkResults,
-    DrainResults,
+    DrainBenchmarkResults,
     LatencyPercentiles,
     OverloadResults,
     PublishBenchmarkResults,
@@ -234,11 +234,11 @@ def _print_results(figures: BenchmarkResults) -> None:
     if figures.overload:
         facts |= _format_overload_results(figures.overload)
     published = figures.published_to_delivered_per_second
-    facts["published and delivered"] = _format_with_unit(published, f"events/s{limit_note}")
+    facts["published and delivered"] = _format_number_with_unit(published, f"events/s{limit_note}")
     if steady := figures.steady:
         facts[f"queue wait at {steady.rate:,.0f}/s"] = _format_percentiles(steady.queue_wait_ms)
         facts["ingest before that"] = _format_percentiles(steady.ingest_ms)
-    facts["memory of a worker"] = _format_with_unit(figures.worker_rss_mb, "MB at most")
+    facts["memory of a worker"] = _format_number_with_unit(figures.worker_rss_mb, "MB at most")
     print_name_value_lines(
         {
             **{name: text for name, text in facts.items() if text},
@@ -256,21 +256,23 @@ def _print_results(figures: BenchmarkResults) -> None:
 
 
 def _format_throughput_results(
-    part: str, results: DrainResults | PublishBenchmarkResults, limit_note: str
+    part: str, results: DrainBenchmarkResults | PublishBenchmarkResults, limit_note: str
 ) -> dict[str, str | None]:
     unit = "events" if isinstance(results, PublishBenchmarkResults) else "deliveries"
     is_paced = part.endswith("latency") or part == "long-tail"
     pace = "at a fixed rate" if is_paced else "at full speed"
-    facts = {part: _format_with_unit(results.per_second, f"{unit}/s {pace}{limit_note}")}
+    facts = {part: _format_number_with_unit(results.per_second, f"{unit}/s {pace}{limit_note}")}
     if cpu := results.cpu_seconds_per_1000:
         shares = ", ".join(f"{name} {seconds:.3f}" for name, seconds in cpu.items())
         facts[f"{part}, CPU"] = f"{sum(cpu.values()):.3f} s per 1,000 {unit} ({shares})"
     if isinstance(results, PublishBenchmarkResults):
         facts[f"{part}, publishing to arrival"] = _format_percentiles(results.latency_ms)
-        facts[f"{part}, new connections"] = _format_with_unit(
+        facts[f"{part}, new connections"] = _format_number_with_unit(
             results.connections_per_1000, "per 1,000 events"
         )
-        facts[f"{part}, memory of a worker"] = _format_with_unit(results.worker_mb, "MB at most")
+        facts[f"{part}, memory of a worker"] = _format_number_with_unit(
+            results.worker_mb, "MB at most"
+        )
         if results.wal_kb:
             facts[f"{part}, WAL"] = f"{results.wal_kb:.1f} kB per event"
         if results.rss_mb and results.pss_mb:
@@ -295,7 +297,9 @@ def _format_producer_results(producers: PublishMethodResults) -> dict[str, str]:
 def _format_relay_results(results: RelayResults) -> dict[str, str]:
     backlog = results.backlog
     rates = ", ".join(f"{rate:,.0f}" for rate in backlog.per_second)
-    memory = ", ".join(_format_with_unit(megabytes, "MB") or "-" for megabytes in backlog.worker_mb)
+    memory = ", ".join(
+        _format_number_with_unit(megabytes, "MB") or "-" for megabytes in backlog.worker_mb
+    )
     facts = {
         "the source's WAL": f"{results.wal_kb:.2f} kB for an event of 500 bytes",
         "after silence": f"{results.after_silence_ms:,.0f} ms at most, from commit to request",
@@ -315,7 +319,7 @@ def _format_overload_results(overload: OverloadResults) -> dict[str, str]:
     return facts
 
 
-def _format_with_unit(value: float | None, unit: str) -> str | None:
+def _format_number_with_unit(value: float | None, unit: str) -> str | None:
     return None if value is None else f"{value:,.0f} {unit}"
 
 

@@ -7,14 +7,14 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
-from fencepost.subscriptions.options import OPTIONS, Text
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, TextType
 
 OPTIONS_ALLOWING_BLANK: Final = frozenset(
     {"data", "description", "group", "reason", "oauth2_scope", "oauth2_audience"}
     | {
         name
-        for name, each in OPTIONS.items()
-        if isinstance(each.kind, Text) and not name.endswith("_header")
+        for name, each in OPTIONS_BY_NAME.items()
+        if isinstance(each.kind, TextType) and not name.endswith("_header")
     }
 )
 """The options for which an empty string is a meaningful value."""

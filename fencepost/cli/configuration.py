@@ -19,11 +19,11 @@ from fencepost.cli.session import (
 )
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
-from fencepost.encryption.transfer import RecipientPublicKey, unseal
+from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
 from fencepost.operations.configuration.applying import Plan, precheck_filters_and_transforms
 from fencepost.operations.configuration.exporting import dump_yaml, export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
-from fencepost.subscriptions.spec import parse_tenant
+from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 
 EXIT_CODE_CONFIG_DIFFERS: Final = 3
@@ -79,23 +79,25 @@ def apply_command(
     path, *others = paths
     if others:
         raise click.BadParameter("may be given only once", param_hint="--file")
-    if parse_tenant(tenant) is not None and not prune:
+    if parse_subscription_tenant(tenant) is not None and not prune:
         raise click.UsageError("--tenant only limits --prune; add that, or leave it out")
     with click.open_file(path, "rb") as stream:
         data = stream.read(MAX_CONFIG_FILE_BYTES + 1)
     with open_session(require=("endpoint_keys",)) as db:
         require_workers_header_prefix(db)
         name = "stdin" if path == "-" else path
-        file = ConfigFile(data, name, Path(path).parent, partial(unseal, db.endpoint_keyring))
+        file = ConfigFile(
+            data, name, Path(path).parent, partial(unseal_transferred_secret, db.endpoint_keyring)
+        )
         precheck_filters_and_transforms(file)
         # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
-        with suppress(DeliberateRollbackError), db.audited_action("configuration.apply"):
+        with suppress(DeliberateRollbackError), db.audited_transaction("configuration.apply"):
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.apply_changes()
             warn_of_bad_types_or_filters(db, plan.changed_options)
             if dry_run:
                 raise DeliberateRollbackError
-    print_plan = _print_plan_json if as_json else _print_plan
+    print_plan = _print_plan_json if as_json else _print_planned_changes
     print_plan(plan, dry_run=dry_run)
     for added, twin in plan.likely_renames:
         print_to_stderr(
@@ -112,7 +114,7 @@ def apply_command(
         raise click.exceptions.Exit(EXIT_CODE_CONFIG_DIFFERS)
 
 
-def _print_plan(plan: Plan, *, dry_run: bool) -> None:
+def _print_planned_changes(plan: Plan, *, dry_run: bool) -> None:
     for change in plan.changes:
         tenant_note = "" if change.tenant is None else f" (tenant {change.tenant})"
         head = f"{_DIFF_SIGN_BY_ACTION[change.action]} {change.kind} {change.name}{tenant_note}"

@@ -22,7 +22,7 @@ from fencepost.cli.filtering import (
 from fencepost.cli.root import CommandWithExamples, GroupWithExamples
 from fencepost.cli.session import Session, open_session
 from fencepost.cli.terminal import (
-    format_cell,
+    format_one_line_value,
     json_option,
     print_json,
     print_name_value_lines,
@@ -33,7 +33,7 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.explanation import format_duration, format_trail
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from fencepost.errors import ConflictError
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
 from fencepost.shapes.convert import delivery_json, json_from_attributes, timeline_json
 from fencepost.store.history.deliveries import get_delivery, list_event_deliveries
@@ -41,7 +41,7 @@ from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.text import format_count_with_noun
 
 _REASON_OPTION = click.option("--reason", metavar="TEXT", help="Reason to record in the timeline.")
-_ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)
+_DELIVERY_ID_ARGUMENT = click.argument("delivery_id", metavar="ID", type=click.UUID)
 
 
 @click.command(
@@ -59,9 +59,9 @@ def search_command(text: str, tenant: str | None, *, all_nodes: bool, as_json: b
     Also finds events that have no delivery. A reference must match in full.
     """
     with open_session(require=("keys",)) as db:
-        tenants = [] if tenant is None else [check_tenant(tenant)]
+        tenants = [] if tenant is None else [check_tenant_id(tenant)]
         choose_nodes_to_query(db, tenants, all_nodes=all_nodes)
-        hits = ops.deliveries.search(db, text, tenant=tenant).hits
+        hits = ops.deliveries.search_all_nodes(db, text, tenant=tenant).hits
         explanation = None if hits else ops.sources.explain_refused_event(db, text)
         if explanation:
             print_to_stderr(explanation)
@@ -103,7 +103,7 @@ def list_(**options: object) -> None:
 @delivery_command.command(
     "show", examples=("fencepost delivery show 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f",)
 )
-@_ID_ARGUMENT
+@_DELIVERY_ID_ARGUMENT
 @json_option
 def show(delivery_id: UUID, *, as_json: bool) -> None:
     """Show a delivery's state and timeline.
@@ -139,7 +139,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
         }
     )
     for cause in details.explanation.causes:
-        click.echo(f"- {format_cell(cause)}")
+        click.echo(f"- {format_one_line_value(cause)}")
     click.echo()
     for line in format_trail(timeline.rows, timeline.fenced):
         click.echo(line)
@@ -188,7 +188,7 @@ def _format_time_breakdown(timeline: Timeline) -> str:
     "replay",
     examples=("fencepost delivery replay 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason fixed",),
 )
-@_ID_ARGUMENT
+@_DELIVERY_ID_ARGUMENT
 @_REASON_OPTION
 @json_option
 def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
@@ -198,7 +198,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     receiver that deduplicates on webhook-id still processes the event only once.
     """
     with open_session() as db:
-        delivery = ops.deliveries.replay(
+        delivery = ops.deliveries.replay_one_delivery(
             db, _switch_to_delivery_node(db, delivery_id), reason=reason
         )
     _print_replayed_or_discarded(delivery, "is due now; a worker will send it", as_json=as_json)
@@ -208,7 +208,7 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     "discard",
     examples=("fencepost delivery discard 01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f --reason obsolete",),
 )
-@_ID_ARGUMENT
+@_DELIVERY_ID_ARGUMENT
 @_REASON_OPTION
 @json_option
 def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
@@ -217,7 +217,7 @@ def discard(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
     It is kept in the dead letter queue, and bulk replays skip it.
     """
     with open_session() as db:
-        delivery = ops.deliveries.discard(
+        delivery = ops.deliveries.discard_one_delivery(
             db, _switch_to_delivery_node(db, delivery_id), reason=reason
         )
     _print_replayed_or_discarded(delivery, "is discarded; it stays in the DLQ", as_json=as_json)

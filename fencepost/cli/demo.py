@@ -21,24 +21,24 @@ from psycopg import Connection
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.run import (
     RunningServices,
-    dashboard_url,
+    dashboard_url_from_bind,
     env_vars_for_metrics_port,
     format_shell_command,
     issue_and_print_credentials,
-    run_services,
-    supervise_services,
+    keep_services_running,
+    start_and_stop_services,
 )
-from fencepost.cli.session import audit_actor_name, open_connection
+from fencepost.cli.session import audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, setup, shop, takeover
 from fencepost.demo.customers import DOWN_ENDPOINT, SLOW_ENDPOINT, TENANTS_WITH_PORTAL_LINKS, Event
-from fencepost.demo.history import HistoryInputs, write_history
+from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.local.ports import LastUsedPortFile
-from fencepost.local.processes import ProcessSpec, module_argv
+from fencepost.local.processes import ProcessSpec, argv_to_run_module
 from fencepost.models import Delivery
 from fencepost.publish import Producer, publish
 from fencepost.settings import Settings
@@ -46,7 +46,7 @@ from fencepost.store.access.accounts import make_portal_link
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import DatabaseRole, translate_database_errors
 from fencepost.store.fleet import read_fleet
-from fencepost.store.history.deliveries import count_by_state, list_deliveries
+from fencepost.store.history.deliveries import count_deliveries_by_state, list_deliveries
 from fencepost.store.installation.checks import read_worker_heartbeats
 from fencepost.store.lists import read_database_time
 
@@ -91,7 +91,7 @@ def demo_command(seconds: float | None) -> None:
             receivers, f"http://127.0.0.1:{port},http://localhost:{port}"
         )
         logs = home / "logs"
-        with run_services(
+        with start_and_stop_services(
             environ, logs=logs, seed_database=partial(_seed_database, receivers)
         ) as services:
             if services is None:
@@ -111,13 +111,13 @@ def demo_command(seconds: float | None) -> None:
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
             with closing(LiveDemo(services, receivers, environ, seconds=seconds)) as demo:
-                supervise_services(
+                keep_services_running(
                     services,
                     on_interval=demo.advance_scenarios,
                     interval_seconds=_DEMO_LOOP_INTERVAL_SECONDS,
                 )
             services.drain()  # wait for requests in flight
-            saw_retry_and_dead_letter = demo.print_summary()
+            saw_retry_and_dead_letter = demo.print_and_check_results()
     _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
@@ -154,7 +154,7 @@ def _find_free_port() -> int:
 
 
 def _start_example_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
-    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+    with open_cli_connection(services.settings, "dashboard") as conn, conn.transaction():
         token = shop.create_shop_api_token(conn, actor=audit_actor_name())
     shop_environ = {"FENCEPOST_URL": services.dashboard_browser_url, "FENCEPOST_TOKEN": token}
     shop_environ["SHOP_DATABASE_URL"] = services.settings.database_url or ""
@@ -169,13 +169,15 @@ def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
     actor = audit_actor_name()
     keyring = settings.endpoint_keyring(keys)
     specs = setup.build_subscription_specs(settings.endpoint_url_rules, receivers.url)
-    with open_connection(settings, "dashboard") as conn, conn.transaction():
+    with open_cli_connection(settings, "dashboard") as conn, conn.transaction():
         ids = setup.subscribe_receivers(
             conn, keyring, settings.endpoint_url_rules, receivers.url, specs, actor=actor
         )
         setup.seed_event_catalogue(conn, actor=actor)
         is_fleet = bool(read_fleet(conn))
-    receivers.back_url = f"{dashboard_url(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
+    receivers.back_url = (
+        f"{dashboard_url_from_bind(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
+    )
     receivers.save_port_and_down_flag()
     if is_fleet:
         print_to_stderr("A fleet gets no generated history.")
@@ -188,12 +190,12 @@ def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
         settings.lease_seconds,
         receivers.is_down,
     )
-    with open_connection(settings, "owner") as conn:
-        write_history(conn, installation)
+    with open_cli_connection(settings, "owner") as conn:
+        insert_generated_history(conn, installation)
 
 
 def _print_portal_links(services: RunningServices) -> None:
-    with open_connection(services.settings, "dashboard") as conn, conn.transaction():
+    with open_cli_connection(services.settings, "dashboard") as conn, conn.transaction():
         links = {
             tenant: make_portal_link(
                 conn,
@@ -228,7 +230,7 @@ class LiveDemo:
     ) -> None:
         self._services = services
         self._stop_at = None if seconds is None else time.monotonic() + seconds
-        self._producer = replace(Producer.of(services.settings), to_outbox=False)
+        self._producer = replace(Producer.from_settings(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published_count = 0
         self._first_worker_ids: set[str] | None = None  # set when the second worker is started
@@ -245,7 +247,7 @@ class LiveDemo:
     def advance_scenarios(self) -> None:
         """Run each of the demo's generators to its next yield, or stop the demo if time is up."""
         if self._stop_at is not None and time.monotonic() >= self._stop_at:
-            self._services.stop.set()
+            self._services.stop.request_stop()
             return
         for position, scenario in enumerate(self._scenarios):
             try:
@@ -263,10 +265,10 @@ class LiveDemo:
             scenario.close()
         self._close_db_connections()
 
-    def print_summary(self) -> bool:
+    def print_and_check_results(self) -> bool:
         """Print delivery counts, and return whether this run had a retry and a dead letter."""
         with translate_database_errors(), closing(self._connection_for_db_role()) as conn:
-            states = count_by_state(conn).items()
+            states = count_deliveries_by_state(conn).items()
             counts = ", ".join(f"{count} {state}" for state, count in states if count)
             click.echo(f"Published {self._published_count} events; deliveries: {counts or 'none'}.")
             return bool(
@@ -328,7 +330,7 @@ class LiveDemo:
 
     def _start_second_worker(self, environ: dict[str, str]) -> None:
         logs = self._services.logs
-        argv = module_argv("fencepost.worker", "--name", _SECOND_WORKER_NAME)
+        argv = argv_to_run_module("fencepost.worker", "--name", _SECOND_WORKER_NAME)
         environ = environ | env_vars_for_metrics_port(self._services.settings, 1)
         log = logs and logs / f"{_SECOND_WORKER_NAME}-worker.log"
         self._services.supervisor.add_program(ProcessSpec(_SECOND_WORKER_NAME, argv, environ, log))
@@ -363,7 +365,7 @@ class LiveDemo:
 
     def _connection_for_db_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:
         if role not in self._connections:
-            self._connections[role] = open_connection(self._services.settings, role)
+            self._connections[role] = open_cli_connection(self._services.settings, role)
         return self._connections[role]
 
     def _close_db_connections(self) -> None:

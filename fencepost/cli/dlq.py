@@ -38,7 +38,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, NodeUnreachableError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import bulk_discard_json, bulk_replay_json
-from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.sending import bulk
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
@@ -92,7 +92,7 @@ def _confirm_and_start_action(
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
     begin = partial(bulk.start_action, kind=kind, id_=action.id, confirm=count)
-    return ops.bulk.start_action(db, kind, action.id, begin, asked={"confirm": count})
+    return ops.bulk.start_drafted_action(db, kind, action.id, begin, asked={"confirm": count})
 
 
 @click.group("dlq", cls=GroupWithExamples)
@@ -165,7 +165,7 @@ def replay(*, with_retrying: bool, dry_run: bool, yes: bool, as_json: bool, **op
         if with_retrying:
             failed_since = bulk.parse_past_time(db.conn, "from", options["since"] or _UNIX_EPOCH)
             scope = replace(scope, since=None)
-        elif ops.deliveries.list_page(db, retrying, limit=1).rows:
+        elif ops.deliveries.list_delivery_page(db, retrying, limit=1).rows:
             print_to_stderr(
                 "Other deliveries still wait for a retry. To send them now, add --with-retrying."
             )
@@ -213,7 +213,7 @@ def backfill(*, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None
         draft = partial(
             ops.bulk.draft_backfill,
             db,
-            find_subscription(db.conn, options["subscription"], options["tenant"]).id,
+            get_subscription_by_id_or_name(db.conn, options["subscription"], options["tenant"]).id,
             bulk.parse_past_time(db.conn, "from", options["since"]),
             bulk.parse_past_time(db.conn, "to", options["until"]),
             reason=options["reason"] or _DEFAULT_AUDIT_REASON,
@@ -257,12 +257,12 @@ def _format_action_kind_and_id(action: BulkAction) -> str:
     return f"{action.thing.capitalize()} {action.id}"
 
 
-def _describe_match_count(draft: BulkAction) -> str:
+def _describe_dlq_match_count(draft: BulkAction) -> str:
     return "1 dead letter matches" if draft.matched == 1 else f"{draft.matched} dead letters match"
 
 
 @contextmanager
-def _show_action_progress(action: BulkAction, label: str) -> Iterator[ProgressCallback]:
+def _show_bulk_action_progress(action: BulkAction, label: str) -> Iterator[ProgressCallback]:
     """Show progress. Ctrl-C does not stop the bulk action, so explain how to cancel it."""
     try:
         with show_progress(label, action.eligible) as show:
@@ -294,16 +294,18 @@ def _describe_replay_draft(draft: Replay) -> str:
     skipped_note = (
         f", {not_eligible} of them cannot be sent again: {skip_reasons}" if not_eligible else ""
     )
-    return f"{_describe_match_count(draft)}{skipped_note}."
+    return f"{_describe_dlq_match_count(draft)}{skipped_note}."
 
 
 def _show_replay_progress(db: Session, started: Replay) -> Replay:
     """Show progress until the replay ends. Return early if no worker is running."""
     sleeper = threading.Event()
     last_state = started.state
-    with _show_action_progress(started, f"Sending{_word_again_unless_backfill(started)}") as show:
+    with _show_bulk_action_progress(
+        started, f"Sending{_word_again_unless_backfill(started)}"
+    ) as show:
         while True:
-            action = ops.bulk.find_action(db, Replay, started.id)
+            action = ops.bulk.get_merged_action(db, Replay, started.id)
             if action.state not in ("RUNNING", "PAUSED"):
                 break
             show(action.requeued + action.skipped)
@@ -362,14 +364,14 @@ def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **fi
 
 
 def _describe_discard_draft(draft: Discard) -> str:
-    return f"{_describe_match_count(draft)}, {draft.eligible} of them can be discarded."
+    return f"{_describe_dlq_match_count(draft)}, {draft.eligible} of them can be discarded."
 
 
 def _run_discard_to_end(db: Session, started: Discard) -> Discard:
     """Process batches until the bulk discard is done. Workers may process batches too."""
     action = started
     sleeper = threading.Event()
-    with _show_action_progress(started, "Discarding") as show:
+    with _show_bulk_action_progress(started, "Discarding") as show:
         while action.state == "RUNNING":
             before = action
             action = ops.bulk.run_discard_batch(db, action)

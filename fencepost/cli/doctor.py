@@ -21,7 +21,7 @@ from fencepost.cli.doctor_rights import check_owners_and_grants
 from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import DoctorFinding
 from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
-from fencepost.cli.session import Session, open_connection, settings_for_node
+from fencepost.cli.session import Session, open_cli_connection, settings_for_node
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
@@ -76,7 +76,7 @@ _MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
 _MAX_ROWS_PER_KEY_CHECK: Final = 1000  # check the encryption keys of this many URLs and payloads
 _MIN_POSTGRES_VERSION: Final = 150000
 _MAX_NAMES_PER_FINDING: Final = 3
-_REQUIRED_KEY_SETTINGS: Final = ("keys", "endpoint_keys", "secret_key")
+_KEY_SETTING_NAMES: Final = ("keys", "endpoint_keys", "secret_key")
 _MEGABYTE: Final = 1024**2
 
 
@@ -109,12 +109,12 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
 
 def _run_all_checks() -> Iterator[DoctorFinding]:
     try:
-        settings = Settings.load(require=_REQUIRED_KEY_SETTINGS)
+        settings = Settings.load(require=_KEY_SETTING_NAMES)
     except SettingsError as error:
         for fault in str(error).splitlines():
             yield DoctorFinding("problem", "settings", fault)
         return
-    yield from check_settings(settings)
+    yield from check_risky_settings(settings)
     yield from check_openid_provider(settings)
     if settings.is_embedded:
         if not has_embedded_database(settings.home):
@@ -139,26 +139,26 @@ def _errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFin
 def _check_all_databases(settings: Settings) -> Iterator[DoctorFinding]:
     with (
         ensure_database_running(settings) as resolved,
-        open_connection(resolved, "dashboard") as conn,
+        open_cli_connection(resolved, "dashboard") as conn,
     ):
         fleet = Fleet()
-        # Ignore an outdated schema or missing privileges here: _run_database_checks reports both.
+        # Ignore an outdated schema or missing privileges here: _check_single_database reports both.
         with suppress(psycopg.errors.UndefinedTable, psycopg.errors.InsufficientPrivilege):
             fleet = read_fleet(conn)
         if not fleet:
-            yield from _run_database_checks(conn, resolved)
+            yield from _check_single_database(conn, resolved)
             return
         with closing(Session(conn, resolved, "dashboard")) as db:
             connections = db.connect_to_all_nodes()
             for node in fleet:
                 findings = _errors_as_findings(
-                    _run_node_checks(connections, node, settings_for_node(resolved, node))
+                    _run_fleet_node_checks(connections, node, settings_for_node(resolved, node))
                 )
                 yield from (replace(finding, node=node.name) for finding in findings)
             yield from _errors_as_findings(check_fleet(connections, resolved))
 
 
-def _run_node_checks(
+def _run_fleet_node_checks(
     connections: NodeConnections, node: Node, settings: Settings
 ) -> Iterator[DoctorFinding]:
     if node.name in connections.away:
@@ -175,17 +175,17 @@ def _run_node_checks(
         return
     if not node.is_here:
         settings = replace(settings, replica_url=None)
-    yield from _run_database_checks(
+    yield from _check_single_database(
         conn,
         settings,
         our_slots=[replication_slot_name(each) for each in connections.fleet],
         with_configuration=node.is_here,
         owner=connections.conns.get(connections.fleet.owner.name),
     )
-    yield from check_node_setup(conn, node, connections.fleet)
+    yield from check_node_triggers_and_owner(conn, node, connections.fleet)
 
 
-def _run_database_checks(
+def _check_single_database(
     conn: Connection[Any],
     settings: Settings,
     *,
@@ -228,7 +228,7 @@ def _run_database_checks(
 # Settings, server, schema and workers
 
 
-def check_settings(settings: Settings) -> Iterator[DoctorFinding]:
+def check_risky_settings(settings: Settings) -> Iterator[DoctorFinding]:
     """Warn about settings that are valid but risky."""
     yield from (DoctorFinding("warning", "settings", warning) for warning in settings.warnings)
     if settings.lease_seconds < settings.deadline_seconds:
@@ -239,7 +239,7 @@ def check_settings(settings: Settings) -> Iterator[DoctorFinding]:
             f" ({settings.deadline_seconds:g} s): a late heartbeat can cause a duplicate",
             f"set FENCEPOST_LEASE_SECONDS to {2 * settings.deadline_seconds:g} or more",
         )
-    if not is_loopback(settings.bind.host) and settings.proxy_hops == 0:
+    if not is_loopback_host(settings.bind.host) and settings.proxy_hops == 0:
         yield DoctorFinding(
             "warning",
             "dashboard",
@@ -264,7 +264,7 @@ def check_settings(settings: Settings) -> Iterator[DoctorFinding]:
         )
 
 
-def is_loopback(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether a host name or address is loopback."""
     with suppress(ValueError):
         return ip_address(host).is_loopback
@@ -274,7 +274,7 @@ def is_loopback(host: str) -> bool:
 def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
     """Check the file permissions of the generated secrets."""
     exposed = False
-    for path in (home / name for name in _REQUIRED_KEY_SETTINGS):
+    for path in (home / name for name in _KEY_SETTING_NAMES):
         with suppress(FileNotFoundError):
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
@@ -288,7 +288,7 @@ def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
 def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check the server's version, durability settings, clock and long transactions."""
     before = time.time()
-    server = database_checks.read_server_info(conn)
+    server = database_checks.read_postgres_server_info(conn)
     after = time.time()
     if server.version < _MIN_POSTGRES_VERSION:
         yield DoctorFinding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
@@ -393,7 +393,10 @@ def check_environment_name(
     message = f"this database belongs to {environment.format_environment_names(*names)}"
     if environments.mismatch_message:
         yield DoctorFinding(
-            "problem", "environment", environments.mismatch_message, environment.MISMATCH_ADVICE
+            "problem",
+            "environment",
+            environments.mismatch_message,
+            environment.ENVIRONMENT_MISMATCH_ADVICE,
         )
     elif "" in environments.names and any(environments.names):
         yield DoctorFinding(
@@ -418,7 +421,7 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 def check_rows_database_refused(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the deliveries and events that were set aside because the database refused them."""
     for group in read_refused_row_groups(conn):
-        message = f"{group.summary} (see: fencepost {group.event_or_delivery} show {group.example})"
+        message = f"{group.summary} (see: fencepost {group.row_kind} show {group.example})"
         yield DoctorFinding("problem", "set aside", message, group.advice)
 
 
@@ -427,7 +430,7 @@ def check_delivery_health(
 ) -> Iterator[DoctorFinding]:
     """Report why deliveries fail or wait. Causes that are not our fault are only warnings."""
     survey = diagnoses.survey_subscription_health(conn, maximum=None)
-    totals = diagnoses.count_subscriptions(conn)
+    totals = diagnoses.count_total_and_paused(conn)
     if owner is not None and owner is not conn:
         survey = diagnoses.refresh_survey_from_owner(owner, survey)
     for reason, affected in survey.problems_by_reason().items():
@@ -542,7 +545,7 @@ def check_encryption_keys(
     if not problems:
         # After `fencepost environment detach`, a cloned database lacks the original's payload keys.
         if not is_detached:
-            problems += _check_payload_keys(conn, keyring)
+            problems += _check_missing_payload_keys(conn, keyring)
         problems += _check_endpoints_decryptable(conn, endpoint_keyring)
     problems += _check_workers_can_decrypt(
         conn, {"payloads": keyring, "endpoints": endpoint_keyring}
@@ -565,7 +568,9 @@ def check_encryption_keys(
 def _kms_failure_finding(name: str, ring: Keyring) -> DoctorFinding | None:
     if ring.can_seal:
         return None
-    message = f"{name}: {ring.kms_error}. New processes will wait; running ones keep their keys"
+    message = (
+        f"{name}: {ring.kms_load_error}. New processes will wait; running ones keep their keys"
+    )
     return DoctorFinding("problem", "keys", message)
 
 
@@ -590,7 +595,7 @@ def _check_workers_can_decrypt(
                 )
 
 
-def _check_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
+def _check_missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
     missing = [
         key
         for key in database_checks.list_waiting_payload_key_ids(conn)
@@ -617,10 +622,10 @@ def _check_endpoints_decryptable(
     conn: Connection[Any], endpoint_keyring: Keyring
 ) -> Iterator[DoctorFinding]:
     unreadable = []
-    endpoints = database_checks.read_sealed_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
+    endpoints = database_checks.read_sealed_endpoint_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
     for endpoint in endpoints:
         try:
-            endpoint_keyring.unseal(
+            endpoint_keyring.unseal_with_context(
                 endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id))
             )
         except (KeyUnavailableError, UndecryptableError):
@@ -647,7 +652,7 @@ def check_openid_provider(settings: Settings) -> Iterator[DoctorFinding]:
     from fencepost.access import oidc  # noqa: PLC0415  # only needed with single sign-on
 
     try:
-        oidc.check_provider(settings)
+        oidc.check_provider_is_usable(settings)
     except oidc.ProviderError as error:
         fix = "check FENCEPOST_OIDC_ISSUER and the provider; passwords still work"
         yield DoctorFinding("problem", "single sign-on", f"{settings.oidc_issuer}: {error}", fix)
@@ -684,7 +689,7 @@ def check_an_admin_has_password(
 def check_database_tls(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that the connection to a remote database uses verified TLS."""
     host = conn.info.host
-    if host.startswith("/") or is_loopback(host):
+    if host.startswith("/") or is_loopback_host(host):
         return
     fix = "add sslmode=verify-full&sslrootcert=… to FENCEPOST_DATABASE_URL"
     if not conn.pgconn.ssl_in_use:
@@ -717,10 +722,10 @@ def check_schema_encoding_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding
             f"its encoding is {encoding}: names and messages with other characters are refused",
             "restore a dump into a database with ENCODING 'UTF8'",
         )
-    yield from _check_bloat(conn)
+    yield from _check_table_and_index_bloat(conn)
 
 
-def _check_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def _check_table_and_index_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check for dead rows and oversized indexes."""
     unvacuumed_tables = database_checks.list_under_vacuumed_tables(conn)
     for table in unvacuumed_tables:
@@ -749,7 +754,7 @@ def check_primary_and_standbys(
     conn: Connection[Any], our_slots: Collection[str] = ()
 ) -> Iterator[DoctorFinding]:
     """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
-    replication = database_checks.read_replication_status(conn)
+    replication = database_checks.read_standby_status(conn)
     if replication.is_standby:
         yield DoctorFinding(
             "problem",
@@ -781,8 +786,10 @@ def check_replica_for_exports(settings: Settings) -> Iterator[DoctorFinding]:
     if settings.replica_url is None:
         return
     try:
-        with open_connection(settings.with_database_url(settings.replica_url), "dashboard") as conn:
-            is_standby = database_checks.read_replication_status(conn).is_standby
+        with open_cli_connection(
+            settings.with_database_url(settings.replica_url), "dashboard"
+        ) as conn:
+            is_standby = database_checks.read_standby_status(conn).is_standby
         fault = None if is_standby else "it is not a standby"
     except FencepostError as error:
         fault = " ".join(str(error).split())
@@ -817,7 +824,7 @@ def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iter
 
 def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Warn of client certificates that have expired, or will within 30 days."""
-    for name, tenant, expires_at, is_past in database_checks.expiring_certificates(conn):
+    for name, tenant, expires_at, is_past in database_checks.list_expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
         verb = "expired" if is_past else "expires"
         yield DoctorFinding(
@@ -838,7 +845,8 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             "mail",
             f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
-            f" workers try for {mail.MAIL_RETRY_PERIOD.days} days, unless the address is unknown",
+            f" workers try for {mail.GIVE_UP_ON_MAIL_AFTER.days} days, unless the address is"
+            " unknown",
         )
 
 
@@ -884,9 +892,11 @@ def check_outbound_connectivity(conn: Connection[Any]) -> Iterator[DoctorFinding
 # Fleets
 
 
-def check_node_setup(conn: Connection[Any], node: Node, fleet: Fleet) -> Iterator[DoctorFinding]:
+def check_node_triggers_and_owner(
+    conn: Connection[Any], node: Node, fleet: Fleet
+) -> Iterator[DoctorFinding]:
     """Check a node's triggers. On the owner, also check tenant moves and the WAL limit."""
-    if missing := nodes.missing_triggers(conn, node):
+    if missing := nodes.list_missing_fleet_triggers(conn, node):
         node_to_rejoin = fleet.nodes[-1] if node.is_owner else node
         yield DoctorFinding(
             "problem",
@@ -913,7 +923,7 @@ def check_fleet(connections: NodeConnections, settings: Settings) -> Iterator[Do
     behind: Collection[str] = []
     if mark is not None:
         behind = connections.wait_for_replication(mark, seconds=REPLICATION_TIMEOUT_SECONDS)
-    for health in connections.read_health()[1:]:
+    for health in connections.read_health_of_each_node()[1:]:
         for finding in _check_node_replication(health, is_behind=health.node.name in behind):
             yield replace(finding, node=health.node.name)
     usable = {name: conn for name, conn in connections.conns.items() if not conn.closed}
@@ -974,9 +984,9 @@ def _compare_revision_limits_clock(
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
-    before = database_checks.read_server_info(other).clock
-    clock = database_checks.read_server_info(conn).clock
-    after = database_checks.read_server_info(other).clock
+    before = database_checks.read_postgres_server_info(other).clock
+    clock = database_checks.read_postgres_server_info(conn).clock
+    after = database_checks.read_postgres_server_info(other).clock
     skew = max(before - clock, clock - after)
     if skew > _MAX_NODE_CLOCK_SKEW_SECONDS:
         yield DoctorFinding(
@@ -998,7 +1008,7 @@ def _check_node_has_owners_keys(
     except (SettingsError, KeyUnavailableError):  # check_encryption_keys has reported this error
         return
     needed = {sealing_id}
-    for endpoint in database_checks.read_sealed_urls(owner):
+    for endpoint in database_checks.read_sealed_endpoint_urls(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
             needed.add(ring.key_id_of_blob(endpoint.endpoint_sealed))
     workers = database_checks.read_worker_key_checksums(conn)

@@ -12,7 +12,7 @@ from fencepost.cli.findings import DoctorFinding
 from fencepost.store.installation import grants
 from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
-from fencepost.store.installation.objects import SchemaObject, list_objects
+from fencepost.store.installation.objects import SchemaObject, list_installed_objects
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 
 _MAX_NAMES_PER_FINDING: Final = 3
@@ -24,7 +24,7 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
     # Skip the check on any other schema revision: grants.toml describes only the newest.
     if revision_from_pg_catalog(conn) != head_revision():
         return
-    objects = list_objects(conn, schema, head_revision())
+    objects = list_installed_objects(conn, schema, head_revision())
     comparison = grants.diff_against_grants_toml(conn, objects)
     differences = list(_owner_and_grant_findings(objects, comparison))
     if not grants.can_assume_tenant_role(conn):
@@ -58,14 +58,14 @@ def _login_privilege_findings(logins: Sequence[grants.LoginPrivileges]) -> Itera
 def _owner_and_grant_findings(
     objects: Sequence[SchemaObject], comparison: grants.GrantDiff
 ) -> Iterator[DoctorFinding]:
-    if absent := grants.list_missing_objects(objects):
+    if absent := grants.list_missing_schema_objects(objects):
         fix = "restore a dump that has both of Fencepost's schemas"
         yield DoctorFinding(
-            "problem", "schema", f"objects are missing: {_format_truncated_names(absent)}", fix
+            "problem", "schema", f"objects are missing: {_join_first_few_names(absent)}", fix
         )
     if misowned := grants.list_misowned_objects(objects):
-        owners = _format_truncated_names(each.owner for each in misowned)
-        names = _format_truncated_names(each.name for each in misowned)
+        owners = _join_first_few_names(each.owner for each in misowned)
+        names = _join_first_few_names(each.name for each in misowned)
         yield DoctorFinding(
             "problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND
         )
@@ -75,7 +75,7 @@ def _owner_and_grant_findings(
     ):
         for role in sorted({grant.role for grant in differing_grants}):
             grantee = "every login (PUBLIC)" if role == "PUBLIC" else role
-            names = _format_truncated_names(
+            names = _join_first_few_names(
                 grant.on.name for grant in differing_grants if grant.role == role
             )
             yield DoctorFinding(
@@ -88,7 +88,7 @@ def _direct_grant_finding(
 ) -> DoctorFinding:
     """Report an administrator's direct grants to a role, with the statements that revoke them."""
     privileges = ", ".join(sorted({grant.privilege for grant in granted}))
-    names = _format_truncated_names(grant.on.name for grant in granted)
+    names = _join_first_few_names(grant.on.name for grant in granted)
     by_kind = defaultdict(set)
     for grant in granted:
         by_kind[grant.on.object_type_in_grant].add(grant.on.address)
@@ -108,7 +108,7 @@ def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_share
     return f"ALL {kind}S IN SCHEMA {', '.join(sorted(schemas))}"
 
 
-def _format_truncated_names(names: Iterable[str]) -> str:
+def _join_first_few_names(names: Iterable[str]) -> str:
     sorted_names = sorted(set(names))
     unnamed_count = len(sorted_names) - _MAX_NAMES_PER_FINDING
     more = f" and {unnamed_count:,} more" if unnamed_count > 0 else ""

@@ -19,12 +19,12 @@ from fencepost.cli.terminal import (
 )
 from fencepost.errors import ConflictError, SchemaError, SettingsError
 from fencepost.store.fleet.membership import revert_to_single_database
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl, environment
 from fencepost.store.installation.environment import AcceptedEnvironments, format_environment_names
 from fencepost.store.schema import check_schema_compatible
 
-_yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+_skip_confirmation_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 @click.group("environment", cls=GroupWithExamples, examples=("fencepost environment show",))
@@ -74,7 +74,7 @@ def show(*, as_json: bool) -> None:
     ),
 )
 @click.option("--only", is_flag=True, help="Forget all other names, whose workers then hold back.")
-@_yes_option
+@_skip_confirmation_option
 def confirm_command(*, only: bool, yes: bool) -> None:
     """Declare this the same installation, so that workers of this name send to its customers."""
     with open_session(role="owner") as db:
@@ -87,7 +87,7 @@ def confirm_command(*, only: bool, yes: bool) -> None:
             require_typed_confirmation("send from it to the real endpoints", "send", yes=yes)
         with db.transaction() as conn:
             environment.accept_environment(conn, environments.name, is_only=only)
-            _write_audit_log(db, "confirm", environments)
+            _audit_environment_change(db, "confirm", environments)
         click.echo(
             "This database belongs to"
             f" {format_environment_names(*_read_accepted_environments(db).names)}."
@@ -98,7 +98,7 @@ def confirm_command(*, only: bool, yes: bool) -> None:
     "detach", examples=("FENCEPOST_ENVIRONMENT=staging fencepost environment detach --yes",)
 )
 @click.option("--force", is_flag=True, help="Go on although the database already has this name.")
-@_yes_option
+@_skip_confirmation_option
 def detach(*, force: bool, yes: bool) -> None:
     """Make a copy safe, and give it this name.
 
@@ -126,7 +126,7 @@ def detach(*, force: bool, yes: bool) -> None:
             if db.fleet:
                 revert_to_single_database(db.conn)
             environment.isolate_cloned_database(db.conn, environments.name)
-            _write_audit_log(db, "detach", environments)
+            _audit_environment_change(db, "detach", environments)
 
         ddl.run_transaction_with_retries(db.conn, detach_cloned_database)
     click.echo(
@@ -140,7 +140,7 @@ def _read_accepted_environments(db: Session) -> AcceptedEnvironments:
     if (
         environments := environment.read_accepted_environments(db.conn, db.settings.environment)
     ) is None:
-        raise SchemaError(environment.explain_mismatch(db.settings.environment, ()))
+        raise SchemaError(environment.explain_environment_mismatch(db.settings.environment, ()))
     return environments
 
 
@@ -160,15 +160,15 @@ def _require_cloned_database(
             " database, so it is not a copy; check FENCEPOST_DATABASE_URL. A heartbeat counts for"
             " 30 seconds"
         )
-    if db.fleet and not db.fleet.this_node.is_owner:
+    if db.fleet and not db.fleet.connected_node.is_owner:
         raise ConflictError(
-            f"this is a copy of node {db.fleet.this_node.name}, which would follow the real owner;"
-            f" copy node {db.fleet.owner.name} instead"
+            f"this is a copy of node {db.fleet.connected_node.name}, which would follow the real"
+            f" owner; copy node {db.fleet.owner.name} instead"
         )
 
 
-def _write_audit_log(db: Session, action: str, environments: AcceptedEnvironments) -> None:
-    log_action(
+def _audit_environment_change(db: Session, action: str, environments: AcceptedEnvironments) -> None:
+    write_audit_entry(
         db.conn,
         actor=audit_actor_name(),
         action=f"environment.{action}",

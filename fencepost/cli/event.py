@@ -32,9 +32,9 @@ from fencepost.errors import (
     SettingsError,
     UndecryptableError,
 )
-from fencepost.events import trace_id
-from fencepost.files import TooLargeError, read_at_most
-from fencepost.ndjson import EventRoutingAndRefs, parse_event_envelope, parse_event_lines
+from fencepost.events import extract_trace_id
+from fencepost.files import FileTooLargeError, read_all_within_limit
+from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
@@ -84,7 +84,7 @@ def show(event_id: UUID, *, as_json: bool) -> None:
             "content": f"{event.content_type}, {event.payload_bytes} bytes",
             "schema check": finding,
             "idempotency key": event.idempotency_key,
-            "trace": event.traceparent and trace_id(event.traceparent),
+            "trace": event.traceparent and extract_trace_id(event.traceparent),
             "published": event.created_at,
             "received by": event.node,
             "payload erased": event.erased_at,
@@ -137,7 +137,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     require_typed_confirmation("erase its payload", str(event_id)[:8], yes=yes)
     with open_session() as db:
         ops.deliveries.switch_to_event_node(db, event_id)
-        with db.audited_action("event.erase", event_id, request_params={"reason": reason}) as (
+        with db.audited_transaction("event.erase", event_id, request_params={"reason": reason}) as (
             conn,
             actor,
         ):
@@ -211,13 +211,13 @@ def publish_command(
                 "with --ndjson, each line has its own event_type, payload and idempotency_key"
             )
         _publish_ndjson_batch(
-            ndjson, parse_event_envelope(tenant, refs, subscription), as_json=as_json
+            ndjson, parse_routing_and_refs(tenant, refs, subscription), as_json=as_json
         )
         return
     if event_type is None or data is None:
         raise click.UsageError("give TYPE and --data, or --ndjson")
     with open_session(require=("keys",), role="producer") as db:
-        payload = _read_payload(data, content_type, db.settings.max_payload_bytes)
+        payload = _payload_from_data_option(data, content_type, db.settings.max_payload_bytes)
         event = NewEvent(
             event_type, payload, content_type, idempotency_key, tenant, refs, subscription
         )
@@ -236,8 +236,8 @@ def publish_command(
 def _publish_ndjson_batch(file: BinaryIO, envelope: EventRoutingAndRefs, *, as_json: bool) -> None:
     limits = Settings.load(program="command")
     try:
-        body = _to_utf8_without_bom(read_at_most(file, limits.max_batch_bytes))
-    except TooLargeError as error:
+        body = _to_utf8_without_bom(read_all_within_limit(file, limits.max_batch_bytes))
+    except FileTooLargeError as error:
         message = f"{error}; split it, or raise FENCEPOST_MAX_BATCH_BYTES"
         raise click.BadParameter(message, param_hint="--ndjson") from None
     entries = parse_event_lines(body, limits.max_payload_bytes, _MAX_NDJSON_LINES)
@@ -258,15 +258,15 @@ def _publish_ndjson_batch(file: BinaryIO, envelope: EventRoutingAndRefs, *, as_j
         click.echo("\n".join(str(one.id) for one in published))
 
 
-def _read_payload(data: str, content_type: str, limit: int) -> bytes:
+def _payload_from_data_option(data: str, content_type: str, limit: int) -> bytes:
     is_json = events.is_any_json_media_type(content_type)
     try:
         if is_json:
             # Read up to twice the limit: UTF-16 input can shrink by half when converted to UTF-8.
-            payload = _to_utf8_without_bom(_read_data_option(data, 2 * limit + 2))
+            payload = _to_utf8_without_bom(_read_data_option_bytes(data, 2 * limit + 2))
         else:
-            payload = _read_data_option(data, limit)
-    except TooLargeError:
+            payload = _read_data_option_bytes(data, limit)
+    except FileTooLargeError:
         message = f"the payload is too large: the limit is {limit} bytes"
         raise events.PayloadTooLargeError("payload", message) from None
     if data != "-" and os.path.isfile(data) and not events.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
@@ -285,13 +285,13 @@ def _to_utf8_without_bom(payload: bytes) -> bytes:
     return payload.removeprefix(codecs.BOM_UTF8)
 
 
-def _read_data_option(data: str, limit: int) -> bytes:
+def _read_data_option_bytes(data: str, limit: int) -> bytes:
     if data == "-":
-        return read_at_most(sys.stdin.buffer, limit)
+        return read_all_within_limit(sys.stdin.buffer, limit)
     if data.startswith("@"):
         try:
             with Path(data[1:]).open("rb") as file:
-                return read_at_most(file, limit)
+                return read_all_within_limit(file, limit)
         except OSError as error:
             raise click.BadParameter(
                 f"cannot read {data[1:]}: {error.strerror}", param_hint="--data"

@@ -29,9 +29,9 @@ from fencepost.cli.terminal import (
 )
 from fencepost.shapes.convert import catalogue_entry_json, json_from_attributes
 from fencepost.store.configuration import event_types as store
-from fencepost.text import escape_keeping_lines, escape_to_one_line
+from fencepost.text import escape_multiline_text, escape_to_one_line
 
-_NAME_ARGUMENT = click.argument("name")
+_EVENT_TYPE_ARGUMENT = click.argument("name")
 _VALIDATION_MODE_OPTION = click.option(
     "--validation",
     type=click.Choice(VALIDATION_MODES),
@@ -84,7 +84,7 @@ def import_(
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,
     )
-    with open_session() as db, db.audited_action("event_type.import") as (conn, actor):
+    with open_session() as db, db.audited_transaction("event_type.import") as (conn, actor):
         result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
     if as_json:
         print_json(json_from_attributes(shapes.Imported, result))
@@ -102,7 +102,7 @@ def import_(
 def list_(*, as_json: bool) -> None:
     """List the described types by group, and then those that were only published."""
     with open_snapshot_session() as db:
-        entries = ops.statistics.run_merged_query(db, store.list_catalogue_entries)
+        entries = ops.statistics.query_nodes_and_merge(db, store.list_catalogue_entries)
     if as_json:
         data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
         print_json({"data": data, "next": None, "prev": None})
@@ -134,7 +134,7 @@ def _short_summary_with_tags(entry: EventTypeWithUsage) -> str:
 
 
 @event_type_command.command("show", examples=("fencepost event-type show invoice.paid",))
-@_NAME_ARGUMENT
+@_EVENT_TYPE_ARGUMENT
 @json_option
 def show(name: str, *, as_json: bool) -> None:
     """Show a type with its example and schema."""
@@ -154,7 +154,7 @@ def show(name: str, *, as_json: bool) -> None:
 @event_type_command.command(
     "update", examples=("fencepost event-type update invoice.paid --validation refuse",)
 )
-@_NAME_ARGUMENT
+@_EVENT_TYPE_ARGUMENT
 @_VALIDATION_MODE_OPTION
 @click.option("--description", help="When it is sent, for your customers.")
 @click.option("--group", help="The heading that it is listed under.")
@@ -168,7 +168,7 @@ def update(name: str, *, as_json: bool, **options: object) -> None:
     fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
     if options["feature"] == "none":
         fields["feature"] = None
-    with open_session() as db, db.audited_action("event_type.update", name) as (conn, actor):
+    with open_session() as db, db.audited_transaction("event_type.update", name) as (conn, actor):
         entry = store.update_event_type(conn, name, fields, actor=actor)
     _print_event_type(entry, as_json=as_json)
 
@@ -186,17 +186,17 @@ def _print_event_type(entry: EventTypeWithUsage, *, as_json: bool) -> None:
         {name.replace("_", " "): value for name, value in facts.items() if value != ""}
     )
     if entry.description:
-        click.echo(f"\n{escape_keeping_lines(entry.description)}")
+        click.echo(f"\n{escape_multiline_text(entry.description)}")
 
 
 @event_type_command.command("remove", examples=("fencepost event-type remove invoice.paid --yes",))
-@_NAME_ARGUMENT
+@_EVENT_TYPE_ARGUMENT
 @yes_option
 def remove(name: str, *, yes: bool) -> None:
     """Forget a type's description. Its events are still accepted and delivered."""
     with open_snapshot_session() as db:
-        store.check_removable(store.get_event_type(db.conn, name))
+        store.refuse_removal_if_private(store.get_event_type(db.conn, name))
     require_typed_confirmation("remove it from the catalogue", name, yes=yes)
-    with open_session() as db, db.audited_action("event_type.remove", name) as (conn, actor):
+    with open_session() as db, db.audited_transaction("event_type.remove", name) as (conn, actor):
         store.remove_event_type(conn, name, actor=actor)
     click.echo(f"{name} is removed from the catalogue.")

@@ -28,10 +28,13 @@ from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Delivery, ErrorClass
 from fencepost.shapes.convert import delivery_json
-from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
+from fencepost.store.configuration.subscriptions import (
+    get_subscription,
+    get_subscription_by_id_or_name,
+)
 from fencepost.store.configuration.tenants import get_tenant
 
-_CHOICES_BY_FILTER: Final = {
+_CHOICES_BY_LIST_FILTER: Final = {
     "state": click.Choice([state.lower() for state in State], case_sensitive=False),
     "err": click.Choice([error.value for error in ErrorClass]),
 }
@@ -41,9 +44,9 @@ def _option_names_for_filter(parameter: FilterParameter) -> tuple[str, ...]:
     return parameter.flags or (f"--{parameter.name.replace('_', '-')}",)
 
 
-def _make_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
+def _make_list_filter_option(parameter: FilterParameter) -> Callable[[Any], Any]:
     flag, *aliases = _option_names_for_filter(parameter)
-    choices = _CHOICES_BY_FILTER.get(parameter.name)
+    choices = _CHOICES_BY_LIST_FILTER.get(parameter.name)
     text = parameter.help[0].upper() + parameter.help[1:]
     if choices:
         text += f": {', '.join(choices.choices)}"
@@ -69,10 +72,10 @@ all_nodes_option = click.option(
     "--all-nodes", is_flag=True, help="Cover every node of a fleet, not only this one."
 )
 delivery_filter_options = combine_options(
-    *map(_make_filter_option, FILTER_PARAMETERS.values()), all_nodes_option
+    *map(_make_list_filter_option, FILTER_PARAMETERS.values()), all_nodes_option
 )
 dlq_filter_options = combine_options(
-    *(_make_filter_option(each) for each in FILTER_PARAMETERS.values() if each.is_for_dlq),
+    *(_make_list_filter_option(each) for each in FILTER_PARAMETERS.values() if each.is_for_dlq),
     all_nodes_option,
 )
 pagination_options = combine_options(
@@ -95,7 +98,9 @@ def build_filter_and_limit_nodes(
 
     An unknown tenant prints a note. With ``is_strict``, raise if every named tenant is unknown.
     """
-    subs = [find_subscription(db.conn, text, *options["tenant"]) for text in options["sub"]]
+    subs = [
+        get_subscription_by_id_or_name(db.conn, text, *options["tenant"]) for text in options["sub"]
+    ]
     params: dict[str, list[str]] = {}
     for name, parameter in FILTER_PARAMETERS.items():
         value: Any
@@ -118,7 +123,7 @@ def build_filter_and_limit_nodes(
     choose_nodes_to_query(
         db, scope.tenant or [sub.tenant for sub in subs], all_nodes=options["all_nodes"]
     )
-    return ops.deliveries.complete_list_filter(db, scope)
+    return ops.deliveries.fill_derived_filter_fields(db, scope)
 
 
 def _check_tenants_exist(db: Session, tenants: Sequence[str], *, is_strict: bool) -> None:
@@ -141,7 +146,7 @@ def choose_nodes_to_query(db: Session, tenants: Collection[str | None], *, all_n
     named_tenants = [each for each in tenants if each and each != TENANT_WILDCARD]
     nodes = [node for tenant in named_tenants for node in db.nodes_to_query(tenant)]
     if not named_tenants or len(named_tenants) < len(tenants):
-        nodes.append(db.fleet.this_node)
+        nodes.append(db.fleet.connected_node)
         if others := [node.name for node in db.fleet if node not in nodes]:
             print_to_stderr(
                 f"This leaves out node {', '.join(others)}. To cover all, add --all-nodes."
@@ -163,7 +168,7 @@ def print_deliveries(db: Session, scope: DeliveryFilter, options: Mapping[str, A
         raise click.UsageError("use --after or --before, not both")
     cursors = CursorCodec(_CURSOR_SIGNING_KEY)
     fingerprint = scope.fingerprint()
-    page = ops.deliveries.list_page(
+    page = ops.deliveries.list_delivery_page(
         db,
         scope,
         limit=options["limit"],

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fencepost.health.diagnosis import Diagnosis
+from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import Subscription, Tenant
 
 
-def health_as_one_word(subject: Subscription | Tenant, diagnosis: Diagnosis | None) -> str:
+def health_as_one_word(subject: Subscription | Tenant, diagnosis: HealthDiagnosis | None) -> str:
     """Return the health of a subscription or tenant as one word, for a table."""
     if subject.removed_at:
         return "removing" if subject.state == "removing" else "removed"
@@ -18,7 +18,7 @@ def health_as_one_word(subject: Subscription | Tenant, diagnosis: Diagnosis | No
 
 
 def with_health_and_problems(
-    facts: Mapping[str, object], diagnosis: Diagnosis | None
+    facts: Mapping[str, object], diagnosis: HealthDiagnosis | None
 ) -> dict[str, object]:
     """Prepare an API object for display: health replaces state, and problems become text."""
     if diagnosis is None:

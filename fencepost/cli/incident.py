@@ -10,7 +10,7 @@ from fencepost import operations as ops
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import (
-    format_cell,
+    format_one_line_value,
     json_option,
     print_json,
     print_name_value_lines,
@@ -18,7 +18,7 @@ from fencepost.cli.terminal import (
     print_table_with_tenant_column,
     tenant_option,
 )
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.health.incidents import Incident
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
@@ -26,10 +26,13 @@ from fencepost.health.story import (
     incident_headline,
 )
 from fencepost.shapes.convert import detailed_incident_json, incident_json, sent_missing_events_json
-from fencepost.store.configuration.subscriptions import find_subscription, get_subscription
+from fencepost.store.configuration.subscriptions import (
+    get_subscription,
+    get_subscription_by_id_or_name,
+)
 from fencepost.store.health.incidents import IncidentFilter
 
-_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
+_INCIDENT_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
 _EXAMPLE_INCIDENT_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 
@@ -55,11 +58,15 @@ def list_(
 ) -> None:
     """List incidents, newest first."""
     if tenant is not None:
-        check_tenant(tenant)
+        check_tenant_id(tenant)
     with open_session() as db:
-        sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
+        sub = (
+            None
+            if subscription is None
+            else get_subscription_by_id_or_name(db.conn, subscription, tenant).id
+        )
         scope = IncidentFilter(sub=sub, tenant=tenant, only="unsettled" if unsettled else None)
-        incidents = ops.incidents.list_page(db, scope, limit=limit).rows
+        incidents = ops.incidents.list_incident_page(db, scope, limit=limit).rows
         ids = {incident.subscription_id for incident in incidents}
         names = {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
     if as_json:
@@ -68,20 +75,20 @@ def list_(
     print_table_with_tenant_column(
         ("id", "stage", "subscription", "cause", "began", "recovered"),
         [
-            (one.id, one.stage, names[one.subscription_id], _format_cause(one), one.began_at,
-             one.recovered_at)
+            (one.id, one.stage, names[one.subscription_id], _format_status_and_cause(one),
+             one.began_at, one.recovered_at)
             for one in incidents
         ],
         [incident.tenant for incident in incidents],
     )  # fmt: skip
 
 
-def _format_cause(incident: Incident) -> str:
+def _format_status_and_cause(incident: Incident) -> str:
     return f"{incident.status} {incident.cause}" if incident.status else incident.cause
 
 
 @incident_command.command("show", examples=(f"fencepost incident show {_EXAMPLE_INCIDENT_ID}",))
-@_ID_ARGUMENT
+@_INCIDENT_ID_ARGUMENT
 @json_option
 def show(incident_id: UUID, *, as_json: bool) -> None:
     """Show an incident's timeline, and what has become of its events."""
@@ -90,12 +97,16 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     if as_json:
         print_json(detailed_incident_json(report, for_customer=False))
         return
-    click.echo(f"{format_cell(incident_headline(report, for_customer=False))}.\n")
+    click.echo(f"{format_one_line_value(incident_headline(report, for_customer=False))}.\n")
     counts: dict[str, object] = {}
     for name, count in report.account._asdict().items():
         counts[name] = f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
     print_name_value_lines(
-        {"stage": report.incident.stage, "cause": _format_cause(report.incident), **counts}
+        {
+            "stage": report.incident.stage,
+            "cause": _format_status_and_cause(report.incident),
+            **counts,
+        }
     )
     click.echo()
     rows = [
@@ -108,7 +119,7 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
 @incident_command.command(
     "send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE_INCIDENT_ID}",)
 )
-@_ID_ARGUMENT
+@_INCIDENT_ID_ARGUMENT
 @json_option
 def send_missing(incident_id: UUID, *, as_json: bool) -> None:
     """Send all that an incident has left missing.

@@ -31,10 +31,10 @@ from fencepost.store.configuration.keys import (
 )
 from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
 from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.sending.workers import find_workers_lacking_seal_key
 
-_REQUIRED_KEY_SETTINGS: Final = ("keys", "endpoint_keys")
+_KEYRING_SETTING_NAMES: Final = ("keys", "endpoint_keys")
 _DatabaseConnections = Sequence[Connection[Any]]
 
 
@@ -94,14 +94,17 @@ def list_keys(*, as_json: bool) -> None:
             for line in _key_listing_rows(conns, setting, ring)
         ]
         for setting, ring in rings.items():
-            if ring.kms_error is not None:
-                click.echo(f"fencepost: {setting}: {ring.kms_error}", err=True)
+            if ring.kms_load_error is not None:
+                click.echo(f"fencepost: {setting}: {ring.kms_load_error}", err=True)
     if as_json:
         print_json({"data": [asdict(line) for line in lines]})
         return
     print_table(
         ("setting", "key", "role", "wraps"),
-        [(line.setting, line.key, line.role, _format_row_counts(line.wraps)) for line in lines],
+        [
+            (line.setting, line.key, line.role, _format_wrapped_row_counts(line.wraps))
+            for line in lines
+        ],
     )
 
 
@@ -135,7 +138,7 @@ def rotate(*, as_json: bool) -> None:
         active_key_ids = {setting: ring.sealing_key_id for setting, ring in rings.items()}
         # Every node must have the new keys before any row is rewrapped with them.
         _wait_for_replication(db, reached)
-        log_action(
+        write_audit_entry(
             db.conn,
             actor=audit_actor_name(),
             action="keys.rotate",
@@ -177,17 +180,17 @@ def _connect_to_all_nodes() -> Iterator[tuple[Session, _DatabaseConnections, Nod
 
     Raises if a tenant moves, since its rows could then be missed on both nodes.
     """
-    with open_session(require=_REQUIRED_KEY_SETTINGS, role="owner") as db:
+    with open_session(require=_KEYRING_SETTING_NAMES, role="owner") as db:
         reached = db.connect_to_all_nodes()
-        db.switch_to_owner()
+        db.switch_to_owner_node()
         reached.require_all_reachable("it may need any of the keys")
-        before = _read_tenant_placements(reached)
+        before = _read_node_tenant_pairs(reached)
         yield db, list(reached.conns.values()) or [db.conn], reached
-        if moved := before - _read_tenant_placements(reached):
+        if moved := before - _read_node_tenant_pairs(reached):
             raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
 
 
-def _read_tenant_placements(connections: NodeConnections) -> set[tuple[str, str]]:
+def _read_node_tenant_pairs(connections: NodeConnections) -> set[tuple[str, str]]:
     homes = set()
     for name, conn in connections.conns.items():
         for resident in read_resident_tenants(conn):
@@ -268,7 +271,7 @@ def _row_counts_for_key(
     return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
 
 
-def _format_row_counts(wraps: Mapping[str, int]) -> list[str]:
+def _format_wrapped_row_counts(wraps: Mapping[str, int]) -> list[str]:
     return [f"{count} {what}" for what, count in wraps.items()]
 
 

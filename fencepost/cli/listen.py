@@ -30,7 +30,7 @@ from fencepost.events import TENANT_WILDCARD
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import format_rfc3339
 from fencepost.subscriptions import chat, signing, templates
-from fencepost.subscriptions.headers import check_headers
+from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.urls import parse_url_allowing_any_host
 from fencepost.text import escape_to_one_line, mask_url
 from fencepost.worker.transport.forwarding import send_once_to_any_address
@@ -77,12 +77,13 @@ def _parse_header_options(
         raise click.BadParameter("expected 'Name: value'")
     pairs = (line.split(":", 1) for line in lines)
     headers = {name.strip(): value.strip() for name, value in pairs}
-    # check_headers forbids proxy headers such as Host. Rename them, so only their values count.
+    # check_custom_headers forbids proxy headers such as Host.
+    # Rename them, so only their values count.
     renamed: dict[str, str] = {}
     for name, value in headers.items():
         checked_name = f"-{name}" if _EXTRA_ALLOWED_HEADERS_PATTERN.fullmatch(name) else name
         renamed[checked_name] = value
-    check_headers(renamed)
+    check_custom_headers(renamed)
     return headers
 
 
@@ -177,7 +178,9 @@ def listen_command(
                 signal.signal(signal.SIGINT, signal.default_int_handler)
                 _forward_events_forever(client, request, first_poll, forwarder)
         except (ApiError, NoAnswerError) as error:
-            raise click.ClickException(f"{mask_url(url)}: {_describe_error(error)}") from None
+            raise click.ClickException(
+                f"{mask_url(url)}: {_describe_api_call_error(error)}"
+            ) from None
         except json.JSONDecodeError:
             raise click.ClickException(f"{mask_url(url)} is not Fencepost; check --url") from None
 
@@ -239,13 +242,14 @@ def _poll_events_forever(
         except (ApiError, NoAnswerError) as error:
             if isinstance(error, ApiError) and error.field == "cursor":
                 print_to_stderr(
-                    f"Starting again from now, so events may be missing. {_describe_error(error)}"
+                    "Starting again from now, so events may be missing."
+                    f" {_describe_api_call_error(error)}"
                 )
                 del request["cursor"]
                 continue
             if isinstance(error, ApiError) and not _is_temporary_error(error):
                 raise
-            description = _describe_error(error)
+            description = _describe_api_call_error(error)
             if description != last_error:
                 last_error = description
                 print_to_stderr(f"Waiting for Fencepost: {last_error}")
@@ -269,7 +273,7 @@ def _is_temporary_error(error: ApiError) -> bool:
     )
 
 
-def _describe_error(error: ApiError | NoAnswerError) -> str:
+def _describe_api_call_error(error: ApiError | NoAnswerError) -> str:
     if isinstance(error, ApiError):
         if error.status == HTTPStatus.UNAUTHORIZED:
             return _UNAUTHORIZED_MESSAGE
@@ -297,12 +301,12 @@ class EventForwarder:
     def verification_key(self, poll: shapes.PollResult) -> str:
         """Return the secret or public key that the receiver verifies signatures with."""
         scheme = _read_signature_settings(poll).scheme
-        return signing.verification_key(self._signing_secret(scheme), scheme)
+        return signing.derive_verification_key(self._signing_secret(scheme), scheme)
 
     def _signing_secret(self, scheme: str) -> str:
         if self.secret is not None:
             try:
-                return signing.check_secret(self.secret, scheme)
+                return signing.parse_signing_secret(self.secret, scheme)
             except InvalidInputError as error:
                 raise click.BadParameter(str(error), param_hint="--secret") from None
         prefix = "whsk_" if scheme == "ed25519" else "whsec_"
@@ -317,7 +321,7 @@ class EventForwarder:
         message = event["message"]
         if event["body"] is not None:
             reply = self._sign_and_send(event, base64.b64decode(event["body"]["body_base64"]), poll)
-            is_success, message = _judge_response_success(reply, poll["subscription"])
+            is_success, message = _apply_success_criteria(reply, poll["subscription"])
             outcome = "delivered" if is_success else "failed"
         text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
         line: dict[str, Any] = {
@@ -349,7 +353,7 @@ class EventForwarder:
             options.get("header_templates", ()),
             event.get("header_parts", {}),
             timestamp=now,
-            signer=templates.SigningInputs(secrets, body),
+            signer=templates.SigningSecretsAndBody(secrets, body),
         )
         headers = {
             **event["headers"],
@@ -384,7 +388,7 @@ def _read_signature_settings(poll: shapes.PollResult) -> signing.SignatureFormat
     return signing.signature_format_from_fields(poll["subscription"] or poll.get("signature", {}))
 
 
-def _judge_response_success(
+def _apply_success_criteria(
     reply: AttemptResult, sub: shapes.Subscription | None
 ) -> tuple[bool, str | None]:
     """Return whether a worker would count the response as a success, and any explanation."""

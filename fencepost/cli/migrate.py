@@ -11,7 +11,7 @@ from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session, open_connection, settings_for_node
+from fencepost.cli.session import Session, open_cli_connection, settings_for_node
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import ensure_database_running
@@ -54,8 +54,8 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
         revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
     click.echo(f"The schema {settings.schema} is at {revision}.")
     for name, node_revision in revisions.items():
-        if name != fleet.this_node.name and node_revision < revision:
-            risk = ", and its copies may stall" if fleet.this_node.is_owner else ""
+        if name != fleet.connected_node.name and node_revision < revision:
+            risk = ", and its copies may stall" if fleet.connected_node.is_owner else ""
             print_to_stderr(
                 f"Node {name} is still at {node_revision}{risk}; run: fencepost migrate --all-nodes"
             )
@@ -70,7 +70,7 @@ def _read_node_schema_revisions(
     try:
         with (
             suppress(SchemaError, UndefinedTable),  # the schema is missing, or has no fleet tables
-            open_connection(settings, "owner") as conn,
+            open_cli_connection(settings, "owner") as conn,
             closing(Session(conn, settings, "owner")) as db,
         ):
             connections = db.connect_to_all_nodes()
@@ -89,7 +89,7 @@ def _migrate_all_nodes(
     settings: Settings, fleet: Fleet, away: Mapping[str, str], *, despite_subscribers: bool
 ) -> None:
     """Migrate the owner last, since a node cannot replicate a column that it lacks."""
-    if not fleet.this_node.is_owner and fleet.owner.name not in away:
+    if not fleet.connected_node.is_owner and fleet.owner.name not in away:
         # Read the list of nodes from the owner, since this node's replica of the list may be stale.
         settings = settings_for_node(settings, fleet.owner)
         fleet, _, away = _read_node_schema_revisions(settings, is_required=True)
@@ -118,7 +118,7 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
         despite_subscribers=despite_subscribers,
         say=print_to_stderr,
     )
-    with open_connection(settings, "owner") as conn, conn.transaction():
+    with open_cli_connection(settings, "owner") as conn, conn.transaction():
         publish.save_publish_settings(
             conn,
             require_sealed=settings.require_sealed,
@@ -131,10 +131,11 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
 
 def _register_environment_name(conn: Connection[Any], name: str) -> None:
     before = environment.read_accepted_environments(conn, name)
-    names = environment.register_if_accepted(conn, name)
+    names = environment.record_environment_if_accepted(conn, name)
     if name not in names:
         print_to_stderr(
-            f"Note: {environment.explain_mismatch(name, names)}; {environment.MISMATCH_ADVICE}"
+            f"Note: {environment.explain_environment_mismatch(name, names)};"
+            f" {environment.ENVIRONMENT_MISMATCH_ADVICE}"
         )
     elif before and before.is_open and not before.names:
         print_to_stderr(

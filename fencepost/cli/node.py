@@ -106,7 +106,7 @@ def list_nodes(*, as_json: bool) -> None:
     """
     with open_session() as db:
         connections = db.connect_to_all_nodes()
-        nodes = connections.read_health()
+        nodes = connections.read_health_of_each_node()
     if as_json:
         print_json([_node_as_json(one) for one in nodes])
     elif nodes:

@@ -14,7 +14,7 @@ import psycopg
 from fencepost import __version__
 from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
-from fencepost.systemd import ServiceNotifier
+from fencepost.systemd import SystemdNotifier
 
 _NULL_LOG_HANDLER: Final = logging.NullHandler()
 
@@ -146,7 +146,7 @@ class RootGroup(GroupWithExamples):
 
 
 def _exit_with_error(message: str, status: int) -> NoReturn:
-    ServiceNotifier().report_fatal_error(
+    SystemdNotifier().report_fatal_error(
         "\n".join(f"fencepost: {line}" for line in message.splitlines())
     )
     sys.exit(status)

@@ -24,7 +24,7 @@ from psycopg import Connection
 from fencepost.access.accounts import hash_random_password
 from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session, audit_actor_name, open_connection
+from fencepost.cli.session import Session, audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
@@ -34,16 +34,16 @@ from fencepost.local.processes import (
     ProcessSpec,
     StopSignalListener,
     Supervisor,
+    argv_to_run_module,
     describe_exit,
-    module_argv,
 )
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import (
     add_user,
     create_token,
-    find_user,
-    issue_login_link,
+    get_user_by_name,
+    issue_audited_login_link,
     list_tokens,
     revoke_token,
 )
@@ -79,10 +79,10 @@ class RunningServices:
     @property
     def dashboard_browser_url(self) -> str:
         """The dashboard's URL for a browser on this machine."""
-        return dashboard_url(self.settings)
+        return dashboard_url_from_bind(self.settings)
 
 
-def dashboard_url(settings: Settings) -> str:
+def dashboard_url_from_bind(settings: Settings) -> str:
     """Return the dashboard's URL, using loopback for a wildcard address."""
     bind = settings.bind
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - no bind
@@ -102,7 +102,7 @@ def format_shell_command(command: str, environ: Mapping[str, str]) -> str:
 
 
 @contextmanager
-def run_services(
+def start_and_stop_services(
     environ: Mapping[str, str],
     *,
     logs: Path | None = None,
@@ -121,7 +121,10 @@ def run_services(
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
             ProcessSpec(
-                name, module_argv(f"fencepost.{name}"), environ, logs and logs / f"{name}.log"
+                name,
+                argv_to_run_module(f"fencepost.{name}"),
+                environ,
+                logs and logs / f"{name}.log",
             )
             for name in ("dashboard", "worker")
         ]
@@ -147,7 +150,7 @@ def _stop_services_gracefully(
     supervisor.stop(_shutdown_timeout_seconds(settings), is_urgent=lambda: stop.was_signalled_twice)
 
 
-def supervise_services(
+def keep_services_running(
     services: RunningServices,
     *,
     on_interval: Callable[[], None] = lambda: None,
@@ -155,7 +158,7 @@ def supervise_services(
 ) -> None:
     """Restart dead processes and call ``on_interval`` periodically, until a signal arrives."""
     while not services.stop.wait(interval_seconds):
-        services.supervisor.restart_exited()
+        services.supervisor.restart_exited_programs()
         on_interval()
 
 
@@ -177,9 +180,9 @@ def _check_address_free(settings: Settings) -> None:
 def _start_services(services: RunningServices, seed_database: Callable[[Settings], None]) -> bool:
     """Start the dashboard and worker and wait until they are ready. Return False on a signal."""
     waited = 0.0
-    with open_connection(services.settings, "dashboard") as conn:
+    with open_cli_connection(services.settings, "dashboard") as conn:
         old_worker_ids = {worker.worker_id for worker in read_worker_heartbeats(conn)}
-        services.supervisor.start()
+        services.supervisor.start_programs()
         seed_database(services.settings)
         while not (
             _is_dashboard_ready(services.settings) and _has_new_worker_started(conn, old_worker_ids)
@@ -213,7 +216,7 @@ def _has_new_worker_started(conn: Connection[Any], old_worker_ids: set[str]) -> 
 
 def _is_dashboard_ready(settings: Settings) -> bool:
     """Ask the dashboard whether it is ready to serve."""
-    host = dashboard_url(settings).removeprefix("http://")
+    host = dashboard_url_from_bind(settings).removeprefix("http://")
     connection = http.client.HTTPConnection(host, timeout=5)
     with suppress(OSError, http.client.HTTPException):
         connection.request("GET", "/readyz")
@@ -250,14 +253,17 @@ def up_command(*, show_logs: bool | None) -> None:
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
-    with _run_practice_receiver(settings) as environ, run_services(environ, logs=logs) as services:
+    with (
+        _run_practice_receiver(settings) as environ,
+        start_and_stop_services(environ, logs=logs) as services,
+    ):
         if services is None:
             return
         issue_and_print_credentials(services, token_name="up")  # noqa: S106 - its name, not its text
         if logs is not None:
             click.echo(f"Logs       {logs}  (--show-logs prints them here)")
         click.echo("Ctrl-C stops everything.\n")
-        supervise_services(services)
+        keep_services_running(services)
 
 
 @contextmanager
@@ -302,7 +308,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
         environ["FENCEPOST_TRANSPORT"] = transport
     settings = Settings.load(environ, require=("keys", "endpoint_keys"), program="worker")
     name_arguments = [] if name is None else ["--name", name]
-    argv = module_argv("fencepost.worker", *name_arguments)
+    argv = argv_to_run_module("fencepost.worker", *name_arguments)
     if processes > 1:
         plan = {
             "argv": argv,
@@ -310,7 +316,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
             "patience": _shutdown_timeout_seconds(settings),
             "log_format": settings.log_format,
         }
-        argv = module_argv("fencepost.local.workers", json.dumps(plan))
+        argv = argv_to_run_module("fencepost.local.workers", json.dumps(plan))
     os.execve(argv[0], argv, environ)  # noqa: S606 - deliberately without a shell
 
 
@@ -333,7 +339,7 @@ def dashboard_command() -> None:
     Listens on FENCEPOST_BIND. On SIGTERM, open requests finish and live pages reconnect.
     Set FENCEPOST_DASHBOARD_PROCESSES to use more than one core.
     """
-    argv = module_argv("fencepost.dashboard")
+    argv = argv_to_run_module("fencepost.dashboard")
     os.execv(argv[0], argv)  # noqa: S606 - deliberately without a shell
 
 
@@ -348,31 +354,31 @@ def issue_and_print_credentials(
     if services.settings.is_embedded:
         with EmbeddedServer(services.settings.home, listens=True) as server:
             database_line = f"\nDatabase   {server.tcp_url()}"
-    with open_connection(services.settings, "dashboard") as conn:
+    with open_cli_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
         # Only the fleet's owner issues credentials. A token issued on another node would revoke
         # the token that the owner printed at its start.
-        if fleet and not fleet.this_node.is_owner:
+        if fleet and not fleet.connected_node.is_owner:
             click.echo(
                 f"\nDashboard  {services.dashboard_browser_url}\n"
                 f"Log in     with a password, or run on node {fleet.owner.name}:"
                 f" fencepost user link {ADMIN_USERNAME}{database_line}"
             )
         else:
-            _print_new_credentials(
+            _issue_and_print_admin_access(
                 db, services.dashboard_browser_url, token_name, landing_path, database_line
             )
 
 
-def _print_new_credentials(
+def _issue_and_print_admin_access(
     db: Session, url: str, token_name: str, landing_path: str, database_line: str
 ) -> None:
     conn = db.conn
     actor = audit_actor_name()
     with db.transaction():
         try:
-            admin = find_user(conn, ADMIN_USERNAME)
+            admin = get_user_by_name(conn, ADMIN_USERNAME)
         except NotFoundError:
             admin = add_user(
                 conn,
@@ -381,7 +387,7 @@ def _print_new_credentials(
                 role="admin",
                 actor=actor,
             )
-        link = issue_login_link(conn, admin.id, actor=actor, life=LOGIN_LINK_LIFETIME)
+        link = issue_audited_login_link(conn, admin.id, actor=actor, life=LOGIN_LINK_LIFETIME)
         for old in list_tokens(conn):
             if old.name == token_name and old.tenant is None and old.revoked_at is None:
                 revoke_token(conn, old.id, actor=actor)

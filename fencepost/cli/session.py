@@ -1,4 +1,4 @@
-"""A command's settings and connections: the ``Context`` that it passes to operations."""
+"""A command's settings and connections: the ``OperationContext`` that it passes to operations."""
 
 from __future__ import annotations
 
@@ -31,12 +31,17 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations.context import Caller, Context
+from fencepost.operations.context import Caller, OperationContext
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.connections import DatabaseRole, connect, is_outage, translate_database_errors
+from fencepost.store.connections import (
+    DatabaseRole,
+    connect,
+    is_database_outage,
+    translate_database_errors,
+)
 from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
 from fencepost.store.fleet.nodes import NodeConnections, open_node_connections
 from fencepost.store.sending.workers import find_settings_mismatches
@@ -48,7 +53,7 @@ class DeliberateRollbackError(Exception):
     """Raised to roll back a transaction on purpose, as a dry run does."""
 
 
-class Session(Context):
+class Session(OperationContext):
     """A command's database connections: the configured database, and other nodes on demand.
 
     All connections are in autocommit mode, use ``role``, and have no statement timeout.
@@ -89,11 +94,11 @@ class Session(Context):
 
     def producer(self) -> Producer:
         # FENCEPOST_OUTBOX is for applications; commands always publish directly.
-        return replace(Producer.of(self.settings), to_outbox=False)
+        return replace(Producer.from_settings(self.settings), to_outbox=False)
 
     @property
     def conn(self) -> Connection[Any]:
-        return self._local_conn if self._node is None else self._connection_to_node(self._node)
+        return self._local_conn if self._node is None else self._get_or_open_node_conn(self._node)
 
     @contextmanager
     def transaction(self, *, timeout: str | None = None) -> Iterator[Connection[Any]]:
@@ -128,7 +133,7 @@ class Session(Context):
         return self._fleet
 
     def refresh_fleet(self) -> Fleet:
-        with suppress(SettingsError), open_connection(self._settings, "dashboard") as conn:
+        with suppress(SettingsError), open_cli_connection(self._settings, "dashboard") as conn:
             self._fleet = read_fleet(conn)
         return self.fleet
 
@@ -136,7 +141,7 @@ class Session(Context):
     def current_node(self) -> Node | None:
         if self._node:
             return self._node
-        return self.fleet.this_node if self.fleet else None
+        return self.fleet.connected_node if self.fleet else None
 
     @property
     def unreachable_node_names(self) -> set[str]:
@@ -174,7 +179,7 @@ class Session(Context):
         try:
             yield
         except psycopg.Error as error:
-            if node is None or node.is_here or not is_outage(error):
+            if node is None or node.is_here or not is_database_outage(error):
                 raise
             self._errors_by_node[node.name] = " ".join(str(error).split())
             raise self.node_unreachable_error(node.name) from error
@@ -183,16 +188,16 @@ class Session(Context):
 
     def switch_to_node(self, node: Node | None) -> None:
         if node is not None:
-            self._connection_to_node(node)
+            self._get_or_open_node_conn(node)
             self._node = node
 
-    def node_connector(self) -> edits.NodeConnector:
+    def make_node_connector(self) -> edits.NodeConnector:
         return self._open_or_reuse_node_conn
 
     def _open_or_reuse_node_conn(self, node: Node) -> AbstractContextManager[Connection[Any]]:
         if self.role == "producer":
-            return open_connection(settings_for_node(self._settings, node), "dashboard")
-        return nullcontext(self._connection_to_node(node))
+            return open_cli_connection(settings_for_node(self._settings, node), "dashboard")
+        return nullcontext(self._get_or_open_node_conn(node))
 
     def node_unreachable_error(self, *names: str) -> NodeUnreachableError:
         why = self._errors_by_node.get(names[0], "")
@@ -221,11 +226,11 @@ class Session(Context):
         }
         return NodeConnections(
             self.fleet,
-            {node.name: self._connection_to_node(node) for node in reachable_nodes},
+            {node.name: self._get_or_open_node_conn(node) for node in reachable_nodes},
             away,
         )
 
-    def _connection_to_node(self, node: Node) -> Connection[Any]:
+    def _get_or_open_node_conn(self, node: Node) -> Connection[Any]:
         self._connect_to_nodes([node])
         if node.name in self._errors_by_node:
             raise self.node_unreachable_error(node.name)
@@ -235,7 +240,7 @@ class Session(Context):
         """Connect to each given node, unless it is already connected or known to be unreachable."""
 
         def open_node_connection(node: Node) -> Connection[Any]:
-            return open_connection(settings_for_node(self._settings, node), self.role)
+            return open_cli_connection(settings_for_node(self._settings, node), self.role)
 
         tried = self._conns_by_node.keys() | self._errors_by_node
         untried_nodes = tuple(node for node in nodes if not node.is_here and node.name not in tried)
@@ -265,7 +270,7 @@ def open_session(
     with (
         ensure_database_running(settings) as resolved,
         translate_database_errors(),
-        open_connection(resolved, role) as conn,
+        open_cli_connection(resolved, role) as conn,
         closing(Session(conn, resolved, role)) as db,
     ):
         yield db
@@ -304,7 +309,7 @@ def open_snapshot_session(*, require: Collection[str] = ()) -> Iterator[Session]
         yield db
 
 
-def open_connection(settings: Settings, role: DatabaseRole) -> Connection[Any]:
+def open_cli_connection(settings: Settings, role: DatabaseRole) -> Connection[Any]:
     """Connect to a running database as ``role``, in autocommit mode."""
     if settings.database_url is None:
         raise ValueError("a session needs a database URL")

@@ -32,10 +32,10 @@ from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, S
 from fencepost.settings import values
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
-from fencepost.store.relay.outbox import SourceError, create_table_sql
+from fencepost.store.relay.outbox import SourceError, outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
 
-_NAME_ARGUMENT = click.argument("name")
+_SOURCE_NAME_ARGUMENT = click.argument("name")
 _REFUSAL_CODE_OPTION_TYPE = click.Choice([*map(str, RefusalCode)])
 _EXAMPLE_DATABASE_URL = "postgresql://relay:secret@db.internal/billing"
 _EXAMPLE_ROW_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
@@ -55,8 +55,8 @@ _source_settings_options = combine_options(
     ),
     click.option("--no-check", is_flag=True, help="Do not try the connection from this machine."),
 )
-_row_selection_options = combine_options(
-    _NAME_ARGUMENT,
+_refused_row_options = combine_options(
+    _SOURCE_NAME_ARGUMENT,
     click.argument("ids", metavar="[ID]...", nargs=-1, type=click.UUID),
     click.option("--code", type=_REFUSAL_CODE_OPTION_TYPE, help="All rows with this code."),
     click.option("--all", "is_all", is_flag=True, help="All refused rows."),
@@ -77,7 +77,7 @@ def source_command() -> None:
 def sql(schema: str | None) -> None:
     """Print the statement that creates the table, for your own migrations."""
     try:
-        click.echo(create_table_sql(schema and values.parse_schema_name(schema)), nl=False)
+        click.echo(outbox_table_ddl(schema and values.parse_schema_name(schema)), nl=False)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--schema") from None
 
@@ -89,7 +89,7 @@ def sql(schema: str | None) -> None:
         "fencepost source add billing --url-file /run/secrets/billing --keep-seconds 600",
     ),
 )
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 @click.argument("url", required=False)
 @_source_settings_options
 def add(
@@ -107,12 +107,12 @@ def add(
     spec = ops.sources.parse_source_spec({"name": name, "url": url, **fields})
     with open_session(require=("endpoint_keys",)) as db:
         _check_source_reachable(spec, is_wanted=not no_check)
-        source = ops.sources.add(db, spec)
+        source = ops.sources.register_source(db, spec)
     click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
 
 
 @source_command.command("edit", examples=("fencepost source edit billing --keep-seconds 600",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 @click.option("--url", help="The new URL.")
 @_source_settings_options
 def edit(
@@ -129,10 +129,10 @@ def edit(
     if not changes:
         raise click.UsageError("give at least one option to change")
     with open_session(require=("endpoint_keys",)) as db:
-        spec = ops.sources.spec_with_changes(db, name, changes)
+        spec = ops.sources.settings_with_changes(db, name, changes)
         affects_connection = changes.keys() != {"keep_seconds"}
         _check_source_reachable(spec, is_wanted=affects_connection and not no_check)
-        ops.sources.update(db, spec)
+        ops.sources.replace_source_settings(db, spec)
     click.echo(f"Changed source {name}.")
 
 
@@ -162,7 +162,7 @@ def _check_source_reachable(spec: SourceSettings, *, is_wanted: bool) -> None:
 def list_(*, as_json: bool) -> None:
     """List the sources, with their backlog and lag."""
     with open_session() as db:
-        sources = ops.sources.list_all(db)
+        sources = ops.sources.list_all_sources(db)
     if as_json:
         print_json({"data": [convert.source_json(source) for source in sources]})
         return
@@ -180,41 +180,41 @@ def list_(*, as_json: bool) -> None:
 
 
 @source_command.command("pause", examples=("fencepost source pause billing",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 def pause(name: str) -> None:
     """Stop relaying a source, and disconnect from it. Its rows wait."""
     with open_session() as db:
-        ops.sources.set_paused(db, name, is_paused=True)
+        ops.sources.pause_or_resume_source(db, name, is_paused=True)
     click.echo(f"Source {name} is paused. Its rows wait in the outbox.")
 
 
 @source_command.command("resume", examples=("fencepost source resume billing",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 def resume(name: str) -> None:
     """Go on relaying a source."""
     with open_session() as db:
-        ops.sources.set_paused(db, name, is_paused=False)
+        ops.sources.pause_or_resume_source(db, name, is_paused=False)
     click.echo(f"Source {name} is relayed again.")
 
 
 @source_command.command("remove", examples=("fencepost source remove billing --yes",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 @yes_option
 def remove(name: str, *, yes: bool) -> None:
     """Remove a source. Its table stays, and so do the rows that have not been relayed."""
     with open_session() as db:
-        source = ops.sources.get(db, name)
+        source = ops.sources.get_source_by_name(db, name)
         if source.state is not SourceState.RELAYING:
             print_to_stderr(
                 f"Source {name} may have rows that were not relayed: {source.status_in_words}."
             )
         require_typed_confirmation("remove this source", name, yes=yes)
-        ops.sources.remove(db, name)
+        ops.sources.unregister_source(db, name)
     click.echo(f"Removed source {name}.")
 
 
 @source_command.command("refused", examples=("fencepost source refused billing",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 @click.option("--limit", type=click.IntRange(1, 10_000), default=50, help="How many to show.")
 @click.option("--code", type=_REFUSAL_CODE_OPTION_TYPE, help="Only rows with this code.")
 @json_option
@@ -234,7 +234,7 @@ def refused(name: str, limit: int, code: str | None, *, as_json: bool) -> None:
 
 
 @source_command.command("reveal", examples=(f"fencepost source reveal billing {_EXAMPLE_ROW_ID}",))
-@_NAME_ARGUMENT
+@_SOURCE_NAME_ARGUMENT
 @click.argument("row_id", metavar="ID", type=click.UUID)
 def reveal(name: str, row_id: UUID) -> None:
     """Print a refused row as JSON, so that you can publish it again corrected. This is audited.
@@ -282,7 +282,7 @@ def _as_text_or_base64(
         "fencepost source retry billing --code too_large",
     ),
 )
-@_row_selection_options
+@_refused_row_options
 def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -> None:
     """Try refused rows again, as after raising a limit. Those that still fail stay refused."""
     count = _retry_or_discard_rows(
@@ -294,7 +294,7 @@ def retry(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool) -
 @source_command.command(
     "discard", examples=(f"fencepost source discard billing {_EXAMPLE_ROW_ID} --yes",)
 )
-@_row_selection_options
+@_refused_row_options
 @yes_option
 def discard(name: str, ids: tuple[UUID, ...], code: str | None, *, is_all: bool, yes: bool) -> None:
     """Delete refused rows for good."""
@@ -315,7 +315,7 @@ def _retry_or_discard_rows(
     is_confirmed: bool = True,
 ) -> int:
     with open_session() as db:
-        ops.sources.get(db, name)
+        ops.sources.get_source_by_name(db, name)
         bounded_selection = replace(selection, until=read_database_time(db.conn))
         require_typed_confirmation(
             "delete these rows, which exist nowhere else", verb, yes=is_confirmed

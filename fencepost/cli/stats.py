@@ -21,10 +21,10 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitReason
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
-from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
 
 _COUNT_FIELD_BY_LABEL: Final = {
@@ -66,13 +66,17 @@ def stats_command(
     bounds = {"from": since, "to": until}
     try:
         if tenant is not None:
-            check_tenant(tenant)
+            check_tenant_id(tenant)
         window = DeliveryFilter.from_params({name: [t] for name, t in bounds.items() if t})
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint=f"--{error.field}") from error
     with open_snapshot_session() as db:
         run_on_nodes = ops.statistics.make_node_query_runner(db, tenant)
-        sub = None if subscription is None else find_subscription(db.conn, subscription, tenant).id
+        sub = (
+            None
+            if subscription is None
+            else get_subscription_by_id_or_name(db.conn, subscription, tenant).id
+        )
         stats = sum_stats_across_nodes(
             run_on_nodes, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )

@@ -51,13 +51,13 @@ from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
 from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
-from fencepost.store.configuration.snapshot import all_subscriptions
+from fencepost.store.configuration.snapshot import read_all_subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
-from fencepost.store.configuration.typos import unknown_type_warnings
-from fencepost.store.history.deliveries import count_by_state
+from fencepost.store.configuration.typos import unknown_event_type_warnings
+from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.text import format_count_with_noun, format_timestamp
@@ -112,7 +112,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
     with open_session(require=("endpoint_keys",)) as db:
         require_workers_header_prefix(db)
         try:
-            added, secret = ops.subscriptions.add(
+            added, secret = ops.subscriptions.create_subscription(
                 db,
                 fields,
                 if_exists="keep" if if_missing else "refuse",
@@ -126,7 +126,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
             ) from None
         json_object = _subscription_as_json(db, added) if as_json else {}
     if secret is None:
-        _print_already_exists(added, json_object)
+        _print_existing_subscription(added, json_object)
         return
     if as_json:
         print_json({**json_object, "secret": secret})
@@ -180,7 +180,7 @@ def edit(
     for name in sorted(cleared):
         # Skip a subfield, such as oauth2.scope, if its parent field is cleared too.
         if name not in _CLEARABLE_FIELDS or name.rpartition(".")[0] not in cleared:
-            _clear_field(fields, name)
+            _apply_clear_option(fields, name)
     if not fields and not remove_header:
         raise click.UsageError("nothing to change; give an option such as --url")
 
@@ -189,9 +189,9 @@ def edit(
             warn_of_bad_types_or_filters(db, [terms])
 
     with open_session(require=("endpoint_keys",)) as db:
-        old = store.find_subscription(db.conn, which, tenant)
+        old = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         merge = partial(_merge_headers_and_oauth2, removed_headers=remove_header)
-        sub = ops.subscriptions.update(
+        sub = ops.subscriptions.edit_subscription(
             db, old.id, fields, merge=merge, review=warn_of_bad_new_expressions
         )
         json_object = _subscription_as_json(db, sub) if as_json else {}
@@ -206,7 +206,7 @@ def edit(
     _warn_certificate_expiry([sub])
 
 
-def _clear_field(fields: dict[str, Any], name: str) -> None:
+def _apply_clear_option(fields: dict[str, Any], name: str) -> None:
     if name not in _CLEARABLE_FIELDS:
         raise click.BadParameter(f"use {', '.join(_CLEARABLE_FIELDS)}", param_hint="--clear")
     parent_field, _, part = name.rpartition(".")
@@ -241,7 +241,7 @@ def _apply_header_changes(
             raise click.BadParameter(message, param_hint="--remove-header")
     dropped_names = {name.lower() for name in (*new_headers, *removed)}
     return {
-        name: MASKED_VALUE for name in old.header_names if name.lower() not in dropped_names
+        name: CREDENTIAL_MASK for name in old.header_names if name.lower() not in dropped_names
     } | dict(new_headers)
 
 
@@ -272,7 +272,7 @@ def try_(
     fields = fields_from_options(options)
     with open_session(require=("keys",)) as db:
         if which is not None:
-            sub = store.find_subscription(db.conn, which, tenant)
+            sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
             fields = {name: getattr(sub, name) for name in options} | fields
             tenant = sub.tenant
         if not any((fields.get(name) or "").strip() for name in ("filter", "transform")):
@@ -311,11 +311,11 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
 def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
     diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
-    warnings = unknown_type_warnings(db.conn, sub.event_types)
+    warnings = unknown_event_type_warnings(db.conn, sub.event_types)
     return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
 
 
-def _print_already_exists(existing: Subscription, json_object: Mapping[str, object]) -> None:
+def _print_existing_subscription(existing: Subscription, json_object: Mapping[str, object]) -> None:
     if json_object:
         print_json(json_object)
     else:
@@ -332,7 +332,7 @@ def _print_already_exists(existing: Subscription, json_object: Mapping[str, obje
 def list_(*, tenant: str | None, with_removed: bool, as_json: bool) -> None:
     """List subscriptions, newest first."""
     with open_session() as db:
-        subs = all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
+        subs = read_all_subscriptions(db.conn, tenant=tenant, with_removed=with_removed)
         healths = ops.health.read_health_ignoring_db_errors(db, subs)
     _warn_certificate_expiry(subs)
     if as_json:
@@ -379,9 +379,10 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
     The URL is masked unless FENCEPOST_ENDPOINT_KEYS can decrypt it.
     """
     with open_snapshot_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         parts = db.run_on_each_node(
-            lambda conn: Counter(count_by_state(conn, sub.id)), db.nodes_to_query(sub.tenant)
+            lambda conn: Counter(count_deliveries_by_state(conn, sub.id)),
+            db.nodes_to_query(sub.tenant),
         )
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
@@ -396,13 +397,13 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         return
     facts = health_words.with_health_and_problems(
         json_object, diagnosis
-    ) | _terminal_field_overrides(sub, public_keys)
+    ) | _fields_as_shown_in_terminal(sub, public_keys)
     print_name_value_lines({name.replace("_", " "): value for name, value in facts.items()})
     states = (f"{count} {state}" for state, count in counts.items() if count)
     click.echo(f"deliveries: {', '.join(states) or 'none'}")
 
 
-def _terminal_field_overrides(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
+def _fields_as_shown_in_terminal(sub: Subscription, public_keys: list[str]) -> dict[str, object]:
     """Return the fields that the terminal shows differently from the JSON."""
     oauth2 = [f"{name}={value}" for name, value in (sub.oauth2 or {}).items() if value]
     facts: dict[str, object] = {
@@ -437,8 +438,10 @@ def _unmasked_url(db: Session, subscription_id: UUID) -> str | None:
 def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with open_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
-        with db.audited_action("subscription.pause", sub.id, request_params={"reason": reason}) as (
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        with db.audited_transaction(
+            "subscription.pause", sub.id, request_params={"reason": reason}
+        ) as (
             conn,
             actor,
         ):
@@ -456,8 +459,10 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
 def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
     with open_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
-        with db.audited_action("subscription.pause", sub.id, request_params={"reason": reason}) as (
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        with db.audited_transaction(
+            "subscription.pause", sub.id, request_params={"reason": reason}
+        ) as (
             conn,
             actor,
         ):
@@ -477,7 +482,7 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
 def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
     with open_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         scope = ops.pauses.subscription_backlog_filter(sub.id)
         discard = sub.state == "paused" and ask_to_discard_backlog(db, scope, waiting)
         resumed = ops.pauses.resume_subscription(db, sub.id, discard=discard, patience=math.inf)
@@ -514,8 +519,8 @@ def rotate(
     signature, so there the old secret signs until the overlap ends.
     """
     with open_session(require=("endpoint_keys",)) as db:
-        sub = store.find_subscription(db.conn, which, tenant)
-        sub, secret = ops.subscriptions.rotate_secret(
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        sub, secret = ops.subscriptions.rotate_signing_secret(
             db,
             sub.id,
             timedelta(hours=overlap_hours),
@@ -540,9 +545,11 @@ def rotate(
 def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
     with open_session(require=("endpoint_keys",)) as db:
-        sub = store.find_subscription(db.conn, which, tenant)
-        with db.audited_action("subscription.reveal_secret", sub.id) as (conn, actor):
-            _, secret = store.reveal_secret(conn, db.endpoint_keyring, sub.id, actor=actor)
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        with db.audited_transaction("subscription.reveal_secret", sub.id) as (conn, actor):
+            _, secret = store.reveal_verification_key(
+                conn, db.endpoint_keyring, sub.id, actor=actor
+            )
             stops_at = store.read_old_secrets_expiry(conn, sub.id)
     click.echo(secret)
     if stops_at and sub.signs_with_one_secret:
@@ -550,7 +557,7 @@ def reveal(which: str, tenant: str | None) -> None:
             f"The old secret signs until {format_timestamp(stops_at)}. Let the receiver accept"
             " both."
         )
-    if sub.standard_signature and secret != signing.to_standard_secret(secret):
+    if sub.standard_signature and secret != signing.to_standard_webhooks_secret(secret):
         print_to_stderr(
             "For the standard signature, use whsec_ followed by the base64 of this text."
         )
@@ -563,8 +570,8 @@ def reveal(which: str, tenant: str | None) -> None:
 def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
     with open_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
-        with db.audited_action("subscription.revoke_secret", sub.id) as (conn, actor):
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
+        with db.audited_transaction("subscription.revoke_secret", sub.id) as (conn, actor):
             revoked_count = revoke_old_secrets(conn, sub.id, actor=actor)
     click.echo(f"Revoked {format_count_with_noun(revoked_count, 'older secret')} of {sub.name}.")
 
@@ -583,7 +590,7 @@ def test(which: str, tenant: str | None, event_type: str | None, *, as_json: boo
     Prints the event's id. See the result with `fencepost event show`.
     """
     with open_session(require=("keys",)) as db:
-        sub = store.find_subscription(db.conn, which, tenant)
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         require_workers_header_prefix(db)
         event_id = ops.subscriptions.send_test_event(db, sub.id, event_type)
     if as_json:
@@ -601,8 +608,8 @@ def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     Its pending deliveries go to the DLQ, and its history is kept.
     """
     with open_session() as db:
-        sub = store.find_subscription(db.conn, which, tenant)
+        sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         require_typed_confirmation(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
-        with db.audited_action("subscription.remove", sub.id) as (conn, actor):
+        with db.audited_transaction("subscription.remove", sub.id) as (conn, actor):
             removed = store.remove_subscription(conn, sub.id, actor=actor)
     click.echo(f"{removed.name} is removed.")

@@ -14,25 +14,25 @@ from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import CallableT, combine_options, print_to_stderr
 from fencepost.errors import NodeUnreachableError, SettingsError
-from fencepost.files import read_at_most
+from fencepost.files import read_all_within_limit
 from fencepost.settings.table import decode_text_file
-from fencepost.store.configuration.typos import unknown_type_warnings
+from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import (
     MAX_CREDENTIAL_FILE_BYTES,
     OAUTH2_CLIENT_AUTH_METHODS,
 )
 from fencepost.subscriptions.options import (
-    OPTIONS,
-    CaCertificates,
-    Choice,
-    EventTypePatterns,
-    Expression,
-    Flag,
-    HeaderTemplates,
-    HttpStatusSet,
-    Number,
-    Option,
+    OPTIONS_BY_NAME,
+    BooleanType,
+    CaCertificatesType,
+    CelExpressionType,
+    ChoiceType,
+    EventTypePatternsType,
+    HeaderTemplatesType,
+    HttpStatusSetType,
+    NumberType,
+    OptionDefinition,
     SubscriptionOptions,
 )
 
@@ -56,7 +56,7 @@ def expand_at_file_value(
         raise click.BadParameter(message, param_hint=hint) from None
 
 
-def read_file_option(
+def read_file_named_by_option(
     ctx: click.Context, option: click.Parameter, file: BinaryIO | None
 ) -> str | None:
     """Return the text of the file that an option names. This is a click callback."""
@@ -67,7 +67,7 @@ def read_file_option(
         raise
 
 
-def _strip_option_value(text: str, option: str) -> str:
+def _strip_option_whitespace(text: str, option: str) -> str:
     if option.startswith("--secret") and text.strip() not in {"", text.strip("\r\n")}:
         print_to_stderr(
             f"Warning: {option} drops the spaces around a secret. `apply` and the API keep them."
@@ -80,13 +80,13 @@ def _read_env_var_named_by_option(
 ) -> str | None:
     if name is not None and not os.environ.get(name, "").strip():
         raise click.BadParameter("give the name of a variable that is set, without $")
-    return name and _strip_option_value(os.environ[name], option.opts[0])
+    return name and _strip_option_whitespace(os.environ[name], option.opts[0])
 
 
 def _read_nonempty_file(file: BinaryIO, option: str) -> str:
     try:
-        text = _strip_option_value(
-            decode_text_file(read_at_most(file, MAX_CREDENTIAL_FILE_BYTES)), option
+        text = _strip_option_whitespace(
+            decode_text_file(read_all_within_limit(file, MAX_CREDENTIAL_FILE_BYTES)), option
         )
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from None
@@ -95,7 +95,9 @@ def _read_nonempty_file(file: BinaryIO, option: str) -> str:
     return text
 
 
-def _parse_headers(ctx: click.Context, option: click.Parameter, values: Sequence[str]) -> object:
+def _parse_header_options(
+    ctx: click.Context, option: click.Parameter, values: Sequence[str]
+) -> object:
     headers: dict[str, str] = {}
     for text in values:
         lines = (
@@ -125,7 +127,7 @@ def _make_file_and_env_options(flag: str, description: str) -> Callable[[Callabl
         click.option(
             f"{flag}-file",
             type=_BINARY_FILE_OPTION_TYPE,
-            callback=read_file_option,
+            callback=read_file_named_by_option,
             help=f"File with {description}.",
         ),
         click.option(
@@ -137,26 +139,26 @@ def _make_file_and_env_options(flag: str, description: str) -> Callable[[Callabl
     )
 
 
-def _make_field_option(option: Option) -> Callable[[CallableT], CallableT]:
+def _make_field_option(option: OptionDefinition) -> Callable[[CallableT], CallableT]:
     kind = option.kind
     flag = option.flag
     match kind:
-        case Flag():
+        case BooleanType():
             flag = f"{flag}/--no-{flag[2:]}"
             settings = dict[str, Any](default=None)
-        case Choice():
+        case ChoiceType():
             settings = {"type": click.Choice(kind.values)}
-        case Number():
+        case NumberType():
             settings = {"type": int if kind.is_whole else float}
-        case HttpStatusSet():
+        case HttpStatusSetType():
             settings = {"type": int, "multiple": True}
-        case EventTypePatterns():
+        case EventTypePatternsType():
             settings = {"metavar": "GLOB", "multiple": True}
-        case HeaderTemplates():
+        case HeaderTemplatesType():
             settings = {"metavar": "'NAME: VALUE'", "multiple": True}
-        case Expression():
+        case CelExpressionType():
             settings = {"metavar": "CEL|@FILE", "callback": expand_at_file_value}
-        case CaCertificates():
+        case CaCertificatesType():
             settings = {"metavar": "@FILE", "callback": expand_at_file_value}
         case _:
             settings = {}
@@ -167,23 +169,28 @@ def _make_field_option(option: Option) -> Callable[[CallableT], CallableT]:
 signing_secret_options = _make_file_and_env_options("--secret", "the signing secret to use")
 filter_and_transform_options = combine_options(
     *(
-        _make_field_option(OPTIONS[name])
+        _make_field_option(OPTIONS_BY_NAME[name])
         for name in ("event_types", "filter", "transform", "transform_content_type")
     )
 )
-signature_options = combine_options(
+signing_and_request_options = combine_options(
     *(
-        _make_field_option(OPTIONS[name])
-        for name in (*signing.SIGNATURE_FIELDS, "header_templates", "http_method", "retry_preset")
+        _make_field_option(OPTIONS_BY_NAME[name])
+        for name in (
+            *signing.SIGNATURE_OPTION_NAMES,
+            "header_templates",
+            "http_method",
+            "retry_preset",
+        )
     )
 )
 subscription_field_options = combine_options(
-    *map(_make_field_option, OPTIONS.values()),
+    *map(_make_field_option, OPTIONS_BY_NAME.values()),
     click.option(
         "--header",
         "headers",
         multiple=True,
-        callback=_parse_headers,
+        callback=_parse_header_options,
         metavar="'NAME: VALUE'|@FILE",
         help="Header to send with every request. Repeatable. Put secrets in a file, one per line.",
     ),
@@ -214,7 +221,7 @@ subscription_field_options = combine_options(
     click.option(
         "--client-certificate",
         type=_BINARY_FILE_OPTION_TYPE,
-        callback=read_file_option,
+        callback=read_file_named_by_option,
         help="PEM file with a TLS client certificate, and perhaps its key.",
     ),
     _make_file_and_env_options("--client-key", "the certificate's key, as PEM"),
@@ -249,7 +256,7 @@ def warn_of_bad_types_or_filters(db: Session, all_terms: Iterable[SubscriptionOp
     """
     all_terms = list(all_terms)
     patterns = dict.fromkeys(each for terms in all_terms for each in terms.event_types)
-    for warning in unknown_type_warnings(db.conn, patterns).values():
+    for warning in unknown_event_type_warnings(db.conn, patterns).values():
         print_to_stderr(f"Warning: {warning}")
     to_try = [terms for terms in all_terms if terms.filter or terms.transform]
     if not to_try:

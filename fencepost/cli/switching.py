@@ -15,31 +15,31 @@ import click
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.subscription_fields import (
     fields_from_options,
-    read_file_option,
-    signature_options,
+    read_file_named_by_option,
+    signing_and_request_options,
     signing_secret_options,
 )
 from fencepost.cli.terminal import combine_options, print_to_stderr
 from fencepost.client.svix import SvixClient, SvixError
 from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.errors import SettingsError
-from fencepost.files import TooLargeError, read_at_most
+from fencepost.files import FileTooLargeError, read_all_within_limit
 from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
 from fencepost.operations.switching import table
 from fencepost.operations.switching.draft import ConfigFileDraft
-from fencepost.operations.switching.svix import ImportOptions, import_from_svix
+from fencepost.operations.switching.svix import SvixImportOptions, import_from_svix
 from fencepost.settings import Settings
 from fencepost.subscriptions import templates
-from fencepost.subscriptions.conventions import check_signature_fields
-from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import SIGNATURE_FIELDS
+from fencepost.subscriptions.conventions import check_signature_and_templates
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.signing import SIGNATURE_OPTION_NAMES
 from fencepost.text import escape_to_one_line
 
 EXIT_CODE_PARTIAL_IMPORT: Final = 3
 _MAX_SKIPPED_ENTRIES_SHOWN: Final = 20
 _ENDPOINTS_PER_PROGRESS_LINE: Final = 1000
 
-_generated_config_options = combine_options(
+_import_output_options = combine_options(
     click.option(
         "--disabled-as-off",
         is_flag=True,
@@ -82,7 +82,7 @@ def import_command() -> None:
     "token",
     required=True,
     type=click.File("rb"),
-    callback=read_file_option,
+    callback=read_file_named_by_option,
     help="File with an API key.",
 )
 @click.option(
@@ -97,7 +97,7 @@ def import_command() -> None:
     multiple=True,
     help="A field of applications or endpoints that does not affect what they get. Repeatable.",
 )
-@_generated_config_options
+@_import_output_options
 def svix(
     url: str,
     token: str,
@@ -122,7 +122,7 @@ def svix(
             import_from_svix(
                 server,
                 draft,
-                ImportOptions(channels_as_refs, ignored),
+                SvixImportOptions(channels_as_refs, ignored),
                 on_progress=print_endpoint_count,
             )
     except SvixError as error:
@@ -165,9 +165,9 @@ def _parse_column_mapping(
     help="A column that does not affect what an endpoint gets. Repeatable.",
 )
 @click.option("--blank-means-all", is_flag=True, help="A row without event types gets all.")
-@signature_options
+@signing_and_request_options
 @signing_secret_options
-@_generated_config_options
+@_import_output_options
 def csv(
     file: BinaryIO,
     columns: dict[str, str],
@@ -190,24 +190,24 @@ def csv(
     settings = Settings.load(program="command")
     option_fields = fields_from_options(options)
     signature_fields = {
-        name: OPTIONS[name].validate_or_default_if_none(option_fields[name])
-        for name in SIGNATURE_FIELDS
+        name: OPTIONS_BY_NAME[name].validate_or_default_if_none(option_fields[name])
+        for name in SIGNATURE_OPTION_NAMES
         if name in option_fields
     }
     signature = settings.conventions.fill_signature_defaults(signature_fields)
     lines = templates.check_templates(
         option_fields.get("header_templates", settings.conventions.header_templates)
     )
-    check_signature_fields(signature, lines)
+    check_signature_and_templates(signature, lines)
     fields = {"retry_preset": settings.conventions.retry_preset, **option_fields, **signature}
     fields["header_templates"] = list(lines) or None
     draft = ConfigFileDraft(settings, disabled_as_off=disabled_as_off)
     try:
-        data = read_at_most(file, table.MAX_FILE_BYTES)
+        data = read_all_within_limit(file, table.MAX_FILE_BYTES)
         table.import_from_table(
-            data, draft, table.ImportOptions(columns, fields, blank_means_all, ignored)
+            data, draft, table.TableImportOptions(columns, fields, blank_means_all, ignored)
         )
-    except (SettingsError, TooLargeError) as error:
+    except (SettingsError, FileTooLargeError) as error:
         raise SettingsError(
             escape_to_one_line(f"{file.name}: {error}. Nothing was written.")
         ) from None
@@ -231,7 +231,7 @@ def _write_config_print_summary(
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
     seal = recipient.seal if recipient else None
-    _write_output_file(draft.yaml_chunks(seal), output)
+    _write_output_file(draft.iter_yaml_chunks(seal), output)
     for signature, count in draft.signatures.most_common():
         print_to_stderr(f"{count:,} will be signed as {signature.describe()}.")
     for note, count in (+draft.notes).items():

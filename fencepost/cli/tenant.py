@@ -43,8 +43,8 @@ from fencepost.errors import (
     NotFoundError,
     SettingsError,
 )
-from fencepost.files import read_at_most
-from fencepost.health.diagnosis import Diagnosis
+from fencepost.files import read_all_within_limit
+from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.settings import Settings
 from fencepost.settings.table import decode_text_file
@@ -52,7 +52,7 @@ from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, json_from_attributes, tenant_json
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants as store
-from fencepost.store.configuration.snapshot import all_event_types
+from fencepost.store.configuration.snapshot import read_all_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
@@ -124,7 +124,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
     with open_session() as db:
         tenants = _list_all_tenants(db.conn, with_removed=with_removed)
-        tenants = [ops.tenants.with_erasure_status(db, each) for each in tenants]
+        tenants = [ops.tenants.with_fleet_erasure_status(db, each) for each in tenants]
         healths = ops.health.read_tenant_health(db, tenants)
     if as_json:
         data = [tenant_json(each, healths.get(each.id)) for each in tenants]
@@ -158,7 +158,7 @@ def _list_all_tenants(conn: Connection[Any], *, with_removed: bool) -> list[Tena
 def show(tenant: str, *, as_json: bool) -> None:
     """Show a tenant's endpoints, backlog and failures, or how far its removal is."""
     with open_snapshot_session() as db:
-        record = ops.tenants.read(db, tenant)
+        record = ops.tenants.read_tenant(db, tenant)
         for each in moves.list_unfinished_moves(db.conn, tenant):
             print_to_stderr(each.summary)
         activity = ops.tenants.read_health_and_erasure(db, record)
@@ -199,7 +199,9 @@ def create(tenant: str, node: str | None, *, as_json: bool, **limits: object) ->
     Only a removed tenant needs this before it can have events and subscriptions.
     """
     with open_session() as db:
-        created = ops.tenants.create(db, tenant, _changes_from_options(limits), node=node)
+        created = ops.tenants.create_or_update_tenant(
+            db, tenant, _tenant_changes_from_options(limits), node=node
+        )
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.read_tenant_health(db, [created]).get(tenant)
     _print_tenant(created, diagnosis, as_json=as_json)
@@ -213,14 +215,16 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
     The tenant need not have an event or a subscription yet.
     """
     with open_session() as db:
-        with db.audited_action(
-            "tenant.update", tenant, request_params=_changes_from_options(limits)
+        with db.audited_transaction(
+            "tenant.update", tenant, request_params=_tenant_changes_from_options(limits)
         ) as (
             conn,
             actor,
         ):
             _warn_if_tenant_is_new(conn, tenant)
-            updated = store.update_tenant(conn, tenant, _changes_from_options(limits), actor=actor)
+            updated = store.update_tenant(
+                conn, tenant, _tenant_changes_from_options(limits), actor=actor
+            )
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.read_tenant_health(db, [updated]).get(tenant)
     _print_tenant(updated, diagnosis, as_json=as_json)
@@ -235,11 +239,11 @@ def _warn_if_tenant_is_new(conn: Connection[Any], tenant: str) -> None:
 
 def _warn_of_unknown_features(conn: Connection[Any], limits: Mapping[str, Any]) -> None:
     if features := set(limits["features"]) - {_NO_LIMIT_KEYWORD}:
-        for name in sorted(features - {each.feature for each in all_event_types(conn)}):
+        for name in sorted(features - {each.feature for each in read_all_event_types(conn)}):
             print_to_stderr(f"warning: no event type names the feature {name}")
 
 
-def _changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
+def _tenant_changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
     changes: dict[str, object] = {}
     for name, value in limits.items():
         if value in (_NO_LIMIT_KEYWORD, (_NO_LIMIT_KEYWORD,)):
@@ -249,12 +253,14 @@ def _changes_from_options(limits: Mapping[str, object]) -> dict[str, object]:
     return changes
 
 
-def _format_tenant_fields(facts: Mapping[str, Any], diagnosis: Diagnosis | None) -> dict[str, Any]:
+def _format_tenant_fields(
+    facts: Mapping[str, Any], diagnosis: HealthDiagnosis | None
+) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
     return health_words.with_health_and_problems({**facts, **lists}, diagnosis)
 
 
-def _print_tenant(tenant: Tenant, diagnosis: Diagnosis | None, *, as_json: bool) -> None:
+def _print_tenant(tenant: Tenant, diagnosis: HealthDiagnosis | None, *, as_json: bool) -> None:
     facts = tenant_json(tenant, diagnosis)
     if as_json:
         print_json(facts)
@@ -275,7 +281,7 @@ def pause(tenant: str, reason: str | None) -> None:
     """
     with (
         open_session() as db,
-        db.audited_action("tenant.pause", tenant, request_params={"reason": reason}) as (
+        db.audited_transaction("tenant.pause", tenant, request_params={"reason": reason}) as (
             conn,
             actor,
         ),
@@ -327,12 +333,12 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
     """
     with (
         open_session() as db,
-        db.audited_action("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
+        db.audited_transaction("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
     ):
         portal_link = accounts.make_portal_link(
             conn,
             tenant,
-            base_url=db.settings.base_url,
+            base_url=db.settings.link_base_url,
             origins=db.settings.portal_origins,
             actor=actor,
             **terms,
@@ -344,7 +350,10 @@ def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options abov
 @combine_options(_TENANT_ARGUMENT, _PORTAL_USER_ID_OPTION)
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with open_session() as db, db.audited_action("tenant.end_sessions", tenant) as (conn, actor):
+    with (
+        open_session() as db,
+        db.audited_transaction("tenant.end_sessions", tenant) as (conn, actor),
+    ):
         store.get_tenant(conn, tenant)
         ended_count = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
     click.echo(f"Sessions and unused links ended: {ended_count}.")
@@ -361,9 +370,11 @@ def remove(tenant: str, *, yes: bool) -> None:
     tenant finish first. Later events are refused until it is created again.
     """
     with open_session() as db:
-        store.check_removable(db.conn, tenant)
+        store.require_tenant_or_its_data(db.conn, tenant)
         require_typed_confirmation("remove it and erase its data", tenant.strip(), yes=yes)
-        removed = ops.tenants.remove(db, tenant, batches=_MAX_FOREGROUND_ERASE_BATCHES)
+        removed = ops.tenants.remove_and_erase_tenant(
+            db, tenant, batches=_MAX_FOREGROUND_ERASE_BATCHES
+        )
     click.echo(f"{tenant} is removed.")
     if removed.erased_at is None:
         print_to_stderr(
@@ -446,7 +457,7 @@ def _list_tenants_on_node(mover: moves.TenantMover, node: str) -> list[str]:
 
 def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
     try:
-        text = decode_text_file(read_at_most(file, 32 * 2**20))
+        text = decode_text_file(read_all_within_limit(file, 32 * 2**20))
         return [line.strip() for line in text.split("\n") if line.strip()]
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--file") from None

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fencepost.text import escape_keeping_lines, escape_to_one_line, format_timestamp
+from fencepost.text import escape_multiline_text, escape_to_one_line, format_timestamp
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 # A progress callback; takes the number of items done so far.
@@ -43,23 +43,23 @@ def tenant_option(help_text: str) -> Callable[[CallableT], CallableT]:
 def combine_options(*options: Callable[[Any], Any]) -> Callable[[CallableT], CallableT]:
     """Combine option decorators into one, keeping their order in the help."""
 
-    def decorate(command: CallableT) -> CallableT:
+    def apply_options(command: CallableT) -> CallableT:
         for option in reversed(options):
             command = option(command)
         return command
 
-    return decorate
+    return apply_options
 
 
 def print_json(value: object) -> None:
     """Print a value as JSON, escaping non-ASCII characters unless stdout is UTF-8."""
     is_ascii = codecs.lookup(sys.stdout.encoding).name != "utf-8"
-    click.echo(escape_keeping_lines(json.dumps(value, ensure_ascii=is_ascii, indent=2)))
+    click.echo(escape_multiline_text(json.dumps(value, ensure_ascii=is_ascii, indent=2)))
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print rows under their headings."""
-    texts = [[format_cell(value) for value in row] for row in rows]
+    texts = [[format_one_line_value(value) for value in row] for row in rows]
     if sys.stdout.isatty():
         from rich.console import Console
         from rich.table import Table
@@ -93,13 +93,15 @@ def print_table_with_tenant_column(
 
 def print_name_value_lines(facts: Mapping[str, object]) -> None:
     """Print one name and value per line, skipping values that are None."""
-    texts = {name: format_cell(value) for name, value in facts.items() if value is not None}
+    texts = {
+        name: format_one_line_value(value) for name, value in facts.items() if value is not None
+    }
     width = max(map(len, texts), default=0)
     for name, text in texts.items():
         click.echo(f"{name:<{width}}  {text}")
 
 
-def format_cell(value: object) -> str:
+def format_one_line_value(value: object) -> str:
     """Format a value on one line, without control characters."""
     if value is None:
         return "-"
@@ -108,7 +110,7 @@ def format_cell(value: object) -> str:
     if isinstance(value, datetime):
         return format_timestamp(value)
     if isinstance(value, tuple | list):
-        return ", ".join(map(format_cell, value)) or "-"
+        return ", ".join(map(format_one_line_value, value)) or "-"
     return escape_to_one_line(str(value))
 
 

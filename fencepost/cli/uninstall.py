@@ -9,7 +9,7 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import open_connection, require_embedded_db_exists
+from fencepost.cli.session import open_cli_connection, require_embedded_db_exists
 from fencepost.cli.terminal import require_typed_confirmation
 from fencepost.errors import ConflictError, SchemaError
 from fencepost.local.postgres import ensure_database_running
@@ -18,7 +18,7 @@ from fencepost.store.connections import views_of
 from fencepost.store.fleet import read_fleet
 from fencepost.store.installation import ddl, uninstall
 from fencepost.store.installation.grants import list_misowned_objects
-from fencepost.store.installation.objects import SchemaObject, list_objects
+from fencepost.store.installation.objects import SchemaObject, list_installed_objects
 from fencepost.store.schema import (
     MISSING_GRANTS_MESSAGE,
     check_schema_compatible,
@@ -48,7 +48,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     require_embedded_db_exists(loaded)
     with ensure_database_running(loaded) as settings:
         schema = settings.schema
-        with open_connection(settings, "owner") as conn:
+        with open_cli_connection(settings, "owner") as conn:
             objects = _list_objects_to_drop(conn, schema)
             _print_objects_to_drop(conn, schema, objects, with_names=dry_run)
             if dry_run:
@@ -61,7 +61,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
             settings.database_url or "", schema, ddl.TOTAL_LOCK_RETRY_TIME
         ) as conn:
             conn.execute("SET ROLE fencepost_owner")
-            uninstall.drop_objects(
+            uninstall.drop_installed_objects(
                 conn, schema, _list_objects_to_drop(conn, schema), is_forced=force
             )
             notes = uninstall.drop_schemas_and_roles(conn, schema)
@@ -70,7 +70,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
 
 def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
     check_schema_compatible(conn)
-    objects = list_objects(conn, schema, head_revision())
+    objects = list_installed_objects(conn, schema, head_revision())
     if list_misowned_objects(objects):
         raise SchemaError(MISSING_GRANTS_MESSAGE)
     if read_fleet(conn):
@@ -82,7 +82,7 @@ def _print_objects_to_drop(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, with_names: bool
 ) -> None:
     click.echo(f"In the schema {schema} of the database {conn.info.dbname}, this drops:")
-    for kind in uninstall.DROP_ORDER:
+    for kind in uninstall.OBJECT_KIND_DROP_ORDER:
         addresses = [each.address for each in objects if each.kind == kind]
         click.echo(f"  {len(addresses)} {kind.lower()}s")
         if with_names:

@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.session import open_session
-from fencepost.cli.terminal import format_cell, json_option, print_json, show_progress
+from fencepost.cli.terminal import format_one_line_value, json_option, print_json, show_progress
 from fencepost.deliveries.filters import parse_time_bound
 from fencepost.errors import DatabaseUnavailableError, InvalidInputError, SchemaError
 from fencepost.shapes import convert
@@ -21,7 +21,12 @@ from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import read_fleet
 from fencepost.store.fleet.nodes import NodeConnections
 from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
-from fencepost.store.history.verify import RULES, Fault, VerificationResult, verify_database
+from fencepost.store.history.verify import (
+    INVARIANT_RULES,
+    RuleViolation,
+    VerificationResult,
+    verify_database,
+)
 from fencepost.store.lists import read_database_time
 from fencepost.store.schema import check_schema_compatible
 from fencepost.text import format_timestamp
@@ -70,7 +75,7 @@ def verify_command(
         bound = parse_time_bound("since", since)
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint="--since") from error
-    rules = {rule.name: rule.says for rule in RULES.values()}
+    rules = {rule.name: rule.says for rule in INVARIANT_RULES.values()}
     with open_session() as db:
         check_schema_compatible(db.conn)
         start = read_database_time(db.conn) - bound if isinstance(bound, timedelta) else bound
@@ -91,7 +96,7 @@ def verify_command(
         else:
             result = check(db.conn, None)
     if as_json:
-        report = _result_as_json(result, rules, start)
+        report = _verification_as_json(result, rules, start)
         if fleet:
             report["nodes"] = nodes
         print_json(report)
@@ -133,9 +138,11 @@ def _verify_nodes(
             checked[name] = conn
         except (DatabaseUnavailableError, SchemaError) as error:
             away[name] = str(error)
-    result.add_faults(Fault("nodes", {"node": name, "error": why}) for name, why in away.items())
+    result.add_violations(
+        RuleViolation("nodes", {"node": name, "error": why}) for name, why in away.items()
+    )
     if connections.fleet.owner.name in checked:
-        result.add_faults(verify_fleet(NodeConnections(connections.fleet, checked, away)))
+        result.add_violations(verify_fleet(NodeConnections(connections.fleet, checked, away)))
     return result, list(checked)
 
 
@@ -147,7 +154,8 @@ def _print_rule_results(result: VerificationResult, rules: Mapping[str, str]) ->
         click.echo(f"{status:<6}  {rule:<{width}}  {description}")
         for row in result.rows.get(rule, ())[:_MAX_VIOLATIONS_PRINTED]:
             click.echo(
-                " " * 8 + "  ".join(f"{name} {format_cell(value)}" for name, value in row.items())
+                " " * 8
+                + "  ".join(f"{name} {format_one_line_value(value)}" for name, value in row.items())
             )
         if broken > _MAX_VIOLATIONS_PRINTED:
             click.echo(" " * 8 + f"and {broken - _MAX_VIOLATIONS_PRINTED:,} more")
@@ -163,7 +171,7 @@ def _describe_rows_checked(result: VerificationResult, since: datetime | None) -
     return f"Checked a sample of {counts}, out of about {totals}; --all checks everything."
 
 
-def _result_as_json(
+def _verification_as_json(
     result: VerificationResult, rules: Mapping[str, str], since: datetime | None
 ) -> dict[str, object]:
     return {

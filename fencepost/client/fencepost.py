@@ -20,7 +20,7 @@ from fencepost.client.connection import (
     new_idempotency_key,
 )
 from fencepost.client.resources import ResourceId, TimeRangeBound, scope
-from fencepost.publish import NewEvent, new_event
+from fencepost.publish import NewEvent, make_event
 from fencepost.shapes import ActionTraits
 
 _NDJSON_CONTENT_TYPE = "application/x-ndjson"
@@ -88,7 +88,7 @@ class Fencepost:
             subscription: Deliver only to the subscription with this id, whatever its event types.
         """
         body = payloads.encode_payload(payload, content_type)
-        event = new_event(
+        event = make_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
         # Use the batch route to keep refs, and a type with a slash, out of the URL: proxies would

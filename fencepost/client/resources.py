@@ -17,7 +17,7 @@ from fencepost import shapes
 from fencepost.client.connection import API_PATH_PREFIX, ApiConnection
 from fencepost.deliveries.filters import format_time_bound
 from fencepost.events import IdLike as OwnId
-from fencepost.events import check_event_type, check_tenant, require_str_argument
+from fencepost.events import check_event_type, check_tenant_id, require_str_argument
 from fencepost.shapes import (
     DeadTraits,
     DeliveryTraits,
@@ -27,7 +27,7 @@ from fencepost.shapes import (
     Terms,
     TokenTerms,
 )
-from fencepost.text import tenant_path_segment
+from fencepost.text import quote_tenant_for_url_path
 
 ResourceId: TypeAlias = UUID | str
 TimeRangeBound: TypeAlias = datetime | timedelta | str | None
@@ -581,7 +581,9 @@ class Tenants(_ApiResourceBase):
 
     @staticmethod
     def _url_path_segments(tenant: OwnId) -> tuple[str, ...]:
-        return "tenants", *map(unquote, tenant_path_segment(check_tenant(tenant)).split("/"))
+        return "tenants", *map(
+            unquote, quote_tenant_for_url_path(check_tenant_id(tenant)).split("/")
+        )
 
 
 class Users(_ApiResourceBase):

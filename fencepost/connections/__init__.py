@@ -16,7 +16,7 @@ from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     StatementGenerator,
     StatementRunner,
     run_statements,
@@ -27,7 +27,7 @@ __all__ = [
     "AnyConnection",
     "AsyncStatementRunner",
     "NamedSqlParameters",
-    "Rows",
+    "ResultRows",
     "StatementGenerator",
     "StatementRunner",
     "as_wrong_node_error",
@@ -143,20 +143,20 @@ def _detect_library_and_unwrap(
     handle: AnyConnection, advice: str = ""
 ) -> tuple[str, AnyConnection]:
     """Return the library's name and the underlying connection, or raise TypeError."""
-    connection = _unwrap_connection(handle)
+    connection = _underlying_connection_of(handle)
     if isinstance(connection, psycopg.Connection):
         return "psycopg", connection
     if isinstance(connection, psycopg.AsyncConnection):
         return "async psycopg", connection
     library = _library_of_class(connection.__class__)
     if library is None or not _is_supported_connection(library, connection):
-        raise _unsupported_type_error(handle, advice)
+        raise _unsupported_connection_error(handle, advice)
     if library == "sqlalchemy" and hasattr(connection, "run_sync"):
         return "async sqlalchemy", connection
     return library, connection
 
 
-def _unwrap_connection(handle: AnyConnection) -> AnyConnection:
+def _underlying_connection_of(handle: AnyConnection) -> AnyConnection:
     """Return the connection behind a cursor, a scoped session or a pool's proxy."""
     match _library_of_class(handle.__class__):
         case "psycopg" | "psycopg2" if hasattr(handle, "fetchall"):
@@ -195,7 +195,7 @@ def _library_of_class(kind: type) -> str | None:
     return next((package for package in packages if package in _SUPPORTED_LIBRARIES), None)
 
 
-def _unsupported_type_error(value: AnyConnection, advice: str) -> TypeError:
+def _unsupported_connection_error(value: AnyConnection, advice: str) -> TypeError:
     kind = value.__class__
     if _library_of_class(kind) is not None:
         advice = ". Pass the connection or session that makes your change, not a pool or an engine"

@@ -14,7 +14,7 @@ from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     translate_for_asyncpg,
 )
 from fencepost.errors import NotInTransactionError
@@ -29,9 +29,9 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Asyn
             "the connection is in autocommit: call this inside `async with conn.transaction():`"
         )
 
-    async def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
+    async def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         text, arguments = translate_for_asyncpg(statement, parameters)
-        rows: Rows = await connection.fetch(text, *arguments, record_class=Record)
+        rows: ResultRows = await connection.fetch(text, *arguments, record_class=Record)
         return rows
 
     return run_statement

@@ -11,7 +11,7 @@ from fencepost.connections.on_psycopg import disable_prepared_statements
 from fencepost.connections.statements import (
     AnyConnection,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     StatementRunner,
     translate_for_psycopg2,
 )
@@ -30,14 +30,14 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
     if in_transaction:
         _require_transaction(connection)
 
-    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         with connection.cursor() as cursor:
             if connection.Database is psycopg:
                 with disable_prepared_statements(connection.connection):
                     cursor.execute(statement, parameters)
             else:
                 cursor.execute(*translate_for_psycopg2(statement, parameters))
-            rows: Rows = cursor.fetchall()
+            rows: ResultRows = cursor.fetchall()
             return rows
 
     return run_statement

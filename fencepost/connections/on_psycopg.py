@@ -19,7 +19,7 @@ from psycopg.rows import tuple_row
 from fencepost.connections.statements import (
     AsyncStatementRunner,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     StatementRunner,
 )
 from fencepost.errors import NotInTransactionError
@@ -34,7 +34,7 @@ def join_transaction(
     if in_transaction:
         _require_transaction(connection, "with")
 
-    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         # Avoid connection.cursor(): the caller may have set its own cursor and row factories.
         with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
             _load_text_columns_as_str(cursor)
@@ -50,7 +50,7 @@ def join_transaction_async(
     if in_transaction:
         _require_transaction(connection, "async with")
 
-    async def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
+    async def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
             _load_text_columns_as_str(cursor)
             await cursor.execute(statement.encode(), parameters, prepare=False)

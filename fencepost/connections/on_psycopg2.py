@@ -8,7 +8,7 @@ from psycopg.pq import Conninfo, TransactionStatus
 from fencepost.connections.statements import (
     AnyConnection,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     StatementRunner,
     translate_for_psycopg2,
 )
@@ -19,11 +19,11 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
     """Return a function that runs statements on the connection."""
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
-    def run_statement(statement: str, parameters: NamedSqlParameters) -> Rows:
+    def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         # The caller may have chosen cursors that return dictionaries.
         with connection.cursor(cursor_factory=extensions.cursor) as cursor:
             cursor.execute(*translate_for_psycopg2(statement, parameters))
-            rows: Rows = cursor.fetchall()
+            rows: ResultRows = cursor.fetchall()
             return rows
 
     if in_transaction and connection.autocommit and _is_outside_transaction(connection):

@@ -11,7 +11,7 @@ from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
     NamedSqlParameters,
-    Rows,
+    ResultRows,
     StatementRunner,
     translate_for_asyncpg,
     translate_for_psycopg2,
@@ -25,15 +25,15 @@ def join_transaction(
     """Return a function that runs statements on a Session or Connection."""
     connection = _connection_of_session(session_or_conn)
 
-    def execute_and_fetch(statement: str, arguments: object) -> Rows:
-        rows: Rows = connection.exec_driver_sql(statement, arguments).fetchall()
+    def execute_and_fetch(statement: str, arguments: object) -> ResultRows:
+        rows: ResultRows = connection.exec_driver_sql(statement, arguments).fetchall()
         return rows
 
-    def run_on_psycopg(statement: str, parameters: NamedSqlParameters) -> Rows:
+    def run_on_psycopg(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         with disable_prepared_statements(connection.connection.driver_connection):
             return execute_and_fetch(statement, parameters)
 
-    def run_on_other_driver(statement: str, parameters: NamedSqlParameters) -> Rows:
+    def run_on_other_driver(statement: str, parameters: NamedSqlParameters) -> ResultRows:
         translate = translate_for_asyncpg if dialect.driver == "asyncpg" else translate_for_psycopg2
         text, arguments = translate(statement, parameters)
         # Wrap the arguments in a list. Otherwise SQLAlchemy takes an array in the first argument
@@ -57,8 +57,8 @@ async def join_transaction_async(
     """Like ``join_transaction``, for an AsyncSession or AsyncConnection."""
     run = await session_or_conn.run_sync(join_transaction, advice, in_transaction=in_transaction)
 
-    async def run_statement_async(statement: str, parameters: NamedSqlParameters) -> Rows:
-        rows: Rows = await session_or_conn.run_sync(lambda _: run(statement, parameters))
+    async def run_statement_async(statement: str, parameters: NamedSqlParameters) -> ResultRows:
+        rows: ResultRows = await session_or_conn.run_sync(lambda _: run(statement, parameters))
         return rows
 
     return run_statement_async

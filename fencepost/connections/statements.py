@@ -14,14 +14,14 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 
 AnyConnection: TypeAlias = Any  # untyped, since the connection's library may not be installed
 NamedSqlParameters: TypeAlias = Mapping[str, object]
-Rows: TypeAlias = Sequence[Sequence[Any]]
-StatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Rows]
-AsyncStatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Awaitable[Rows]]
+ResultRows: TypeAlias = Sequence[Sequence[Any]]
+StatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], ResultRows]
+AsyncStatementRunner: TypeAlias = Callable[[str, NamedSqlParameters], Awaitable[ResultRows]]
 _ResultT = TypeVar("_ResultT")
-StatementGenerator: TypeAlias = Generator[tuple[str, NamedSqlParameters], Rows, _ResultT]
+StatementGenerator: TypeAlias = Generator[tuple[str, NamedSqlParameters], ResultRows, _ResultT]
 """A generator that yields statements and receives their rows, so sync and async code share it."""
 
-_PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
+_PSYCOPG_PLACEHOLDER_PATTERN: Final = re.compile(r"%%|%\((?P<name>\w+)\)[sb](?P<array>::\w+\[\])?")
 
 
 def run_statements(steps: StatementGenerator[_ResultT], run: StatementRunner) -> _ResultT:
@@ -73,7 +73,7 @@ def _with_positional_placeholders(statement: str, placeholder: str) -> tuple[str
         casts = f"::text[]{match['array']}" if match["array"] else "::text"
         return placeholder.format(number=len(names)) + casts
 
-    text = _PLACEHOLDER_PATTERN.sub(replace_placeholder, statement)
+    text = _PSYCOPG_PLACEHOLDER_PATTERN.sub(replace_placeholder, statement)
     # Psycopg2 unescapes %% itself, but only if there are arguments.
     if placeholder == "%s" and names:
         return text, names

@@ -19,7 +19,7 @@ _STATE_PRECEDENCE: Final = ("RUNNING", "UNKNOWN", "PAUSED", "FAILED", "CANCELLED
 """The combined action has the first of these states that any portion is in."""
 
 
-def merge_portions(
+def merge_into_fleet_action(
     portions_by_node: Mapping[str, BulkActionT], fleet: Container[str]
 ) -> BulkActionT:
     """Combine the portions of the nodes that responded. ``fleet`` has the names of all nodes.
@@ -34,8 +34,8 @@ def merge_portions(
     ]
     portions = _portions_with_deliveries(portions_by_node, counts, fleet)
     unread_count = sum(counts[name] or 0 for name, portion in portions.items() if portion is None)
-    state = _overall_state(portions.values(), parts)
-    total = _sum_portions(parts)
+    state = _fleet_wide_action_state(portions.values(), parts)
+    total = _combine_portion_fields(parts)
     return replace(
         total,
         state=state,
@@ -61,14 +61,16 @@ def _portions_with_deliveries(
     return {name: portions_by_node.get(name) for name in sorted(node_names or portions_by_node)}
 
 
-def _overall_state(portions: Iterable[BulkActionT | None], parts: Sequence[BulkActionT]) -> str:
+def _fleet_wide_action_state(
+    portions: Iterable[BulkActionT | None], parts: Sequence[BulkActionT]
+) -> str:
     states = {each.state if each else "UNKNOWN" for each in portions}
     if "DRAFT" in states and any(each.started_at for each in parts):
         states.add("PAUSED")  # the bulk action was started on some nodes, but not on all
     return min(states, key=_STATE_PRECEDENCE.index)
 
 
-def _sum_portions(parts: Sequence[BulkActionT]) -> BulkActionT:
+def _combine_portion_fields(parts: Sequence[BulkActionT]) -> BulkActionT:
     """Return a portion whose counts, filters and times are combined from all portions."""
     # Prefer a started portion with a reason: a tenant can read the bulk action's reason only on
     # the node that logged the start.

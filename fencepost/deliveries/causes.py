@@ -16,7 +16,7 @@ from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
 from fencepost.models import ErrorClass
 
 MIN_HOSTS_TO_BLAME_SENDER: Final = 3
-FAILING_TOGETHER_WINDOW: Final = timedelta(minutes=15)
+CORRELATED_FAILURE_WINDOW: Final = timedelta(minutes=15)
 """If enough hosts begin to fail within this time, the fault is probably the sender's."""
 
 _LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
@@ -73,9 +73,11 @@ class FailureCause:
 
     @property
     def peak_hosts_failing_together(self) -> int:
-        """The largest number of hosts that began to fail within one ``FAILING_TOGETHER_WINDOW``."""
+        """The most hosts that began to fail within one ``CORRELATED_FAILURE_WINDOW``."""
         starts = sorted(self.began.values())
-        return max(bisect(starts, at + FAILING_TOGETHER_WINDOW) - n for n, at in enumerate(starts))
+        return max(
+            bisect(starts, at + CORRELATED_FAILURE_WINDOW) - n for n, at in enumerate(starts)
+        )
 
     @property
     def first_failure_at(self) -> datetime:
@@ -112,7 +114,7 @@ class FailureCause:
 
 
 @dataclass(frozen=True, slots=True)
-class RankedCauses:
+class MostWidespreadCauses:
     """The causes that match a filter, the most widespread first."""
 
     rows: Sequence[FailureCause]
@@ -161,11 +163,13 @@ def _group_tallies_by_cause(
     return grouped
 
 
-def merge_causes(causes_per_node: Sequence[RankedCauses], maximum: int) -> RankedCauses:
+def merge_causes(
+    causes_per_node: Sequence[MostWidespreadCauses], maximum: int
+) -> MostWidespreadCauses:
     """Add up the causes of several nodes, counting each subscription and host only once."""
     if len(causes_per_node) == 1:
         return causes_per_node[0]
-    return RankedCauses(
+    return MostWidespreadCauses(
         _sum_and_rank_causes(row for each in causes_per_node for row in each.rows)[:maximum],
         all(each.is_exact and len(each.rows) < maximum for each in causes_per_node),
     )

@@ -107,8 +107,8 @@ _HINTS_BY_HTTP_STATUS: Final[Mapping[int | None, str]] = {
     429: "Raise its rate limit for this URL.",
     **dict.fromkeys((502, 503, 504), "Check that your application is running and not overloaded."),
 }
-NO_TLS_MESSAGE: Final = "the server does not speak TLS on this port"
-OLD_TLS_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
+PORT_WITHOUT_TLS_MESSAGE: Final = "the server does not speak TLS on this port"
+TLS_VERSION_TOO_OLD_MESSAGE: Final = "the server offers neither TLS 1.2 nor 1.3"
 NO_SHARED_CIPHER_MESSAGE: Final = "none of our ciphers"
 REQUEST_PARTLY_READ_MESSAGE: Final = "but had not read the whole request"
 CLIENT_CERT_REJECTED_MESSAGE: Final = "the server may have rejected the client certificate"
@@ -119,10 +119,12 @@ _HINTS_BY_ERROR_MESSAGE: Final = {
     "its head is too long": "Answer with shorter headers.",
     "it has more than": "Answer with fewer headers.",
     REQUEST_PARTLY_READ_MESSAGE: "Read the request's body to its end, also if you answer first.",
-    OLD_TLS_MESSAGE: "Turn on TLS 1.2 or 1.3.",
+    TLS_VERSION_TOO_OLD_MESSAGE: "Turn on TLS 1.2 or 1.3.",
     NO_SHARED_CIPHER_MESSAGE: "Check that it serves this name, with TLS 1.3 or with ECDHE ciphers"
     " in TLS 1.2.",
-    NO_TLS_MESSAGE: "That port answers in plain HTTP. Put your server's HTTPS port into the URL.",
+    PORT_WITHOUT_TLS_MESSAGE: (
+        "That port answers in plain HTTP. Put your server's HTTPS port into the URL."
+    ),
     "self signed": (
         "Its certificate is self-signed. Get one from a public authority, or edit the endpoint and"
         " add it as the certificate authority."
@@ -177,7 +179,7 @@ def describe_attempt_outcome(status: int | None, error: str | None) -> str:
     return _TEXTS_BY_ERROR_CLASS.get(error, _OUR_FAULT_TEXT_AND_ADVICE)[0] if error else ""
 
 
-def suggest_fix(
+def suggest_fix_for_failure(
     status: int | None,
     error: str | None,
     error_message: str | None = None,
@@ -206,7 +208,7 @@ def suggest_fix(
     )
 
 
-def failed_filter_condition(row: TrailRow) -> str | None:
+def unmet_filter_condition(row: TrailRow) -> str | None:
     """Return the condition that was false, if this row says that a filter left the event out."""
     condition = (row.detail or {}).get("condition")
     return str(condition) if row.state == Fact.DISCARDED and condition else None
@@ -253,7 +255,7 @@ def describe_trail_row(row: TrailRow) -> str:
             text = "It was queued again"
         case Fact.RELEASED:
             text = _TEXT_BY_RELEASE_REASON.get(detail.get("reason"), _OUR_FAULT_TEXT_AND_ADVICE[0])
-        case Fact.DISCARDED if condition := failed_filter_condition(row):
+        case Fact.DISCARDED if condition := unmet_filter_condition(row):
             text = f"{FILTERED_OUT_TEXT}: {condition} is false"
         case State.DLQ if detail.get("reason") == "filtered":
             text = "Nothing was sent"
@@ -273,7 +275,7 @@ def describe_trail_row_with_error(row: TrailRow) -> str:
     return f"{describe_trail_row(row)} ({row.error_message})"
 
 
-def explain_delivery(
+def explain_delivery_to_customer(
     delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> Explanation:
     """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
@@ -286,7 +288,7 @@ def explain_delivery(
     elif last is None or timeline.rows[-1].seq < delivery.seq:
         # The trail has no outcome yet, or this page of the timeline lacks the newest rows.
         state = describe_attempt_outcome(*result) or "It has not been sent yet"
-        advice = suggest_fix(*result)
+        advice = suggest_fix_for_failure(*result)
     else:
         state, advice = _outcome_text_and_advice(last)
     hints = [advice] if advice else []
@@ -302,7 +304,7 @@ def _outcome_text_and_advice(last: TrailRow) -> tuple[str, str]:
     status, error = status_and_error_of(last)
     advice = ""
     if last.state in {Fact.FAILED, Fact.LEASE_EXPIRED}:
-        advice = suggest_fix(status, error, last.error_message)
+        advice = suggest_fix_for_failure(status, error, last.error_message)
     elif last.state == Fact.RELEASED:
         _, advice = TEXT_AND_FIX_BY_RELEASE_REASON.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
@@ -332,7 +334,10 @@ def _describe_next_step(
         (delivery.discarded_at, "It will not be sent again."),
         (state is State.DLQ, "We will not try again unless you replay it."),
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
-        (context.is_paused, "The endpoint is paused. It is sent when you resume the endpoint."),
+        (
+            context.is_sending_paused,
+            "The endpoint is paused. It is sent when you resume the endpoint.",
+        ),
     )
     for applies, text in cases:
         if applies:

@@ -72,7 +72,7 @@ class DeadGroups:
     tallies: Sequence[DeadLetterTally] = ()
 
 
-def merge_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
+def merge_node_groups(node_groups: Sequence[DeadGroups], maximum: int) -> DeadGroups:
     """Add up several nodes' groups. Counts come from the tallies, since ``rows`` may be cut off."""
     if len(node_groups) == 1:
         return node_groups[0]

@@ -123,7 +123,7 @@ class SendingConditions:
         return self.subscription.removed_at is not None
 
     @property
-    def is_paused(self) -> bool:
+    def is_sending_paused(self) -> bool:
         """Whether the subscription or its tenant is paused."""
         if self.tenant_paused_reason is not None:
             return True
@@ -237,7 +237,7 @@ def _explain_leased(delivery: Delivery, context: SendingConditions) -> tuple[str
         return state, f"Its lease expires at {until}. If the worker dies, another takes over."
     next_step = f"Its lease expired at {until}. The next available worker will reclaim it."
     if not context.workers:
-        next_step += f" {_no_worker_text(context)}"
+        next_step += f" {_describe_worker_absence(context)}"
     return state, next_step
 
 
@@ -253,7 +253,7 @@ def _explain_waiting_delivery(
     if context.is_erased:
         return state, "A worker makes it a dead letter: its payload is erased.", None
     attempt = delivery.attempt_count + 1
-    if context.is_paused:
+    if context.is_sending_paused:
         why = context.subscription.paused_reason
         suffix = f" ({why})" if why else ""
         pause_text = f"It is held: its subscription is paused{suffix}."
@@ -285,14 +285,14 @@ def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one retu
             worker = fact_row.worker_id
             return f"The lease of {worker} expired without an outcome. That uses no attempt."
         case Fact.RELEASED if detail.get("reason") == ErrorClass.KEY_UNAVAILABLE:
-            return _explain_missing_key(timeline, fact_row)
+            return _explain_encryption_key_wait(timeline, fact_row)
         case Fact.RELEASED:
             return f"{describe_trail_row(fact_row)}."
         case _:
             return f"{detail.get('operator') or fact_row.worker_id} replayed it."
 
 
-def _explain_missing_key(timeline: Timeline, last: TrailRow) -> str:
+def _explain_encryption_key_wait(timeline: Timeline, last: TrailRow) -> str:
     """Say which encryption key the delivery waits for, and since when."""
     release_cycle_states = {State.LEASED, Fact.RELEASED, State.RETRIED}
     recent_rows = takewhile(lambda row: row.state in release_cycle_states, reversed(timeline.rows))
@@ -304,7 +304,7 @@ def _why_not_claimed(context: SendingConditions) -> str:
     """Guess why a due delivery is waiting. The real reason is recorded only when it is claimed."""
     subscription = context.subscription
     if not context.workers:
-        return _no_worker_text(context)
+        return _describe_worker_absence(context)
     if context.trouble is not None:
         return f"No worker can claim deliveries: {context.trouble}."
     if context.behind is not None:
@@ -341,10 +341,10 @@ def _format_rate_and_concurrency(rate: float | None, max_in_flight: int | None) 
 def _no_worker_caveat(context: SendingConditions) -> str:
     if context.workers:
         return ""
-    return f", if a worker runs by then. {_no_worker_text(context)[:-1]}"
+    return f", if a worker runs by then. {_describe_worker_absence(context)[:-1]}"
 
 
-def _no_worker_text(context: SendingConditions) -> str:
+def _describe_worker_absence(context: SendingConditions) -> str:
     if context.last_beat is None:
         return "No worker has been started yet."
     return f"No worker is running: the last one reported at {format_timestamp(context.last_beat)}."
@@ -361,7 +361,7 @@ def why_not_sendable(context: SendingConditions) -> str | None:
 
 def is_held_by_pause(delivery: Delivery, context: SendingConditions) -> bool:
     """Return whether the delivery is waiting for a paused subscription or tenant."""
-    return context.is_paused and delivery.current_state in WAITING
+    return context.is_sending_paused and delivery.current_state in WAITING
 
 
 # Causes of failures and delays
@@ -655,7 +655,7 @@ def _describe_attempted(_: TrailRow, detail: Mapping[str, object]) -> str:
     return f"{detail.get('method', 'POST')} {detail.get('url')} (attempt {detail.get('attempt')})"
 
 
-def _describe_failed_row(row: TrailRow, detail: Mapping[str, object]) -> str:
+def _describe_failure_row(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.http_status_code is not None:
         message = row.error_message or ""
         code = str(row.http_status_code)
@@ -721,16 +721,18 @@ def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
-    return f"Replayed by {detail.get('operator') or row.worker_id}{bulk}{_reason_suffix(detail)}"
+    operator = detail.get("operator") or row.worker_id
+    return f"Replayed by {operator}{bulk}{_reason_suffix_from_detail(detail)}"
 
 
 def _describe_discarded(row: TrailRow, detail: Mapping[str, object]) -> str:
     if "condition" in detail:
         return f"Left out by the filter: {detail['condition']} is false"
-    return f"Discarded by {detail.get('operator') or row.worker_id}{_reason_suffix(detail)}"
+    operator = detail.get("operator") or row.worker_id
+    return f"Discarded by {operator}{_reason_suffix_from_detail(detail)}"
 
 
-def _reason_suffix(detail: Mapping[str, object]) -> str:
+def _reason_suffix_from_detail(detail: Mapping[str, object]) -> str:
     return f": {detail['reason']}" if detail.get("reason") else ""
 
 
@@ -741,7 +743,7 @@ _DESCRIBER_BY_STATE: Final[Mapping[str, Callable[[TrailRow, Mapping[str, object]
     State.ATTEMPTED: _describe_attempted,
     State.DELIVERED: _describe_delivered,
     State.DLQ: _describe_dead_lettered,
-    Fact.FAILED: _describe_failed_row,
+    Fact.FAILED: _describe_failure_row,
     Fact.LEASE_EXPIRED: _describe_lease_expired,
     Fact.RELEASED: _describe_released,
     Fact.REPLAYED: _describe_replayed,

@@ -17,7 +17,7 @@ from uuid import UUID
 from fencepost.deliveries.states import Phase, State
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs, check_tenant
+from fencepost.events import check_event_type_globs, check_tenant_id
 from fencepost.models import Delivery, ErrorClass
 from fencepost.text import check_single_line_text
 
@@ -44,9 +44,9 @@ RowT = TypeVar("RowT")
 
 _UUID_REGEX: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 RELATIVE_TIME_PATTERN: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
-STATUS_CODE_PATTERN: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
+STATUS_RANGE_PATTERN: Final = r"^(none|[1-9]xx|[1-9][0-9]{2}(-[1-9][0-9]{2})?)$"
 _RELATIVE_TIME_REGEX: Final = re.compile(RELATIVE_TIME_PATTERN)
-_STATUS_CODE_REGEX: Final = re.compile(STATUS_CODE_PATTERN)
+_STATUS_RANGE_REGEX: Final = re.compile(STATUS_RANGE_PATTERN)
 _OFFSET_PLUS_AS_SPACE_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$")
 """A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
 _TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
@@ -104,7 +104,7 @@ class DeliveryFilter:
         Pages set ``known_only`` to skip unknown names and the empty values that forms send. The API
         rejects both, so that a misspelled filter cannot select everything.
         """
-        selected_params = _validated_params(
+        selected_params = _validate_query_params(
             params,
             known_names=DELIVERY_FILTER_PARAM_NAMES,
             repeatable=_REPEATABLE_PARAMETERS,
@@ -268,7 +268,7 @@ class StatusCodeRange:
 NO_RESPONSE_STATUS_RANGE: Final = StatusCodeRange(0, 0)
 
 
-def _validated_params(
+def _validate_query_params(
     params: Mapping[str, Sequence[str]],
     *,
     known_names: Collection[str],
@@ -291,7 +291,7 @@ def _validated_params(
     return selected
 
 
-def parse_id(text: str) -> UUID | None:
+def parse_uuid_or_none(text: str) -> UUID | None:
     """Parse a UUID in its hyphenated form. Return None for anything else."""
     return UUID(text) if _UUID_REGEX.fullmatch(text) else None
 
@@ -299,7 +299,7 @@ def parse_id(text: str) -> UUID | None:
 def parse_ids(name: str, texts: Iterable[str]) -> tuple[UUID, ...]:
     """Parse a parameter's values as UUIDs, sorted and without duplicates."""
     return _parse_sorted_unique(
-        texts, lambda text: _parsed_value_or_raise(name, parse_id(text), "a UUID")
+        texts, lambda text: _parsed_value_or_raise(name, parse_uuid_or_none(text), "a UUID")
     )
 
 
@@ -343,7 +343,7 @@ def parse_status_ranges(name: str, texts: Iterable[str]) -> tuple[StatusCodeRang
 def _parse_status_range(text: str) -> StatusCodeRange | None:
     if text == "none":
         return NO_RESPONSE_STATUS_RANGE
-    if not _STATUS_CODE_REGEX.fullmatch(text):
+    if not _STATUS_RANGE_REGEX.fullmatch(text):
         return None
     first = text.replace("xx", "00")
     last = text.replace("xx", "99")
@@ -479,11 +479,11 @@ class FilterParameter:
 
 
 def _parse_tenants(_name: str, texts: Iterable[str]) -> tuple[str, ...]:
-    return _parse_sorted_unique(texts, check_tenant)
+    return _parse_sorted_unique(texts, check_tenant_id)
 
 
-def _parse_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
-    return tuple(sorted(check_globs(texts, field=name, maximum=MAX_VALUES_PER_FILTER)))
+def _parse_event_type_globs(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    return tuple(sorted(check_event_type_globs(texts, field=name, maximum=MAX_VALUES_PER_FILTER)))
 
 
 def _parse_statistic_name(name: str, text: str) -> str:
@@ -491,7 +491,7 @@ def _parse_statistic_name(name: str, text: str) -> str:
     return _parsed_value_or_raise(name, statistic, f"one of {' '.join(FILTERABLE_STATISTIC_NAMES)}")
 
 
-def _parse_single_id(name: str, text: str) -> UUID:
+def _parse_uuid_param(name: str, text: str) -> UUID:
     return parse_ids(name, [text])[0]
 
 
@@ -531,7 +531,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "type",
-            _parse_globs,
+            _parse_event_type_globs,
             "GLOB",
             "event type",
             "the event type, or a pattern: invoice.*",
@@ -604,7 +604,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "replay",
-            _parse_single_id,
+            _parse_uuid_param,
             "ID",
             "replay",
             "the bulk replay that last touched it",
@@ -612,7 +612,7 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
         ),
         FilterParameter(
             "incident",
-            _parse_single_id,
+            _parse_uuid_param,
             "ID",
             "incident",
             "an incident that delayed or lost it",
@@ -681,7 +681,7 @@ class AuditLogFilter:
         also: Collection[str] = (),
     ) -> AuditLogFilter:
         """Parse a query string, like ``DeliveryFilter.from_params``."""
-        values = _validated_params(
+        values = _validate_query_params(
             params, known_names=AUDIT_FILTER_NAMES, known_only=known_only, also=also
         )
         value_by_name = {name: value for name, (value,) in values.items()}
@@ -753,7 +753,7 @@ class CursorCodec:
         at = None if position.at is None else position.at.astimezone(UTC).isoformat()
         parts = [key, at, "text"] if isinstance(position.id, str) else [key, at]
         data = json.dumps(parts, separators=(",", ":"), ensure_ascii=False).encode()
-        return _encode_base64url(self._mac(data, scope) + data)
+        return _encode_base64url(self._compute_mac(data, scope) + data)
 
     def decode(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
         """Decode a cursor. Raise ``InvalidInputError`` if it is altered or for another scope."""
@@ -761,7 +761,7 @@ class CursorCodec:
             return None
         blob = _decode_base64url(text)
         data = blob[_CURSOR_MAC_BYTES:]
-        if not hmac.compare_digest(blob[:_CURSOR_MAC_BYTES], self._mac(data, scope)):
+        if not hmac.compare_digest(blob[:_CURSOR_MAC_BYTES], self._compute_mac(data, scope)):
             raise InvalidInputError(
                 field, f"{field} is not a cursor of this list with these filters; leave it out"
             )
@@ -772,7 +772,7 @@ class CursorCodec:
             return KeysetPosition(key)
         return KeysetPosition(key, datetime.fromisoformat(at))
 
-    def _mac(self, data: bytes, scope: str) -> bytes:
+    def _compute_mac(self, data: bytes, scope: str) -> bytes:
         scoped = len(scope.encode()).to_bytes(4) + scope.encode() + data
         return hmac.digest(self._key, scoped, "sha256")[:_CURSOR_MAC_BYTES]
 

@@ -9,7 +9,7 @@ from typing import Any
 from fencepost.deliveries.filters import KeysetPosition, Page, RowT
 
 
-def merge_pages(
+def merge_node_pages(
     pages: Sequence[Page[RowT]],
     position: Callable[[RowT], KeysetPosition],
     *,
@@ -46,14 +46,18 @@ def _merge_pages_forward(
 ) -> Page[RowT]:
     stops = [page.next for page in pages if page.next is not None]
     earliest = max if is_descending else min
-    stop = earliest(stops, key=_sort_key, default=None)
+    stop = earliest(stops, key=_position_sort_key, default=None)
     row_by_id = {position(row).id: row for page in reversed(pages) for row in page.rows}
     rows = sorted(
-        row_by_id.values(), key=lambda row: _sort_key(position(row)), reverse=is_descending
+        row_by_id.values(), key=lambda row: _position_sort_key(position(row)), reverse=is_descending
     )
     if stop is not None:
         is_before = operator.ge if is_descending else operator.le
-        rows = [row for row in rows if is_before(_sort_key(position(row)), _sort_key(stop))]
+        rows = [
+            row
+            for row in rows
+            if is_before(_position_sort_key(position(row)), _position_sort_key(stop))
+        ]
     if len(rows) > limit:
         rows = rows[:limit]
         stop = position(rows[-1])
@@ -62,5 +66,5 @@ def _merge_pages_forward(
     return Page(rows, stop, previous)
 
 
-def _sort_key(position: KeysetPosition) -> tuple[Any, ...]:
+def _position_sort_key(position: KeysetPosition) -> tuple[Any, ...]:
     return position.at, position.id

@@ -245,13 +245,13 @@ def classify_attempt_result(
     if status in SUCCESS_STATUSES or (success and status in success.statuses):
         objection = success.why_not_successful(reply) if success else None
         if objection:
-            message = f"{status_with_phrase(status)}, but {objection}"
+            message = f"{format_status_with_phrase(status)}, but {objection}"
             kind = ErrorClass.BAD_RESPONSE
             return ClassifiedAttempt(
                 AttemptVerdict.RETRY, kind, message, status, _read_retry_after_header(reply)
             )
         return ClassifiedAttempt(AttemptVerdict.DELIVERED, None, reply.message, status)
-    error = _error_class_of(status)
+    error = _error_class_for_status(status)
     is_retried = _is_retried_by_default(status, error, preset) or status in retry_statuses
     is_retried = is_retried and status not in no_retry_statuses
     return ClassifiedAttempt(
@@ -271,7 +271,7 @@ def _is_retried_by_default(status: int, error: ErrorClass, preset: str | None) -
     return status in DEFAULT_RETRY_STATUSES or error is ErrorClass.BAD_RESPONSE
 
 
-def _error_class_of(status: int) -> ErrorClass:
+def _error_class_for_status(status: int) -> ErrorClass:
     match status // 100:
         case 3:
             return ErrorClass.REDIRECT
@@ -283,7 +283,7 @@ def _error_class_of(status: int) -> ErrorClass:
             return ErrorClass.BAD_RESPONSE
 
 
-def status_with_phrase(status: int) -> str:
+def format_status_with_phrase(status: int) -> str:
     """Return a status with its standard phrase, such as ``503 Service Unavailable``."""
     try:
         return f"{status} {HTTPStatus(status).phrase}"
@@ -292,7 +292,7 @@ def status_with_phrase(status: int) -> str:
 
 
 def _describe_response(reply: AttemptResult, status: int, error: ErrorClass) -> str:
-    text = status_with_phrase(status)
+    text = format_status_with_phrase(status)
     location = get_response_header(reply, "location")
     if error is ErrorClass.REDIRECT and location:
         # Mask the redirect's URL, because it may repeat secrets from the endpoint's URL.

@@ -52,7 +52,7 @@ class SegmentKindRule(NamedTuple):
     kind: SegmentKind
 
 
-SEGMENT_RULES: Final = (
+SEGMENT_KIND_RULES: Final = (
     SegmentKindRule(State.RECEIVED, PartOfTimeBetweenRows.WHOLE, SegmentKind.INGEST),
     SegmentKindRule(State.ENCRYPTED, PartOfTimeBetweenRows.UNTIL_DUE, SegmentKind.SLEEPING),
     SegmentKindRule(State.ENCRYPTED, PartOfTimeBetweenRows.SINCE_DUE, SegmentKind.WAITING),
@@ -86,7 +86,7 @@ def split_time_between_rows(
     span runs backwards only if ``begin`` is after ``end`` because the clock was set back.
     """
     spans = []
-    for rule in SEGMENT_RULES:
+    for rule in SEGMENT_KIND_RULES:
         if rule.state is not state:
             continue
         if rule.part is PartOfTimeBetweenRows.UNTIL_DUE:
@@ -222,7 +222,7 @@ def build_timeline(
                 _mark_wait_caused_by_tenant(segment, is_held=is_tenant_paused), now, is_open=True
             )
         else:
-            _add_ended_segment(segment_list, segment, ending, waited_for)
+            _end_segment_at_row(segment_list, segment, ending, waited_for)
     if excerpt is not None:
         fenced_writes = _fenced_writes_of_rows(rows, fenced_writes)
     return Timeline(
@@ -234,7 +234,7 @@ def build_timeline(
     )
 
 
-def _add_ended_segment(
+def _end_segment_at_row(
     segment_list: _SegmentList, segment: Segment, ending: TrailRow, waited_for: str | None
 ) -> None:
     segment = _mark_wait_caused_by_tenant(segment, is_held="tenant_wait" in (ending.detail or {}))

@@ -49,7 +49,7 @@ class Outage:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Endpoint:
+class DemoEndpoint:
     """A subscription and its receiver.
 
     Attributes:
@@ -89,16 +89,16 @@ def evenly_spread_fractions() -> Iterator[float]:
     return (n * _GOLDEN_RATIO_FRACTION % 1 for n in itertools.count())
 
 
-FLAKY_ENDPOINT: Final = Endpoint("acme", "orders", flaky=0.15)
-DOWN_ENDPOINT: Final = Endpoint(
+FLAKY_ENDPOINT: Final = DemoEndpoint("acme", "orders", flaky=0.15)
+DOWN_ENDPOINT: Final = DemoEndpoint(
     "globex",
     "erp",
     outage=Outage(
         SimulatedResponse(503, b"the ERP connector is not running\n"), timedelta(minutes=26)
     ),
 )
-SLOW_ENDPOINT: Final = Endpoint("initech", "warehouse", delay=1.2)
-_RECOVERED_ENDPOINT: Final = Endpoint(
+SLOW_ENDPOINT: Final = DemoEndpoint("initech", "warehouse", delay=1.2)
+_RECOVERED_ENDPOINT: Final = DemoEndpoint(
     "oakline-dental",
     "billing",
     outage=Outage(
@@ -121,13 +121,13 @@ ENDPOINTS: Final = (
     DOWN_ENDPOINT,
     SLOW_ENDPOINT,
     _RECOVERED_ENDPOINT,
-    Endpoint(
+    DemoEndpoint(
         "acme",
         "billing",
         "invoice.*",
         expressions={"filter": "!has(payload.due_in_days) || payload.due_in_days < 14"},
     ),
-    Endpoint(
+    DemoEndpoint(
         "globex",
         "billing",
         "invoice.*",
@@ -136,7 +136,7 @@ ENDPOINTS: Final = (
         },
     ),
     *(
-        Endpoint(
+        DemoEndpoint(
             tenant,
             _GENERIC_ENDPOINT_NAMES[n % len(_GENERIC_ENDPOINT_NAMES)],
             delay=0.03 + 0.02 * (n % 7),

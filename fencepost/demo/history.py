@@ -23,7 +23,7 @@ from fencepost.deliveries.states import Fact, State
 from fencepost.demo.customers import (
     EVENT_INTERVAL,
     RETRY_SCHEDULE,
-    Endpoint,
+    DemoEndpoint,
     Event,
     SimulatedResponse,
     evenly_spread_fractions,
@@ -34,7 +34,7 @@ from fencepost.encryption.references import seal_refs
 from fencepost.models import AttemptResult
 from fencepost.publish import uuid7
 from fencepost.store.history.deliveries import seal_response
-from fencepost.store.history.events import index_refs
+from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.queries import load_named_statements
 
 FAKE_NODE_AND_WORKER_NAME: Final = "generated"
@@ -56,7 +56,7 @@ _RETRY_POLICY: Final = RetryPolicy(
 class HistoryInputs:
     """The subscriptions, keys and settings that the generated rows refer to."""
 
-    subscriptions: Mapping[Endpoint, UUID]
+    subscriptions: Mapping[DemoEndpoint, UUID]
     receivers_url: str
     keyring: Keyring
     endpoint_keyring: Keyring
@@ -64,17 +64,17 @@ class HistoryInputs:
     is_down: bool  # False if the user repaired the broken endpoint in an earlier run
 
 
-def write_history(conn: Connection[Any], installation: HistoryInputs) -> None:
+def insert_generated_history(conn: Connection[Any], installation: HistoryInputs) -> None:
     """Generate history for the time since the last event, at most a day.
 
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
     transaction starts, since on a busy machine that would exceed the idle-in-transaction timeout.
     """
     now, since = next(conn.execute(_SQL.read_gap, {"length": HISTORY_DURATION}))
-    history = _HistoryRows(installation, now)
+    history = _HistoryRowBuilder(installation, now)
     random = Random(now.timestamp())  # noqa: S311 - no secret
     for at, tenant in zip(
-        _event_times(since, now, random), weighted_tenant_sequence(), strict=False
+        _generate_past_event_times(since, now, random), weighted_tenant_sequence(), strict=False
     ):
         history.add_event(Event.make_random(at, tenant, random), at, random)
     params = {
@@ -89,7 +89,7 @@ def write_history(conn: Connection[Any], installation: HistoryInputs) -> None:
                     for row in batch:
                         copy.write_row(row)
         for batch in _split_into_batches(history.rows["events"]):
-            index_refs(conn, installation.keyring, [row[0] for row in batch])
+            index_refs_for_search(conn, installation.keyring, [row[0] for row in batch])
         conn.execute(_SQL.end_history, params)
 
 
@@ -99,7 +99,9 @@ def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any,
         yield rows[start : start + _ROWS_PER_BATCH]
 
 
-def _event_times(since: datetime, now: datetime, random: Random) -> Iterator[datetime]:
+def _generate_past_event_times(
+    since: datetime, now: datetime, random: Random
+) -> Iterator[datetime]:
     """Yield the times of past events. Their rate rises until it matches that of the live demo."""
     at = since
     while True:
@@ -117,7 +119,7 @@ def _traffic_relative_to_now(hours_ago: float) -> float:
     return 0.12 + 0.3 * wave + 0.65 * math.exp(-((hours_ago / 2.2) ** 2))
 
 
-class _HistoryRows:
+class _HistoryRowBuilder:
     """Collects the rows of each table, in the order of the columns in ``demo.sql``."""
 
     def __init__(self, installation: HistoryInputs, now: datetime) -> None:
@@ -175,7 +177,7 @@ class _HistoryRows:
                 )
 
     def _simulate_attempts(
-        self, delivery: _SimulatedDelivery, endpoint: Endpoint, roll: float, random: Random
+        self, delivery: _SimulatedDelivery, endpoint: DemoEndpoint, roll: float, random: Random
     ) -> None:
         """Simulate attempts until the delivery finishes or an attempt would end in the future."""
         delivery.due = delivery.at
@@ -208,7 +210,7 @@ class _HistoryRows:
                 )
                 self.rows["responses"].append((delivery.id, delivery.attempts, sealed, ended_at))
 
-    def _outage_response(self, endpoint: Endpoint, at: datetime) -> SimulatedResponse | None:
+    def _outage_response(self, endpoint: DemoEndpoint, at: datetime) -> SimulatedResponse | None:
         outage = endpoint.outage
         age = self._now - at
         if outage is None or age > outage.began:

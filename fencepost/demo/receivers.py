@@ -16,7 +16,7 @@ from typing import Any, Final
 from fencepost.demo.customers import (
     DOWN_ENDPOINT,
     ENDPOINTS,
-    Endpoint,
+    DemoEndpoint,
     SimulatedResponse,
     evenly_spread_fractions,
 )
@@ -52,15 +52,15 @@ class ReceiverServer(ThreadingHTTPServer):
             if memory:
                 port, self.is_down = json.loads(memory.read_bytes())
         try:
-            super().__init__(("127.0.0.1", port), _Handler)
+            super().__init__(("127.0.0.1", port), _ReceiverRequestHandler)
         except OSError:
-            super().__init__(("127.0.0.1", 0), _Handler)
+            super().__init__(("127.0.0.1", 0), _ReceiverRequestHandler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.back_url = "/"  # the repair page's link back to the broken endpoint's incident
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: evenly_spread_fractions() for endpoint in ENDPOINTS}
-        self._roll_by_event: dict[tuple[Endpoint, str], float] = {}
+        self._roll_by_event: dict[tuple[DemoEndpoint, str], float] = {}
         # The "customer" field of each received payload, by the endpoint's tenant and the event id.
         self._customers: dict[tuple[str, str], str] = {}
 
@@ -71,7 +71,7 @@ class ReceiverServer(ThreadingHTTPServer):
             self._state_file.write_text(json.dumps([self.server_port, self.is_down]))
 
     def simulate_response(
-        self, endpoint: Endpoint, event_id: str, attempt: int, body: bytes
+        self, endpoint: DemoEndpoint, event_id: str, attempt: int, body: bytes
     ) -> SimulatedResponse:
         """Record a request, and return its response."""
         with self._lock:
@@ -105,7 +105,7 @@ def run_receivers(memory: Path | None = None) -> Iterator[ReceiverServer]:
             thread.join()
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _ReceiverRequestHandler(BaseHTTPRequestHandler):
     server: ReceiverServer
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay

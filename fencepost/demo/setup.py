@@ -10,14 +10,14 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.catalogue.entries import ImportFileContents
-from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, RETRY_SCHEDULE, Endpoint, Event
+from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, RETRY_SCHEDULE, DemoEndpoint, Event
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Subscription
 from fencepost.store.configuration import subscriptions as store
-from fencepost.store.configuration.event_types import import_event_types, list_event_types
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.store.configuration.event_types import import_event_types, list_event_type_summaries
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import (
     SubscriptionSpec,
     parse_subscription_change,
@@ -37,7 +37,9 @@ _LEGACY_SUBSCRIPTION_NAMES: Final = frozenset(
 )
 
 
-def build_subscription_specs(rules: EndpointRules, url: str) -> dict[Endpoint, SubscriptionSpec]:
+def build_subscription_specs(
+    rules: EndpointEgressRules, url: str
+) -> dict[DemoEndpoint, SubscriptionSpec]:
     """Build the demo's subscriptions. Call outside a transaction: this starts the CEL evaluator."""
     specs = {}
     for endpoint in ENDPOINTS:
@@ -56,12 +58,12 @@ def build_subscription_specs(rules: EndpointRules, url: str) -> dict[Endpoint, S
 def subscribe_receivers(
     conn: Connection[Any],
     keyring: Keyring,
-    rules: EndpointRules,
+    rules: EndpointEgressRules,
     url: str,
-    specs: dict[Endpoint, SubscriptionSpec],
+    specs: dict[DemoEndpoint, SubscriptionSpec],
     *,
     actor: str,
-) -> dict[Endpoint, UUID]:
+) -> dict[DemoEndpoint, UUID]:
     """Subscribe the receivers at ``url``, or point an earlier run's subscriptions at them.
 
     Raises ConflictError if the database has subscriptions that are not the demo's.
@@ -107,7 +109,7 @@ def _refuse_non_demo_subscriptions(others: Sequence[Subscription], *, has_run_be
         )
 
 
-def _find_demo_endpoint(subscription: Subscription) -> Endpoint | None:
+def _find_demo_endpoint(subscription: Subscription) -> DemoEndpoint | None:
     url = urlsplit(subscription.endpoint_masked)
     address = (url.hostname, url.path, subscription.tenant)
     return next(
@@ -117,7 +119,7 @@ def _find_demo_endpoint(subscription: Subscription) -> Endpoint | None:
 
 def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:
     """Add the demo's event types to the catalogue, unless it already has some."""
-    if list_event_types(conn):
+    if list_event_type_summaries(conn):
         return
     types = {}
     for name, (description, _) in EVENT_TYPES.items():

@@ -17,14 +17,14 @@ from fencepost.encryption import sealing
 from fencepost.encryption.kms import (
     SETTING_NAME_BY_PURPOSE,
     KeyPurpose,
-    Kms,
+    KmsClient,
     KmsKeyCache,
     WrappedKeyStore,
 )
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 
 AWS_KMS_PREFIX: Final = "aws-kms:"
-_KMS_KEY_PATTERN: Final = re.compile(
+_KMS_KEY_ID_PATTERN: Final = re.compile(
     r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(key/[A-Za-z0-9-]+|alias/[A-Za-z0-9/_-]+)"
     r"|alias/[A-Za-z0-9/_-]+|(mrk-)?[0-9a-f-]{32,36}",
     re.ASCII,
@@ -86,7 +86,7 @@ class Keyring:
         entries = ParsedKeySetting.parse(text, name=name)
         wrapped = None
         if entries.kms_keys:
-            wrapped = KmsKeyCache(entries.kms_keys, purpose, kms=Kms(), key_store=key_store)
+            wrapped = KmsKeyCache(entries.kms_keys, purpose, kms=KmsClient(), key_store=key_store)
         return cls(entries.keys, wrapped, is_kms_first=entries.is_kms_first, setting=name)
 
     @staticmethod
@@ -150,7 +150,7 @@ class Keyring:
         return self._local_sealing_key is None
 
     @property
-    def kms_error(self) -> str | None:
+    def kms_load_error(self) -> str | None:
         """The reason why AWS KMS keys are currently unavailable, or None."""
         return None if self.wrapped is None else self.wrapped.load_error
 
@@ -166,7 +166,7 @@ class Keyring:
         """Load the sealing key and these keys from AWS KMS, so that using them never waits."""
         if self.wrapped is not None:
             wanted: Sequence[str | None] = [None, *key_ids] if self.seals_with_kms_key else key_ids
-            self.wrapped.prefetch(wanted)
+            self.wrapped.prefetch_keys(wanted)
 
     def __repr__(self) -> str:
         return f"Keyring({', '.join(self.key_ids)})"
@@ -178,7 +178,7 @@ class Keyring:
         key_id, key = self._sealing_key()
         place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
-        return key_id, sealing.seal(data, key=key, key_id=key_id, place=place, aad=aad)
+        return key_id, sealing.seal_blob(data, key=key, key_id=key_id, place=place, aad=aad)
 
     def unseal_payload(
         self, blob: bytes, *, event_id: UUID, content_type: str, event_type: str
@@ -192,7 +192,7 @@ class Keyring:
         place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
         return self._try_each_key(
-            blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=aad)
+            blob, lambda key: sealing.unseal_blob(blob, key=key, place=place, aad=aad)
         )
 
     def rewrap_payload(self, blob: bytes, *, event_id: UUID) -> tuple[str, bytes]:
@@ -201,30 +201,32 @@ class Keyring:
         The payload is not decrypted, so the first ``sealing.MAX_BLOB_HEADER_BYTES`` bytes are
         enough.
         """
-        return self.sealing_key_id, self._rewrap(blob, _data_key_aad(event_id))
+        return self.sealing_key_id, self._rewrap_with_sealing_key(blob, _data_key_aad(event_id))
 
-    def seal(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
+    def seal_with_context(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
         """Encrypt data, bound to a context such as ``("endpoint", subscription_id)``."""
         key_id, key = self._sealing_key()
         place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
-        return sealing.seal(data, key=key, key_id=key_id, place=place, aad=place)
+        return sealing.seal_blob(data, key=key, key_id=key_id, place=place, aad=place)
 
-    def unseal(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Decrypt the result of ``seal`` with its context. Raises like ``unseal_payload``."""
+    def unseal_with_context(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
+        """Decrypt the result of ``seal_with_context``. Raises like ``unseal_payload``."""
         place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
         return self._try_each_key(
-            blob, lambda key: sealing.unseal(blob, key=key, place=place, aad=place)
+            blob, lambda key: sealing.unseal_blob(blob, key=key, place=place, aad=place)
         )
 
-    def rewrap(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
-        """Rewrap the data key of a blob from ``seal`` with the current sealing key."""
-        return self._rewrap(blob, sealing.join_length_prefixed("fencepost.secret.v1", *context))
+    def rewrap_with_context(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
+        """Rewrap the data key of a blob from ``seal_with_context`` with the current sealing key."""
+        return self._rewrap_with_sealing_key(
+            blob, sealing.join_length_prefixed("fencepost.secret.v1", *context)
+        )
 
-    def mac(self, *parts: str | bytes) -> bytes:
+    def compute_mac(self, *parts: str | bytes) -> bytes:
         """Return a keyed fingerprint: the key id's length, the key id and a 32-byte HMAC."""
         key_id, key = self._sealing_key()
         digest = sealing.hmac_sha256(
-            self._mac_key(key_id, key), sealing.join_length_prefixed(*parts)
+            self._derive_mac_key(key_id, key), sealing.join_length_prefixed(*parts)
         )
         return bytes((len(key_id),)) + key_id.encode("ascii") + digest
 
@@ -234,7 +236,9 @@ class Keyring:
         data = sealing.join_length_prefixed(*parts)
         digest = mac[1 + len(key_id) :]
         return any(
-            hmac.compare_digest(digest, sealing.hmac_sha256(self._mac_key(key_id, key), data))
+            hmac.compare_digest(
+                digest, sealing.hmac_sha256(self._derive_mac_key(key_id, key), data)
+            )
             for key in self._keys_with_id(key_id)
         )
 
@@ -252,7 +256,7 @@ class Keyring:
         """
         key_id = sealing.key_id_of_blob(blob)
         keys = self._by_id.get(key_id, [])
-        is_first = len(keys) < 2 or sealing.is_wrapped_by(keys[0], blob)  # noqa: PLR2004
+        is_first = len(keys) < 2 or sealing.key_wraps_blob(keys[0], blob)  # noqa: PLR2004
         return key_id if is_first else key_id + _DUPLICATE_KEY_ID_SUFFIX
 
     def may_have_wrong_key_for_blob(self, blob: bytes) -> bool:
@@ -261,7 +265,7 @@ class Keyring:
         Only decrypting tells for sure, because the oldest blobs have no check value.
         """
         keys = self._by_id.get(sealing.key_id_of_blob(blob), [])
-        return bool(keys) and not any(sealing.is_wrapped_by(key, blob) for key in keys)
+        return bool(keys) and not any(sealing.key_wraps_blob(key, blob) for key in keys)
 
     def has_key(self, key_id: str) -> bool:
         """Return whether a key is available."""
@@ -271,10 +275,13 @@ class Keyring:
             return False
         return True
 
-    def _rewrap(self, blob: bytes, place: bytes) -> bytes:
+    def _rewrap_with_sealing_key(self, blob: bytes, place: bytes) -> bytes:
         key_id, key = self._sealing_key()
         return self._try_each_key(
-            blob, lambda old: sealing.rewrap(blob, old_key=old, key=key, key_id=key_id, place=place)
+            blob,
+            lambda old: sealing.rewrap_data_key(
+                blob, old_key=old, key=key, key_id=key_id, place=place
+            ),
         )
 
     def _sealing_key(self) -> tuple[str, bytes]:
@@ -304,7 +311,7 @@ class Keyring:
             f"key {key_id} sealed this and is not in {self._setting}: put it back"
         )
 
-    def _mac_key(self, key_id: str, key: bytes) -> bytes:
+    def _derive_mac_key(self, key_id: str, key: bytes) -> bytes:
         if key not in self._mac_keys:
             info = sealing.join_length_prefixed("fencepost.mac.v1", key_id)
             self._mac_keys[key] = sealing.derive_key(key, info)
@@ -367,7 +374,7 @@ class ParsedKeySetting:
 
 
 def _add_kms_key(kms_key: str, position: int, kms_keys: list[str]) -> None:
-    if not _KMS_KEY_PATTERN.fullmatch(kms_key):
+    if not _KMS_KEY_ID_PATTERN.fullmatch(kms_key):
         raise ValueError(
             f"entry {position} must name a key in AWS KMS by its id, by its ARN or as alias/NAME"
         )

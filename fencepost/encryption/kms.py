@@ -76,7 +76,7 @@ class KmsRefusedError(KeyUnavailableError):
 
 
 @dataclass(frozen=True, slots=True)
-class WrappedKey:
+class StoredWrappedKey:
     """A stored key. ``number`` increases per purpose, and ``kms_key`` is the wrapping key's ARN."""
 
     id: str
@@ -88,15 +88,15 @@ class WrappedKey:
 class WrappedKeyStore(Protocol):
     """Storage for wrapped keys."""
 
-    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[StoredWrappedKey]:
         """Return all keys for a purpose, newest first."""
 
-    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
         """Store a key permanently. Return False if its number is already taken."""
 
 
 @dataclass(frozen=True, slots=True)
-class DataKey:
+class GeneratedDataKey:
     """A new 32-byte key, its wrapped form, and the ARN of the KMS key that wraps it."""
 
     key: bytes = field(repr=False)
@@ -104,7 +104,7 @@ class DataKey:
     kms_key: str
 
 
-class Kms:
+class KmsClient:
     """AWS KMS client that raises KmsUnavailableError or KmsRefusedError on failure.
 
     Credentials come from the AWS environment, as does the region unless the key is an ARN. Calls
@@ -122,18 +122,20 @@ class Kms:
         self._timeout_seconds = limit
         self._clients: dict[str | None, Boto3KmsClient] = {}
 
-    def generate_data_key(self, kms_key: str, context: Mapping[str, str]) -> DataKey:
+    def generate_data_key(self, kms_key: str, context: Mapping[str, str]) -> GeneratedDataKey:
         """Generate a key that is bound to ``context``. Requires kms:GenerateDataKey."""
-        response = self._call("GenerateDataKey", kms_key, context, KeySpec="AES_256")
-        return DataKey(response["Plaintext"], response["CiphertextBlob"], response["KeyId"])
+        response = self._call_api("GenerateDataKey", kms_key, context, KeySpec="AES_256")
+        return GeneratedDataKey(
+            response["Plaintext"], response["CiphertextBlob"], response["KeyId"]
+        )
 
-    def unwrap(self, kms_key: str, wrapped: bytes, context: Mapping[str, str]) -> bytes:
+    def unwrap_key(self, kms_key: str, wrapped: bytes, context: Mapping[str, str]) -> bytes:
         """Decrypt a wrapped key. Requires kms:Decrypt."""
         # Name the KMS key explicitly, or KMS would accept a blob wrapped by anyone's key.
-        response = self._call("Decrypt", kms_key, context, CiphertextBlob=wrapped)
+        response = self._call_api("Decrypt", kms_key, context, CiphertextBlob=wrapped)
         return bytes(response["Plaintext"])
 
-    def _call(
+    def _call_api(
         self,
         action: Literal["Decrypt", "GenerateDataKey"],
         kms_key: str,
@@ -185,13 +187,13 @@ def _run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
     """Run a function in a daemon thread, which may outlive the caller."""
     future: Future[_T] = Future()
 
-    def run() -> None:
+    def resolve_future() -> None:
         try:
             future.set_result(call())
         except Exception as error:  # noqa: BLE001 - the future raises it in the caller
             future.set_exception(error)
 
-    threading.Thread(target=run, name="fencepost kms", daemon=True).start()
+    threading.Thread(target=resolve_future, name="fencepost kms", daemon=True).start()
     return future
 
 
@@ -221,8 +223,9 @@ def _import_boto3() -> tuple[Any, Any]:
 class KmsKeyCache:
     """The KMS-wrapped keys of one setting. The first of ``kms_keys`` wraps new keys.
 
-    Producers have no key store (``key_store``). They read the keys themselves and call ``load``.
-    A process that uses keys inside transactions calls ``prefetch`` before each transaction.
+    Producers have no key store (``key_store``). They read the keys themselves and call
+    ``load_stored_keys``. A process that uses keys inside transactions calls ``prefetch_keys``
+    before each transaction.
     """
 
     def __init__(
@@ -230,7 +233,7 @@ class KmsKeyCache:
         kms_keys: Sequence[str],
         purpose: KeyPurpose,
         *,
-        kms: Kms,
+        kms: KmsClient,
         key_store: WrappedKeyStore | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -243,7 +246,9 @@ class KmsKeyCache:
         self._unwrapped_keys: dict[str, bytes] = {}
         # Ids of unwrapped keys that the first KMS key wraps.
         self._primary_key_ids: set[str] = set()
-        self._sealing_key: WrappedKey | None = None  # the sealing key: the first KMS key's newest
+        self._sealing_key: StoredWrappedKey | None = (
+            None  # the sealing key: the first KMS key's newest
+        )
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None
         self._is_prefetched = False
@@ -269,14 +274,14 @@ class KmsKeyCache:
 
     @property
     def needs_load_before_sealing(self) -> bool:
-        """Whether ``load`` should be called before sealing."""
+        """Whether ``load_stored_keys`` should be called before sealing."""
         return self._store is None and self._should_refresh(None)
 
-    def load(self, stored: Sequence[WrappedKey]) -> None:
+    def load_stored_keys(self, stored: Sequence[StoredWrappedKey]) -> None:
         """Unwrap any new keys. Keys that are already loaded are kept, even on failure."""
-        self._refresh(lambda _: stored, None)
+        self._refresh_keys_if_due(lambda _: stored, None)
 
-    def prefetch(self, wanted: Sequence[str | None]) -> None:
+    def prefetch_keys(self, wanted: Sequence[str | None]) -> None:
         """Load the keys with these ids. None stands for the sealing key.
 
         After the first call, only this method refreshes keys and retries failures. It waits only
@@ -296,7 +301,7 @@ class KmsKeyCache:
 
         def refresh_due_keys() -> None:
             for each in due_ids:
-                self._refresh(store.read, each)
+                self._refresh_keys_if_due(store.read, each)
 
         is_retry = all(map(self._has_load_failed, due_ids))
         future = self._prefetching
@@ -331,15 +336,15 @@ class KmsKeyCache:
             return self.sealing_key_id()
 
     def _load_on_demand(self, missing: str | None) -> None:
-        """Load a key that is missing or stale, unless ``prefetch`` is responsible for it.
+        """Load a key that is missing or stale, unless ``prefetch_keys`` is responsible for it.
 
-        Once ``prefetch`` has been called, this loads only keys that were never tried.
+        Once ``prefetch_keys`` has been called, this loads only keys that were never tried.
         """
         if self._store is None or not self._should_refresh(missing):
             return
         is_cached = missing is None and self._sealing_key is not None
         if not (self._is_prefetched and (is_cached or self._has_load_failed(missing))):
-            self._refresh(self._store.read, missing)
+            self._refresh_keys_if_due(self._store.read, missing)
 
     def _has_load_failed(self, missing: str | None) -> bool:
         return None in self._failures or missing in self._failures
@@ -352,8 +357,8 @@ class KmsKeyCache:
             return False
         return all(now >= self._failures.get(what, (now,))[0] for what in (None, missing))
 
-    def _refresh(
-        self, read: Callable[[KeyPurpose], Sequence[WrappedKey]], missing: str | None
+    def _refresh_keys_if_due(
+        self, read: Callable[[KeyPurpose], Sequence[StoredWrappedKey]], missing: str | None
     ) -> None:
         with self._lock:
             if not self._should_refresh(missing):
@@ -363,20 +368,22 @@ class KmsKeyCache:
                     self._store_sealing_key_if_lost(read(self._purpose)), missing
                 )
             except (KmsUnavailableError, DatabaseUnavailableError) as error:
-                self._record_failure(None, str(error))
+                self._record_load_failure(None, str(error))
             except KeyUnavailableError as error:
-                self._record_failure(missing, str(error))
+                self._record_load_failure(missing, str(error))
             else:
                 if self._failures.pop(None, None):
                     log.info("keys.available purpose=%s", self._purpose)
                 self._refresh_at = self._clock() + _KEY_REFRESH_INTERVAL_SECONDS
 
-    def _record_failure(self, missing: str | None, why: str) -> None:
+    def _record_load_failure(self, missing: str | None, why: str) -> None:
         if self._failures.get(missing, (0, ""))[1] != why:
             log.warning("keys.unavailable purpose=%s key=%s error=%s", self._purpose, missing, why)
         self._failures[missing] = (self._clock() + _FAILURE_BACKOFF_SECONDS, why)
 
-    def _store_sealing_key_if_lost(self, stored: Sequence[WrappedKey]) -> Sequence[WrappedKey]:
+    def _store_sealing_key_if_lost(
+        self, stored: Sequence[StoredWrappedKey]
+    ) -> Sequence[StoredWrappedKey]:
         """Store the sealing key again if a failover or a restored backup has lost it.
 
         Otherwise other processes could never decrypt the data that it sealed since.
@@ -392,7 +399,7 @@ class KmsKeyCache:
         return self._store.read(self._purpose)
 
     def _unwrap_and_pick_sealing_key(
-        self, stored: Sequence[WrappedKey], missing: str | None
+        self, stored: Sequence[StoredWrappedKey], missing: str | None
     ) -> None:
         """Unwrap newer keys and the missing one, then choose the sealing key."""
         refused = self._unwrap_new_and_requested_keys(stored, missing)
@@ -410,7 +417,7 @@ class KmsKeyCache:
             self._create_key(self._store, stored, refused)
 
     def _unwrap_new_and_requested_keys(
-        self, stored: Sequence[WrappedKey], missing: str | None
+        self, stored: Sequence[StoredWrappedKey], missing: str | None
     ) -> dict[str, KmsRefusedError]:
         """Unwrap the newer keys and ``missing``, and return KMS's refusals by KMS key.
 
@@ -430,11 +437,13 @@ class KmsKeyCache:
                         raise
         return refused
 
-    def _unwrap_key(self, entry: WrappedKey) -> None:
+    def _unwrap_key(self, entry: StoredWrappedKey) -> None:
         refusals = []
         for kms_key in self._kms_keys:
             try:
-                key = self._kms.unwrap(kms_key, entry.wrapped, self._encryption_context(entry.id))
+                key = self._kms.unwrap_key(
+                    kms_key, entry.wrapped, self._encryption_context(entry.id)
+                )
             except KmsRefusedError as error:
                 refusals.append(str(error))
             else:
@@ -447,7 +456,7 @@ class KmsKeyCache:
     def _create_key(
         self,
         key_store: WrappedKeyStore,
-        stored: Sequence[WrappedKey],
+        stored: Sequence[StoredWrappedKey],
         refused: Mapping[str, KmsRefusedError],
     ) -> None:
         """Create a key under the first KMS key. Raise if KMS has refused to decrypt with that."""
@@ -460,7 +469,9 @@ class KmsKeyCache:
             raise next(iter(refused.values()), error) from error
         if data_key.kms_key in refused:
             raise refused[data_key.kms_key]
-        entry = WrappedKey(key_id, _next_key_number(stored), data_key.kms_key, data_key.wrapped)
+        entry = StoredWrappedKey(
+            key_id, _next_key_number(stored), data_key.kms_key, data_key.wrapped
+        )
         if key_store.add(self._purpose, entry):
             self._unwrapped_keys[key_id] = data_key.key
             self._primary_key_ids.add(key_id)
@@ -473,5 +484,5 @@ class KmsKeyCache:
         return {"fencepost:purpose": self._purpose, "fencepost:key": key_id}
 
 
-def _next_key_number(stored: Sequence[WrappedKey]) -> int:
+def _next_key_number(stored: Sequence[StoredWrappedKey]) -> int:
     return stored[0].number + 1 if stored else 1

@@ -41,10 +41,10 @@ KEY_BYTES: Final = 32
 MAX_KEY_ID_LENGTH: Final = 32
 KEY_ID_PATTERN: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{MAX_KEY_ID_LENGTH}}}", re.ASCII)
 
-_FORMAT_VERSION: Final = 1
+_BLOB_FORMAT_VERSION: Final = 1
 _NONCE_BYTES: Final = 12
-_TAG_BYTES: Final = 16
-_WRAPPED_KEY_BYTES: Final = KEY_BYTES + _TAG_BYTES
+_GCM_TAG_BYTES: Final = 16
+_WRAPPED_KEY_BYTES: Final = KEY_BYTES + _GCM_TAG_BYTES
 MAX_BLOB_HEADER_BYTES: Final = 6 + MAX_KEY_ID_LENGTH + _NONCE_BYTES + _WRAPPED_KEY_BYTES
 """The maximum header size. Rewrapping needs only this many bytes of a blob."""
 
@@ -100,7 +100,7 @@ def key_check_value(key: bytes) -> bytes:
     return derive_key(key, join_length_prefixed("fencepost.check-value.v1"))[:8]
 
 
-def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
+def seal_blob(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
     """Encrypt with a new data key. ``place`` is the AAD of that key, ``aad`` that of the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
     data_key = random[:KEY_BYTES]
@@ -109,11 +109,11 @@ def seal(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> b
     return head + nonce + AESGCM(data_key).encrypt(nonce, data, aad)
 
 
-def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
+def unseal_blob(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
     key_id = key_id_of_blob(blob)
     start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
-    if len(blob) < start + _NONCE_BYTES + _TAG_BYTES:
+    if len(blob) < start + _NONCE_BYTES + _GCM_TAG_BYTES:
         raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     data_key = _unwrap_data_key(blob, key, key_id, place)
     nonce = blob[start : start + _NONCE_BYTES]
@@ -123,7 +123,7 @@ def unseal(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
         raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE) from None
 
 
-def rewrap(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
+def rewrap_data_key(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
     data_key = _unwrap_data_key(blob, old_key, key_id_of_blob(blob), place)
     rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_KEY_BYTES :]
@@ -138,7 +138,7 @@ def key_id_of_blob(blob: bytes) -> str:
 @lru_cache(maxsize=64)
 def _key_id_from_header(blob: bytes) -> str:
     end = _offset_after_key_id(blob)
-    if blob[0] > _FORMAT_VERSION:
+    if blob[0] > _BLOB_FORMAT_VERSION:
         raise KeyUnavailableError(
             f"this is sealed in form {blob[0]}, newer than this version of Fencepost reads:"
             " upgrade this process"
@@ -149,7 +149,7 @@ def _key_id_from_header(blob: bytes) -> str:
     return key_id
 
 
-def is_wrapped_by(key: bytes, blob: bytes) -> bool:
+def key_wraps_blob(key: bytes, blob: bytes) -> bool:
     """Return whether ``key`` wraps ``blob``, without decrypting it."""
     start = _offset_after_key_id(blob)
     return (
@@ -160,13 +160,13 @@ def is_wrapped_by(key: bytes, blob: bytes) -> bool:
 
 def _wrap_data_key(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
     label = bytes((len(key_id),)) + key_id.encode("ascii")
-    check = zlib.crc32(bytes((_FORMAT_VERSION,)) + label)
+    check = zlib.crc32(bytes((_BLOB_FORMAT_VERSION,)) + label)
     nonce = key_check_value(key)[:_KEY_CHECK_VALUE_BYTES] + os.urandom(
         _NONCE_BYTES - _KEY_CHECK_VALUE_BYTES
     )
     aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     wrapped = AESGCM(derive_key(key, aad)).encrypt(nonce, data_key, aad)
-    return bytes((_FORMAT_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
+    return bytes((_BLOB_FORMAT_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
 
 
 def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:

@@ -65,7 +65,7 @@ class RecipientPublicKey:
         return _PUBLIC_KEY_PREFIX + _join_key_id_and_data(self.key_id, self.key.public_bytes_raw())
 
 
-def unseal(keyring: Keyring, sealed: str) -> str:
+def unseal_transferred_secret(keyring: Keyring, sealed: str) -> str:
     """Decrypt the result of ``RecipientPublicKey.seal``, or raise UndecryptableError."""
     with suppress(ValueError, KeyUnavailableError):
         key_id, blob = _split_key_id_and_data(sealed)

@@ -23,7 +23,7 @@ BAD_BODY_TYPE_MESSAGE: Final = 'the result must be a map, list or string: {"id":
 _POSITION_AND_MESSAGE_PATTERN: Final = re.compile(
     r"ERROR: <input>:(\d+):(\d+): (?:Syntax error: )?(.*?)(?: expecting|\n|$)"
 )
-_OFFENDING_TEXT_PATTERN: Final = re.compile(
+_PARSER_ERROR_PATTERN: Final = re.compile(
     r"(?:missing (?P<missing>'.+?') at|(?P<unknown>token recognition error at:)|[a-z ]+ input)"
     r" '(?P<text>.*)'"
 )
@@ -59,7 +59,7 @@ _ARGUMENT_ADVICE_BY_FUNCTION: Final = {
 }
 
 
-def syntax_error(text: str, error: ValueError) -> ExpressionError:
+def convert_syntax_error(text: str, error: ValueError) -> ExpressionError:
     """Convert the CEL library's syntax error, adding advice if it is another language's syntax."""
     match = _POSITION_AND_MESSAGE_PATTERN.search(str(error))
     message = "it cannot be read"
@@ -78,7 +78,7 @@ def syntax_error(text: str, error: ValueError) -> ExpressionError:
 
 def _reword_parser_error(complaint: str) -> str:
     """Reword a message of the CEL parser in plain English."""
-    match = _OFFENDING_TEXT_PATTERN.fullmatch(complaint)
+    match = _PARSER_ERROR_PATTERN.fullmatch(complaint)
     if match is None:
         return "this cannot be read"
     if match["missing"]:
@@ -105,7 +105,7 @@ def unknown_name_error(node: Node, what: str, known: Collection[str]) -> Express
     return ExpressionError(f"there is no {what} {node.name!r}; {fix}", node.at)
 
 
-def describe_types(types: CelTypeSet) -> str:
+def describe_cel_types(types: CelTypeSet) -> str:
     """Describe a set of CEL types for an error message, such as ``int or string``."""
     if types >= JSON_TYPES:
         return "a JSON value"
@@ -143,7 +143,7 @@ def _operand_type_message(node: Node, types: Sequence[CelTypeSet]) -> str:  # no
         return (
             f"{node.name}() needs a list or map, and {node.parts[0].source_excerpt} is {type_text}"
         )
-    type_texts = [describe_types(part_types) for part_types in types]
+    type_texts = [describe_cel_types(part_types) for part_types in types]
     if node.kind == "call":
         forms = " or ".join(
             f"({form.partition(':')[0]})" for form in SIGNATURES_BY_FUNCTION[node.name]
@@ -186,7 +186,7 @@ def operand_value_error(node: Node) -> ExpressionError:
 
 
 def _describe_types_with_article(types: CelTypeSet) -> str:
-    words = describe_types(types)
+    words = describe_cel_types(types)
     if words.startswith(("a ", "null")):
         return words
     article = "an" if words[0] == "i" else "a"

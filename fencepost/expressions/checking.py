@@ -8,15 +8,15 @@ from typing import Final
 
 from fencepost.expressions import advice
 from fencepost.expressions.functions import MAX_CEL_DURATION
-from fencepost.expressions.programs import evaluate, parse_expression
+from fencepost.expressions.programs import check_syntax_and_parse, evaluate_subexpression
 from fencepost.expressions.signatures import (
-    ALL_TYPES,
+    ALL_CEL_TYPES,
     DATE_PART_METHODS,
     JSON_TYPES,
     NUMBER_TYPES,
     SIGNATURES_BY_FUNCTION,
     CelTypeSet,
-    result_types_of,
+    function_result_types,
 )
 from fencepost.expressions.syntax import (
     LOOP_MACROS,
@@ -38,9 +38,14 @@ _EVENT_FIELD_TYPES: Final = {
 }
 # The type of the variable `event`. It is compared with `is`, to tell the event from other maps.
 _EVENT_VARIABLE_TYPE: Final = CelTypeSet({"map"})
-_VARIABLE_TYPES: Final = {"event": _EVENT_VARIABLE_TYPE, "payload": JSON_TYPES | {"bytes"}}
+_TYPES_BY_GLOBAL_VARIABLE: Final = {
+    "event": _EVENT_VARIABLE_TYPE,
+    "payload": JSON_TYPES | {"bytes"},
+}
 _CEL_TYPE_IDENTIFIERS: Final = "bool bytes double int list map null_type string type uint".split()  # noqa: SIM905
-_FUNCTION_NAMES: Final = {name for name in SIGNATURES_BY_FUNCTION if name[0].isalpha()} - {"in"} | {
+_FUNCTION_AND_MACRO_NAMES: Final = {
+    name for name in SIGNATURES_BY_FUNCTION if name[0].isalpha()
+} - {"in"} | {
     "has",
     *LOOP_MACROS,
 }
@@ -54,8 +59,8 @@ _ROUNDING_FUNCTIONS: Final = frozenset({"math.ceil", "math.floor", "math.round",
 
 def check_statically(purpose: str, text: str) -> None:
     """Raise ExpressionError for the first mistake in a ``filter`` or a ``transform``."""
-    tree = parse_expression(text)
-    types = _infer_types(tree, _VARIABLE_TYPES)
+    tree = check_syntax_and_parse(text)
+    types = _infer_node_types(tree, _TYPES_BY_GLOBAL_VARIABLE)
     if purpose == "filter" and "bool" not in types:
         raise ExpressionError(advice.NOT_A_CONDITION_MESSAGE)
     if purpose == "transform":
@@ -65,21 +70,21 @@ def check_statically(purpose: str, text: str) -> None:
     _check_constant_subexpressions(tree)
 
 
-def _infer_types(node: Node, variables: Mapping[str, CelTypeSet]) -> CelTypeSet:
+def _infer_node_types(node: Node, variables: Mapping[str, CelTypeSet]) -> CelTypeSet:
     """Return the types that a node may have."""
     if node.kind == "loop":
         return _infer_loop_result_types(node, variables)
     if node.kind == "call" and node.name not in SIGNATURES_BY_FUNCTION:
-        if node.name in _FUNCTION_NAMES:
+        if node.name in _FUNCTION_AND_MACRO_NAMES:
             usage = "has(payload.a), or payload.lines.exists(line, line.total > 1)"
             raise ExpressionError(f"{node.name}() is used as in {usage}", node.at)
-        raise advice.unknown_name_error(node, "function", _FUNCTION_NAMES)
+        raise advice.unknown_name_error(node, "function", _FUNCTION_AND_MACRO_NAMES)
     short_circuit_text = {"&&": "false", "||": "true"}.get(node.name)
     if any(part.source_text == short_circuit_text for part in node.parts) and _is_constant(node):
         return _BOOL_TYPE  # a constant && or || short-circuits, so skip its other operands
     keys = uint_literal_map_keys(node)
     types = tuple(
-        CelTypeSet({"int"}) if p in keys else _infer_types(p, variables) for p in node.parts
+        CelTypeSet({"int"}) if p in keys else _infer_node_types(p, variables) for p in node.parts
     )
     return _infer_types_from_operands(node, types, variables)
 
@@ -122,12 +127,16 @@ def _infer_field_types(node: Node, container_types: CelTypeSet) -> CelTypeSet:
 
 def _infer_item_types(container_types: CelTypeSet) -> CelTypeSet:
     """Return the possible types of a list's or map's items: JSON in the payload, otherwise any."""
-    return JSON_TYPES if container_types in (JSON_TYPES, _VARIABLE_TYPES["payload"]) else ALL_TYPES
+    return (
+        JSON_TYPES
+        if container_types in (JSON_TYPES, _TYPES_BY_GLOBAL_VARIABLE["payload"])
+        else ALL_CEL_TYPES
+    )
 
 
 def _infer_loop_result_types(node: Node, variables: Mapping[str, CelTypeSet]) -> CelTypeSet:
     collection, variable, *bodies = node.parts
-    types = _infer_types(collection, variables)
+    types = _infer_node_types(collection, variables)
     if not types & {"list", "map"}:
         raise advice.operand_type_error(node, [types])
     max_bodies = 2 if node.name == "map" else 1
@@ -135,9 +144,9 @@ def _infer_loop_result_types(node: Node, variables: Mapping[str, CelTypeSet]) ->
         raise ExpressionError(f"{node.name}() takes one variable and one expression", node.at)
     loop_variables = {**variables, variable.name: _infer_item_types(types)}
     if node.name == "map":
-        _infer_types(bodies.pop(), loop_variables)
+        _infer_node_types(bodies.pop(), loop_variables)
     for body in bodies:
-        _require_bool_type(body, _infer_types(body, loop_variables))
+        _require_bool_type(body, _infer_node_types(body, loop_variables))
     return CelTypeSet({"list"}) if node.name in {"map", "filter"} else _BOOL_TYPE
 
 
@@ -148,7 +157,7 @@ def _infer_map_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
         if not key_types & {"string", "int", "bool"}:
             raise advice.operand_value_error(node._replace(at=key.start))
         if key.kind == "literal":
-            value = repr(evaluate(key, {}))
+            value = repr(evaluate_subexpression(key, {}))
             if value in literal_keys:
                 raise ExpressionError(f"the key {key.source_excerpt} is repeated", key.start)
             literal_keys.add(value)
@@ -158,10 +167,10 @@ def _infer_map_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
 def _infer_call_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
     if node.name in {"&&", "||", "!", "?"}:
         return _infer_logical_op_types(node, types)
-    result = result_types_of(node.name, types)
+    result = function_result_types(node.name, types)
     if not result:
         raise advice.operand_type_error(node, types)
-    if node.name in {"==", "!="} and not _may_be_equal(*types):
+    if node.name in {"==", "!="} and not _types_allow_equality(*types):
         raise advice.operand_type_error(node, types)
     _refuse_misleading_calls(node, types, result)
     if node.name == "[]":
@@ -185,13 +194,13 @@ def _refuse_misleading_calls(node: Node, types: tuple[CelTypeSet, ...], result: 
     if node.name == "getMilliseconds" and types[0] == {"duration"}:
         raise ExpressionError("CEL's libraries disagree on this; use getSeconds()", node.at)
     is_fixed_span = node.kind == "operator" and result == {"duration"} and _is_constant(node)
-    if is_fixed_span and abs(evaluate(node, {})) > MAX_CEL_DURATION:
+    if is_fixed_span and abs(evaluate_subexpression(node, {})) > MAX_CEL_DURATION:
         raise ExpressionError("a duration is at most 292 years long", node.at)
     if node.name in {"/", "%"} and node.parts[1].source_text == "0":
         raise advice.operand_value_error(node)
 
 
-def _may_be_equal(left: CelTypeSet, right: CelTypeSet) -> bool:
+def _types_allow_equality(left: CelTypeSet, right: CelTypeSet) -> bool:
     return bool(
         left & right or (left & NUMBER_TYPES and right & NUMBER_TYPES) or {"null"} in (left, right)
     )
@@ -206,11 +215,11 @@ def _check_result_fits_json(node: Node) -> None:
     """Refuse map keys and constants in a transformation's result that JSON cannot represent."""
     node = strip_parentheses(node)
     if _is_constant(node):
-        cel_value_to_json_bytes(evaluate(node, {}))
+        cel_value_to_json_bytes(evaluate_subexpression(node, {}))
     elif node.kind in {"list", "map"}:
         keys = node.parts[::2] if node.kind == "map" else ()
         for key in keys:
-            if "string" not in _infer_types(key, _VARIABLE_TYPES):
+            if "string" not in _infer_node_types(key, _TYPES_BY_GLOBAL_VARIABLE):
                 raise ExpressionError("the keys of a map must be strings", key.start)
         for part in node.parts:
             _check_result_fits_json(part)
@@ -219,15 +228,15 @@ def _check_result_fits_json(node: Node) -> None:
 def _check_constant_subexpressions(node: Node) -> None:
     """Evaluate the largest constant subexpressions, to raise their errors now."""
     if _is_constant(node):
-        evaluate(node, {})
+        evaluate_subexpression(node, {})
         return
     for part in node.parts:
         _check_constant_subexpressions(part)
     has_argument = node.kind == "call" and len(node.parts) > 1
     if has_argument and node.name in _SAMPLE_TARGET_BY_METHOD and _is_constant(node.parts[1]):
         try:
-            evaluate(
-                parse_expression(f"it.{node.name}({node.parts[1].source_text})"),
+            evaluate_subexpression(
+                check_syntax_and_parse(f"it.{node.name}({node.parts[1].source_text})"),
                 {"it": _SAMPLE_TARGET_BY_METHOD[node.name]},
             )
         except ExpressionError:

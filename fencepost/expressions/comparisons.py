@@ -20,13 +20,15 @@ from fencepost.expressions.sandbox import (
     FilterNotMatched,
     build_event_variable,
 )
-from fencepost.expressions.source import find_fields_used
-from fencepost.expressions.syntax import ExpressionError, Node, parse
-from fencepost.expressions.values import decode_payload
+from fencepost.expressions.source import find_fields_read
+from fencepost.expressions.syntax import ExpressionError, Node, build_syntax_tree
+from fencepost.expressions.values import decode_payload_fields
 
 _MAX_FAST_PATH_FILTER_CHARS = 200
 _MAX_FAST_PATH_PAYLOAD_BYTES = 16_384
-_LITERAL_PATTERN: Final = re.compile(r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'""")
+_SIMPLE_LITERAL_PATTERN: Final = re.compile(
+    r"""true|false|-?(?:0|[1-9][0-9]{0,14})|"[^"\\]*"|'[^'\\]*'"""
+)
 _COMPARISON_FUNCTIONS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool]]] = {
     **{("==", type_): operator.eq for type_ in (bool, int, str)},
     **{("!=", type_): operator.ne for type_ in (bool, int, str)},
@@ -38,7 +40,7 @@ _COMPARISON_FUNCTIONS: Final[Mapping[tuple[str, type], Callable[[Any, Any], bool
 }
 
 
-class _Comparison(NamedTuple):
+class _FieldComparison(NamedTuple):
     path: tuple[str, ...]
     test: Callable[[Any, Any], bool]
     constant: object
@@ -54,10 +56,12 @@ def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterNotMatch
     comparisons = _parse_comparisons(job.text)
     if not comparisons:
         return None
-    fields_used = find_fields_used(job.text)
+    fields_used = find_fields_read(job.text)
     variables: dict[str, object] = {"event": build_event_variable(job.subject, fields_used)}
     if fields_used.reads_payload:
-        variables["payload"] = decode_payload(job.subject.payload, fields_used.payload_fields)
+        variables["payload"] = decode_payload_fields(
+            job.subject.payload, fields_used.payload_fields
+        )
     for path, test, constant, if_false in comparisons:
         value: object = variables
         for name in path:
@@ -70,16 +74,16 @@ def evaluate_simple_filter(job: EvaluationJob) -> FilterMatched | FilterNotMatch
 
 
 @lru_cache(maxsize=4096)
-def _parse_comparisons(text: str) -> list[_Comparison] | None:
+def _parse_comparisons(text: str) -> list[_FieldComparison] | None:
     try:
-        tree = parse(text)
+        tree = build_syntax_tree(text)
         conditions = tree.parts if tree.name == "&&" else (tree,)
         return [_node_to_comparison(node) for node in conditions]
     except (ExpressionError, ValueError, LookupError, RecursionError):
         return None
 
 
-def _node_to_comparison(node: Node) -> _Comparison:
+def _node_to_comparison(node: Node) -> _FieldComparison:
     """Convert a node that compares a field with a constant, or raise ValueError or KeyError."""
     field, literal = node.parts
     path: list[str] = []
@@ -88,8 +92,13 @@ def _node_to_comparison(node: Node) -> _Comparison:
         (field,) = field.parts
     text = literal.source_text
     is_function = node.at == node.start
-    if field.kind != "name" or not path or is_function or not _LITERAL_PATTERN.fullmatch(text):
+    if (
+        field.kind != "name"
+        or not path
+        or is_function
+        or not _SIMPLE_LITERAL_PATTERN.fullmatch(text)
+    ):
         raise ValueError(node.source_text)
     constant = text[1:-1] if literal.name == "string" else json.loads(text)
     test = _COMPARISON_FUNCTIONS[node.name, type(constant)]
-    return _Comparison((field.name, *path), test, constant, FilterNotMatched(node.source_text))
+    return _FieldComparison((field.name, *path), test, constant, FilterNotMatched(node.source_text))

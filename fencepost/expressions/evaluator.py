@@ -25,14 +25,18 @@ from fencepost.errors import InvalidInputError
 from fencepost.expressions import advice
 from fencepost.expressions.bodies import encode_request_body
 from fencepost.expressions.checking import check_statically
-from fencepost.expressions.functions import CEL_FUNCTIONS
+from fencepost.expressions.functions import REGISTERED_CEL_FUNCTIONS
 from fencepost.expressions.library import cel
-from fencepost.expressions.programs import FailureCauseFinder, compile_program, parse_expression
+from fencepost.expressions.programs import (
+    FailureCauseFinder,
+    check_syntax_and_parse,
+    compile_subexpression,
+)
 from fencepost.expressions.syntax import ExpressionError, Node
 from fencepost.expressions.values import payload_to_cel_value
 
 _EXTRA_LOAD_TIME_ABOVE_BYTES: Final = 16_384
-_UNCHARGED_COMPILE_SECONDS = 0.01
+_COMPILE_GRACE_SECONDS = 0.01
 """This much compile time is not charged to a job, because later jobs reuse the compiled program."""
 _MAX_COMPILE_SECONDS = 0.25
 _FAILURE_KIND_BY_SIGNAL: Final = {
@@ -50,9 +54,9 @@ def _compile_expression_parts(
     purpose: str, text: str, *, has_large: bool
 ) -> list[tuple[Node, cel.Program]]:
     """Compile a transformation, or each condition of a filter's outermost ``&&``."""
-    tree = parse_expression(text)
+    tree = check_syntax_and_parse(text)
     nodes = tree.parts if purpose == "filter" and tree.name == "&&" else (tree,)
-    return [(node, compile_program(node, has_large=has_large)) for node in nodes]
+    return [(node, compile_subexpression(node, has_large=has_large)) for node in nodes]
 
 
 def _set_cpu_time_limit(seconds: float) -> None:
@@ -65,7 +69,7 @@ class Evaluator:
 
     def __init__(self, result_bytes: int) -> None:
         self._max_result_bytes = result_bytes
-        self._context = cel.Context(functions=CEL_FUNCTIONS)
+        self._context = cel.Context(functions=REGISTERED_CEL_FUNCTIONS)
         self._variables: dict[str, object] = {}
         self._payload: bytes | None = None
         self._fields: list[str] | None = None
@@ -85,8 +89,8 @@ class Evaluator:
         try:
             compile_limit = overhead_seconds if purpose == "schema" else _MAX_COMPILE_SECONDS
             _set_cpu_time_limit(compile_limit)
-            work = self._compile(purpose, text, content_type, overhead_seconds)
-            began = min(began + _UNCHARGED_COMPILE_SECONDS, time.thread_time())
+            work = self._compile_payload_function(purpose, text, content_type, overhead_seconds)
+            began = min(began + _COMPILE_GRACE_SECONDS, time.thread_time())
             is_large = len(payload) > _EXTRA_LOAD_TIME_ABOVE_BYTES
             load_limit = overhead_seconds if is_large else seconds
             _set_cpu_time_limit(load_limit)
@@ -114,7 +118,7 @@ class Evaluator:
         _set_cpu_time_limit(0)
         return kind, value, time.thread_time() - began
 
-    def _compile(
+    def _compile_payload_function(
         self, purpose: str, text: str, content_type: str | None, overhead_seconds: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
@@ -126,7 +130,7 @@ class Evaluator:
             validator = compile_stored_schema(text)
             return lambda payload: find_schema_violation(validator, payload)
         if purpose.startswith("check "):
-            parse_expression(text)
+            check_syntax_and_parse(text)
             return lambda _: check_statically(purpose.removeprefix("check "), text)
         _compile_expression_parts(purpose, text, has_large=False)
         if purpose == "filter":
@@ -138,18 +142,18 @@ class Evaluator:
     ) -> None:
         """Set ``event`` and ``payload``, skipping the costly conversion if they are unchanged."""
         if event != self._variables.get("event"):
-            self._set_variable("event", event)
+            self._set_cel_variable("event", event)
         if fields == []:
             return
         is_loaded = payload is self._payload and self._fields in (None, fields)
         if not is_loaded:
             self._payload = None
             value, self._has_large_ints = payload_to_cel_value(payload, fields)
-            self._set_variable("payload", value)
+            self._set_cel_variable("payload", value)
             self._payload = payload
             self._fields = fields
 
-    def _set_variable(self, name: str, value: object) -> None:
+    def _set_cel_variable(self, name: str, value: object) -> None:
         self._context.add_variable(name, value)
         self._variables[name] = value
 
@@ -195,7 +199,7 @@ class Evaluator:
         return FailureCauseFinder(self._variables, has_large=self._has_large_ints).find_cause(node)
 
 
-def _send_result(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
+def _send_result_to_parent(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
     data = msgspec.msgpack.encode((kind, value, seconds))
     parent.sendall(len(data).to_bytes(4) + data)
 
@@ -210,12 +214,12 @@ def _serve_job_batches(
             until = time.thread_time() + budget
             for n, (*job, payload_index) in enumerate(jobs):
                 if n and time.thread_time() > until:
-                    _send_result(parent, "late", None, 0)
+                    _send_result_to_parent(parent, "late", None, 0)
                     break
                 is_busy[0] = True
                 kind, value, seconds = evaluator.run_job(job, payloads[payload_index], limits)
                 is_busy[0] = False
-                _send_result(parent, kind, value, seconds)
+                _send_result_to_parent(parent, kind, value, seconds)
                 if kind == "memory":
                     return _RESTART_EXIT_STATUS
             # Restart once half of the memory limit is used, so that caches filled by earlier jobs
@@ -253,7 +257,7 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
                 os._exit(_serve_job_batches(parent, evaluator, is_busy, memory_bytes))
             status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
             if is_busy[0] and status in _FAILURE_KIND_BY_SIGNAL:
-                _send_result(parent, _FAILURE_KIND_BY_SIGNAL[status], None, 0)
+                _send_result_to_parent(parent, _FAILURE_KIND_BY_SIGNAL[status], None, 0)
             elif status != _RESTART_EXIT_STATUS:
                 return
 

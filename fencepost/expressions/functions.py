@@ -17,10 +17,10 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from fencepost.expressions.library import stdlib
-from fencepost.expressions.signatures import CelTypeSet, result_types_of
+from fencepost.expressions.signatures import CelTypeSet, function_result_types
 from fencepost.expressions.values import (
     CEL_NATIVE_INT_RANGE,
-    are_equal,
+    are_cel_values_equal,
     cel_type_name,
     cel_value_to_json_bytes,
     is_wrapped_large_int,
@@ -52,7 +52,7 @@ _DATE_PART_GETTERS: Final[dict[str, Callable[[datetime], int]]] = {
 }
 
 
-def _fail_unless(condition: object) -> bool:
+def _fail_expression_unless(condition: object) -> bool:
     """Fail the expression unless ``condition`` holds. ``advice.py`` supplies the message."""
     if not condition:
         raise ValueError
@@ -78,7 +78,9 @@ def _format_utc_timestamp(value: object, text: str) -> str:
 def _duration_nanoseconds(text: str) -> int:
     """Return the length of a duration, without its sign."""
     spans = text[1:] if text.startswith(("+", "-")) else text
-    _fail_unless(spans == "0" or (spans and not _NUMBER_AND_TIME_UNIT_PATTERN.sub("", spans)))
+    _fail_expression_unless(
+        spans == "0" or (spans and not _NUMBER_AND_TIME_UNIT_PATTERN.sub("", spans))
+    )
     return int(
         sum(
             Decimal(count) * _NANOSECONDS_PER_UNIT[unit]
@@ -94,7 +96,7 @@ def _is_duration_text(value: str | timedelta) -> bool:
     """
     if isinstance(value, timedelta):
         return False
-    return _fail_unless(_duration_nanoseconds(value) in _INT64_RANGE)
+    return _fail_expression_unless(_duration_nanoseconds(value) in _INT64_RANGE)
 
 
 def _correct_cel_string_result(value: object, text: str) -> str:
@@ -102,7 +104,7 @@ def _correct_cel_string_result(value: object, text: str) -> str:
     if isinstance(value, bytes):
         return str(unwrap_large_ints(value)) if is_wrapped_large_int(value) else value.decode()
     if isinstance(value, timedelta):
-        _fail_unless(abs(value) <= MAX_CEL_DURATION)
+        _fail_expression_unless(abs(value) <= MAX_CEL_DURATION)
         # The CEL library wraps a negative duration's length around at 2**64 ns; undo that.
         length = min(_duration_nanoseconds(text), 2**64 - _duration_nanoseconds(text))
         sign = "-" if text.startswith("-") else ""
@@ -122,20 +124,20 @@ def _get_date_part_in_zone(read: Callable[[datetime], int], at: datetime, name: 
     return read(at.astimezone(zone))
 
 
-def _contains(container: Any, item: object) -> bool:  # noqa: ANN401 - any value of an expression
+def _cel_contains(container: Any, item: object) -> bool:  # noqa: ANN401 - any value of an expression
     if isinstance(item, str) or isinstance(container, bytes):
         return item in container
-    return any(are_equal(item, one) for one in container)
+    return any(are_cel_values_equal(item, one) for one in container)
 
 
-def _contains_all(items: list[object], others: list[object]) -> bool:
-    return all(_contains(items, other) for other in others)
+def _cel_contains_all(items: list[object], others: list[object]) -> bool:
+    return all(_cel_contains(items, other) for other in others)
 
 
 def _distinct_items(items: list[object]) -> list[object]:
     unique_items: list[object] = []
     for item in items:
-        if not _contains(unique_items, item):
+        if not _cel_contains(unique_items, item):
             unique_items.append(item)
     return unique_items
 
@@ -143,15 +145,17 @@ def _distinct_items(items: list[object]) -> list[object]:
 def _call_on_orderable_items(function: Callable[[list[Any]], object], *arguments: Any) -> object:  # noqa: ANN401
     """Call min, max or sort, rejecting large integers and booleans mixed with other types."""
     items = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], list) else arguments
-    _fail_unless(len({isinstance(item, bool) for item in items}) <= 1)
-    _fail_unless(not any(map(is_wrapped_large_int, items)))
+    _fail_expression_unless(len({isinstance(item, bool) for item in items}) <= 1)
+    _fail_expression_unless(not any(map(is_wrapped_large_int, items)))
     return function(list(items))
 
 
 def _three_way_compare(one: object, other: object) -> float:
     """Return -1, 0 or 1 by the order of two values, or NaN. Handles integers beyond 64 bits."""
-    _fail_unless(
-        result_types_of("<", (CelTypeSet({cel_type_name(one)}), CelTypeSet({cel_type_name(other)})))
+    _fail_expression_unless(
+        function_result_types(
+            "<", (CelTypeSet({cel_type_name(one)}), CelTypeSet({cel_type_name(other)}))
+        )
     )
     left = unwrap_large_ints(one)
     right = unwrap_large_ints(other)
@@ -172,12 +176,16 @@ def _with_type_checks(name: str, function: Callable[..., object]) -> Callable[..
     """Wrap a function to check its argument types, and that an integer result fits in 64 bits."""
 
     def checked_call(*arguments: object) -> object:
-        _fail_unless(
-            result_types_of(name, tuple(CelTypeSet({cel_type_name(one)}) for one in arguments))
+        _fail_expression_unless(
+            function_result_types(
+                name, tuple(CelTypeSet({cel_type_name(one)}) for one in arguments)
+            )
         )
         result = function(*arguments)
         if isinstance(result, int) and result not in _INT64_RANGE:
-            _fail_unless(result in CEL_NATIVE_INT_RANGE and name not in {"math.abs", "sum"})
+            _fail_expression_unless(
+                result in CEL_NATIVE_INT_RANGE and name not in {"math.abs", "sum"}
+            )
         return result
 
     return checked_call
@@ -189,15 +197,15 @@ _USER_CALLABLE_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **dict.fromkeys(("min", "math.least"), partial(_call_on_orderable_items, min)),
     **dict.fromkeys(("max", "math.greatest"), partial(_call_on_orderable_items, max)),
     "sort": partial(_call_on_orderable_items, sorted),
-    "contains": _contains,
+    "contains": _cel_contains,
     "distinct": _distinct_items,
     "first": lambda items: items[0],
     "last": lambda items: items[-1],
-    "sets.contains": _contains_all,
+    "sets.contains": _cel_contains_all,
     "sets.equivalent": lambda items, others: (
-        _contains_all(items, others) and _contains_all(others, items)
+        _cel_contains_all(items, others) and _cel_contains_all(others, items)
     ),
-    "sets.intersects": lambda items, others: any(_contains(items, other) for other in others),
+    "sets.intersects": lambda items, others: any(_cel_contains(items, other) for other in others),
     "double": lambda large: float(unwrap_large_ints(large)),
     "int": lambda at: (at - _EPOCH) // timedelta(seconds=1),
     "string": lambda truth: str(truth).lower(),
@@ -205,7 +213,7 @@ _USER_CALLABLE_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "truncate": _truncate_with_ellipsis,
 }
 
-CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
+REGISTERED_CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     **{
         name: _with_type_checks(name, function)
         for name, function in _USER_CALLABLE_FUNCTIONS.items()
@@ -215,11 +223,11 @@ CEL_FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "_string": _correct_cel_string_result,
     "_timestamp": _format_utc_timestamp,
     "_is_duration_text": _is_duration_text,
-    "_can_negate": lambda value: _fail_unless(
+    "_can_negate": lambda value: _fail_expression_unless(
         not isinstance(value, bool) and value != _INT64_RANGE.start
     ),
-    "_are_distinct": lambda keys: _fail_unless(len(_distinct_items(keys)) == len(keys)),
+    "_are_distinct": lambda keys: _fail_expression_unless(len(_distinct_items(keys)) == len(keys)),
     "_is_large": is_wrapped_large_int,
     "_compare": _three_way_compare,
-    "_equal": are_equal,
+    "_equal": are_cel_values_equal,
 }

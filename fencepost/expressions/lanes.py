@@ -17,9 +17,9 @@ from typing import Final
 from fencepost.caches import put_with_eviction
 from fencepost.expressions.comparisons import evaluate_simple_filter
 from fencepost.expressions.sandbox import (
+    CPU_LIMIT_EXCEEDED_RESULT,
     EVALUATOR_DOWN_RESULT,
     OUT_OF_MEMORY_RESULT,
-    TOO_SLOW_RESULT,
     EvaluationJob,
     EvaluationResult,
     Sandbox,
@@ -54,7 +54,7 @@ class QueuedJob:
     is_slow: bool = False
 
 
-class CostEstimator:
+class CpuCostEstimator:
     """Estimates each expression's processor time as its recent peak, which decays with each run.
 
     A new expression inherits the estimate of its owner's other new expressions. Otherwise an owner
@@ -127,7 +127,7 @@ class EvaluationScheduler:
 
     def __init__(self, make_sandbox: Callable[..., Sandbox] = Sandbox) -> None:
         self._lanes = {slow: _FairJobQueue(make_sandbox(is_gentle=slow)) for slow in (False, True)}
-        self._costs = CostEstimator()
+        self._costs = CpuCostEstimator()
         self._changed = threading.Condition()
 
     def close(self) -> None:
@@ -139,7 +139,7 @@ class EvaluationScheduler:
         """Queue each task in the quick or the slow lane, according to its estimated cost."""
         with self._changed:
             for task in tasks:
-                task.is_slow |= not self._cost_if_quick(task.job)
+                task.is_slow |= not self._quick_lane_cost_or_zero(task.job)
                 self._lanes[task.is_slow].queue_of_tenant(task.job.owner).append(task)
 
     def withdraw_queued_jobs(self, tasks: Iterable[QueuedJob]) -> list[QueuedJob]:
@@ -166,10 +166,12 @@ class EvaluationScheduler:
         with self._changed:
             if lane.is_busy or not lane.queues:
                 return []
-            estimate_cost = self._costs.estimate_seconds if is_slow else self._cost_if_quick
+            estimate_cost = (
+                self._costs.estimate_seconds if is_slow else self._quick_lane_cost_or_zero
+            )
             tasks = lane.take_next_jobs(estimate_cost)
             if not is_slow:  # a queued task's expression may have proved slow in the meantime
-                self.submit([task for task in tasks if not self._cost_if_quick(task.job)])
+                self.submit([task for task in tasks if not self._quick_lane_cost_or_zero(task.job)])
                 tasks = [task for task in tasks if not task.is_slow]
                 if not tasks:
                     return []
@@ -179,12 +181,12 @@ class EvaluationScheduler:
             results = self._run_time_slice([task.job for task in tasks], is_slow=is_slow)
         finally:
             with self._changed:
-                self._requeue_unfinished_tasks(lane, tasks, results)
+                self._requeue_unfinished_jobs(lane, tasks, results)
                 lane.is_busy = False
                 self._changed.notify_all()
         return [task for task in tasks if task.result is not None]
 
-    def _requeue_unfinished_tasks(
+    def _requeue_unfinished_jobs(
         self,
         lane: _FairJobQueue,
         tasks: Sequence[QueuedJob],
@@ -226,7 +228,7 @@ class EvaluationScheduler:
             with self._changed:
                 while pending and total < TIME_SLICE_SECONDS:
                     n = pending.popleft()
-                    cost = self._cost_if_quick(jobs[n])
+                    cost = self._quick_lane_cost_or_zero(jobs[n])
                     if cost > FREE_CPU_SECONDS_PER_JOB and n not in deferred:
                         deferred.add(n)
                         pending.append(n)
@@ -246,7 +248,7 @@ class EvaluationScheduler:
             pending.extendleft(reversed(slice_indexes[len(slice_results) :]))
         return results
 
-    def _cost_if_quick(self, job: EvaluationJob) -> float:
+    def _quick_lane_cost_or_zero(self, job: EvaluationJob) -> float:
         """Return a job's estimated cost, or 0 if the job belongs in the slow lane."""
         cost = self._costs.estimate_seconds(job)
         return cost if cost < QUICK_JOB_MAX_SECONDS else 0
@@ -264,7 +266,10 @@ class EvaluationScheduler:
             for job, (result, seconds) in zip(jobs, responses, strict=False):
                 size = len(result.data) if isinstance(result, TransformedBody) else 0
                 cost = seconds + size / _BODY_WRITE_BYTES_PER_SECOND
-                is_stopped = not is_slow and result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+                is_stopped = not is_slow and result in (
+                    CPU_LIMIT_EXCEEDED_RESULT,
+                    OUT_OF_MEMORY_RESULT,
+                )
                 if is_stopped:
                     self._costs.record_cost(job, 2 * cost)
                     results.append((None, cost))

@@ -9,11 +9,15 @@ from functools import lru_cache
 from typing import Any, Final
 
 from fencepost.expressions import advice
-from fencepost.expressions.functions import CEL_FUNCTIONS
+from fencepost.expressions.functions import REGISTERED_CEL_FUNCTIONS
 from fencepost.expressions.library import cel
 from fencepost.expressions.rewriting import with_cel_bug_workarounds
-from fencepost.expressions.signatures import SIGNATURES_BY_FUNCTION, CelTypeSet, result_types_of
-from fencepost.expressions.syntax import ExpressionError, Node, parse, strip_parentheses
+from fencepost.expressions.signatures import (
+    SIGNATURES_BY_FUNCTION,
+    CelTypeSet,
+    function_result_types,
+)
+from fencepost.expressions.syntax import ExpressionError, Node, build_syntax_tree, strip_parentheses
 from fencepost.expressions.values import cel_type_name
 
 _FAILURE_SEARCH_LIMIT_SECONDS: Final = 0.1
@@ -23,16 +27,16 @@ _cached_cel_compile = lru_cache(maxsize=4096)(cel.compile)
 
 
 @lru_cache(maxsize=4096)
-def parse_expression(text: str) -> Node:
+def check_syntax_and_parse(text: str) -> Node:
     """Return the tree of an expression, or raise ExpressionError for its syntax."""
     try:
         _cached_cel_compile(text)
     except ValueError as error:
-        raise advice.syntax_error(text, error) from None
-    return parse(text)
+        raise advice.convert_syntax_error(text, error) from None
+    return build_syntax_tree(text)
 
 
-def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
+def compile_subexpression(node: Node, *, has_large: bool = False) -> cel.Program:
     """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
     try:
         return _cached_cel_compile(with_cel_bug_workarounds(node, has_large=has_large))
@@ -40,7 +44,7 @@ def compile_program(node: Node, *, has_large: bool = False) -> cel.Program:
         raise ExpressionError("it is nested too deeply") from None
 
 
-def evaluate(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
+def evaluate_subexpression(node: Node, variables: Mapping[str, object]) -> Any:  # noqa: ANN401 - any value
     """Return the value of a part of an expression, or raise ExpressionError."""
     finder = FailureCauseFinder(variables)
     try:
@@ -56,13 +60,13 @@ class FailureCauseFinder:
     """
 
     def __init__(self, variables: Mapping[str, object], *, has_large: bool = False) -> None:
-        self._context = cel.Context(dict(variables), CEL_FUNCTIONS)
+        self._context = cel.Context(dict(variables), REGISTERED_CEL_FUNCTIONS)
         self._has_large_ints = has_large
         self._deadline = time.thread_time() + _FAILURE_SEARCH_LIMIT_SECONDS
 
     def evaluate_node(self, node: Node) -> Any:  # noqa: ANN401 - any value
         """Evaluate a subexpression. The CEL library's exceptions pass through."""
-        return compile_program(node, has_large=self._has_large_ints).execute(self._context)
+        return compile_subexpression(node, has_large=self._has_large_ints).execute(self._context)
 
     def find_cause(self, node: Node) -> ExpressionError:
         """Return the error of the innermost subexpression that fails."""
@@ -119,7 +123,7 @@ def _error_for_operands(node: Node, values: list[Any]) -> ExpressionError:
         return ExpressionError(f"there is no field {node.name!r}; test for it with has()", node.at)
     if node.kind == "name" or (node.kind == "call" and node.name not in SIGNATURES_BY_FUNCTION):
         return ExpressionError(f"{node.name!r} is unknown", node.at)
-    if node.name in SIGNATURES_BY_FUNCTION and not result_types_of(node.name, types):
+    if node.name in SIGNATURES_BY_FUNCTION and not function_result_types(node.name, types):
         return advice.operand_type_error(node, types)
     if node.name == "[]":
         return _missing_key_or_index_error(node, values[0])

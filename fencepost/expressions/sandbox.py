@@ -26,19 +26,21 @@ from uuid import UUID
 import msgspec
 
 from fencepost.events import type_test_event_is_sent_as
-from fencepost.expressions.source import FieldsUsed, find_fields_used
+from fencepost.expressions.source import FieldsReadByExpression, find_fields_read
 
 log = logging.getLogger(__name__)
 
 MAX_CPU_SECONDS_PER_JOB: Final = 0.1
 """The most processor time that one expression may use on one event."""
-MAX_MEMORY_BYTES: Final = 256 * 1024 * 1024
+MAX_EVALUATOR_MEMORY_BYTES: Final = 256 * 1024 * 1024
 MAX_RESULT_BYTES: Final = 1024 * 1024
 
 _MAX_LOAD_OR_DIAGNOSE_SECONDS: Final = 5.0
 """The separate time limit for loading a large payload, and for finding the cause of a failure."""
 _REPLY_TIMEOUT_SECONDS: Final = 60.0
-_MAX_BATCH_BYTES: Final = 4 * 1024 * 1024  # payload bytes sent to the evaluator in one batch
+_MAX_BATCH_PAYLOAD_BYTES: Final = (
+    4 * 1024 * 1024
+)  # payload bytes sent to the evaluator in one batch
 _LOW_PRIORITY_NICENESS: Final = 10
 
 _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
@@ -111,12 +113,12 @@ EvaluationResult = (
     FilterMatched | FilterNotMatched | TransformedBody | EvaluationFailed | EvaluationPostponed
 )
 
-TOO_SLOW_RESULT: Final = EvaluationFailed(
+CPU_LIMIT_EXCEEDED_RESULT: Final = EvaluationFailed(
     f"it takes longer than {MAX_CPU_SECONDS_PER_JOB * 1000:.0f} ms; avoid nested loops, and map()"
     " or filter() on long lists"
 )
 OUT_OF_MEMORY_RESULT: Final = EvaluationFailed(
-    f"it needs more than {MAX_MEMORY_BYTES >> 20} MB of memory; build smaller values"
+    f"it needs more than {MAX_EVALUATOR_MEMORY_BYTES >> 20} MB of memory; build smaller values"
 )
 EVALUATOR_DOWN_RESULT: Final = EvaluationPostponed(
     "the process that evaluates expressions does not run; see the log"
@@ -124,7 +126,9 @@ EVALUATOR_DOWN_RESULT: Final = EvaluationPostponed(
 FILTER_MATCHED_RESULT: Final = FilterMatched()
 
 
-def build_event_variable(subject: InputEvent, fields_used: FieldsUsed) -> dict[str, object]:
+def build_event_variable(
+    subject: InputEvent, fields_used: FieldsReadByExpression
+) -> dict[str, object]:
     """Return the variable ``event``, with the fields that an expression reads."""
     names = _EVENT_FIELD_GETTERS if fields_used.event_fields is None else fields_used.event_fields
     event = {
@@ -142,7 +146,7 @@ class _EvaluatorProcess:
         self._socket, child_socket = socket.socketpair()
         self._socket.settimeout(_REPLY_TIMEOUT_SECONDS)
         self._stream = self._socket.makefile("rb")
-        arguments = map(str, (MAX_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
+        arguments = map(str, (MAX_EVALUATOR_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
         # Pass on only environment variables with these prefixes: others may hold encryption keys.
         allowed_prefixes = ("PYTHON", "LD_", "DYLD_", "HOME")
         environ = {
@@ -168,11 +172,11 @@ class _EvaluatorProcess:
         for purpose, text, subject, _, content_type in jobs:
             if id(subject.payload) not in payloads:
                 size += len(subject.payload)
-                if size > _MAX_BATCH_BYTES and encoded:
+                if size > _MAX_BATCH_PAYLOAD_BYTES and encoded:
                     break
                 payloads[id(subject.payload)] = len(payloads), subject.payload
             expression = "" if purpose == "schema" else text
-            fields_used = find_fields_used(expression)
+            fields_used = find_fields_read(expression)
             payload_index, _ = payloads[id(subject.payload)]
             event = build_event_variable(subject, fields_used)
             encoded.append(
@@ -257,7 +261,7 @@ class Sandbox:
                     jobs, budget, (limit, spare)
                 ):
                     result = _result_from_reply(kind, value)
-                    hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+                    hit_limit = result in (CPU_LIMIT_EXCEEDED_RESULT, OUT_OF_MEMORY_RESULT)
                     charged_seconds = limit if hit_limit else seconds
                     results.append((result, charged_seconds))
             except OSError as error:
@@ -278,7 +282,7 @@ def _close_child_processes(running: list[_EvaluatorProcess]) -> None:
 
 def _result_from_reply(kind: str, value: Any) -> EvaluationResult:  # noqa: ANN401 - as the evaluator sent it
     if kind != "ok":
-        return {"slow": TOO_SLOW_RESULT, "memory": OUT_OF_MEMORY_RESULT}.get(
+        return {"slow": CPU_LIMIT_EXCEEDED_RESULT, "memory": OUT_OF_MEMORY_RESULT}.get(
             kind
         ) or EvaluationFailed(value)
     if value is None:

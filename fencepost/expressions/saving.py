@@ -9,8 +9,8 @@ from uuid import UUID
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import (
+    CPU_LIMIT_EXCEEDED_RESULT,
     OUT_OF_MEMORY_RESULT,
-    TOO_SLOW_RESULT,
     EvaluationFailed,
     EvaluationJob,
     EvaluationPostponed,
@@ -36,6 +36,6 @@ def check_expression(purpose: ExpressionKind, text: str) -> None:
         (result,) = lanes.shared_scheduler.run_jobs_and_wait([job])
         if isinstance(result, EvaluationPostponed):
             raise ConflictError(f"The {purpose} cannot be checked: {result.why}.")
-        hit_limit = result in (TOO_SLOW_RESULT, OUT_OF_MEMORY_RESULT)
+        hit_limit = result in (CPU_LIMIT_EXCEEDED_RESULT, OUT_OF_MEMORY_RESULT)
         if isinstance(result, EvaluationFailed) and (job is check or hit_limit):
             raise InvalidInputError(purpose, f"{purpose}: {result.message}")

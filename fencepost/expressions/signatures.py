@@ -10,7 +10,7 @@ CelTypeSet = frozenset[str]
 """The names of the CEL types that a value may have."""
 
 JSON_TYPES: Final = CelTypeSet({"null", "bool", "int", "double", "string", "list", "map", "large"})
-ALL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
+ALL_CEL_TYPES: Final = JSON_TYPES | {"uint", "bytes", "timestamp", "duration", "type"}
 NUMBER_TYPES: Final = CelTypeSet({"int", "uint", "double", "large"})
 
 DATE_PART_METHODS: Final = (
@@ -84,7 +84,7 @@ for _names, _forms in _OVERLOADS_BY_FUNCTION_GROUP.items():
 
 
 @lru_cache(maxsize=4096)
-def result_types_of(name: str, arguments: tuple[CelTypeSet, ...]) -> CelTypeSet:
+def function_result_types(name: str, arguments: tuple[CelTypeSet, ...]) -> CelTypeSet:
     """Return a function's possible result types, which are empty if no overload matches."""
     result = CelTypeSet()
     for form in SIGNATURES_BY_FUNCTION[name]:
@@ -93,17 +93,17 @@ def result_types_of(name: str, arguments: tuple[CelTypeSet, ...]) -> CelTypeSet:
             wanted = [parameters.removesuffix("...")] * max(1, len(arguments))
         else:
             wanted = parameters.split()
-        if _arguments_match(arguments, wanted):
+        if _arguments_match_overload(arguments, wanted):
             result |= _parse_type_names(returns)
     return result
 
 
-def _arguments_match(arguments: Sequence[CelTypeSet], wanted: Sequence[str]) -> bool:
+def _arguments_match_overload(arguments: Sequence[CelTypeSet], wanted: Sequence[str]) -> bool:
     return len(arguments) == len(wanted) and all(
         given & _parse_type_names(words) for given, words in zip(arguments, wanted, strict=True)
     )
 
 
 def _parse_type_names(names: str) -> CelTypeSet:
-    groups = {"any": ALL_TYPES, "number": NUMBER_TYPES}
+    groups = {"any": ALL_CEL_TYPES, "number": NUMBER_TYPES}
     return CelTypeSet(type_ for word in names.split("|") for type_ in groups.get(word, [word]))

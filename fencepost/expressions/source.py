@@ -10,7 +10,7 @@ from fencepost.expressions.syntax import tokenize
 
 
 @dataclass(frozen=True, slots=True)
-class FieldsUsed:
+class FieldsReadByExpression:
     """The fields of the payload and the event that an expression reads.
 
     Attributes:
@@ -30,11 +30,11 @@ class FieldsUsed:
 
 
 @lru_cache(maxsize=4096)
-def find_fields_used(text: str) -> FieldsUsed:
+def find_fields_read(text: str) -> FieldsReadByExpression:
     """Find the fields that an expression reads. Syntax errors are left to the evaluator."""
     tokens = ["", *(token[0] for token in tokenize(text)), "", "", ""]
     has_refs = ("event", ".", "refs") in zip(tokens, tokens[1:], tokens[2:], strict=False)
-    return FieldsUsed(
+    return FieldsReadByExpression(
         _fields_read_from_variable(tokens, "payload"),
         _fields_read_from_variable(tokens, "event"),
         has_refs,
@@ -43,7 +43,7 @@ def find_fields_used(text: str) -> FieldsUsed:
 
 def any_expression_reads_refs(*texts: str | None) -> bool:
     """Return whether any of these expressions needs the event's references."""
-    return any(text and find_fields_used(text).reads_refs for text in texts)
+    return any(text and find_fields_read(text).reads_refs for text in texts)
 
 
 def _fields_read_from_variable(tokens: Sequence[str], variable: str) -> tuple[str, ...] | None:

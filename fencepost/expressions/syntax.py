@@ -96,7 +96,7 @@ def tokenize(text: str) -> list[re.Match[str]]:
     return [token for token in _TOKEN_PATTERN.finditer(text) if not token[0].startswith("//")]
 
 
-def parse(text: str) -> Node:
+def build_syntax_tree(text: str) -> Node:
     """Return the syntax tree of an expression that the CEL library has accepted."""
     parser = _Parser(text)
     tree = parser.parse_expression()
@@ -114,11 +114,11 @@ class _Parser:
         self._end = 0
 
     def parse_expression(self) -> Node:
-        condition = self._parse_binary(0)
+        condition = self._parse_binary_operators(0)
         if self._lookahead_text != "?":
             return condition
         _, at = self._consume_token()
-        if_true = self._parse_binary(0)
+        if_true = self._parse_binary_operators(0)
         self.expect_token(":")
         return self._make_node("operator", "?", [condition, if_true, self.parse_expression()], at)
 
@@ -127,15 +127,15 @@ class _Parser:
             raise self._unsupported_token_error()
         self._consume_token()
 
-    def _parse_binary(self, level: int) -> Node:
+    def _parse_binary_operators(self, level: int) -> Node:
         if level == len(_OPERATORS_BY_PRECEDENCE):
             return self._parse_unary()
-        left = self._parse_binary(level + 1)
+        left = self._parse_binary_operators(level + 1)
         while self._lookahead_text in _OPERATORS_BY_PRECEDENCE[level]:
             operator, at = self._consume_token()
             is_chain = operator in {"&&", "||"} and left.name == operator
             left_operands = left.parts if is_chain else (left,)
-            parts = [*left_operands, self._parse_binary(level + 1)]
+            parts = [*left_operands, self._parse_binary_operators(level + 1)]
             left = self._make_node("operator", operator, parts, at)
         return left
 

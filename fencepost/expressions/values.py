@@ -17,11 +17,11 @@ from fencepost.expressions.syntax import ExpressionError
 CEL_NATIVE_INT_RANGE: Final = range(-(2**63), 2**64)
 """The integers that the CEL library represents exactly; it would round others to doubles.
 
-Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_LARGE_INT_PREFIX`` before the
-digits.
+Those are *wrapped*: passed as bytes (a type that JSON lacks), with ``_WRAPPED_INT_PREFIX`` before
+the digits.
 """
-_LARGE_INT_PREFIX: Final = b"\xfflarge"
-_LARGE_INT_PREFIX_BASE64: Final = base64.b64encode(_LARGE_INT_PREFIX)
+_WRAPPED_INT_PREFIX: Final = b"\xfflarge"
+_LARGE_INT_PREFIX_BASE64: Final = base64.b64encode(_WRAPPED_INT_PREFIX)
 
 _CEL_NAME_BY_PYTHON_TYPE: Final = {
     type(None): "null", bool: "bool", int: "int", float: "double", str: "string", bytes: "bytes",
@@ -38,7 +38,7 @@ def cel_type_name(value: object) -> str:
 
 def is_wrapped_large_int(value: object) -> bool:
     """Return whether a value stands for an integer of more than 64 bits."""
-    return isinstance(value, bytes) and value.startswith(_LARGE_INT_PREFIX)
+    return isinstance(value, bytes) and value.startswith(_WRAPPED_INT_PREFIX)
 
 
 def payload_to_cel_value(payload: bytes, fields: Sequence[str] | None) -> tuple[object, bool]:
@@ -46,14 +46,14 @@ def payload_to_cel_value(payload: bytes, fields: Sequence[str] | None) -> tuple[
 
     If ``fields`` is given, the other keys of a top-level object may be omitted.
     """
-    value = decode_payload(payload, fields)
+    value = decode_payload_fields(payload, fields)
     if b"0" * 19 not in payload.translate(_DIGIT_TO_ZERO_TABLE):
         return value, False
     wrapped: list[int] = []
     return _wrap_large_ints(value, wrapped), bool(wrapped)
 
 
-def decode_payload(payload: bytes, fields: Sequence[str] | None) -> object:
+def decode_payload_fields(payload: bytes, fields: Sequence[str] | None) -> object:
     """Like ``payload_to_cel_value``, but leave large integers as they are."""
     try:
         if fields is None:
@@ -79,7 +79,7 @@ def _wrap_large_ints(value: object, wrapped: list[int]) -> object:
         return [_wrap_large_ints(item, wrapped) for item in value]
     if isinstance(value, int) and value not in CEL_NATIVE_INT_RANGE:
         wrapped.append(value)
-        return b"%s%d" % (_LARGE_INT_PREFIX, value)
+        return b"%s%d" % (_WRAPPED_INT_PREFIX, value)
     return value
 
 
@@ -89,15 +89,17 @@ def unwrap_large_ints(value: Any) -> Any:  # noqa: ANN401 - any value of an expr
         return {key: unwrap_large_ints(item) for key, item in value.items()}
     if isinstance(value, list):
         return [unwrap_large_ints(item) for item in value]
-    return int(value.removeprefix(_LARGE_INT_PREFIX)) if is_wrapped_large_int(value) else value
+    return int(value.removeprefix(_WRAPPED_INT_PREFIX)) if is_wrapped_large_int(value) else value
 
 
-def are_equal(one: object, other: object) -> bool:
+def are_cel_values_equal(one: object, other: object) -> bool:
     """Test two values for equality as CEL does: unlike in Python, ``true`` does not equal 1."""
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(are_equal, one, other))
+        return len(one) == len(other) and all(map(are_cel_values_equal, one, other))
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(are_equal(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(
+            are_cel_values_equal(one[key], other[key]) for key in one
+        )
     if is_wrapped_large_int(one) or is_wrapped_large_int(other):
         one = unwrap_large_ints(one)
         other = unwrap_large_ints(other)

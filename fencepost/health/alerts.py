@@ -11,7 +11,7 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.health.diagnosis import UnhealthySubscriptions, name_with_tenant
+from fencepost.health.diagnosis import UnhealthySubscriptions, qualified_subscription_name
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR, RELAPSE_WINDOW
 from fencepost.relay.sources import LAG_WARNING_SECONDS, Source, SourceState
 
@@ -166,7 +166,7 @@ class ThresholdBreach:
     since: datetime | None = None
 
 
-def measure_blocked_subscriptions(unhealthy: UnhealthySubscriptions) -> Sequence[ThresholdBreach]:
+def find_blocked_delivery_breaches(unhealthy: UnhealthySubscriptions) -> Sequence[ThresholdBreach]:
     """For each reason that blocks deliveries, measure how many subscriptions it affects."""
     measurements = []
     for reason, affected in unhealthy.problems_by_reason().items():
@@ -181,7 +181,7 @@ def measure_blocked_subscriptions(unhealthy: UnhealthySubscriptions) -> Sequence
     return measurements
 
 
-def measure_source_problems(source: Source) -> Iterator[ThresholdBreach]:
+def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.status_in_words}"
     if source.state is SourceState.FAILING:
@@ -223,7 +223,7 @@ class Alert:
             count=f"{self.value:,.0f}{more}",
             share=f"{self.value:.0%}",
             time=format_duration(self.value * 1000),
-            subscription=name_with_tenant(self.tenant, self.subscription or ""),
+            subscription=qualified_subscription_name(self.tenant, self.subscription or ""),
             size=f"{self.value / 1024**2:,.0f} MB",
             note=self.note,
             because=f": {self.note}" if self.note else "",

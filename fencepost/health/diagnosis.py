@@ -20,13 +20,13 @@ from fencepost.deliveries.reasons import (
     reason_for_code,
 )
 from fencepost.events import TENANT_WILDCARD
-from fencepost.health.incidents import FAILURE_RATE_WINDOW, Health
+from fencepost.health.incidents import FAILURE_RATE_WINDOW, HealthStatus
 from fencepost.models import Tenant
 
-MIN_REPORTED_WAIT: Final = timedelta(minutes=1)
+WAIT_PROBLEM_THRESHOLD: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
 
-_HEALTH_RANK_WORST_FIRST: Final = {health: rank for rank, health in enumerate(Health)}
+_HEALTH_RANK_WORST_FIRST: Final = {health: rank for rank, health in enumerate(HealthStatus)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class IncidentSummary(NamedTuple):
     @property
     def cause_as_problem(self) -> Problem:
         """The cause of the failures, or just "failed" if the endpoint is recovering."""
-        if self.health == Health.RECOVERING:
+        if self.health == HealthStatus.RECOVERING:
             return Problem(REASON_BY_CODE["failed"])
         return Problem(reason_for_code(self.cause), self.since, None, self.example_id)
 
@@ -89,14 +89,14 @@ class SubscriptionHealthFacts(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Diagnosis:
+class HealthDiagnosis:
     """A subscription's or tenant's health, and the problems behind it, most serious first.
 
     Attributes:
         failed: the number of recent failures. ``delivered`` and ``dead`` cover the same period.
     """
 
-    health: Health = Health.HEALTHY
+    health: HealthStatus = HealthStatus.HEALTHY
     problems: Sequence[Problem] = ()
     name: str = ""
     tenant: str | None = None
@@ -108,29 +108,33 @@ class Diagnosis:
     @property
     def subscription_full_name(self) -> str:
         """The subscription's name, prefixed with its tenant."""
-        return name_with_tenant(self.tenant, self.name)
+        return qualified_subscription_name(self.tenant, self.name)
 
     @property
     def is_turned_off(self) -> bool:
         """Whether the subscription counts as paused only because it is turned off."""
-        return self.health is Health.PAUSED and {p.reason.code for p in self.problems} == {"off"}
+        return self.health is HealthStatus.PAUSED and {p.reason.code for p in self.problems} == {
+            "off"
+        }
 
     @classmethod
-    def merge(cls, parts: Sequence[Diagnosis]) -> Diagnosis:
+    def merge_across_nodes(cls, parts: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
         """Return the worst of a subscription's diagnoses on several nodes, with all problems."""
         ranked = sorted(parts, key=lambda part: _HEALTH_RANK_WORST_FIRST[part.health])
-        if ranked[0].health is Health.PAUSED:
+        if ranked[0].health is HealthStatus.PAUSED:
             return ranked[0]
         return replace(
             ranked[0],
-            problems=_unique_by_reason(chain.from_iterable(part.problems for part in ranked)),
+            problems=_first_problem_per_reason(
+                chain.from_iterable(part.problems for part in ranked)
+            ),
             failed=sum(part.failed for part in parts),
             delivered=sum(part.delivered for part in parts),
             dead=sum(part.dead for part in parts),
             incident_id=next((part.incident_id for part in ranked if part.incident_id), None),
         )
 
-    def for_customer(self) -> Diagnosis:
+    def for_customer(self) -> HealthDiagnosis:
         """Return the diagnosis without workers' messages or details of problems on our side."""
         problems = []
         for problem in self.problems:
@@ -138,32 +142,36 @@ class Diagnosis:
                 problems.append(Problem(GENERIC_SENDER_FAULT_REASON, problem.since))
             else:
                 problems.append(replace(problem, message=None))
-        return replace(self, problems=_unique_by_reason(problems))
+        return replace(self, problems=_first_problem_per_reason(problems))
 
 
-def name_with_tenant(tenant: str | None, name: str) -> str:
+def qualified_subscription_name(tenant: str | None, name: str) -> str:
     """Name a subscription for an operator. Two tenants may use the same name."""
     return name if tenant in {None, TENANT_WILDCARD} else f"{tenant}/{name}"
 
 
-def diagnose(facts: SubscriptionHealthFacts) -> Diagnosis:
+def diagnose_subscription(facts: SubscriptionHealthFacts) -> HealthDiagnosis:
     """Return a subscription's health: the worst of its pause, its incident and its waits."""
     incident = facts.trouble
     incident_id = incident.incident_id if incident else None
     if facts.pause:
         problems = (facts.pause,)
-        return Diagnosis(Health.PAUSED, problems, facts.name, facts.tenant, incident_id=incident_id)
+        return HealthDiagnosis(
+            HealthStatus.PAUSED, problems, facts.name, facts.tenant, incident_id=incident_id
+        )
     waits = [wait for wait in facts.waits if _is_wait_a_problem(wait, facts.now)]
     health = _health_from_delivery_waits(waits, facts)
-    if incident is None or incident.health == Health.HEALTHY:
-        return Diagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
-    worst_health = min(health, Health(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__)
+    if incident is None or incident.health == HealthStatus.HEALTHY:
+        return HealthDiagnosis(health, _sort_problems_by_severity(waits), facts.name, facts.tenant)
+    worst_health = min(
+        health, HealthStatus(incident.health), key=_HEALTH_RANK_WORST_FIRST.__getitem__
+    )
     all_problems = (
         _sort_problems_by_severity([*waits, incident.cause_as_problem])
         if waits
         else (incident.cause_as_problem,)
     )
-    return Diagnosis(
+    return HealthDiagnosis(
         worst_health,
         all_problems,
         facts.name,
@@ -175,11 +183,13 @@ def diagnose(facts: SubscriptionHealthFacts) -> Diagnosis:
     )
 
 
-def _health_from_delivery_waits(waits: Sequence[Problem], facts: SubscriptionHealthFacts) -> Health:
+def _health_from_delivery_waits(
+    waits: Sequence[Problem], facts: SubscriptionHealthFacts
+) -> HealthStatus:
     if not waits:
-        return Health.HEALTHY
+        return HealthStatus.HEALTHY
     is_stopped = any(_blocks_deliveries(wait, facts.now) for wait in waits)
-    return Health.FAILING if is_stopped and not facts.has_delivered else Health.DEGRADED
+    return HealthStatus.FAILING if is_stopped and not facts.has_delivered else HealthStatus.DEGRADED
 
 
 def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
@@ -193,17 +203,19 @@ def _blocks_deliveries(wait: Problem, now: datetime) -> bool:
 def _is_wait_a_problem(wait: Problem, now: datetime) -> bool:
     return (
         wait.reason.end is not EffectOnDelivery.ITSELF
-        or now - (wait.since or now) >= MIN_REPORTED_WAIT
+        or now - (wait.since or now) >= WAIT_PROBLEM_THRESHOLD
     )
 
 
 def _sort_problems_by_severity(problems: Sequence[Problem]) -> Sequence[Problem]:
     """Sort blocking problems first. Report busy workers only if there is no other problem."""
     others = [each for each in problems if each.reason.code != "busy"]
-    return _unique_by_reason(sorted(others or problems, key=lambda each: not each.reason.stops))
+    return _first_problem_per_reason(
+        sorted(others or problems, key=lambda each: not each.reason.stops)
+    )
 
 
-def _unique_by_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
+def _first_problem_per_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
     first_by_code: dict[str, Problem] = {}
     for problem in problems:
         first_by_code.setdefault(problem.reason.code, problem)
@@ -211,10 +223,10 @@ def _unique_by_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
 
 
 def diagnose_tenants(
-    tenants: Iterable[Tenant], subscriptions: Iterable[Diagnosis]
-) -> dict[str, Diagnosis]:
+    tenants: Iterable[Tenant], subscriptions: Iterable[HealthDiagnosis]
+) -> dict[str, HealthDiagnosis]:
     """Return the health of each tenant that was not removed: the worst of its subscriptions'."""
-    by_tenant: defaultdict[str | None, list[Diagnosis]] = defaultdict(list)
+    by_tenant: defaultdict[str | None, list[HealthDiagnosis]] = defaultdict(list)
     for diagnosis in subscriptions:
         by_tenant[diagnosis.tenant].append(diagnosis)
     return {
@@ -222,17 +234,19 @@ def diagnose_tenants(
     }
 
 
-def _diagnose_tenant(tenant: Tenant, parts: Sequence[Diagnosis]) -> Diagnosis:
+def _diagnose_tenant(tenant: Tenant, parts: Sequence[HealthDiagnosis]) -> HealthDiagnosis:
     # A tenant counts as paused only if nothing is sent to it. If only some of its subscriptions
     # are paused, those count as degraded.
     if tenant.paused_reason:
-        return Diagnosis(Health.PAUSED, (Problem(REASON_BY_CODE["tenant_paused"]),))
-    if any(part.health is not Health.PAUSED for part in parts):
+        return HealthDiagnosis(HealthStatus.PAUSED, (Problem(REASON_BY_CODE["tenant_paused"]),))
+    if any(part.health is not HealthStatus.PAUSED for part in parts):
         parts = [
-            replace(part, health=Health.DEGRADED) if part.health is Health.PAUSED else part
+            replace(part, health=HealthStatus.DEGRADED)
+            if part.health is HealthStatus.PAUSED
+            else part
             for part in parts
         ]
-    return Diagnosis.merge(parts) if parts else Diagnosis()
+    return HealthDiagnosis.merge_across_nodes(parts) if parts else HealthDiagnosis()
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,10 +257,10 @@ class UnhealthySubscriptions:
         estimates: estimated counts, by health and reason, of the subscriptions not examined.
     """
 
-    found: Mapping[UUID, Diagnosis] = field(default_factory=dict)
+    found: Mapping[UUID, HealthDiagnosis] = field(default_factory=dict)
     estimates: Counter[str] = field(default_factory=Counter)
 
-    def ids_with_health(self, health: Health) -> list[UUID]:
+    def ids_with_health(self, health: HealthStatus) -> list[UUID]:
         """Return the subscriptions with this health, most dead letters and failures first."""
         rows = [(id_, each) for id_, each in self.found.items() if each.health is health]
         rows.sort(key=lambda row: (-row[1].dead, -row[1].failed, row[1].name, row[0]))
@@ -254,7 +268,7 @@ class UnhealthySubscriptions:
 
     def ids_worst_first(self) -> list[UUID]:
         """Return the ids of all subscriptions found, worst health first."""
-        return [id_ for health in Health for id_ in self.ids_with_health(health)]
+        return [id_ for health in HealthStatus for id_ in self.ids_with_health(health)]
 
     def worst_n_ids(self, maximum: int) -> list[UUID]:
         """Return the ids of up to ``maximum`` subscriptions, worst health first."""
@@ -264,16 +278,16 @@ class UnhealthySubscriptions:
         """Count subscriptions by health and by the code of each reason, estimates included."""
         return count_by_health_and_reason(self.found.values()) + self.estimates
 
-    def problems_by_reason(self) -> Mapping[Reason, Sequence[tuple[Diagnosis, Problem]]]:
+    def problems_by_reason(self) -> Mapping[Reason, Sequence[tuple[HealthDiagnosis, Problem]]]:
         """Group the problems by reason."""
-        groups: dict[Reason, list[tuple[Diagnosis, Problem]]] = {}
+        groups: dict[Reason, list[tuple[HealthDiagnosis, Problem]]] = {}
         for diagnosis in self.found.values():
             for problem in diagnosis.problems:
                 groups.setdefault(problem.reason, []).append((diagnosis, problem))
         return groups
 
 
-def count_by_health_and_reason(diagnoses: Iterable[Diagnosis]) -> Counter[str]:
+def count_by_health_and_reason(diagnoses: Iterable[HealthDiagnosis]) -> Counter[str]:
     """Count diagnoses by health and by the code of each reason."""
     return Counter(
         word

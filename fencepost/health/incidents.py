@@ -39,12 +39,12 @@ AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
-GONE_PAUSE_REASON: Final = "the endpoint answered 410 Gone"
+HTTP_GONE_PAUSE_REASON: Final = "the endpoint answered 410 Gone"
 _AUTO_PAUSE_REASON_PREFIX: Final = "failing without one success since "
 _MINUTE: Final = timedelta(minutes=1)
 
 
-class Health(StrEnum):
+class HealthStatus(StrEnum):
     """A subscription's health. The first member that applies wins."""
 
     PAUSED = "paused"
@@ -74,7 +74,7 @@ class PauseCause(StrEnum):
     @classmethod
     def from_reason_text(cls, reason: str) -> PauseCause:
         """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
-        if reason == GONE_PAUSE_REASON:
+        if reason == HTTP_GONE_PAUSE_REASON:
             return cls.GONE
         return cls.FAILING if reason.startswith(_AUTO_PAUSE_REASON_PREFIX) else cls.MANUAL
 
@@ -92,7 +92,7 @@ class HistoryStepKind(StrEnum):
     REMOVED = "removed"
 
 
-class HistoryStep(NamedTuple):
+class IncidentHistoryStep(NamedTuple):
     """An entry in an incident's history.
 
     Attributes:
@@ -174,7 +174,7 @@ class Incident:
     id: UUID
     subscription_id: UUID
     tenant: str | None
-    health: str = Health.HEALTHY
+    health: str = HealthStatus.HEALTHY
     cause: str
     status: int | None
     began_at: datetime
@@ -205,7 +205,7 @@ class Incident:
     delivered: int = 0
     dead: int = 0
     review_at: datetime | None = None
-    steps: list[HistoryStep] = field(default_factory=list, compare=False)
+    steps: list[IncidentHistoryStep] = field(default_factory=list, compare=False)
 
     @property
     def stage(self) -> IncidentStage:
@@ -232,7 +232,7 @@ class Incident:
 
     # Counting the outcomes of attempts
 
-    def add_outcome(self, outcome: AttemptOutcome) -> None:
+    def add_attempt_outcome(self, outcome: AttemptOutcome) -> None:
         """Count one failed attempt, or all successful attempts of one second."""
         if outcome.cause and outcome.delivery_id:
             self._add_failure(outcome, outcome.delivery_id)
@@ -300,7 +300,7 @@ class Incident:
         self.delivered += delivered
         self.dead += dead
 
-    def set_minute_counts(self, minutes: Iterable[MinuteOutcomeCounts]) -> None:
+    def set_outcomes_per_minute(self, minutes: Iterable[MinuteOutcomeCounts]) -> None:
         """Replace the per-minute counts of outcomes, and recompute their totals."""
         self.minutes = list(minutes)
         self.failed = sum(minute.failed for minute in self.minutes)
@@ -358,7 +358,7 @@ class Incident:
         self, at: datetime, kind: HistoryStepKind, note: str | None = None
     ) -> None:
         if self.opened_at:
-            self.steps.append(HistoryStep(self.id, at, kind, note))
+            self.steps.append(IncidentHistoryStep(self.id, at, kind, note))
 
     # Reacting to a pause, resume or removal of the subscription
 
@@ -368,14 +368,14 @@ class Incident:
         if (
             self.paused_at
             and resumed_at
-            and (not endpoint.paused_reason or self._is_paused_again(endpoint))
+            and (not endpoint.paused_reason or self._was_resumed_and_repaused(endpoint))
         ):
             self._add_history_step(resumed_at, HistoryStepKind.RESUMED)
             self.paused_at = None
             self.pause_cause = None
         self.resumed_at = endpoint.resumed_at
 
-    def _is_paused_again(self, endpoint: SubscriptionSnapshot) -> bool:
+    def _was_resumed_and_repaused(self, endpoint: SubscriptionSnapshot) -> bool:
         return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
 
     def record_pause(self, endpoint: SubscriptionSnapshot, now: datetime) -> None:
@@ -404,12 +404,12 @@ class Incident:
         """Drop expired per-minute counts, and mark the incident recovered or closed if due."""
         oldest = _start_of_minute(now - FAILURE_RATE_WINDOW)
         if self.minutes and self.minutes[0].at < oldest:
-            self.set_minute_counts(minute for minute in self.minutes if minute.at >= oldest)
+            self.set_outcomes_per_minute(minute for minute in self.minutes if minute.at >= oldest)
         if self._may_recover and (
             now - self.last_failure_at >= RECOVERED_AFTER_NO_FAILURE_FOR
             or not self._fails_enough_to_open
         ):
-            self._recover(self.succeeding_since or now)
+            self._mark_recovered(self.succeeding_since or now)
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
             self.closed_at = self.recovered_at + RELAPSE_WINDOW
         elif not (self.opened_at or self.streak or self.failed):
@@ -419,20 +419,22 @@ class Incident:
     def _may_recover(self) -> bool:
         return self.is_open and self.is_last_outcome_success and not self.paused_at
 
-    def _recover(self, at: datetime) -> None:
+    def _mark_recovered(self, at: datetime) -> None:
         self.recovered_at = at
-        self.set_minute_counts([])  # failures from before the recovery must not cause a relapse
+        self.set_outcomes_per_minute(
+            []
+        )  # failures from before the recovery must not cause a relapse
         if self.relapses < MAX_RELAPSES_IN_HISTORY:
             self._add_history_step(at, HistoryStepKind.RECOVERED)
 
     def mark_no_events_missing(self, now: datetime) -> None:
         """Mark the incident as settled: every missing event was delivered or discarded."""
         self.settled_at = now
-        self.health = self._health
+        self.health = self._subscription_health
 
     def update_derived_columns(self, now: datetime) -> None:
         """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
-        self.health = self._health
+        self.health = self._subscription_health
         self.pauses_at = None
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
             since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
@@ -442,32 +444,32 @@ class Incident:
         )
 
     @property
-    def _health(self) -> Health:
+    def _subscription_health(self) -> HealthStatus:
         has_expression_error = self.cause in FILTER_OR_TRANSFORM_ERRORS and not self.settled_at
         if self._is_recovering and not has_expression_error:
-            return Health.RECOVERING
+            return HealthStatus.RECOVERING
         if self.is_open:
             is_stopped = (
                 self._is_endpoint_down
                 or self._mostly_fails
                 or (has_expression_error and self.streak > 0)
             )
-            return Health.FAILING if is_stopped else Health.DEGRADED
+            return HealthStatus.FAILING if is_stopped else HealthStatus.DEGRADED
         # After an expression fails, stay degraded until the dead letters are replayed or discarded.
         if has_expression_error and self.opened_at:
-            return Health.DEGRADED
+            return HealthStatus.DEGRADED
         return self._health_while_not_open()
 
-    def _health_while_not_open(self) -> Health:
+    def _health_while_not_open(self) -> HealthStatus:
         if self.closed_at:
-            return Health.HEALTHY
+            return HealthStatus.HEALTHY
         if self.recovered_at:
-            return Health.RECOVERING
+            return HealthStatus.RECOVERING
         has_only_failures = self.streak > 0 and not self.delivered
         return (
-            Health.DEGRADED
+            HealthStatus.DEGRADED
             if self._exceeds_healthy_failure_rate or has_only_failures
-            else Health.HEALTHY
+            else HealthStatus.HEALTHY
         )
 
     @property
@@ -523,7 +525,7 @@ def apply_attempt_outcomes(
                 )
                 records.append(record)
             if record:
-                record.add_outcome(outcome)
+                record.add_attempt_outcome(outcome)
         if record:
             record.open_if_failing_enough(outcomes_of_second[-1].at)
     _apply_pause_and_removal(records, endpoint, now)
@@ -575,8 +577,8 @@ def _start_record_at_failure(
         oldest_delivery_id=delivery_id,
     )
     if unrelated_record:
-        record.set_minute_counts(unrelated_record.minutes)
+        record.set_outcomes_per_minute(unrelated_record.minutes)
         unrelated_record.closed_at = failure.at
     else:
-        record.set_minute_counts(earlier_minutes)
+        record.set_outcomes_per_minute(earlier_minutes)
     return record

@@ -9,8 +9,8 @@ from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
 from fencepost.health.alerts import Alert
-from fencepost.health.diagnosis import name_with_tenant
-from fencepost.health.notices import Notice
+from fencepost.health.diagnosis import qualified_subscription_name
+from fencepost.health.notices import EndpointNotice
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
@@ -48,7 +48,7 @@ _NOTICE_WORDING: Final = {
 _GOOD_NEWS_NOTICES: Final = {("resumed", "manual"), ("recovered", "complete")}
 
 
-class MailSection(TypedDict):
+class MailItem(TypedDict):
     """One item in an e-mail. It never contains a payload, response, secret or URL path.
 
     Attributes:
@@ -68,13 +68,13 @@ class MailSection(TypedDict):
 
 
 @dataclass(frozen=True, slots=True)
-class MailStatus:
+class MailSendingStatus:
     """The sending status of an e-mail. For tenants, ``last_error`` is empty."""
 
     id: UUID
     tenant: str | None
     recipient: str
-    items: Sequence[MailSection]
+    items: Sequence[MailItem]
     attempts: int
     created_at: datetime
     next_attempt_at: datetime | None
@@ -94,7 +94,7 @@ class MailStatus:
 NOT_SENT_YET_MESSAGE: Final = (
     "no worker has sent it yet; check that one is running, with FENCEPOST_SMTP_URL set"
 )
-TEST_MAIL_ITEM: Final[MailSection] = {
+TEST_MAIL_ITEM: Final[MailItem] = {
     "title": "This is a test message",
     "about": "",
     "text": "The mail server takes the workers' messages. You need not do anything.",
@@ -102,15 +102,15 @@ TEST_MAIL_ITEM: Final[MailSection] = {
 }
 
 
-def notice_topic(subscription_id: UUID, kind: str) -> str:
+def mail_topic_for_notice(subscription_id: UUID, kind: str) -> str:
     """Return a notice's topic. A recovery or resume shares the topic of the problem it ends."""
     topics = {"reminder": "failing", "recovered": "failing", "resumed": "paused"}
     return f"{subscription_id} {topics.get(kind, kind)}"
 
 
 def notice_to_mail_item(
-    notice: Notice, cause: str = "", *, for_operator: bool = False
-) -> MailSection:
+    notice: EndpointNotice, cause: str = "", *, for_operator: bool = False
+) -> MailItem:
     """Return the e-mail item for a notice. ``cause`` describes the last failure in sentences."""
     title_template, text = _NOTICE_WORDING[notice.kind, notice.reason]
     values = {
@@ -121,22 +121,22 @@ def notice_to_mail_item(
     }
     endpoint_label = f"Your webhook endpoint {notice.name}"
     if for_operator:
-        endpoint_label = name_with_tenant(notice.tenant, notice.name)
-    item: MailSection = {
+        endpoint_label = qualified_subscription_name(notice.tenant, notice.name)
+    item: MailItem = {
         "title": f"{endpoint_label} {title_template.format(**values)}",
         "about": notice.origin,
         "text": text.format(**values).strip(),
         "is_good": (notice.kind, notice.reason) in _GOOD_NEWS_NOTICES,
-        "topic": notice_topic(notice.subscription_id, notice.kind),
+        "topic": mail_topic_for_notice(notice.subscription_id, notice.kind),
         "is_first": notice.kind in {"failing", "paused"},
         "kind": notice.kind,
     }
-    return _with_incident_id(item, notice.incident_id)
+    return _set_item_incident_id(item, notice.incident_id)
 
 
-def alert_to_mail_item(alert: Alert) -> MailSection:
+def alert_to_mail_item(alert: Alert) -> MailItem:
     """Return the e-mail item for an alert that has opened or closed."""
-    item: MailSection = {
+    item: MailItem = {
         "title": alert.summary,
         "about": str(alert.kind),
         "text": f"It began at {_format_utc_minute(alert.since)}.",
@@ -144,18 +144,16 @@ def alert_to_mail_item(alert: Alert) -> MailSection:
         "topic": f"{alert.subscription_id or alert.id} {alert.kind}",
         "kind": "alert",
     }
-    return _with_incident_id(item, alert.incident_id)
+    return _set_item_incident_id(item, alert.incident_id)
 
 
-def _with_incident_id(item: MailSection, incident_id: UUID | None) -> MailSection:
+def _set_item_incident_id(item: MailItem, incident_id: UUID | None) -> MailItem:
     if incident_id:
         item["incident_id"] = str(incident_id)
     return item
 
 
-def merge_mail_items(
-    waiting: Sequence[MailSection], new_items: Sequence[MailSection]
-) -> list[MailSection]:
+def merge_mail_items(waiting: Sequence[MailItem], new_items: Sequence[MailItem]) -> list[MailItem]:
     """Merge new items into an unsent e-mail, dropping problems that ended before being reported."""
     items = {item.get("topic", index): item for index, item in enumerate(waiting)}
     for index, item in enumerate(new_items, len(waiting)):

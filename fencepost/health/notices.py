@@ -9,9 +9,9 @@ from typing import Final
 from uuid import UUID
 
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
-from fencepost.subscriptions.conventions import Conventions
+from fencepost.subscriptions.conventions import InstallationConventions
 
-MAX_RECIPIENTS: Final = 20
+MAX_RECIPIENT_ENDPOINTS: Final = 20
 """The limit on a notice's recipients. Without it, n failing endpoints would cause n * n events."""
 NOTICE_DAYS_BEFORE_CERT_EXPIRY: Final = (CERTIFICATE_WARNING_PERIOD.days, 7, 0)
 """How many days before a client certificate expires each notice about it is sent."""
@@ -29,7 +29,7 @@ NOTICES_SENT_AS_EVENTS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class EndpointNotice:
     """A notification about an endpoint.
 
     Attributes:
@@ -92,7 +92,7 @@ class Notice:
             }
         return payload
 
-    def payload_for_customer(self, conventions: Conventions) -> dict[str, object]:
+    def payload_for_customer(self, conventions: InstallationConventions) -> dict[str, object]:
         """Return the payload that the tenant's endpoints get."""
         return self.payload | {"type": conventions.white_label_event_type(self.event_type)}
 

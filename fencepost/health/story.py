@@ -15,15 +15,15 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.deliveries.states import UNFINISHED, State
-from fencepost.health.diagnosis import name_with_tenant
+from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
-    HistoryStep,
     HistoryStepKind,
     Incident,
+    IncidentHistoryStep,
     PauseCause,
 )
-from fencepost.health.messages import MailStatus
+from fencepost.health.messages import MailSendingStatus
 from fencepost.models import AuditEntry, Replay, Subscription
 from fencepost.text import format_count_with_noun
 
@@ -37,13 +37,13 @@ That includes a secret rotation whose overlap period has just ended.
 
 _SAME_MOMENT_TOLERANCE: Final = timedelta(milliseconds=100)
 _AUDIT_ENTRY_MATCH_WINDOW: Final = timedelta(seconds=5)
-_EDIT_DESCRIPTIONS: Final = {
+_EDIT_PHRASE_BY_ACTION: Final = {
     "subscription.add": "added the endpoint",
     "subscription.update": "changed",
     "subscription.rotate_secret": "rotated the signing secret",
     "subscription.revoke_secret": "revoked the old signing secrets",
 }
-_ACTOR_TEMPLATES: Final = {
+_PHRASE_BY_ACTOR_KIND: Final = {
     "user": "User {}",
     "token": "Token {}",
     "worker": "Worker {}",
@@ -92,7 +92,7 @@ def affected_delivery_filters(incident_id: UUID) -> dict[str, DeliveryFilter]:
     }
 
 
-class AttemptFailure(NamedTuple):
+class TrailFailure(NamedTuple):
     """A failure in the trail. ``attempt`` is None if no request was sent."""
 
     delivery_id: UUID
@@ -115,16 +115,16 @@ class IncidentReport:
     incident: Incident
     subscription: Subscription
     account: AffectedDeliveryCounts
-    steps: Sequence[HistoryStep]
-    first_failure: AttemptFailure | None
-    last_failure: AttemptFailure | None
+    steps: Sequence[IncidentHistoryStep]
+    first_failure: TrailFailure | None
+    last_failure: TrailFailure | None
     actions: Sequence[AuditEntry]
-    mail: Sequence[MailStatus]
+    mail: Sequence[MailSendingStatus]
     replays: Sequence[Replay]
     is_tenant_paused: bool
 
     @property
-    def is_paused(self) -> bool:
+    def is_subscription_paused(self) -> bool:
         """Whether the subscription is paused now. The incident's record may lag by seconds."""
         return self.subscription.state == "paused" and not self.subscription.removed_at
 
@@ -139,7 +139,7 @@ class IncidentReport:
         return self.incident.is_open and self.incident.is_last_outcome_success
 
 
-class TimelineEntryKind(StrEnum):
+class IncidentTimelineEntryKind(StrEnum):
     """The kinds of entry in an incident's timeline, besides those of ``HistoryStepKind``."""
 
     EDITED = "edited"
@@ -151,7 +151,7 @@ class TimelineEntryKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class TimelineEntry:
+class IncidentTimelineEntry:
     """A line of an incident's timeline.
 
     Attributes:
@@ -162,7 +162,7 @@ class TimelineEntry:
     kind: str
     summary: str
     detail: str | None = None
-    failure: AttemptFailure | None = None
+    failure: TrailFailure | None = None
     replay_id: UUID | None = None
     is_bad: bool = False
 
@@ -173,8 +173,8 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     counts = report.account
     name = report.subscription.name
     if not for_customer:
-        name = name_with_tenant(incident.tenant, name)
-    if incident.is_open and report.is_paused:
+        name = qualified_subscription_name(incident.tenant, name)
+    if incident.is_open and report.is_subscription_paused:
         return f"{name} is paused"
     if report.is_endpoint_answering:
         suffix = "" if counts.waiting_or_dead else ", and nothing is missing"
@@ -195,9 +195,11 @@ def format_missing_event_count(counts: AffectedDeliveryCounts) -> str:
     return format_count_with_noun(counts.waiting_or_dead, "event")
 
 
-def build_incident_timeline(report: IncidentReport, *, for_customer: bool) -> list[TimelineEntry]:
+def build_incident_timeline(
+    report: IncidentReport, *, for_customer: bool
+) -> list[IncidentTimelineEntry]:
     """Return the entries of an incident's timeline, oldest first."""
-    builder = _TimelineBuilder(report, for_customer=for_customer)
+    builder = _IncidentTimelineBuilder(report, for_customer=for_customer)
     entries = [
         *builder.entries_for_config_edits(),
         *builder.failure_entries(),
@@ -211,7 +213,7 @@ def build_incident_timeline(report: IncidentReport, *, for_customer: bool) -> li
     return sorted(entries, key=lambda entry: entry.at)
 
 
-class _TimelineBuilder:
+class _IncidentTimelineBuilder:
     """Builds an incident's timeline entries, worded for the operator or for the customer."""
 
     def __init__(self, report: IncidentReport, *, for_customer: bool) -> None:
@@ -219,9 +221,9 @@ class _TimelineBuilder:
         self._incident = report.incident
         self._for_customer = for_customer
 
-    def entries_for_config_edits(self) -> Iterator[TimelineEntry]:
+    def entries_for_config_edits(self) -> Iterator[IncidentTimelineEntry]:
         for action in self._report.actions:
-            description = _EDIT_DESCRIPTIONS.get(action.action)
+            description = _EDIT_PHRASE_BY_ACTION.get(action.action)
             if description is None:
                 continue
             if action.action == "subscription.add" and action.created_at > self._incident.began_at:
@@ -232,9 +234,9 @@ class _TimelineBuilder:
                 description += " " + ", ".join(
                     name.replace("_", " ") for name in sorted(action.params)
                 )
-            yield TimelineEntry(
+            yield IncidentTimelineEntry(
                 action.created_at,
-                TimelineEntryKind.EDITED,
+                IncidentTimelineEntryKind.EDITED,
                 f"{self._describe_actor(action.actor)} {description}",
             )
 
@@ -242,39 +244,45 @@ class _TimelineBuilder:
         if self._for_customer:
             return "You"
         kind, _, name = actor.partition(" ")
-        return _ACTOR_TEMPLATES[kind].format(name) if name and kind in _ACTOR_TEMPLATES else actor
+        return (
+            _PHRASE_BY_ACTOR_KIND[kind].format(name)
+            if name and kind in _PHRASE_BY_ACTOR_KIND
+            else actor
+        )
 
-    def failure_entries(self) -> Iterator[TimelineEntry]:
+    def failure_entries(self) -> Iterator[IncidentTimelineEntry]:
         first = self._report.first_failure
         last = self._report.last_failure
         if first is None:
-            yield TimelineEntry(
-                self._incident.began_at, TimelineEntryKind.FIRST_FAILURE, "First failure"
+            yield IncidentTimelineEntry(
+                self._incident.began_at, IncidentTimelineEntryKind.FIRST_FAILURE, "First failure"
             )
         else:
-            yield self._failure_entry(first, TimelineEntryKind.FIRST_FAILURE, "First failure")
+            yield self._failure_entry(
+                first, IncidentTimelineEntryKind.FIRST_FAILURE, "First failure"
+            )
         if last and last != first:
             label = "Latest failure" if self._incident.is_open else "Last failure"
-            yield self._failure_entry(last, TimelineEntryKind.LAST_FAILURE, label)
+            yield self._failure_entry(last, IncidentTimelineEntryKind.LAST_FAILURE, label)
 
     def _failure_entry(
-        self, failure: AttemptFailure, kind: TimelineEntryKind, label: str
-    ) -> TimelineEntry:
+        self, failure: TrailFailure, kind: IncidentTimelineEntryKind, label: str
+    ) -> IncidentTimelineEntry:
         if self._for_customer:
             description = customer_wording.describe_attempt_outcome(failure.status, failure.error)
             description = description[:1].lower() + description[1:]
         else:
             description = failure.message or reason_for_code(failure.error or "failed").detail
-        return TimelineEntry(failure.at, kind, f"{label}: {description}", failure=failure)
+        return IncidentTimelineEntry(failure.at, kind, f"{label}: {description}", failure=failure)
 
-    def history_step_entries(self) -> Iterator[TimelineEntry]:
+    def history_step_entries(self) -> Iterator[IncidentTimelineEntry]:
         for step in self._report.steps:
             if step.kind == HistoryStepKind.TOLD:
                 yield from self._entries_for_notice_events(step)
             elif summary := self._describe_step(step):
-                yield TimelineEntry(self._time_of_step(step), step.kind, summary)
+                yield IncidentTimelineEntry(self._time_of_step(step), step.kind, summary)
 
-    def _time_of_step(self, step: HistoryStep) -> datetime:
+    def _time_of_step(self, step: IncidentHistoryStep) -> datetime:
         """Return a step's time. A pause for 410 Gone never appears before the 410 itself."""
         if step.kind != HistoryStepKind.PAUSED or step.note != PauseCause.GONE:
             return step.at
@@ -284,7 +292,7 @@ class _TimelineBuilder:
         ]
         return max([step.at, *(at for at in failures if at - step.at < _SAME_MOMENT_TOLERANCE)])
 
-    def _describe_step(self, step: HistoryStep) -> str | None:
+    def _describe_step(self, step: IncidentHistoryStep) -> str | None:
         """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
         if step.kind == HistoryStepKind.PAUSED:
             return self._describe_pause(step)
@@ -305,7 +313,7 @@ class _TimelineBuilder:
             return None
         return summaries.get(step.kind)
 
-    def _describe_pause(self, step: HistoryStep) -> str:
+    def _describe_pause(self, step: IncidentHistoryStep) -> str:
         if step.note == PauseCause.GONE:
             return "It was paused, because it answered 410 Gone"
         if step.note == PauseCause.FAILING:
@@ -314,7 +322,7 @@ class _TimelineBuilder:
             return f"{self._describe_actor(actor)} paused it"
         return "We paused it" if self._for_customer else "It was paused by hand"
 
-    def _find_actor_of_step(self, step: HistoryStep, name: str) -> str | None:
+    def _find_actor_of_step(self, step: IncidentHistoryStep, name: str) -> str | None:
         for action in self._report.actions:
             if (
                 action.action == name
@@ -323,7 +331,9 @@ class _TimelineBuilder:
                 return action.actor
         return None
 
-    def _entries_for_notice_events(self, step: HistoryStep) -> Iterator[TimelineEntry]:
+    def _entries_for_notice_events(
+        self, step: IncidentHistoryStep
+    ) -> Iterator[IncidentTimelineEntry]:
         """Yield the entry that says who was notified by event. E-mails have their own entries."""
         tenant = self._incident.tenant
         endpoints = int(step.note or 0)
@@ -331,22 +341,24 @@ class _TimelineBuilder:
         is_mailed = any(message.tenant for message in self._report.mail)
         if self._for_customer:
             if endpoints:
-                yield TimelineEntry(step.at, step.kind, f"We sent a notice to your {others}")
+                yield IncidentTimelineEntry(
+                    step.at, step.kind, f"We sent a notice to your {others}"
+                )
         elif tenant is None:
-            yield TimelineEntry(step.at, step.kind, "An alert was published")
+            yield IncidentTimelineEntry(step.at, step.kind, "An alert was published")
         elif endpoints:
-            yield TimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
+            yield IncidentTimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
         elif is_mailed or step.note is None:  # release 0.4.0 did not record the recipients
-            yield TimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
+            yield IncidentTimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
         else:
             why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."
-            yield TimelineEntry(
+            yield IncidentTimelineEntry(
                 step.at, step.kind, f"Nobody at {tenant} was told", why, is_bad=True
             )
 
-    def entries_for_emails(self) -> Iterator[TimelineEntry]:
+    def entries_for_emails(self) -> Iterator[IncidentTimelineEntry]:
         """Yield one entry for each group of e-mails with the same minute, content and status."""
-        groups: defaultdict[tuple[object, ...], list[MailStatus]] = defaultdict(list)
+        groups: defaultdict[tuple[object, ...], list[MailSendingStatus]] = defaultdict(list)
         for message in self._report.mail:
             minute = message.created_at.replace(second=0, microsecond=0)
             key = (minute, self._quote_mail_titles(message), message.state, message.last_error)
@@ -357,33 +369,33 @@ class _TimelineBuilder:
                 to=", ".join(one.recipient for one in messages)
             )
             sentences = (self._quote_mail_titles(first), _format_as_sentence(first.last_error))
-            yield TimelineEntry(
+            yield IncidentTimelineEntry(
                 first.sent_at or first.created_at,
-                TimelineEntryKind.MAIL,
+                IncidentTimelineEntryKind.MAIL,
                 summary,
                 " ".join(filter(None, sentences)),
                 is_bad=first.state in {"failed", "retrying"},
             )
 
-    def _quote_mail_titles(self, message: MailStatus) -> str:
+    def _quote_mail_titles(self, message: MailSendingStatus) -> str:
         incident_items = (
             item for item in message.items if item.get("incident_id") == str(self._incident.id)
         )
         return " ".join(f"“{item['title']}.”" for item in incident_items)
 
-    def entries_for_replays(self) -> Iterator[TimelineEntry]:
+    def entries_for_replays(self) -> Iterator[IncidentTimelineEntry]:
         for replay in self._report.replays:
             actor = self._describe_actor(replay.started_by or replay.created_by)
-            yield TimelineEntry(
+            yield IncidentTimelineEntry(
                 replay.started_at or replay.created_at,
-                TimelineEntryKind.REPLAY,
+                IncidentTimelineEntryKind.REPLAY,
                 f"{actor} started a replay of {format_count_with_noun(replay.eligible, 'event')}",
                 _describe_replay_problem(replay),
                 replay_id=replay.id,
                 is_bad=_describe_replay_problem(replay) is not None,
             )
 
-    def entries_for_nothing_missing(self) -> Iterator[TimelineEntry]:
+    def entries_for_nothing_missing(self) -> Iterator[IncidentTimelineEntry]:
         incident = self._incident
         if (
             incident.settled_at
@@ -392,7 +404,9 @@ class _TimelineBuilder:
         ):
             duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
             summary = f"Nothing was missing any more, {format_duration(duration_ms)} after it began"
-            yield TimelineEntry(incident.settled_at, TimelineEntryKind.SETTLED, summary)
+            yield IncidentTimelineEntry(
+                incident.settled_at, IncidentTimelineEntryKind.SETTLED, summary
+            )
 
 
 def _describe_replay_problem(replay: Replay) -> str | None:

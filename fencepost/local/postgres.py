@@ -34,14 +34,14 @@ from psycopg import sql
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
 from fencepost.local.ports import LOOPBACK_HOST, LastUsedPortFile
-from fencepost.local.postgres_watch import run_as_user
+from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings import Settings
-from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create_secret
 
 DATABASE_NAME: Final = "fencepost"
 OWNER_ROLE_NAME: Final = "fencepost"
 """The role that owns the database: no superuser, but with CREATEROLE (migrations) and CREATEDB."""
-SUPERUSER: Final = "postgres"
+SUPERUSER_ROLE_NAME: Final = "postgres"
 
 _log = logging.getLogger("fencepost.embedded")
 
@@ -51,7 +51,7 @@ _UNSAFE_PATH_CHARACTERS: Final = frozenset("\"'$`\\,\n")
 _CGROUP_MEMORY_LIMIT_FILE: Final = Path("/sys/fs/cgroup/memory.max")
 _MIN_SHARED_BUFFERS_MB: Final = 128
 _MAX_SHARED_BUFFERS_MB: Final = 1024
-_CONFIG_FILE: Final = "fencepost.conf"
+_INCLUDED_CONFIG_FILE: Final = "fencepost.conf"
 _HBA_FILE: Final = "fencepost_hba.conf"
 _HBA_RULES: Final = f"""\
 # Written at each start by Fencepost. The socket's folder is private, but the port is not.
@@ -105,7 +105,7 @@ class EmbeddedServer:
         self._configuration: Final = configuration
         self._in_use_lock_fd: int | None = None
         self._watcher_process: subprocess.Popen[bytes] | None = None
-        self._cluster: PostgresInstance | None = None
+        self._cluster: PostgresCluster | None = None
 
     def __enter__(self) -> Self:
         self.start()
@@ -129,7 +129,9 @@ class EmbeddedServer:
                 self._take_in_use_lock()
                 cluster.ensure_data_and_socket_folders(major)
                 self.was_running = cluster.start()
-                _ensure_role_and_database(self._build_socket_url(SUPERUSER, SUPERUSER))
+                _ensure_role_and_database(
+                    self._build_socket_url(SUPERUSER_ROLE_NAME, SUPERUSER_ROLE_NAME)
+                )
         except PermissionError as error:
             self.stop()
             raise SettingsError(
@@ -176,13 +178,17 @@ class EmbeddedServer:
         """Return a URL with a port and a password, since not every driver can use a socket."""
         with (
             watch.hold_start_stop_lock(self._home),
-            psycopg.connect(self._build_socket_url(SUPERUSER, SUPERUSER), autocommit=True) as conn,
+            psycopg.connect(
+                self._build_socket_url(SUPERUSER_ROLE_NAME, SUPERUSER_ROLE_NAME), autocommit=True
+            ) as conn,
         ):
             query = "SELECT current_setting('listen_addresses'), current_setting('port')"
             ((host, port),) = conn.execute(query)
             if not host:  # an older release started the server, without a TCP port
                 return self.url()
-            password = read_or_create(self._home / "database_password", lambda: token_hex(16))
+            password = read_or_create_secret(
+                self._home / "database_password", lambda: token_hex(16)
+            )
             verifier = conn.pgconn.encrypt_password(
                 password.encode(), OWNER_ROLE_NAME.encode(), b"scram-sha-256"
             )
@@ -195,18 +201,18 @@ class EmbeddedServer:
 
     def superuser_url(self, name: str = DATABASE_NAME) -> str:
         """Return the superuser's URL for a database, for tests and repairs."""
-        return self._build_socket_url(SUPERUSER, name)
+        return self._build_socket_url(SUPERUSER_ROLE_NAME, name)
 
     def _build_socket_url(self, user: str, name: str) -> str:
         if self._cluster is None:
             raise DatabaseUnavailableError("the embedded PostgreSQL has not been started")
         return f"postgresql://{user}@/{name}?host={quote(str(self._cluster.socket.path), safe='')}"
 
-    def _get_cluster(self) -> PostgresInstance:
+    def _get_cluster(self) -> PostgresCluster:
         if self._cluster is None:
             data = self._home / POSTGRES_DATA_FOLDER
             user = choose_server_os_user(data)
-            self._cluster = PostgresInstance(
+            self._cluster = PostgresCluster(
                 data=data,
                 socket=SocketFolder(self._home / "run", user),
                 bin_dir=packaged_bin_dir() if self._bin_dir is None else self._bin_dir.absolute(),
@@ -317,7 +323,7 @@ _SERVER_SETTINGS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class PostgresInstance:
+class PostgresCluster:
     """A PostgreSQL data directory and its binaries. Methods must run under the start lock."""
 
     data: Path
@@ -362,14 +368,14 @@ class PostgresInstance:
                 f"FENCEPOST_HOME: {self.data} was written by PostgreSQL {version}, this is "
                 f"{major}; dump it with that version, or choose another folder"
             )
-        if self.socket.ensure_exists() and self._is_alive():
+        if self.socket.ensure_exists() and self._is_server_running():
             self._run_postgres_program("stop the server, whose socket is gone", self.stop_command)
 
     def start(self) -> bool:
         """Start the server if needed and wait until it is ready. Return True if it was running."""
-        if self._is_ready():
+        if self._is_accepting_connections():
             return True
-        if self._is_alive():
+        if self._is_server_running():
             self._wait_until_ready()
             return True
         deadline = time.monotonic() + _ORPHAN_EXIT_TIMEOUT_SECONDS
@@ -400,7 +406,7 @@ class PostgresInstance:
             "-l",
             str(startup_log),
         ]
-        result = run_as_user(command, self.user.uid, self.user.gid)
+        result = run_as_os_user(command, self.user.uid, self.user.gid)
         if result.returncode == 0:
             return None
         texts = [
@@ -439,7 +445,7 @@ class PostgresInstance:
             "create its files", [*program, "--encoding=UTF8", *locale, *sync]
         )
         with (temp_folder / "postgresql.conf").open("a", encoding="utf-8") as file:
-            file.write(f"\ninclude_if_exists '{_CONFIG_FILE}'\n")
+            file.write(f"\ninclude_if_exists '{_INCLUDED_CONFIG_FILE}'\n")
         temp_folder.rename(self.data)
 
     def _write_configuration(self, port: int | None) -> None:
@@ -455,7 +461,7 @@ class PostgresInstance:
         for name, text in {**_SERVER_SETTINGS, **address_settings, **self.configuration}.items():
             quoted = text.replace("'", "''")
             lines.append(f"{name} = '{quoted}'\n")
-        self._write_data_folder_file(_CONFIG_FILE, "".join(lines))
+        self._write_data_folder_file(_INCLUDED_CONFIG_FILE, "".join(lines))
 
     def _write_data_folder_file(self, name: str, text: str) -> Path:
         path = self.data / name
@@ -463,11 +469,11 @@ class PostgresInstance:
         os.chown(path, self.user.uid, self.user.gid)
         return path
 
-    def _is_ready(self) -> bool:
+    def _is_accepting_connections(self) -> bool:
         command = [str(self.bin_dir / "pg_isready"), "-q", "-h", str(self.socket.path)]
-        return run_as_user(command, self.user.uid, self.user.gid).returncode == 0
+        return run_as_os_user(command, self.user.uid, self.user.gid).returncode == 0
 
-    def _is_alive(self) -> bool:
+    def _is_server_running(self) -> bool:
         """Return whether this cluster's server is running, even if it is not ready.
 
         The PID in a stale ``postmaster.pid`` may have been reused, which would stop PostgreSQL from
@@ -494,7 +500,7 @@ class PostgresInstance:
         pause = threading.Event()
         deadline = time.monotonic() + _START_STOP_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
-            if self._is_ready():
+            if self._is_accepting_connections():
                 return
             pause.wait(_SERVER_START_POLL_SECONDS)
         raise DatabaseUnavailableError(
@@ -504,7 +510,7 @@ class PostgresInstance:
     def _run_postgres_program(self, action: str, command: list[str]) -> str:
         """Run a PostgreSQL program as the server's user and return its output."""
         try:
-            result = run_as_user(command, self.user.uid, self.user.gid)
+            result = run_as_os_user(command, self.user.uid, self.user.gid)
         except OSError as error:
             raise SettingsError(
                 f"PostgreSQL cannot be run as {self.user.name}: {command[0]}: {error.strerror}"
@@ -577,7 +583,7 @@ class ServerOsUser:
 
 def choose_server_os_user(data: Path) -> ServerOsUser:
     """Choose the user to run the server as: the current user, or a substitute for root."""
-    candidates = _candidate_server_users()
+    candidates = _candidate_os_users()
     try:
         owner = data.stat().st_uid
     except FileNotFoundError:
@@ -602,7 +608,7 @@ def make_parents_traversable(path: Path, user: ServerOsUser) -> None:
             _log.warning("chmod o+x %s, so that %s can reach %s", folder, user.name, path)
 
 
-def _candidate_server_users() -> list[ServerOsUser]:
+def _candidate_os_users() -> list[ServerOsUser]:
     if os.geteuid() != 0:
         return [ServerOsUser(_user_name_of_uid(os.geteuid()), os.geteuid(), os.getegid())]
     users = []

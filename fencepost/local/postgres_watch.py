@@ -68,7 +68,7 @@ def stop_server_unless_in_use(
 
 def _run_command_for_error_text(command: Sequence[str], uid: int, gid: int) -> str | None:
     try:
-        result = run_as_user(command, uid, gid)
+        result = run_as_os_user(command, uid, gid)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
     if result.returncode == 0:
@@ -78,20 +78,20 @@ def _run_command_for_error_text(command: Sequence[str], uid: int, gid: int) -> s
 
 def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object]) -> None:
     """Request a fast shutdown and wait for the server to exit."""
-    pid = server_pid(data)
+    pid = running_server_pid(data)
     if pid is None:
         return  # the command failed because the server had already exited
     say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
     deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
     pause = threading.Event()
-    while server_pid(data) == pid:
+    while running_server_pid(data) == pid:
         if time.monotonic() > deadline:
             raise TimeoutError(errno.ETIMEDOUT, "the server does not stop", str(data))
         pause.wait(_SERVER_STOP_POLL_SECONDS)
 
 
-def server_pid(data: Path) -> int | None:
+def running_server_pid(data: Path) -> int | None:
     """Return the server's PID, or None. Checks its working directory, as PIDs can be reused."""
     with suppress(OSError, ValueError):
         pid = int((data / "postmaster.pid").read_text(encoding="utf-8").split("\n", 1)[0])
@@ -101,7 +101,7 @@ def server_pid(data: Path) -> int | None:
     return None
 
 
-def run_as_user(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
+def run_as_os_user(command: Sequence[str], uid: int, gid: int) -> subprocess.CompletedProcess[str]:
     """Run a program as the server's user, without our terminal, locale or ``PG*`` variables."""
     environ = {name: text for name, text in os.environ.items() if not name.startswith("PG")}
     is_other_user = uid != os.geteuid()

@@ -32,7 +32,7 @@ def receiver_url(port: int) -> str:
 @contextmanager
 def run_receiver(home: Path, port: int = 0) -> Iterator[int]:
     """Run the receiver during the block, and yield its port. A chosen port is kept in ``home``."""
-    with _bind_receiver(home, port) as server:
+    with _bind_practice_server(home, port) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="practice")
         thread.start()
         try:
@@ -42,18 +42,18 @@ def run_receiver(home: Path, port: int = 0) -> Iterator[int]:
             thread.join()
 
 
-def _bind_receiver(home: Path, port: int) -> _Receiver:
+def _bind_practice_server(home: Path, port: int) -> _PracticeServer:
     if not port:
         return LastUsedPortFile(home / "practice_port").bind_first_free_port(
-            _Receiver, *_CANDIDATE_PORTS
+            _PracticeServer, *_CANDIDATE_PORTS
         )
     try:
-        return _Receiver(port)
+        return _PracticeServer(port)
     except OSError as error:
         raise SettingsError(f"FENCEPOST_PRACTICE_PORT: port {port}: {error.strerror}") from None
 
 
-def fetch_configured_status(port: int) -> int | None:
+def fetch_response_status(port: int) -> int | None:
     """Return the status that the receiver responds with, or None if it is not running."""
     return _send_control_request(port, "GET", _RESPONSE_STATUS_URL_PATH)
 
@@ -73,7 +73,7 @@ def _send_control_request(port: int, method: str, path: str) -> int | None:
     return None
 
 
-class _Receiver(ThreadingHTTPServer):
+class _PracticeServer(ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128
 
@@ -83,13 +83,13 @@ class _Receiver(ThreadingHTTPServer):
 
 
 class _RequestHandler(BaseHTTPRequestHandler):
-    server: _Receiver
+    server: _PracticeServer
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True  # headers and body are separate writes, which Nagle would delay
     timeout = 60  # seconds that an idle connection stays open
 
     def do_POST(self) -> None:
-        self._skip_body()
+        self._discard_request_body()
         status = self.server.status
         if status == HTTPStatus.OK:
             self._send_text_response(status, "Received.\n")
@@ -100,14 +100,14 @@ class _RequestHandler(BaseHTTPRequestHandler):
         self._send_text_response(HTTPStatus.OK, f"{self.server.status}\n")
 
     def do_PUT(self) -> None:
-        self._skip_body()
+        self._discard_request_body()
         status_by_path = {
             f"{_RESPONSE_STATUS_URL_PATH}/{status}": status for status in OUTCOME_BY_HTTP_STATUS
         }
         self.server.status = status_by_path.get(self.path, self.server.status)
         self.do_GET()
 
-    def _skip_body(self) -> None:
+    def _discard_request_body(self) -> None:
         length = self.headers.get("Content-Length", "")
         bytes_left = int(length) if length.isdecimal() else 0
         while bytes_left and (chunk := self.rfile.read(min(bytes_left, _READ_CHUNK_BYTES))):

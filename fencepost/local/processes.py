@@ -23,7 +23,7 @@ _UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 60.0  # uptime after which the restart
 _GRACE_AFTER_2ND_SIGNAL_SECONDS: Final = 5.0  # grace period after a second stop signal
 
 
-def module_argv(module: str, *arguments: str) -> list[str]:
+def argv_to_run_module(module: str, *arguments: str) -> list[str]:
     """Return the command that runs a module. ``-P`` stops local files from shadowing it."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
@@ -57,20 +57,20 @@ class StopSignalListener:
     def __enter__(self) -> Self:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._exit.callback(signal.signal, number, signal.signal(number, self._on_signal))
-        self._exit.enter_context(call_on_sighup(self.set))
+        self._exit.enter_context(call_on_sighup(self.request_stop))
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
         self._exit.close()
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        if self.is_set:
+        if self.is_stop_requested:
             self._second_request.set()
         else:
             self._first_request.set()
 
     @property
-    def is_set(self) -> bool:
+    def is_stop_requested(self) -> bool:
         """Whether a stop was requested."""
         return self._first_request.is_set()
 
@@ -79,7 +79,7 @@ class StopSignalListener:
         """Whether a stop was requested twice."""
         return self._second_request.is_set()
 
-    def set(self) -> None:
+    def request_stop(self) -> None:
         """Request a stop without a signal."""
         self._first_request.set()
 
@@ -127,17 +127,17 @@ class Supervisor:
         self._say = say
         self._supervised = [_SupervisedProcess(program) for program in programs]
 
-    def start(self) -> None:
+    def start_programs(self) -> None:
         """Start every program that is not running."""
         for running in self._supervised:
             if running.process is None:
-                self._launch(running)
+                self._spawn_process(running)
 
     def add_program(self, program: ProcessSpec) -> None:
         """Start one more program."""
         running = _SupervisedProcess(program)
         self._supervised.append(running)
-        self._launch(running)
+        self._spawn_process(running)
 
     def pid_of_program(self, name: str) -> int:
         """Return the process id of a program. Raises ProcessLookupError if it is not running."""
@@ -152,7 +152,7 @@ class Supervisor:
         statuses = ((running.program.name, running.exit_status()) for running in self._supervised)
         return [(name, status) for name, status in statuses if status is not None]
 
-    def restart_exited(self) -> None:
+    def restart_exited_programs(self) -> None:
         """Restart exited programs with exponential backoff. Call this periodically."""
         now = time.monotonic()
         for running in self._supervised:
@@ -166,7 +166,7 @@ class Supervisor:
                 how = describe_exit(status)
                 self._say(f"{running.program.name} {how}; starting it again in {delay:g} s")
             if running.process is None and now >= running.due_at:
-                self._launch(running)
+                self._spawn_process(running)
 
     def stop(self, patience: float, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
         """Stop all programs, killing any that remain after ``patience`` seconds.
@@ -192,7 +192,7 @@ class Supervisor:
             self._say(f"{running.program.name} does not stop; killing it")
             running.kill()
 
-    def _launch(self, running: _SupervisedProcess) -> None:
+    def _spawn_process(self, running: _SupervisedProcess) -> None:
         program = running.program
         with ExitStack() as stack:
             log = stack.enter_context(program.log.open("ab")) if program.log else None

@@ -9,7 +9,7 @@ import sys
 
 from fencepost import logs
 from fencepost.local.processes import ProcessSpec, StopSignalListener, Supervisor
-from fencepost.systemd import ServiceNotifier
+from fencepost.systemd import SystemdNotifier
 
 
 def main(
@@ -18,7 +18,7 @@ def main(
     """Keep one worker running for each set of variables in ``overrides``, until signalled."""
     logs.install_stderr_logging(logging.WARNING)
     logs.set_log_format(log_format)
-    service = ServiceNotifier()
+    service = SystemdNotifier()
     # Hide systemd's notification socket from the workers: systemd listens only to the supervisor.
     os.environ.pop("NOTIFY_SOCKET", None)
     programs = [
@@ -28,10 +28,10 @@ def main(
     supervisor = Supervisor(programs, say=logging.getLogger("fencepost.supervisor").warning)
     with StopSignalListener() as stop:
         try:
-            supervisor.start()
+            supervisor.start_programs()
             service.set_status(f"Supervising {len(programs)} workers", "READY=1")
             while not stop.wait(0.2):
-                supervisor.restart_exited()
+                supervisor.restart_exited_programs()
                 if service.watchdog_seconds:
                     service.notify("WATCHDOG=1")
         finally:

@@ -17,7 +17,7 @@ from psycopg import Connection
 from fencepost.deliveries.filters import AuditLogFilter, KeysetPosition, Page
 from fencepost.errors import InvalidInputError
 from fencepost.models import AuditEntry
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
 
@@ -34,7 +34,7 @@ class NodeAuditEntry:
 
 
 def list_audit_entries(
-    ctx: Context,
+    ctx: OperationContext,
     scope: AuditLogFilter,
     *,
     limit: int = 50,
@@ -53,7 +53,7 @@ def list_audit_entries(
         return Page(
             [_entry_as_shown_to_caller(ctx, row) for row in page.rows], page.next, page.prev
         )
-    cuts = _parse_cursor(cursor)
+    cuts = _decode_fleet_cursor(cursor)
 
     def read_node_page(conn: Connection[Any]) -> tuple[Node, Page[AuditEntry]]:
         node = ctx.current_node or nodes[0]
@@ -73,7 +73,7 @@ def list_audit_entries(
 
 
 def _entry_as_shown_to_caller(
-    ctx: Context, row: AuditEntry, node: str | None = None
+    ctx: OperationContext, row: AuditEntry, node: str | None = None
 ) -> NodeAuditEntry:
     """Wrap an audit entry for the caller.
 
@@ -85,7 +85,7 @@ def _entry_as_shown_to_caller(
 
 
 def _merge_node_pages(
-    ctx: Context,
+    ctx: OperationContext,
     pages: Mapping[Node, Page[AuditEntry]],
     cursor: KeysetPosition | None,
     *,
@@ -99,12 +99,12 @@ def _merge_node_pages(
         *streams, key=lambda each: (each[0].created_at, each[1].name), reverse=not is_backwards
     )
     entries = list(islice(merged, limit))
-    cuts = _parse_cursor(cursor) if cursor else _cuts_above_newest_entries(pages)
+    cuts = _decode_fleet_cursor(cursor) if cursor else _cuts_above_newest_entries(pages)
     for row, node in entries:
         cuts[_short_node_id(node)] = row.id + 1 if is_backwards else row.id
     node_cursors = (page.prev if is_backwards else page.next for page in pages.values())
     has_more = sum(map(len, streams)) > limit or any(node_cursors)
-    onward_cursor = _format_cursor(cuts) if has_more else None
+    onward_cursor = _encode_fleet_cursor(cuts) if has_more else None
     rows = [_entry_as_shown_to_caller(ctx, row, node.name) for row, node in entries]
     return_cursor = cursor if entries else None
     if is_backwards:
@@ -120,11 +120,11 @@ def _cuts_above_newest_entries(pages: Mapping[Node, Page[AuditEntry]]) -> dict[s
     }
 
 
-def _format_cursor(cuts: Mapping[str, int]) -> KeysetPosition:
+def _encode_fleet_cursor(cuts: Mapping[str, int]) -> KeysetPosition:
     return KeysetPosition(" ".join(f"{tag}:{cut}" for tag, cut in cuts.items()))
 
 
-def _parse_cursor(cursor: KeysetPosition | None) -> dict[str, int]:
+def _decode_fleet_cursor(cursor: KeysetPosition | None) -> dict[str, int]:
     """Parse a fleet's cursor: for each node, the lowest entry id that is newer than the cursor."""
     pairs = (each.split(":") for each in str(cursor.id).split()) if cursor else ()
     return {tag: int(cut) for tag, cut in pairs}

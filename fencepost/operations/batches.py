@@ -9,12 +9,12 @@ from typing import Final
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
 from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.store.fleet import Node
 
-STATEMENT_TIMEOUT: Final = "15s"
+PUBLISH_STATEMENT_TIMEOUT: Final = "15s"
 """The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
 
 _EVENT_NUMBER_IN_ERROR_PATTERN: Final = re.compile(r"event (\d+): ")
@@ -60,7 +60,7 @@ class PartlyPublishedError(FencepostError):
 
 
 def publish_batch(
-    ctx: Context,
+    ctx: OperationContext,
     entries: Sequence[ParsedEventLine],
     address: EventRoutingAndRefs,
     traceparent: str | None = None,
@@ -71,7 +71,9 @@ def publish_batch(
     return publish_on_tenant_nodes(ctx, {each.tenant for each in events}, publish)
 
 
-def _event_from_line(ctx: Context, entry: ParsedEventLine, batch: EventRoutingAndRefs) -> NewEvent:
+def _event_from_line(
+    ctx: OperationContext, entry: ParsedEventLine, batch: EventRoutingAndRefs
+) -> NewEvent:
     line = entry.address
     tenant = ctx.caller.tenant_to_act_for(line.tenant or batch.tenant)
     subscription = line.subscription or batch.subscription
@@ -99,7 +101,7 @@ def _owner_first_sort_key(node: Node | None) -> tuple[bool, str] | tuple[()]:
 
 
 def _publish_across_nodes(
-    ctx: Context,
+    ctx: OperationContext,
     entries: Sequence[ParsedEventLine],
     events: Sequence[NewEvent],
     traceparent: str | None,
@@ -108,17 +110,20 @@ def _publish_across_nodes(
     """Publish in nested transactions, one per node, so that all nodes write before any commits."""
     committed: dict[int, Published] = {}
 
-    def publish_on_nodes(nodes: Sequence[Node | None]) -> None:
+    def publish_in_nested_transactions(nodes: Sequence[Node | None]) -> None:
         indexes = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
         try:
-            with ctx.using_node(nodes[0]), ctx.transaction(timeout=STATEMENT_TIMEOUT) as conn:
+            with (
+                ctx.using_node(nodes[0]),
+                ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn,
+            ):
                 part = [events[at] for at in indexes]
                 producer = ctx.producer()
                 published = publish_event_batch(
                     conn, part, traceparent=traceparent, producer=producer
                 )
                 if nodes[1:]:
-                    publish_on_nodes(nodes[1:])
+                    publish_in_nested_transactions(nodes[1:])
         except (InvalidInputError, IdempotencyConflictError) as error:
             raise RefusedLineError([entries[at] for at in indexes], error) from None
         committed.update(zip(indexes, published, strict=True))
@@ -126,7 +131,7 @@ def _publish_across_nodes(
     try:
         # Take connections in the same order as dashboard pages do, because a deadlock between
         # connection pools would go undetected.
-        publish_on_nodes(sorted(set(homes.values()), key=_owner_first_sort_key))
+        publish_in_nested_transactions(sorted(set(homes.values()), key=_owner_first_sort_key))
     except Exception as error:
         if not committed:
             raise

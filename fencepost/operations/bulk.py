@@ -19,16 +19,16 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.deliveries.bulk_portions import (
-    merge_portions,
+    merge_into_fleet_action,
     merge_replay_progress,
     node_fraction_by_subscription,
 )
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
-from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
 from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProgress
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.publish import uuid7
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_any_worker_alive
@@ -60,14 +60,14 @@ class _NoMatchingDeliveriesError(Exception):
 # Reading
 
 
-def find_action(ctx: Context, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
+def get_merged_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID) -> BulkActionT:
     """Return a bulk action, merged from its portions on all nodes.
 
     Raises NotFoundError, or NodeUnreachableError if an unreachable node may have it or part of its
     draft.
     """
     if not ctx.nodes_to_query():
-        return bulk.get_action(ctx.conn, kind, id_)
+        return bulk.get_bulk_action(ctx.conn, kind, id_)
     for action in _read_merged_actions(ctx, kind, [id_]):
         if action.started_at is None and action.state == "UNKNOWN":
             raise ctx.node_unreachable_error(*action.unreachable_nodes)
@@ -78,7 +78,7 @@ def find_action(ctx: Context, kind: type[BulkActionT], id_: UUID) -> BulkActionT
 
 
 def list_started_actions(
-    ctx: Context,
+    ctx: OperationContext,
     kind: type[BulkActionT],
     *,
     limit: int = 50,
@@ -91,14 +91,14 @@ def list_started_actions(
             conn, kind, limit=limit, after=after, before=before
         )
     )
-    page = merge_pages(
+    page = merge_node_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=before is not None
     )
     return replace(page, rows=_merge_with_other_portions(ctx, kind, page.rows))
 
 
 def list_running_actions(
-    ctx: Context, kind: type[BulkActionT], maximum: int
+    ctx: OperationContext, kind: type[BulkActionT], maximum: int
 ) -> Sequence[BulkActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
     node_rows = ctx.run_on_each_node(lambda conn: bulk.list_running_actions(conn, kind, maximum))
@@ -109,7 +109,7 @@ def list_running_actions(
 
 
 def list_replay_parts(
-    ctx: Context, replay: Replay, *, limit: int = bulk.MAX_REPLAY_PARTS_LISTED
+    ctx: OperationContext, replay: Replay, *, limit: int = bulk.MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
     node_parts = run_on_action_nodes(
@@ -118,7 +118,7 @@ def list_replay_parts(
     return merge_replay_progress(node_parts, limit)
 
 
-def summarize_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSummary:
+def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> bulk.ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     summaries = run_on_action_nodes(
         ctx, replay, lambda conn: bulk.summarize_replay_parts(conn, replay.id)
@@ -130,11 +130,11 @@ def summarize_replay_parts(ctx: Context, replay: Replay) -> bulk.ReplayPartsSumm
     )
 
 
-def is_replay_awaiting_worker(ctx: Context, replay: Replay) -> bool:
+def is_replay_awaiting_worker(ctx: OperationContext, replay: Replay) -> bool:
     """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
     def has_begun_or_has_worker(conn: Connection[Any]) -> bool | None:
-        portion = bulk.get_action(conn, Replay, replay.id)
+        portion = bulk.get_bulk_action(conn, Replay, replay.id)
         if portion.state not in {"RUNNING", "PAUSED"}:
             return None
         return bool(portion.requeued) or is_any_worker_alive(conn)
@@ -144,14 +144,14 @@ def is_replay_awaiting_worker(ctx: Context, replay: Replay) -> bool:
 
 
 def run_on_action_nodes(
-    ctx: Context, action: BulkAction, work: Callable[[Connection[Any]], T]
+    ctx: OperationContext, action: BulkAction, work: Callable[[Connection[Any]], T]
 ) -> list[T]:
     """Run ``work`` on each reachable node that has a portion of the action; return the results."""
     return ctx.run_on_each_node(work, _nodes_with_names(ctx, action.portions))
 
 
 def _merge_with_other_portions(
-    ctx: Context, kind: type[BulkActionT], rows: Sequence[BulkActionT]
+    ctx: OperationContext, kind: type[BulkActionT], rows: Sequence[BulkActionT]
 ) -> Sequence[BulkActionT]:
     if rows and ctx.nodes_to_query():
         return _read_merged_actions(ctx, kind, [row.id for row in rows])
@@ -159,7 +159,7 @@ def _merge_with_other_portions(
 
 
 def _read_merged_actions(
-    ctx: Context, kind: type[BulkActionT], ids: Sequence[UUID]
+    ctx: OperationContext, kind: type[BulkActionT], ids: Sequence[UUID]
 ) -> list[BulkActionT]:
     portions_by_id: dict[UUID, dict[str, BulkActionT]] = {id_: {} for id_ in ids}
     portions_by_node = _run_and_collect_by_node(ctx, lambda conn: bulk.get_actions(conn, kind, ids))
@@ -167,21 +167,23 @@ def _read_merged_actions(
         for portion in portions:
             portions_by_id[portion.id][name] = portion
     names = {node.name for node in ctx.fleet}
-    return [merge_portions(portions, names) for portions in portions_by_id.values() if portions]
+    return [
+        merge_into_fleet_action(portions, names) for portions in portions_by_id.values() if portions
+    ]
 
 
 def _run_and_collect_by_node(
-    ctx: Context, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
+    ctx: OperationContext, work: Callable[[Connection[Any]], T], among: Sequence[Node] | None = None
 ) -> dict[str, T]:
     results = ctx.run_on_each_node(lambda conn: (ctx.current_node, work(conn)), among)
     return {node.name: result for node, result in results if node}
 
 
-def _nodes_with_names(ctx: Context, names: Collection[str]) -> list[Node]:
+def _nodes_with_names(ctx: OperationContext, names: Collection[str]) -> list[Node]:
     return [node for node in ctx.fleet if node.name in names]
 
 
-def _switch_to_node(ctx: Context, name: str) -> AbstractContextManager[None]:
+def _using_named_node(ctx: OperationContext, name: str) -> AbstractContextManager[None]:
     return ctx.using_node(ctx.fleet.get_node(name))
 
 
@@ -189,37 +191,43 @@ def _switch_to_node(ctx: Context, name: str) -> AbstractContextManager[None]:
 
 
 def draft_replay(
-    ctx: Context,
+    ctx: OperationContext,
     scope: DeliveryFilter,
     *,
     may_leave_out: bool = False,
     **terms: Any,  # noqa: ANN401 - passed to the store's draft_replay
 ) -> Replay:
-    """Count the deliveries that a replay would send. See ``_draft_action``."""
+    """Count the deliveries that a replay would send. See ``_draft_action_on_nodes``."""
     is_failed = not scope.discarded and set(scope.state) <= {State.DLQ, State.RETRIED}
     if ctx.caller.is_customer and not is_failed:
         raise ForbiddenError(
             "Customers replay the states dlq and retried in bulk, unless discarded."
         )
     timeout = SLOW_DRAFT_STATEMENT_TIMEOUT if "failed_since" in terms else DRAFT_STATEMENT_TIMEOUT
-    with ctx.audited_action("replay.draft"):
+    with ctx.audited_transaction("replay.draft"):
         make = partial(bulk.draft_replay, **terms)
-        return _draft_action(ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out)
+        return _draft_action_on_nodes(
+            ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out
+        )
 
 
 def draft_discard(
-    ctx: Context, scope: DeliveryFilter, *, reason: str | None = None, may_leave_out: bool = False
+    ctx: OperationContext,
+    scope: DeliveryFilter,
+    *,
+    reason: str | None = None,
+    may_leave_out: bool = False,
 ) -> Discard:
-    """Count the dead letters that a discard would give up on. See ``_draft_action``."""
-    with ctx.audited_action("discard.draft"):
+    """Count the dead letters that a discard would give up on. See ``_draft_action_on_nodes``."""
+    with ctx.audited_transaction("discard.draft"):
         make = partial(bulk.draft_discard, reason=reason)
-        return _draft_action(
+        return _draft_action_on_nodes(
             ctx, make, scope, timeout=DRAFT_STATEMENT_TIMEOUT, may_leave_out=may_leave_out
         )
 
 
 def draft_backfill(
-    ctx: Context,
+    ctx: OperationContext,
     subscription_id: UUID,
     since: datetime,
     until: datetime,
@@ -227,9 +235,9 @@ def draft_backfill(
     may_leave_out: bool = False,
     **terms: Any,  # noqa: ANN401 - passed to the store's draft_backfill
 ) -> Replay:
-    """Count the events that a subscription missed. See ``_draft_action``."""
-    with ctx.audited_action("replay.draft"):
-        return _draft_action(
+    """Count the events that a subscription missed. See ``_draft_action_on_nodes``."""
+    with ctx.audited_transaction("replay.draft"):
+        return _draft_action_on_nodes(
             ctx,
             lambda conn, _, **more: bulk.draft_backfill(
                 conn, subscription_id, since, until, **terms, **more
@@ -240,8 +248,8 @@ def draft_backfill(
         )
 
 
-def _draft_action(
-    ctx: Context,
+def _draft_action_on_nodes(
+    ctx: OperationContext,
     make: Callable[..., BulkActionT],
     scope: DeliveryFilter,
     *,
@@ -277,28 +285,32 @@ def _draft_action(
 
 
 def draft_rest_of_replay(
-    ctx: Context, id_: UUID, *, without_delivered: bool = False, may_leave_out: bool = False
+    ctx: OperationContext,
+    id_: UUID,
+    *,
+    without_delivered: bool = False,
+    may_leave_out: bool = False,
 ) -> Replay:
     """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft_replay``."""
-    with ctx.audited_action("replay.draft", id_):
+    with ctx.audited_transaction("replay.draft", id_):
         return _draft_rest_of_replay_on_nodes(
             ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out
         )
 
 
 def _draft_rest_of_replay_on_nodes(
-    ctx: Context, id_: UUID, *, without_delivered: bool, may_leave_out: bool
+    ctx: OperationContext, id_: UUID, *, without_delivered: bool, may_leave_out: bool
 ) -> Replay:
     make = partial(bulk.redraft_replay, replay_id=id_, without_delivered=without_delivered)
     if not ctx.nodes_to_query():
         with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
-    original = find_action(ctx, Replay, id_)
+    original = get_merged_action(ctx, Replay, id_)
     if original.unreachable_nodes:
         raise ctx.node_unreachable_error(*original.unreachable_nodes)
     bulk.check_can_redraft(original)
     if bulk.MISSED_SINCE_FILTER_KEY in original.filter:
-        return _draft_action(
+        return _draft_action_on_nodes(
             ctx,
             lambda conn, _, **more: bulk.redraft_backfill(conn, original, **more),
             DeliveryFilter(sub=(UUID(original.filter["sub"][0]),)),
@@ -321,12 +333,12 @@ def _draft_rest_of_replay_on_nodes(
     return _combine_node_drafts(ctx, node_drafts, draft_on_node, original.nodes_left_out_of_draft)
 
 
-def _new_action_id(ctx: Context) -> UUID:
+def _new_action_id(ctx: OperationContext) -> UUID:
     return uuid7(int(read_database_time(ctx.conn).timestamp() * 1000), secrets.token_bytes(10))
 
 
 def _draft_on_this_node(
-    ctx: Context,
+    ctx: OperationContext,
     make: Callable[..., BulkActionT],
     id_: UUID,
     _: Connection[Any],
@@ -343,7 +355,7 @@ def _draft_on_this_node(
     return None
 
 
-def _node_names_to_search(ctx: Context, scope: DeliveryFilter) -> set[str]:
+def _node_names_to_search(ctx: OperationContext, scope: DeliveryFilter) -> set[str]:
     """Return the names of the nodes that may have deliveries in a scope."""
     tenants: Iterable[str | None]
     if scope.tenant:
@@ -356,7 +368,7 @@ def _node_names_to_search(ctx: Context, scope: DeliveryFilter) -> set[str]:
 
 
 def _combine_node_drafts(
-    ctx: Context,
+    ctx: OperationContext,
     node_drafts: Mapping[str, tuple[BulkActionT, Mapping[UUID, int]] | None],
     draft_on_node: Callable[..., Any],
     left_out: Iterable[str],
@@ -375,7 +387,7 @@ def _combine_node_drafts(
     }
     linked_portions: dict[str, BulkActionT] = {}
     for name, (portion, parts) in kept_drafts.items():
-        with _switch_to_node(ctx, name), ctx.transaction() as conn:
+        with _using_named_node(ctx, name), ctx.transaction() as conn:
             shared = node_fraction_by_subscription(
                 parts, (each for _, each in kept_drafts.values())
             )
@@ -383,19 +395,19 @@ def _combine_node_drafts(
             if len(linked_portions) == len(kept_drafts):
                 bulk.audit_action(
                     conn,
-                    merge_portions(linked_portions, nodes),
+                    merge_into_fleet_action(linked_portions, nodes),
                     "draft",
                     actor=ctx.caller.name,
                     affected=0,
                 )
-    return merge_portions(linked_portions, nodes)
+    return merge_into_fleet_action(linked_portions, nodes)
 
 
 # Starting and stopping
 
 
-def start_action(
-    ctx: Context,
+def start_drafted_action(
+    ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
     begin: Callable[..., BulkActionT],
@@ -409,16 +421,16 @@ def start_action(
     the audit entry.
     """
     act = partial(
-        ctx.audited_action, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout
+        ctx.audited_transaction, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout
     )
     if not ctx.nodes_to_query():
         with act() as (conn, actor):
             return begin(conn, actor=actor)
-    action = find_action(ctx, kind, id_)
+    action = get_merged_action(ctx, kind, id_)
     if action.unreachable_nodes:
         raise ctx.node_unreachable_error(*action.unreachable_nodes)
     first, *others = action.portions
-    with _switch_to_node(ctx, first), act() as (conn, actor):
+    with _using_named_node(ctx, first), act() as (conn, actor):
         _check_not_cancelled(action)
         started = begin(conn, actor=actor, whole=action)
     waiting = [name for name in others if name in _nodes_with_action_state(action, ["DRAFT"])]
@@ -435,7 +447,7 @@ def start_action(
 
 
 def change_action_state(
-    ctx: Context,
+    ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
     verb: bulk.PauseResumeOrCancel,
@@ -443,23 +455,23 @@ def change_action_state(
     asked: Mapping[str, object] | None = None,
 ) -> BulkActionT:
     """Pause, resume or cancel a bulk action. Resuming also starts its unstarted portions."""
-    act = partial(ctx.audited_action, f"{kind.thing}.{verb}", id_, request_params=asked)
+    act = partial(ctx.audited_transaction, f"{kind.thing}.{verb}", id_, request_params=asked)
     if not ctx.nodes_to_query():
         with act() as (conn, actor):
             return bulk.pause_resume_or_cancel(conn, kind, id_, verb, actor=actor)
-    action = find_action(ctx, kind, id_)
-    from_states, values = bulk.ACTION_TRANSITIONS[verb]
+    action = get_merged_action(ctx, kind, id_)
+    from_states, values = bulk.STATE_CHANGE_BY_COMMAND[verb]
     is_restart = verb == "resume" and action.started_at is not None
     changeable_states: Collection[str] = [*from_states, "DRAFT"] if is_restart else from_states
     names = _nodes_with_action_state(action, changeable_states)
     with (
-        _switch_to_node(ctx, next(name for name, portion in action.portions.items() if portion)),
+        _using_named_node(ctx, next(name for name, portion in action.portions.items() if portion)),
         act(),
     ):
         if verb == "resume":
             _check_not_cancelled(action)
         if not (names or action.unreachable_nodes or action.state == values["state"]):
-            raise bulk.wrong_state_error(action)
+            raise bulk.wrong_action_state_error(action)
 
     def change_portion_state(conn: Connection[Any]) -> bool:
         is_started = is_restart and bulk.start_portion(conn, action)
@@ -482,7 +494,7 @@ def _check_not_cancelled(action: BulkAction) -> None:
 
 
 def _change_portions_on_nodes(
-    ctx: Context,
+    ctx: OperationContext,
     action: BulkActionT,
     verb: str,
     names: Sequence[str],
@@ -495,7 +507,7 @@ def _change_portions_on_nodes(
     actor = ctx.caller.name
     for index, name in enumerate(names):
         try:
-            with _switch_to_node(ctx, name), ctx.transaction() as conn:
+            with _using_named_node(ctx, name), ctx.transaction() as conn:
                 is_changed = change(conn)
                 if is_changed and logged_as:
                     rest = names[index:]
@@ -510,7 +522,7 @@ def _change_portions_on_nodes(
         except DatabaseUnavailableError:
             unreachable.append(name)
     if not unreachable:
-        return find_action(ctx, type(action), action.id)
+        return get_merged_action(ctx, type(action), action.id)
     past_tense = _PAST_TENSE_BY_VERB[verb]
     message = f"Part of this {action.thing} could not be {past_tense}. Try again in a moment."
     if ctx.caller.tenant is None:
@@ -520,12 +532,12 @@ def _change_portions_on_nodes(
             f" which did not answer. To finish, {verb} it again when the node is back."
         )
     for name in [name for name in action.portions if name not in unreachable][:1]:
-        with suppress(DatabaseUnavailableError), _switch_to_node(ctx, name):
+        with suppress(DatabaseUnavailableError), _using_named_node(ctx, name):
             ctx.audit_refused_action(f"{action.thing}.{verb}", action.id, message)
     raise ActionPartlyChangedError(message)
 
 
-def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
+def run_discard_batch(ctx: OperationContext, discard: Discard) -> Discard:
     """Run one batch of a discard on each of its nodes, and return the updated discard."""
 
     def run_batch_on_node(_: Connection[Any]) -> None:
@@ -535,4 +547,4 @@ def run_discard_batch(ctx: Context, discard: Discard) -> Discard:
                 bulk.run_discard_batch(conn, portion)
 
     run_on_action_nodes(ctx, discard, run_batch_on_node)
-    return find_action(ctx, Discard, discard.id)
+    return get_merged_action(ctx, Discard, discard.id)

@@ -23,7 +23,7 @@ from fencepost.errors import (
     RateLimitedError,
     WrongNodeError,
 )
-from fencepost.events import TENANT_WILDCARD, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import (
@@ -33,7 +33,7 @@ from fencepost.store.fleet import (
     edits,
     write_replication_mark,
 )
-from fencepost.store.history.audit import log_action, read_replay_rate_limit_wait
+from fencepost.store.history.audit import read_replay_rate_limit_wait, write_audit_entry
 
 log = logging.getLogger(__name__)
 
@@ -69,12 +69,12 @@ class Caller:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
         if self.tenant is not None and requested_tenant not in (None, self.tenant):
             if requested_tenant != TENANT_WILDCARD:
-                check_tenant(requested_tenant)
+                check_tenant_id(requested_tenant)
             raise ForbiddenError(WRONG_TENANT_MESSAGE)
         return self.tenant or requested_tenant
 
 
-class Context(ABC):
+class OperationContext(ABC):
     """A caller's access to one database, or to the nodes of a fleet.
 
     One node is the current one, which ``conn`` and ``transaction`` use. A single database has no
@@ -171,7 +171,7 @@ class Context(ABC):
         """Make a node the current one from now on. Raises NodeUnreachableError."""
 
     @abstractmethod
-    def node_connector(self) -> edits.NodeConnector:
+    def make_node_connector(self) -> edits.NodeConnector:
         """Return a thread-safe function that provides a node's connection, bound to no tenant."""
 
     @abstractmethod
@@ -182,7 +182,7 @@ class Context(ABC):
     def warn_of_lagging_nodes(self, outcome: edits.EditPropagationResult) -> None:
         """Tell the caller which nodes have not yet received its configuration change."""
 
-    def switch_to_owner(self) -> None:
+    def switch_to_owner_node(self) -> None:
         """In a fleet, make the owner the current node. Raises NodeUnreachableError."""
         if self.fleet:
             self.switch_to_node(self.fleet.owner)
@@ -218,7 +218,7 @@ class Context(ABC):
     # Audited actions and configuration edits
 
     @contextmanager
-    def audited_action(
+    def audited_transaction(
         self,
         action: str,
         target: UUID | str | None = None,
@@ -237,7 +237,7 @@ class Context(ABC):
         caller = self.caller
         is_fleet_edit = is_configuration_change(action) and bool(self.fleet)
         if is_fleet_edit:
-            self.switch_to_owner()
+            self.switch_to_owner_node()
         try:
             with self.transaction(timeout=timeout) as conn:
                 self.claim_idempotency_key(conn)
@@ -271,7 +271,7 @@ class Context(ABC):
             name: value for name, value in (request_params or {}).items() if value is not None
         }
         with self.transaction() as conn:
-            log_action(
+            write_audit_entry(
                 conn,
                 actor=self.caller.name,
                 action=action,
@@ -290,7 +290,7 @@ class Context(ABC):
         other_node_names = [node.name for node in fleet.nodes[1:]]
         if not other_node_names:
             return edits.EditPropagationResult()
-        lend = self.node_connector()
+        lend = self.make_node_connector()
         try:
             with lend(fleet.owner) as owner:
                 mark = write_replication_mark(owner) or 0

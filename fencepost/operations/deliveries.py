@@ -18,11 +18,11 @@ from fencepost.deliveries.filters import (
     KeysetPosition,
     Page,
 )
-from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.merging import merge_node_pages
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import explain_refused_event
 from fencepost.store.fleet import Node
 from fencepost.store.history import deliveries
@@ -35,13 +35,13 @@ from fencepost.store.history.events import (
 from fencepost.text import check_single_line_text
 
 
-def switch_to_delivery_node(ctx: Context, id_: UUID) -> UUID:
+def switch_to_delivery_node(ctx: OperationContext, id_: UUID) -> UUID:
     """Switch to the node that has a delivery, and return ``id_``. Raises NodeUnreachableError."""
     ctx.switch_to_node(ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, id_)))
     return id_
 
 
-def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
+def switch_to_event_node(ctx: OperationContext, id_: UUID) -> UUID:
     """Switch to the node that has an event, and return ``id_``.
 
     Raises NodeUnreachableError or NotFoundError. If a source's row with this id was refused, the
@@ -57,10 +57,10 @@ def switch_to_event_node(ctx: Context, id_: UUID) -> UUID:
     return id_
 
 
-def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
+def replay_one_delivery(ctx: OperationContext, id_: UUID, *, reason: str | None = None) -> Delivery:
     """Send a waiting delivery now, or a finished one again with a new set of attempts."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.audited_action("delivery.replay", id_, request_params={"reason": reason}) as (
+    with ctx.audited_transaction("delivery.replay", id_, request_params={"reason": reason}) as (
         conn,
         actor,
     ):
@@ -69,23 +69,25 @@ def replay(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
 
 
-def discard(ctx: Context, id_: UUID, *, reason: str | None = None) -> Delivery:
+def discard_one_delivery(
+    ctx: OperationContext, id_: UUID, *, reason: str | None = None
+) -> Delivery:
     """Stop trying to send a delivery. Bulk replays skip it from then on."""
     switch_to_delivery_node(ctx, id_)
-    with ctx.audited_action("delivery.discard", id_, request_params={"reason": reason}) as (
+    with ctx.audited_transaction("delivery.discard", id_, request_params={"reason": reason}) as (
         conn,
         actor,
     ):
         return deliveries.discard_delivery(conn, id_, actor=actor, reason=reason)
 
 
-def nodes_for_list_filter(ctx: Context, scope: DeliveryFilter) -> Sequence[Node]:
+def nodes_for_list_filter(ctx: OperationContext, scope: DeliveryFilter) -> Sequence[Node]:
     """Return the nodes that may have deliveries that match a list filter."""
     sole_tenant = scope.tenant[0] if len(scope.tenant) == 1 else None
     return ctx.nodes_to_query(sole_tenant)
 
 
-def complete_list_filter(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
+def fill_derived_filter_fields(ctx: OperationContext, scope: DeliveryFilter) -> DeliveryFilter:
     """Fill in the list filter's fields that users cannot set, such as the search text's hashes."""
     as_sent = ctx.settings.conventions.has_custom_header_prefix and any(
         glob.startswith("webhook") for glob in scope.type
@@ -99,8 +101,8 @@ def complete_list_filter(ctx: Context, scope: DeliveryFilter) -> DeliveryFilter:
     return replace(scope, ref_hash=tuple(sorted(set().union(*hashes))))
 
 
-def list_page(
-    ctx: Context,
+def list_delivery_page(
+    ctx: OperationContext,
     scope: DeliveryFilter,
     *,
     limit: int,
@@ -123,7 +125,7 @@ def list_page(
         ),
         nodes_for_list_filter(ctx, scope),
     )
-    return merge_pages(
+    return merge_node_pages(
         pages,
         scope.sort_key_of,
         limit=limit,
@@ -133,7 +135,7 @@ def list_page(
 
 
 def reload_and_match_filter(
-    ctx: Context, scope: DeliveryFilter, ids: Sequence[UUID]
+    ctx: OperationContext, scope: DeliveryFilter, ids: Sequence[UUID]
 ) -> list[tuple[Delivery, bool]]:
     """Reload deliveries in the order of ``ids``, each with whether it still matches ``scope``."""
     rows_by_node = ctx.run_on_each_node(
@@ -145,10 +147,12 @@ def reload_and_match_filter(
     return [latest[id_] for id_ in ids if id_ in latest]
 
 
-def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.SearchResults:
+def search_all_nodes(
+    ctx: OperationContext, text: str, *, tenant: str | None = None
+) -> deliveries.SearchResults:
     """Search all nodes by reference, id, idempotency key, tenant or name, also by prefix."""
     text = check_single_line_text(text, field="q", max_length=MAX_SEARCH_TEXT_LENGTH)
-    tenant = None if tenant is None else check_tenant(tenant)
+    tenant = None if tenant is None else check_tenant_id(tenant)
     results = ctx.run_on_each_node(
         lambda conn: deliveries.search_exact_or_prefix(
             conn, text, keyring=ctx.keyring, tenant=tenant
@@ -159,7 +163,7 @@ def search(ctx: Context, text: str, *, tenant: str | None = None) -> deliveries.
 
 
 def read_event_references(
-    ctx: Context, scope: DeliveryFilter, rows: Sequence[Delivery]
+    ctx: OperationContext, scope: DeliveryFilter, rows: Sequence[Delivery]
 ) -> list[tuple[str, ...]]:
     """Return the event references of each delivery. They are empty if no keyring is configured."""
     ids = {row.event_id for row in rows}

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fencepost.deliveries.filters import KeysetPosition, Page
-from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.merging import merge_node_pages
 from fencepost.errors import ForbiddenError
-from fencepost.operations.context import Context
-from fencepost.store.history.event_log import EventFilter, LoggedEvent, list_events
+from fencepost.operations.context import OperationContext
+from fencepost.store.history.event_log import EventListFilter, LoggedEvent, list_events
 
 
-def list_page(
-    ctx: Context,
-    scope: EventFilter,
+def list_event_page(
+    ctx: OperationContext,
+    scope: EventListFilter,
     *,
     limit: int,
     after: KeysetPosition | None = None,
@@ -28,6 +28,6 @@ def list_page(
         lambda conn: list_events(conn, keyring, scope, limit=limit, after=after, before=before),
         ctx.nodes_to_query(scope.tenant),
     )
-    return merge_pages(
+    return merge_node_pages(
         pages, lambda row: row.keyset_position, limit=limit, is_backwards=bool(before)
     )

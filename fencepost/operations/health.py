@@ -12,40 +12,46 @@ from uuid import UUID
 from psycopg import OperationalError
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.health.diagnosis import Diagnosis, UnhealthySubscriptions, diagnose_tenants
-from fencepost.health.incidents import Health
+from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions, diagnose_tenants
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import Subscription, Tenant
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.statistics import QueryBatch
 from fencepost.operations.tenants import find_unreachable_tenants
 from fencepost.store.health import diagnoses
 
 
 def read_subscription_health(
-    ctx: Context, ids: Collection[UUID], tenant: str | None = None, *, may_wait: bool = True
-) -> Mapping[UUID, Diagnosis]:
+    ctx: OperationContext,
+    ids: Collection[UUID],
+    tenant: str | None = None,
+    *,
+    may_wait: bool = True,
+) -> Mapping[UUID, HealthDiagnosis]:
     """Return the health of subscriptions. With ``tenant``, query only that tenant's nodes."""
     if not ids:
         return {}
     diagnosis_by_id = dict(
-        QueryBatch(ctx, tenant).add(diagnoses.read_diagnoses, ids, may_wait=may_wait)()
+        QueryBatch(ctx, tenant).add_query(
+            diagnoses.diagnose_subscriptions, ids, may_wait=may_wait
+        )()
     )
     missing = [id_ for id_ in ids if id_ not in diagnosis_by_id]
     if missing and ctx.fleet:  # new subscriptions may not have replicated to their node yet
-        diagnosis_by_id |= diagnoses.read_diagnoses(ctx.conn, missing)
-    unreachable_tenants = _find_unreachable_tenants(
+        diagnosis_by_id |= diagnoses.diagnose_subscriptions(ctx.conn, missing)
+    unreachable_tenants = _tenants_presumed_unreachable(
         ctx, {diagnosis.tenant for diagnosis in diagnosis_by_id.values()}
     )
     return {
         id_: diagnosis
         for id_, diagnosis in diagnosis_by_id.items()
-        if diagnosis.tenant not in unreachable_tenants or diagnosis.health is Health.PAUSED
+        if diagnosis.tenant not in unreachable_tenants or diagnosis.health is HealthStatus.PAUSED
     }
 
 
 def read_health_ignoring_db_errors(
-    ctx: Context, subs: Collection[Subscription]
-) -> Mapping[UUID, Diagnosis]:
+    ctx: OperationContext, subs: Collection[Subscription]
+) -> Mapping[UUID, HealthDiagnosis]:
     """Return the health of the subscriptions on a list page, or nothing on a database error."""
     with suppress(DatabaseUnavailableError, OperationalError):
         return read_subscription_health(
@@ -54,14 +60,16 @@ def read_health_ignoring_db_errors(
     return {}
 
 
-def read_tenant_health(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str, Diagnosis]:
+def read_tenant_health(
+    ctx: OperationContext, tenants: Collection[Tenant]
+) -> Mapping[str, HealthDiagnosis]:
     """Return each tenant's health, leaving out the tenants whose health cannot be read."""
     ids = [each.id for each in tenants]
     with suppress(DatabaseUnavailableError, OperationalError):
-        diagnosis_by_id = QueryBatch(ctx, _tenant_if_only_one(ids)).add(
+        diagnosis_by_id = QueryBatch(ctx, _tenant_if_only_one(ids)).add_query(
             diagnoses.read_diagnoses_of_tenants, ids
         )()
-        unreachable_tenants = _find_unreachable_tenants(ctx, ids)
+        unreachable_tenants = _tenants_presumed_unreachable(ctx, ids)
         readable_tenants = [
             each for each in tenants if each.id not in unreachable_tenants or each.paused_reason
         ]
@@ -70,16 +78,17 @@ def read_tenant_health(ctx: Context, tenants: Collection[Tenant]) -> Mapping[str
 
 
 def find_unhealthy_subscriptions(
-    ctx: Context, tenant: str | None = None, sub: UUID | None = None
+    ctx: OperationContext, tenant: str | None = None, sub: UUID | None = None
 ) -> UnhealthySubscriptions:
     """Find the unhealthy subscriptions on all nodes: all, a tenant's, or just ``sub``."""
-    return drop_inactive_subscriptions(
-        ctx, QueryBatch(ctx).add(diagnoses.survey_subscription_health, tenant=tenant, sub=sub)()
+    return omit_paused_and_removed(
+        ctx,
+        QueryBatch(ctx).add_query(diagnoses.survey_subscription_health, tenant=tenant, sub=sub)(),
     )
 
 
-def drop_inactive_subscriptions(
-    ctx: Context, survey: UnhealthySubscriptions
+def omit_paused_and_removed(
+    ctx: OperationContext, survey: UnhealthySubscriptions
 ) -> UnhealthySubscriptions:
     """Drop paused and removed subscriptions from a survey, as a lagging node may report them."""
     return diagnoses.refresh_survey_from_owner(ctx.conn, survey) if ctx.fleet else survey
@@ -89,8 +98,8 @@ def _tenant_if_only_one(tenants: Collection[str | None]) -> str | None:
     return next(iter(tenants)) if len(tenants) == 1 else None
 
 
-def _find_unreachable_tenants(
-    ctx: Context, tenants: Collection[str | None]
+def _tenants_presumed_unreachable(
+    ctx: OperationContext, tenants: Collection[str | None]
 ) -> Collection[str | None]:
     # A tenant-bound caller cannot look up its node, so if any node is unreachable, assume its own.
     if ctx.unreachable_node_names and not ctx.may_see_node_names:

@@ -11,14 +11,14 @@ from uuid import UUID
 
 from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetPosition, Page
-from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.merging import merge_node_pages
 from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.incidents import Incident
 from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
 from fencepost.models import AuditEntry, Replay
 from fencepost.operations import bulk
 from fencepost.operations.audit import list_audit_entries
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.store.configuration.subscriptions import get_subscription, resume_subscription
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health import incidents, mail
@@ -37,8 +37,8 @@ class MissingEventsReplayResult(NamedTuple):
     was_resumed: bool
 
 
-def list_page(
-    ctx: Context,
+def list_incident_page(
+    ctx: OperationContext,
     scope: IncidentFilter,
     *,
     limit: int,
@@ -51,12 +51,12 @@ def list_page(
         lambda conn: incidents.list_incidents(conn, scope, limit=limit, after=after, before=before),
         ctx.nodes_to_query(scope.tenant),
     )
-    return merge_pages(
+    return merge_node_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
     )
 
 
-def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
+def read_incident_report(ctx: OperationContext, id_: UUID) -> IncidentReport:
     """Switch to an incident's node, and read the incident's report. Raises NotFoundError."""
     ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
@@ -67,7 +67,7 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
         incident=incident,
         subscription=get_subscription(conn, incident.subscription_id, with_removed=True),
         account=incidents.count_affected_deliveries(conn, id_),
-        steps=incidents.read_incident_steps(conn, id_),
+        steps=incidents.read_incident_history(conn, id_),
         first_failure=incidents.read_failed_attempt(
             conn, incident.first_failure_id, incident.first_failure_seq
         ),
@@ -81,7 +81,7 @@ def read_incident_report(ctx: Context, id_: UUID) -> IncidentReport:
     )
 
 
-def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry]:
+def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[AuditEntry]:
     """Return the subscription's latest audit entries from before and during the incident."""
     base_filter = AuditLogFilter(target=str(incident.subscription_id), outcome="done")
     before = replace(
@@ -95,7 +95,7 @@ def _read_audit_entries(ctx: Context, incident: Incident) -> Sequence[AuditEntry
     return [each.row for each in entries]
 
 
-def send_missing_events(ctx: Context, id_: UUID) -> MissingEventsReplayResult:
+def send_missing_events(ctx: OperationContext, id_: UUID) -> MissingEventsReplayResult:
     """Resume the subscription, and replay the incident's dead letters and waiting retries.
 
     Calling it again while that replay runs changes nothing.
@@ -104,19 +104,19 @@ def send_missing_events(ctx: Context, id_: UUID) -> MissingEventsReplayResult:
         ConflictError: the subscription was removed, or none of the missing events can be sent.
     """
     report = read_incident_report(ctx, id_)
-    needed_scopes = ["replays", "subscriptions"] if report.is_paused else ["replays"]
-    _check_token_scopes(ctx, needed_scopes)
+    needed_scopes = ["replays", "subscriptions"] if report.is_subscription_paused else ["replays"]
+    _require_token_scopes(ctx, needed_scopes)
     sub = report.subscription
     if sub.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
-    if report.is_paused:
-        with ctx.audited_action("subscription.resume", sub.id) as (conn, actor):
+    if report.is_subscription_paused:
+        with ctx.audited_transaction("subscription.resume", sub.id) as (conn, actor):
             resume_subscription(conn, sub.id, actor=actor)
-    replay = _replay_missing_events(ctx, report) if report.account.waiting_or_dead else None
-    return MissingEventsReplayResult(replay, was_resumed=report.is_paused)
+    replay = _start_or_reuse_replay(ctx, report) if report.account.waiting_or_dead else None
+    return MissingEventsReplayResult(replay, was_resumed=report.is_subscription_paused)
 
 
-def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
+def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:
     scopes = ctx.caller.scopes
     if scopes is None:
         return
@@ -124,12 +124,12 @@ def _check_token_scopes(ctx: Context, needed: Sequence[str]) -> None:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _replay_missing_events(ctx: Context, report: IncidentReport) -> Replay | None:
+def _start_or_reuse_replay(ctx: OperationContext, report: IncidentReport) -> Replay | None:
     incident = report.incident
     reason = f"missing from incident {incident.id}"
     for earlier in report.replays:
         if earlier.reason == reason and earlier.state == "RUNNING":
-            return bulk.find_action(ctx, Replay, earlier.id)
+            return bulk.get_merged_action(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
             bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
     # Select the deliveries by time range, because 0.4.0 workers lack the list filter `incident`.
@@ -138,7 +138,7 @@ def _replay_missing_events(ctx: Context, report: IncidentReport) -> Replay | Non
     draft = bulk.draft_replay(ctx, scope, failed_since=incident.began_at, reason=reason)
     if draft.eligible:
         begin = partial(start_replay, replay_id=draft.id)
-        return bulk.start_action(ctx, Replay, draft.id, begin, asked={"reason": reason})
+        return bulk.start_drafted_action(ctx, Replay, draft.id, begin, asked={"reason": reason})
     unsendable = {
         why: count for why, count in draft.not_eligible.items() if why in _UNREPLAYABLE_REASONS
     }

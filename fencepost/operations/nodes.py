@@ -8,7 +8,7 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.errors import NodeUnreachableError
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.store.fleet import Node
 from fencepost.store.fleet.nodes import (
     NodeHealth,
@@ -45,7 +45,7 @@ ADVICE_BY_PROBLEM: Final = {
 }
 
 
-def read_health(ctx: Context) -> list[NodeHealth]:
+def read_health_of_nodes(ctx: OperationContext) -> list[NodeHealth]:
     """Return each node's state, with the owner first. A single database has no nodes."""
     fleet = ctx.fleet
     statuses: dict[Node | None, SelfReportedNodeStatus] = {}

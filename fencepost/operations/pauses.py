@@ -15,7 +15,7 @@ from fencepost.deliveries.states import WAITING
 from fencepost.errors import ConflictError
 from fencepost.models import Discard, Subscription, Tenant
 from fencepost.operations import bulk
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.each_node import earliest_time
@@ -63,7 +63,7 @@ def tenant_backlog_filter(tenant: str) -> DeliveryFilter:
     return DeliveryFilter(tenant=(tenant,), state=tuple(sorted(WAITING)))
 
 
-def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeliveries:
+def count_waiting_deliveries(ctx: OperationContext, scope: DeliveryFilter) -> WaitingDeliveries:
     """Count the waiting deliveries on all reachable nodes."""
     count = partial(
         deliveries.count_and_oldest_created_at, scope=scope, maximum=MAX_BACKLOG_COUNTED + 1
@@ -76,37 +76,47 @@ def count_waiting_deliveries(ctx: Context, scope: DeliveryFilter) -> WaitingDeli
 
 
 def resume_subscription(
-    ctx: Context, id_: UUID, *, discard: bool = False, patience: float = DISCARD_TIMEOUT_SECONDS
+    ctx: OperationContext,
+    id_: UUID,
+    *,
+    discard: bool = False,
+    patience: float = DISCARD_TIMEOUT_SECONDS,
 ) -> Subscription:
     """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first."""
     if discard:
-        ctx.switch_to_owner()
+        ctx.switch_to_owner_node()
         if subscriptions.get_subscription(ctx.conn, id_).state == "paused":
             _discard_backlog(ctx, subscription_backlog_filter(id_), patience)
-    with ctx.audited_action("subscription.resume", id_) as (conn, actor):
+    with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
         return subscriptions.resume_subscription(conn, id_, actor=actor)
 
 
 def resume_tenant(
-    ctx: Context, tenant: str, *, discard: bool = False, patience: float = DISCARD_TIMEOUT_SECONDS
+    ctx: OperationContext,
+    tenant: str,
+    *,
+    discard: bool = False,
+    patience: float = DISCARD_TIMEOUT_SECONDS,
 ) -> Tenant:
     """Resume a tenant. With ``discard``, discard its waiting deliveries first."""
     if discard:
-        ctx.switch_to_owner()
+        ctx.switch_to_owner_node()
         if tenants.get_tenant(ctx.conn, tenant).state == "paused":
             _discard_backlog(ctx, tenant_backlog_filter(tenant), patience)
-    with ctx.audited_action("tenant.resume", tenant) as (conn, actor):
+    with ctx.audited_transaction("tenant.resume", tenant) as (conn, actor):
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
 
-def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: float) -> None:
+def _discard_backlog(ctx: OperationContext, scope: DeliveryFilter, max_wait_seconds: float) -> None:
     """Discard the deliveries that are waiting now. Raise ConflictError if that takes too long."""
     deadline = time.monotonic() + max_wait_seconds
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:
         return
     begin = partial(bulk_store.start_action, kind=Discard, id_=action.id, confirm=action.eligible)
-    action = bulk.start_action(ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON})
+    action = bulk.start_drafted_action(
+        ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON}
+    )
     while action.state == "RUNNING" and time.monotonic() < deadline:
         action = _run_or_await_discard_batch(ctx, action)
     if action.state != "DONE":
@@ -116,10 +126,10 @@ def _discard_backlog(ctx: Context, scope: DeliveryFilter, max_wait_seconds: floa
         )
 
 
-def _run_or_await_discard_batch(ctx: Context, action: Discard) -> Discard:
+def _run_or_await_discard_batch(ctx: OperationContext, action: Discard) -> Discard:
     if ctx.caller.tenant is None:
         return bulk.run_discard_batch(ctx, action)
     # Wait for a worker to run the discard's batches: a tenant's database role cannot, because it
     # lacks the right to set locked deliveries aside.
     threading.Event().wait(_DISCARD_POLL_INTERVAL_SECONDS)
-    return bulk.find_action(ctx, Discard, action.id)
+    return bulk.get_merged_action(ctx, Discard, action.id)

@@ -12,20 +12,20 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import TransformedBody
-from fencepost.operations.context import Context
-from fencepost.store.history.audit import log_action
+from fencepost.operations.context import OperationContext
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.deliveries import get_delivery
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.history.timelines import RevealedPayload, reveal_payload
 from fencepost.store.sending import bodies
 
 
-def reveal_delivery_payload(ctx: Context, delivery_id: UUID) -> RevealedPayload:
+def reveal_delivery_payload(ctx: OperationContext, delivery_id: UUID) -> RevealedPayload:
     """Decrypt a delivery's payload. The access is audited even if decryption fails.
 
     Raises NotFoundError if the delivery or payload is gone, ConflictError if decryption fails.
     """
-    with ctx.audited_action("payload.reveal", delivery_id) as (conn, actor):
+    with ctx.audited_transaction("payload.reveal", delivery_id) as (conn, actor):
         try:
             return reveal_payload(conn, ctx.keyring, delivery_id, actor=actor)
         except (KeyUnavailableError, UndecryptableError) as error:
@@ -34,11 +34,11 @@ def reveal_delivery_payload(ctx: Context, delivery_id: UUID) -> RevealedPayload:
             ) from error
 
 
-def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
+def reveal_event_payload(ctx: OperationContext, event_id: UUID) -> bytes:
     """Decrypt an event's payload, and audit the access. A token needs the scope ``deliveries``."""
     if ctx.caller.scopes is not None and "deliveries" not in ctx.caller.scopes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
-    with ctx.audited_action("payload.reveal", event_id) as (conn, actor):
+    with ctx.audited_transaction("payload.reveal", event_id) as (conn, actor):
         try:
             payload = read_decrypted_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:
@@ -46,13 +46,15 @@ def reveal_event_payload(ctx: Context, event_id: UUID) -> bytes:
                 f"The payload cannot be decrypted: {explain_decryption_failure(ctx, error)}."
             ) from error
         params = {"event_id": str(event_id), "bytes": len(payload)}
-        log_action(conn, actor=actor, action="payload.reveal", target=str(event_id), params=params)
+        write_audit_entry(
+            conn, actor=actor, action="payload.reveal", target=str(event_id), params=params
+        )
     return payload
 
 
-def reveal_transformed_body(ctx: Context, delivery_id: UUID) -> TransformedBody:
+def reveal_transformed_body(ctx: OperationContext, delivery_id: UUID) -> TransformedBody:
     """Decrypt a delivery's transformed body. Audits and raises like ``reveal_delivery_payload``."""
-    with ctx.audited_action("body.reveal", delivery_id) as (conn, actor):
+    with ctx.audited_transaction("body.reveal", delivery_id) as (conn, actor):
         delivery = get_delivery(conn, delivery_id)
         try:
             body = bodies.read_transformed_body(conn, ctx.keyring, delivery_id)
@@ -63,10 +65,12 @@ def reveal_transformed_body(ctx: Context, delivery_id: UUID) -> TransformedBody:
         if body is None:
             raise NotFoundError(f"Delivery {delivery_id} has no transformed body.")
         params = {"event_id": str(delivery.event_id), "bytes": len(body.data)}
-        log_action(conn, actor=actor, action="body.reveal", target=str(delivery_id), params=params)
+        write_audit_entry(
+            conn, actor=actor, action="body.reveal", target=str(delivery_id), params=params
+        )
     return body
 
 
-def explain_decryption_failure(ctx: Context, error: Exception) -> str:
+def explain_decryption_failure(ctx: OperationContext, error: Exception) -> str:
     """Return why decryption failed. Tenants get a generic reason, which names no key."""
     return str(error) if ctx.caller.tenant is None else "there is a problem on our side"

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from fencepost.errors import DatabaseUnavailableError, NotFoundError, WrongNodeError
 from fencepost.events import JSON_CONTENT_TYPE
-from fencepost.operations.context import Context
-from fencepost.publish import new_event, publish_event_batch
+from fencepost.operations.context import OperationContext
+from fencepost.publish import make_event, publish_event_batch
 from fencepost.store.fleet import (
     STALE_COPY_MESSAGE,
     Node,
@@ -38,7 +38,7 @@ class NodeConfigStaleError(DatabaseUnavailableError):
 
 
 def publish_on_tenant_nodes(
-    ctx: Context, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
+    ctx: OperationContext, tenants: Collection[str | None], publish: Callable[[NodeByTenant], T]
 ) -> T:
     """Call ``publish`` with the tenants' nodes, and again while it raises WrongNodeError."""
     deadline = time.monotonic() + TENANT_MOVE_TIMEOUT_SECONDS
@@ -69,10 +69,10 @@ def publish_on_tenant_nodes(
 
 
 def publish_user_entered_event(
-    ctx: Context, event_type: str, payload: bytes, tenant: str | None
+    ctx: OperationContext, event_type: str, payload: bytes, tenant: str | None
 ) -> UUID:
     """Publish a JSON event that a user has entered, and record the action in the audit log."""
-    event = new_event(
+    event = make_event(
         event_type,
         payload,
         JSON_CONTENT_TYPE,
@@ -82,10 +82,10 @@ def publish_user_entered_event(
         None,
     )
 
-    def publish(homes: NodeByTenant) -> UUID:
+    def publish_on_tenant_node(homes: NodeByTenant) -> UUID:
         with (
             ctx.using_node(homes[event.tenant]),
-            ctx.audited_action("event.publish") as (conn, actor),
+            ctx.audited_transaction("event.publish") as (conn, actor),
         ):
             (published,) = publish_event_batch(conn, [event], producer=ctx.producer())
             log_single_object_action(
@@ -93,10 +93,12 @@ def publish_user_entered_event(
             )
         return published.id
 
-    return publish_on_tenant_nodes(ctx, [event.tenant], publish)
+    return publish_on_tenant_nodes(ctx, [event.tenant], publish_on_tenant_node)
 
 
-def _translate_wrong_node_error(ctx: Context, refusal: WrongNodeError) -> DatabaseUnavailableError:
+def _translate_wrong_node_error(
+    ctx: OperationContext, refusal: WrongNodeError
+) -> DatabaseUnavailableError:
     message = "Events cannot be accepted right now. Try again shortly."
     if is_stale_copy_error(refusal):
         if ctx.may_see_node_names:
@@ -107,19 +109,19 @@ def _translate_wrong_node_error(ctx: Context, refusal: WrongNodeError) -> Databa
     return TenantMovingError(message)
 
 
-def _check_nodes_up_to_date(ctx: Context, homes: NodeByTenant) -> None:
+def _check_nodes_up_to_date(ctx: OperationContext, homes: NodeByTenant) -> None:
     """Raise NodeConfigStaleError if a tenant's node is still waiting for a subscription change."""
     ctx.release_connections()
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
-            with ctx.using_node(node), ctx.node_connector()(node) as conn:
+            with ctx.using_node(node), ctx.make_node_connector()(node) as conn:
                 if edits.are_events_held_for_edit(conn, tenant):
                     raise NodeConfigStaleError(
                         "A recent change is still on its way. Try again shortly."
                     )
 
 
-def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> NodeByTenant:
+def _find_tenant_nodes(ctx: OperationContext, tenants: Collection[str | None]) -> NodeByTenant:
     if not ctx.fleet:
         return dict.fromkeys(tenants)
     if ctx.caller.tenant is not None:  # a tenant-bound connection cannot read tenants' nodes
@@ -138,6 +140,6 @@ def _find_tenant_nodes(ctx: Context, tenants: Collection[str | None]) -> NodeByT
     return homes
 
 
-def _find_node_by_name(ctx: Context, name: str) -> Node | None:
+def _find_node_by_name(ctx: OperationContext, name: str) -> Node | None:
     fleet = ctx.fleet if any(node.name == name for node in ctx.fleet) else ctx.refresh_fleet()
     return next((node for node in fleet if node.name == name), None)

@@ -11,9 +11,9 @@ from uuid import UUID
 
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import InvalidInputError, NodeUnreachableError
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.relay.rows import RefusedRowSummary, Row
-from fencepost.relay.sources import Source, SourceSettings, check_name, check_row_retention
+from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
 from fencepost.store.relay import outbox, refusals, sources
 from fencepost.store.relay.refusals import RefusedRowSelection
@@ -22,7 +22,7 @@ from fencepost.store.relay.refusals import RefusedRowSelection
 def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
     """Validate a source's settings, using defaults for None. Raises InvalidInputError."""
     return SourceSettings(
-        name=check_name(fields.get("name")),
+        name=check_source_name(fields.get("name")),
         url=_parse_source_field("url", values.parse_database_url, fields.get("url") or ""),
         schema=_parse_source_field(
             "schema", values.parse_schema_name, fields.get("schema") or "public"
@@ -43,31 +43,33 @@ def check_source_connection(spec: SourceSettings) -> None:
     outbox.check_source_usable(spec.url, spec.schema, clock=time.monotonic)
 
 
-def list_all(ctx: Context) -> Sequence[Source]:
+def list_all_sources(ctx: OperationContext) -> Sequence[Source]:
     """Return all sources, sorted by name."""
-    ctx.switch_to_owner()
+    ctx.switch_to_owner_node()
     return sources.list_sources(ctx.conn)
 
 
-def get(ctx: Context, name: str) -> Source:
+def get_source_by_name(ctx: OperationContext, name: str) -> Source:
     """Return a source, or raise NotFoundError."""
-    ctx.switch_to_owner()
+    ctx.switch_to_owner_node()
     return sources.get_source(ctx.conn, name)
 
 
-def add(ctx: Context, spec: SourceSettings) -> Source:
+def register_source(ctx: OperationContext, spec: SourceSettings) -> Source:
     """Add a source, which a worker then relays."""
-    ctx.switch_to_owner()
-    with ctx.audited_action("source.add", spec.name) as (conn, actor):
+    ctx.switch_to_owner_node()
+    with ctx.audited_transaction("source.add", spec.name) as (conn, actor):
         return sources.add_source(conn, ctx.endpoint_keyring, spec, actor=actor)
 
 
-def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> SourceSettings:
+def settings_with_changes(
+    ctx: OperationContext, name: str, changes: Mapping[str, Any]
+) -> SourceSettings:
     """Return a source's settings with ``changes`` applied.
 
     The stored URL is decrypted only if it stays, so a URL whose key is lost can be replaced.
     """
-    source = get(ctx, name)
+    source = get_source_by_name(ctx, name)
     stored = SourceSettings(
         name=name, url="", schema=source.schema, keep_seconds=source.keep_seconds
     )
@@ -77,30 +79,30 @@ def spec_with_changes(ctx: Context, name: str, changes: Mapping[str, Any]) -> So
     return parse_source_spec({field: getattr(spec, field) for field in spec.__slots__})
 
 
-def update(ctx: Context, spec: SourceSettings) -> Source:
+def replace_source_settings(ctx: OperationContext, spec: SourceSettings) -> Source:
     """Replace the settings of the source of this name."""
-    source = get(ctx, spec.name)
-    with ctx.audited_action("source.update", spec.name) as (conn, actor):
+    source = get_source_by_name(ctx, spec.name)
+    with ctx.audited_transaction("source.update", spec.name) as (conn, actor):
         return sources.update_source(conn, ctx.endpoint_keyring, source, spec, actor=actor)
 
 
-def set_paused(ctx: Context, name: str, *, is_paused: bool) -> Source:
+def pause_or_resume_source(ctx: OperationContext, name: str, *, is_paused: bool) -> Source:
     """Pause or resume a source. While it is paused, its rows wait and nobody connects to it."""
-    ctx.switch_to_owner()
+    ctx.switch_to_owner_node()
     action = "source.pause" if is_paused else "source.resume"
-    with ctx.audited_action(action, name) as (conn, actor):
+    with ctx.audited_transaction(action, name) as (conn, actor):
         return sources.set_source_paused(conn, name, is_paused=is_paused, actor=actor)
 
 
-def remove(ctx: Context, name: str) -> Source:
+def unregister_source(ctx: OperationContext, name: str) -> Source:
     """Remove a source. Its table and the rows in it stay."""
-    ctx.switch_to_owner()
-    with ctx.audited_action("source.remove", name) as (conn, actor):
+    ctx.switch_to_owner_node()
+    with ctx.audited_transaction("source.remove", name) as (conn, actor):
         return sources.remove_source(conn, name, actor=actor)
 
 
 def list_refused_rows(
-    ctx: Context,
+    ctx: OperationContext,
     name: str,
     *,
     limit: int,
@@ -109,18 +111,18 @@ def list_refused_rows(
     before: KeysetPosition | None = None,
 ) -> Page[RefusedRowSummary]:
     """Return a page of a source's refused rows, newest first."""
-    source = get(ctx, name)
+    source = get_source_by_name(ctx, name)
     return refusals.list_refusals(
         ctx.conn, source, limit=limit, code=code, after=after, before=before
     )
 
 
-def explain_refused_event(ctx: Context, text: str) -> str | None:
+def explain_refused_event(ctx: OperationContext, text: str) -> str | None:
     """Return why the source's row with this event id was refused. Tenants always get None."""
     if ctx.caller.tenant is None:
         with suppress(ValueError, NodeUnreachableError):
             id_ = UUID(text)
-            ctx.switch_to_owner()
+            ctx.switch_to_owner_node()
             return refusals.explain_refused_event(ctx.conn, id_)
     return None
 
@@ -135,17 +137,24 @@ def parse_refused_row_selection(
 
 
 def retry_or_discard_rows(
-    ctx: Context, name: str, verb: Literal["retry", "discard"], selection: RefusedRowSelection
+    ctx: OperationContext,
+    name: str,
+    verb: Literal["retry", "discard"],
+    selection: RefusedRowSelection,
 ) -> int:
     """Retry or discard refused rows, and return their number."""
-    source = get(ctx, name)
-    act = refusals.retry_rows if verb == "retry" else refusals.discard_rows
-    with ctx.audited_action(f"source.{verb}", name) as (conn, actor):
+    source = get_source_by_name(ctx, name)
+    act = (
+        refusals.mark_refused_rows_for_retry
+        if verb == "retry"
+        else refusals.discard_refused_source_rows
+    )
+    with ctx.audited_transaction(f"source.{verb}", name) as (conn, actor):
         return act(conn, source, selection, actor=actor)
 
 
-def reveal_refused_row(ctx: Context, name: str, id_: UUID) -> Row:
+def reveal_refused_row(ctx: OperationContext, name: str, id_: UUID) -> Row:
     """Return a refused row as it was written, and log the access."""
-    source = get(ctx, name)
-    with ctx.audited_action("source.reveal", name) as (conn, actor):
+    source = get_source_by_name(ctx, name)
+    with ctx.audited_transaction("source.reveal", name) as (conn, actor):
         return refusals.reveal_refused_row(conn, ctx.keyring, source, id_, actor=actor)

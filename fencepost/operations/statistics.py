@@ -17,8 +17,8 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 from psycopg import Connection
 
 from fencepost.health.alerts import Alert
-from fencepost.models import EndpointThrottling, MissingKeyBacklog, TenantHealthStats
-from fencepost.operations.context import Context
+from fencepost.models import EndpointThrottling, MissingEncryptionKeyBacklog, TenantHealthStats
+from fencepost.operations.context import OperationContext
 from fencepost.stats.figures import DeliveryMetrics, TimeSeries
 from fencepost.stats.trends import BacklogTrend
 from fencepost.store.configuration import event_types, tenants
@@ -26,13 +26,13 @@ from fencepost.store.each_node import (
     EachNodeReader,
     earliest_time,
     latest_time,
-    merge_by_key,
+    merge_node_mappings,
     sum_capped_counts,
 )
 from fencepost.store.health import alerts, diagnoses
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
-from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog, figures, trends
 
 P = ParamSpec("P")
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 def make_node_query_runner(
-    ctx: Context, tenant: str | None = None, *, timeout: str | None = None
+    ctx: OperationContext, tenant: str | None = None, *, timeout: str | None = None
 ) -> EachNodeReader:
     """Return a function that runs a query on a tenant's nodes, or on all nodes.
 
@@ -62,12 +62,12 @@ def make_node_query_runner(
 class QueryBatch:
     """A batch of queries that run together on each node when the first result is needed."""
 
-    def __init__(self, ctx: Context, tenant: str | None = None) -> None:
+    def __init__(self, ctx: OperationContext, tenant: str | None = None) -> None:
         self._run_on_each_node = make_node_query_runner(ctx, tenant)
         self._queries: list[Callable[[Connection[Any]], object]] = []
         self._results: list[Sequence[object]] = []  # for each query, the result from each node
 
-    def add(
+    def add_query(
         self, query: Callable[Concatenate[Connection[Any], P], T], *args: P.args, **kwargs: P.kwargs
     ) -> Callable[[], T]:
         """Add a store query to the batch. Return a function that gets its merged result."""
@@ -88,14 +88,14 @@ class QueryBatch:
         return fetch_merged_result
 
 
-def run_merged_query(
-    ctx: Context,
+def query_nodes_and_merge(
+    ctx: OperationContext,
     query: Callable[Concatenate[Connection[Any], P], T],
     *args: P.args,
     **kwargs: P.kwargs,
 ) -> T:
     """Run a store query on every node, and return the merged result."""
-    return QueryBatch(ctx).add(query, *args, **kwargs)()
+    return QueryBatch(ctx).add_query(query, *args, **kwargs)()
 
 
 # Merge functions for result types without a merge method. Each gets two or more nodes' results.
@@ -119,17 +119,18 @@ def _merge_endpoint_slowdowns(slowdowns: Sequence[EndpointThrottling]) -> Endpoi
 
 
 def _merge_counts_by_reason(
-    key: Callable[[Any], Any], parts: Sequence[Sequence[MissingKeyBacklog | RefusedRowGroup]]
-) -> Sequence[MissingKeyBacklog | RefusedRowGroup]:
+    key: Callable[[Any], Any],
+    parts: Sequence[Sequence[MissingEncryptionKeyBacklog | RefusedRowGroup]],
+) -> Sequence[MissingEncryptionKeyBacklog | RefusedRowGroup]:
     """Add up the rows that have the same reason, most frequent first."""
 
-    def sum_rows(
-        node_rows: Sequence[MissingKeyBacklog | RefusedRowGroup],
-    ) -> MissingKeyBacklog | RefusedRowGroup:
+    def sum_node_counts(
+        node_rows: Sequence[MissingEncryptionKeyBacklog | RefusedRowGroup],
+    ) -> MissingEncryptionKeyBacklog | RefusedRowGroup:
         first = min(node_rows, key=attrgetter("since"))
         return replace(first, count=sum(each.count for each in node_rows))
 
-    rows = merge_by_key(sum_rows, ({key(row): row for row in part} for part in parts))
+    rows = merge_node_mappings(sum_node_counts, ({key(row): row for row in part} for part in parts))
     return sorted(rows.values(), key=lambda row: (-row.count, key(row)))
 
 
@@ -146,27 +147,29 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     backlog.count_fenced_writes: backlog.FencedWriteCount.merge_from_nodes,
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
     backlog.has_running_workers: any,
-    backlog.read_backlog: backlog.Backlog.merge_from_nodes,
+    backlog.read_backlog: backlog.BacklogCounts.merge_from_nodes,
     backlog.read_subscription_backlogs: partial(
-        merge_by_key, backlog.SubscriptionBacklog.merge_from_nodes
+        merge_node_mappings, backlog.SubscriptionBacklog.merge_from_nodes
     ),
     backlog.read_subscription_health: partial(
-        merge_by_key, backlog.SubscriptionHealth.merge_from_nodes
+        merge_node_mappings, backlog.SubscriptionHealth.merge_from_nodes
     ),
-    backlog.read_last_failures: partial(merge_by_key, partial(max, key=attrgetter("at"))),
-    backlog.read_failure_streaks: partial(merge_by_key, backlog.FailureStreak.merge_from_nodes),
-    diagnoses.read_diagnoses: diagnoses.merge_diagnoses,
+    backlog.read_last_failures: partial(merge_node_mappings, partial(max, key=attrgetter("at"))),
+    backlog.read_failure_streaks: partial(
+        merge_node_mappings, backlog.FailureStreak.merge_from_nodes
+    ),
+    diagnoses.diagnose_subscriptions: diagnoses.merge_diagnoses,
     diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
     diagnoses.survey_subscription_health: diagnoses.merge_health_surveys,
-    event_types.list_catalogue_entries: event_types.merge_catalogue_entries,
+    event_types.list_catalogue_entries: event_types.merge_node_catalogues,
     figures.read_counters_and_histograms: DeliveryMetrics.sum_of,
-    figures.read_subscription_figures: partial(merge_by_key, DeliveryMetrics.sum_of),
+    figures.read_metrics_by_subscription: partial(merge_node_mappings, DeliveryMetrics.sum_of),
     figures.read_rollup_checksum: sum,
-    figures.read_time_series: TimeSeries.sum_of,
-    figures.read_subscription_series: partial(merge_by_key, DeliveryMetrics.sum_of),
+    figures.read_metrics_time_series: TimeSeries.sum_of,
+    figures.read_series_by_subscription: partial(merge_node_mappings, DeliveryMetrics.sum_of),
     read_missing_encryption_keys: partial(_merge_counts_by_reason, attrgetter("why")),
     read_refused_row_groups: partial(_merge_counts_by_reason, attrgetter("step", "error")),
-    read_slowdowns: partial(merge_by_key, _merge_endpoint_slowdowns),
+    read_endpoint_slowdowns: partial(merge_node_mappings, _merge_endpoint_slowdowns),
     tenants.read_health_and_erasure: _merge_tenant_activity,
     trends.list_overdue_deliveries: trends.merge_overdue_deliveries,
     trends.read_oldest_outbox_event: lambda heads: min(

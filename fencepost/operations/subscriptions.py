@@ -15,17 +15,21 @@ from fencepost.errors import (
     InvalidInputError,
     RateLimitedError,
 )
-from fencepost.events import check_globs
+from fencepost.events import check_event_type_globs
 from fencepost.models import Subscription
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.store.configuration import subscriptions
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.options import MAX_EVENT_TYPE_PATTERNS, OPTIONS, SubscriptionOptions
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.subscriptions.options import (
+    MAX_EVENT_TYPE_PATTERNS,
+    OPTIONS_BY_NAME,
+    SubscriptionOptions,
+)
 from fencepost.subscriptions.spec import (
     WRITABLE_FIELDS,
     SubscriptionChange,
@@ -34,7 +38,7 @@ from fencepost.subscriptions.spec import (
     parse_expression,
     parse_subscription_change,
     parse_subscription_spec,
-    parse_tenant,
+    parse_subscription_tenant,
 )
 
 MAX_TEST_EVENTS_PER_MINUTE: Final = 30
@@ -43,7 +47,7 @@ MIN_CUSTOMER_SECRET_LENGTH: Final = 16
 CUSTOMER_EDITABLE_FIELDS: Final = frozenset(
     name
     for name in (*WRITABLE_FIELDS, "secret")
-    if name not in OPTIONS or OPTIONS[name].by_customers
+    if name not in OPTIONS_BY_NAME or OPTIONS_BY_NAME[name].by_customers
 )
 
 BeforeSaveHook = Callable[[SubscriptionOptions, Subscription | None], object]
@@ -65,8 +69,8 @@ class AddSubscriptionResult(NamedTuple):
     secret: str | None
 
 
-def add(
-    ctx: Context,
+def create_subscription(
+    ctx: OperationContext,
     fields: Mapping[str, Any],
     *,
     if_exists: Literal["add", "keep", "refuse"] = "refuse",
@@ -85,21 +89,21 @@ def add(
     spec = parse_subscription_spec(
         {**fields, "tenant": tenant}, url_rules_for_caller(ctx), ctx.settings.conventions
     )
-    with ctx.audited_action("subscription.add") as (conn, _):
+    with ctx.audited_transaction("subscription.add") as (conn, _):
         duplicate = None
         if if_exists != "add" or ctx.caller.is_customer:
-            duplicate = subscriptions.find_duplicate(conn, ctx.endpoint_keyring, spec)
+            duplicate = subscriptions.find_duplicate_subscription(conn, ctx.endpoint_keyring, spec)
         if duplicate:
             if if_exists == "keep":
                 return AddSubscriptionResult(duplicate, None)
             raise DuplicateSubscriptionError(duplicate)
         if review:
             review(spec.terms, None)
-        return add_in_transaction(ctx, spec)
+        return add_validated_subscription(ctx, spec)
 
 
-def update(
-    ctx: Context,
+def edit_subscription(
+    ctx: OperationContext,
     id_: UUID,
     fields: Mapping[str, Any],
     *,
@@ -110,7 +114,7 @@ def update(
     _check_customer_fields(ctx, fields)
     ctx.release_connections()  # checking an expression can take seconds
     checked_fields = check_expressions(fields)
-    with ctx.audited_action("subscription.update", id_) as (conn, _):
+    with ctx.audited_transaction("subscription.update", id_) as (conn, _):
         old = subscriptions.lock_subscription(conn, id_)
         _check_signature_scheme_allowed(ctx, fields, old)
         merged_fields = merge(checked_fields, old) if merge else checked_fields
@@ -119,14 +123,16 @@ def update(
         )
         if review:
             review(change.terms, old)
-        return update_in_transaction(ctx, old, change)
+        return apply_validated_change(ctx, old, change)
 
 
-def add_in_transaction(ctx: Context, spec: SubscriptionSpec) -> AddSubscriptionResult:
+def add_validated_subscription(
+    ctx: OperationContext, spec: SubscriptionSpec
+) -> AddSubscriptionResult:
     """Add a validated subscription. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None:
         subscriptions.serialize_tenant_limit_checks(ctx.conn, ctx.caller.tenant)
-    if why := endpoint_limit_message(ctx):
+    if why := message_if_at_endpoint_limit(ctx):
         raise ConflictError(why)
     added, secret = subscriptions.add_subscription(
         ctx.conn, ctx.endpoint_keyring, spec, actor=ctx.caller.name
@@ -134,8 +140,8 @@ def add_in_transaction(ctx: Context, spec: SubscriptionSpec) -> AddSubscriptionR
     return AddSubscriptionResult(added, secret)
 
 
-def update_in_transaction(
-    ctx: Context, old: Subscription, change: SubscriptionChange
+def apply_validated_change(
+    ctx: OperationContext, old: Subscription, change: SubscriptionChange
 ) -> Subscription:
     """Apply a validated change. Call this in the transaction of an audited action."""
     if ctx.caller.tenant is not None and change.endpoint is not None:
@@ -145,19 +151,19 @@ def update_in_transaction(
     )
 
 
-def rotate_to_given_secret(ctx: Context, id_: UUID, secret: str) -> None:
+def rotate_to_given_secret(ctx: OperationContext, id_: UUID, secret: str) -> None:
     """Rotate to the given signing secret. Call this in the transaction of an audited action."""
-    subscriptions.rotate_secret(
+    subscriptions.rotate_signing_secret(
         ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
     )
 
 
-def url_rules_for_caller(ctx: Context) -> EndpointRules:
+def url_rules_for_caller(ctx: OperationContext) -> EndpointEgressRules:
     """Return the rules for endpoint URLs, with error messages worded for the caller."""
     return ctx.settings.endpoint_url_rules.with_safe_errors_if_bound(ctx.caller.tenant)
 
 
-def endpoint_limit_message(ctx: Context) -> str | None:
+def message_if_at_endpoint_limit(ctx: OperationContext) -> str | None:
     """Return an error message if the caller's tenant has reached its endpoint limit."""
     maximum = ctx.settings.tenant_max_endpoints
     tenant = ctx.caller.tenant
@@ -174,7 +180,7 @@ def host_of_url(url: str) -> str:
     return host[1] if host else "endpoint"
 
 
-def default_endpoint_name(ctx: Context, url: str, *, own_id: UUID | None = None) -> str:
+def default_endpoint_name(ctx: OperationContext, url: str, *, own_id: UUID | None = None) -> str:
     """Name an endpoint after its host, adding a number if another endpoint has that name."""
     name = host_of_url(url)
     numbers = itertools.count(2)
@@ -189,7 +195,7 @@ def default_endpoint_name(ctx: Context, url: str, *, own_id: UUID | None = None)
         name = f"{host_of_url(url)} ({next(numbers)})"
 
 
-def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
+def _check_customer_fields(ctx: OperationContext, fields: Mapping[str, Any]) -> None:
     if not ctx.caller.is_customer:
         return
     for name in fields:
@@ -203,38 +209,40 @@ def _check_customer_fields(ctx: Context, fields: Mapping[str, Any]) -> None:
         raise InvalidInputError("secret", why)
 
 
-def customer_signature_schemes(ctx: Context, current: Subscription | None = None) -> list[str]:
+def customer_signature_schemes(
+    ctx: OperationContext, current: Subscription | None = None
+) -> list[str]:
     """Return the signature schemes open to a customer, including the endpoint's past ones."""
     conventions = ctx.settings.conventions
     allowed_schemes = {*signing.STANDARD_WEBHOOKS_SCHEMES, conventions.default_signature_scheme}
     if current:
         allowed_schemes |= {current.signature_scheme, *(current.former_signatures or ())}
-    if templates.needs_secret((current or conventions).header_templates):
+    if templates.needs_signing_secret((current or conventions).header_templates):
         allowed_schemes.discard("ed25519")
-    return [each for each in signing.SCHEMES if each in allowed_schemes]
+    return [each for each in signing.SIGNATURE_SCHEMES if each in allowed_schemes]
 
 
 def _check_signature_scheme_allowed(
-    ctx: Context, fields: Mapping[str, Any], current: Subscription | None = None
+    ctx: OperationContext, fields: Mapping[str, Any], current: Subscription | None = None
 ) -> None:
     schemes = customer_signature_schemes(ctx, current)
     if ctx.caller.is_customer and fields.get("signature_scheme") not in (None, *schemes):
         raise ForbiddenError(f"Customers sign with {' or '.join(schemes)}.")
 
 
-def _check_url_may_change(ctx: Context, id_: UUID) -> None:
+def _check_url_may_change(ctx: OperationContext, id_: UUID) -> None:
     """Refuse a URL change while deliveries from before the subscription had a tenant are pending.
 
     On a single database a trigger does this check. Raises ConflictError or NodeUnreachableError.
     """
     for node in ctx.fleet:
-        with ctx.using_node(node), ctx.node_connector()(node) as conn:
+        with ctx.using_node(node), ctx.make_node_connector()(node) as conn:
             if not subscriptions.check_url_change_allowed(conn, id_):
                 return
 
 
-def rotate_secret(
-    ctx: Context,
+def rotate_signing_secret(
+    ctx: OperationContext,
     id_: UUID,
     overlap: timedelta = signing.DEFAULT_ROTATION_OVERLAP,
     *,
@@ -245,19 +253,19 @@ def rotate_secret(
     if ctx.caller.is_customer and overlap > MAX_CUSTOMER_SECRET_OVERLAP:
         longest = MAX_CUSTOMER_SECRET_OVERLAP.total_seconds()
         raise ForbiddenError(f"An old secret can stay valid for {longest:.0f} s at most.")
-    with ctx.audited_action("subscription.rotate_secret", id_) as (conn, actor):
-        return subscriptions.rotate_secret(
+    with ctx.audited_transaction("subscription.rotate_secret", id_) as (conn, actor):
+        return subscriptions.rotate_signing_secret(
             conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor, secret=secret
         )
 
 
-def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> UUID:
+def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = None) -> UUID:
     """Publish a test event, and return its id. Tenants are rate limited, on their home node."""
 
     def publish_on_tenant_node(homes: NodeByTenant) -> UUID:
         with (
             ctx.using_node(homes[tenant]),
-            ctx.audited_action("subscription.test", id_) as (conn, actor),
+            ctx.audited_transaction("subscription.test", id_) as (conn, actor),
         ):
             if ctx.caller.tenant is not None:
                 subscriptions.serialize_tenant_limit_checks(conn, ctx.caller.tenant)
@@ -280,7 +288,7 @@ def send_test_event(ctx: Context, id_: UUID, event_type: str | None = None) -> U
 
 
 def preview_filter_and_transform(
-    ctx: Context, fields: Mapping[str, Any]
+    ctx: OperationContext, fields: Mapping[str, Any]
 ) -> list[bodies.ExpressionTrialResult]:
     """Try the filter and transform of a ``shapes.TrialRequest`` on past events, and audit that.
 
@@ -290,9 +298,11 @@ def preview_filter_and_transform(
         raise ForbiddenError(
             "A trial reveals payloads, so the token needs the scope deliveries too."
         )
-    tenant = ctx.caller.tenant_to_act_for(parse_tenant(fields.get("tenant")))
+    tenant = ctx.caller.tenant_to_act_for(parse_subscription_tenant(fields.get("tenant")))
     types = fields.get("event_types") or ["*"]
-    event_types = check_globs(types, field="event_types", maximum=MAX_EVENT_TYPE_PATTERNS)
+    event_types = check_event_type_globs(
+        types, field="event_types", maximum=MAX_EVENT_TYPE_PATTERNS
+    )
     ctx.release_connections()  # free the connection, because checking expressions can take seconds
     terms = SubscriptionOptions(
         name="",
@@ -300,17 +310,17 @@ def preview_filter_and_transform(
         event_types=event_types,
         filter=parse_expression("filter", fields.get("filter")),
         transform=parse_expression("transform", fields.get("transform")),
-        transform_content_type=OPTIONS["transform_content_type"].validate_or_default_if_none(
-            fields.get("transform_content_type")
-        ),
+        transform_content_type=OPTIONS_BY_NAME[
+            "transform_content_type"
+        ].validate_or_default_if_none(fields.get("transform_content_type")),
     )
     trials = try_expressions_on_events(
         ctx,
         terms,
         min(fields.get("limit", bodies.DEFAULT_SAMPLE_EVENT_COUNT), bodies.MAX_SAMPLE_EVENT_COUNT),
     )
-    with ctx.audited_action("subscription.try") as (conn, actor):
-        log_action(
+    with ctx.audited_transaction("subscription.try") as (conn, actor):
+        write_audit_entry(
             conn,
             actor=actor,
             action="subscription.try",
@@ -322,11 +332,13 @@ def preview_filter_and_transform(
 
 
 def try_expressions_on_events(
-    ctx: Context, terms: SubscriptionOptions, limit: int = bodies.DEFAULT_SAMPLE_EVENT_COUNT
+    ctx: OperationContext,
+    terms: SubscriptionOptions,
+    limit: int = bodies.DEFAULT_SAMPLE_EVENT_COUNT,
 ) -> list[bodies.ExpressionTrialResult]:
     """Try a filter and transform on the newest events of their types. Results reveal payloads."""
     samples_by_node = ctx.run_on_each_node(
-        lambda conn: bodies.read_sample_events(
+        lambda conn: bodies.read_recent_events_of_types(
             conn, ctx.keyring, event_types=terms.event_types, tenant=terms.tenant, limit=limit
         ),
         ctx.nodes_to_query(terms.tenant),

@@ -12,15 +12,15 @@ from psycopg import Connection
 from fencepost.errors import NodeUnreachableError, NotFoundError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.models import Tenant, TenantHealthStats
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.statistics import QueryBatch
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest_time
 from fencepost.store.fleet import read_tenant_home_nodes
 
 
-def create(
-    ctx: Context, id_: str, limits: Mapping[str, object], *, node: str | None = None
+def create_or_update_tenant(
+    ctx: OperationContext, id_: str, limits: Mapping[str, object], *, node: str | None = None
 ) -> Tenant:
     """Create a tenant, or set the given limits if it exists.
 
@@ -31,7 +31,10 @@ def create(
     request_params = dict(limits)
     if node:
         request_params["node"] = node
-    with ctx.audited_action("tenant.create", id_, request_params=request_params) as (conn, actor):
+    with ctx.audited_transaction("tenant.create", id_, request_params=request_params) as (
+        conn,
+        actor,
+    ):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
                 for tenant_node in ctx.nodes_to_query(id_):
@@ -40,29 +43,29 @@ def create(
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
 
 
-def remove(ctx: Context, id_: str, *, batches: int = 1) -> Tenant:
+def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1) -> Tenant:
     """Remove a tenant, and erase the first ``batches`` of its data. Workers erase the rest."""
-    with ctx.audited_action("tenant.remove", id_) as (conn, actor):
+    with ctx.audited_transaction("tenant.remove", id_) as (conn, actor):
         removed = tenants.remove_tenant(conn, id_, actor=actor)
 
     def erase_batch_on_node(_: Connection[Any]) -> int:
         with ctx.transaction() as conn:
-            return tenants.erase_batch(conn, id_)
+            return tenants.erase_tenant_data_batch(conn, id_)
 
     with suppress(NodeUnreachableError):
         for _ in range(batches):
             if not any(ctx.run_on_each_node(erase_batch_on_node)):
                 break
-        return read(ctx, id_)
+        return read_tenant(ctx, id_)
     return replace(removed, erased_at=None)
 
 
-def read(ctx: Context, id_: str) -> Tenant:
-    """Return a tenant. See ``with_erasure_status``."""
-    return with_erasure_status(ctx, tenants.get_tenant(ctx.conn, id_))
+def read_tenant(ctx: OperationContext, id_: str) -> Tenant:
+    """Return a tenant. See ``with_fleet_erasure_status``."""
+    return with_fleet_erasure_status(ctx, tenants.get_tenant(ctx.conn, id_))
 
 
-def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
+def with_fleet_erasure_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
     """Return the tenant, with ``erased_at`` set only if all of its nodes have erased its data."""
     if not (tenant.erased_at and ctx.fleet):
         return tenant
@@ -80,12 +83,14 @@ def with_erasure_status(ctx: Context, tenant: Tenant) -> Tenant:
     return replace(tenant, erased_at=latest_time(times) if is_done else None)
 
 
-def read_health_and_erasure(ctx: Context, tenant: Tenant) -> TenantHealthStats:
+def read_health_and_erasure(ctx: OperationContext, tenant: Tenant) -> TenantHealthStats:
     """Return a tenant's endpoint statistics and, if it was removed, the progress of erasure."""
-    return QueryBatch(ctx, tenant.id).add(tenants.read_health_and_erasure, tenant)()
+    return QueryBatch(ctx, tenant.id).add_query(tenants.read_health_and_erasure, tenant)()
 
 
-def find_unreachable_tenants(ctx: Context, ids: Collection[str | None]) -> Mapping[str | None, str]:
+def find_unreachable_tenants(
+    ctx: OperationContext, ids: Collection[str | None]
+) -> Mapping[str | None, str]:
     """Map each of these tenants whose home node is unreachable to that node's name."""
     if not ctx.unreachable_node_names or not ctx.may_see_node_names:
         return {}

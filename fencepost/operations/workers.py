@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from psycopg import Connection
 
 from fencepost.models import FencedWrite, Worker
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.store.sending.workers import heartbeat_status_of, list_fenced_writes, list_workers
 
 _MAX_FENCED_WRITES_LISTED: Final = 50
@@ -33,7 +33,9 @@ class WorkersOverview:
     unserved: Sequence[str | None]  # the nodes without a running worker
 
 
-def read_workers(ctx: Context, now: datetime, *, with_fenced: bool = True) -> WorkersOverview:
+def read_workers(
+    ctx: OperationContext, now: datetime, *, with_fenced: bool = True
+) -> WorkersOverview:
     """Load the workers of all reachable nodes."""
 
     def read_node_workers(conn: Connection[Any]) -> WorkersOverview:

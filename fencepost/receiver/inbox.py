@@ -50,7 +50,7 @@ class Inbox:
             NotInTransactionError: No transaction is open.
             TypeError: The connection is unsupported or asynchronous.
         """
-        parameters = self._sql_params(headers)
+        parameters = self._record_request_params(headers)
         ((is_first,),) = connections.join_transaction(self._connection)(
             _SQL.record_request, parameters
         )
@@ -58,7 +58,7 @@ class Inbox:
 
     async def aonce(self, headers: Headers) -> bool:
         """Like ``once``, for an asynchronous connection."""
-        parameters = self._sql_params(headers)
+        parameters = self._record_request_params(headers)
         run = await connections.join_transaction_async(self._connection)
         ((is_first,),) = await run(_SQL.record_request, parameters)
         return bool(is_first)
@@ -83,5 +83,5 @@ class Inbox:
         ((count,),) = await run(_SQL.purge, {"older_than": older_than, "limit": limit})
         return int(count)
 
-    def _sql_params(self, headers: Headers) -> dict[str, object]:
+    def _record_request_params(self, headers: Headers) -> dict[str, object]:
         return {"endpoint": str(self._endpoint).encode(), "webhook_id": message_id_of(headers)}

@@ -32,13 +32,13 @@ _StrOrBytes: TypeAlias = str | bytes
 _HeaderPairs: TypeAlias = Iterable[tuple[_StrOrBytes, _StrOrBytes | Iterable[_StrOrBytes]]]
 
 
-class _MappingLike(Protocol):
+class _HeaderMapping(Protocol):
     """A mapping or similar object, such as Flask's headers."""
 
     def items(self) -> _HeaderPairs: ...
 
 
-Headers: TypeAlias = _MappingLike | _HeaderPairs
+Headers: TypeAlias = _HeaderMapping | _HeaderPairs
 """An object with ``items()``, or pairs of a case-insensitive name and one or more values.
 
 Names and values may be bytes, as in ASGI. AWS Lambda's ``headers`` and ``multiValueHeaders`` work.
@@ -128,7 +128,7 @@ def verify(
         ValueError: ``secrets`` is empty or invalid for the scheme. This is a configuration error.
         TypeError: ``body`` was already parsed.
     """
-    secret_list = _normalize_secrets(secrets)
+    secret_list = _secrets_as_strings(secrets)
     body = _body_as_bytes(body)
     custom_scheme = scheme if isinstance(scheme, Custom) else _PRESET_SCHEME_BY_NAME.get(scheme)
     if custom_scheme:
@@ -225,7 +225,7 @@ def _require_signature_match(is_match: object) -> None:
         raise NoMatchError("no signature matches: the secret is wrong or the body was changed")
 
 
-def _normalize_secrets(secrets: object) -> list[str]:
+def _secrets_as_strings(secrets: object) -> list[str]:
     is_several = isinstance(secrets, Iterable) and not isinstance(secrets, _StrOrBytes)
     secret_list = list(cast("Iterable[Any]", secrets)) if is_several else [cast("Any", secrets)]
     if not secret_list or None in secret_list:
@@ -281,10 +281,10 @@ def _parse_timestamped_header(headers: Headers, name: str) -> tuple[str, list[st
     times = [entry.removeprefix("t=") for entry in entries if entry.startswith("t=")]
     if len(times) != 1:
         raise MalformedHeaderError(f"the header {name} must have one t=, not {len(times)}")
-    return _check_unix_seconds(times[0], name), _v1_signatures(entries, name)
+    return _check_unix_seconds(times[0], name), _extract_v1_signatures(entries, name)
 
 
-def _v1_signatures(entries: list[str], name: str) -> list[str]:
+def _extract_v1_signatures(entries: list[str], name: str) -> list[str]:
     """Return the version 1 signatures, ignoring other versions."""
     prefix = "v1="
     signatures = [entry.removeprefix(prefix) for entry in entries if entry.startswith(prefix)]

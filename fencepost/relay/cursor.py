@@ -16,7 +16,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
-BEFORE_FIRST_ID: Final = -(2**62)
+ID_BELOW_ALL_ROWS: Final = -(2**62)
 
 READ_LOOKBACK_SECONDS: Final = 1.0
 """How far a read's starting id (the floor) lags behind the newest id.
@@ -24,7 +24,7 @@ READ_LOOKBACK_SECONDS: Final = 1.0
 This covers the gap between an INSERT taking its id and its transaction showing up in snapshots.
 """
 
-SWEEP_INTERVAL_SECONDS: Final = 5.0
+FULL_SWEEP_INTERVAL_SECONDS: Final = 5.0
 _MAX_SWEEP_TIME_FRACTION: Final = 0.02  # the largest fraction of time spent on sweeps
 
 
@@ -40,10 +40,10 @@ class OutboxCursor:
     def __init__(self) -> None:
         self.floors: dict[int, int] = {}
         self.sweep_seconds = 0.0
-        self._floor = self._next_floor = self._newest_id = BEFORE_FIRST_ID
+        self._floor = self._next_floor = self._newest_id = ID_BELOW_ALL_ROWS
         self._floor_raised_at = -math.inf
         # The id after which to continue, if the last read returned a full batch.
-        self._resume_after_id: int | None = BEFORE_FIRST_ID
+        self._resume_after_id: int | None = ID_BELOW_ALL_ROWS
         self._is_sweeping = True
         self._swept_at = -math.inf
 
@@ -58,7 +58,7 @@ class OutboxCursor:
 
     def restart_from_beginning(self) -> None:
         """Start the next read at the beginning of the outbox table."""
-        self._resume_after_id = BEFORE_FIRST_ID
+        self._resume_after_id = ID_BELOW_ALL_ROWS
         self._is_sweeping = True
 
     def advance(
@@ -71,7 +71,7 @@ class OutboxCursor:
         ended: float,
     ) -> None:
         """Move past the sorted ids that a read returned. After a full batch, more rows may wait."""
-        if self._resume_after_id == BEFORE_FIRST_ID:
+        if self._resume_after_id == ID_BELOW_ALL_ROWS:
             self.sweep_seconds = ended - began
             self._swept_at = ended
         self.floors = {xid: self.floors.get(xid, self._floor) for xid in open_transactions}
@@ -85,12 +85,14 @@ class OutboxCursor:
             self._floor = self._next_floor
             self._next_floor = self._newest_id
             self._floor_raised_at = ended
-        sweep_interval = max(SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION)
+        sweep_interval = max(
+            FULL_SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION
+        )
         if ended - self._swept_at >= sweep_interval:
             self.restart_from_beginning()
 
     def _end_sweep(self, last_id: int | None) -> None:
         """End a sweep. Lower the floor if all ids were below it: the sequence has restarted."""
         self._is_sweeping = False
-        if last_id is not None and BEFORE_FIRST_ID < last_id <= self._floor:
+        if last_id is not None and ID_BELOW_ALL_ROWS < last_id <= self._floor:
             self._floor = self._next_floor = self._newest_id = last_id

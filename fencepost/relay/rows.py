@@ -101,7 +101,7 @@ class RefusedRowSummary:
     refused_at: datetime
 
 
-class ValidationRules(NamedTuple):
+class EventValidationRules(NamedTuple):
     """The installation's limits and requirements for events.
 
     ``schemas`` has the JSON Schema of each event type that enforces one. ``codec`` is the Python
@@ -124,7 +124,7 @@ class ValidatedRow(NamedTuple):
     traceparent: str | None
 
 
-def validate_row(row: Row, rules: ValidationRules) -> ValidatedRow:
+def validate_row(row: Row, rules: EventValidationRules) -> ValidatedRow:
     """Validate a decrypted row as ``publish`` would, or raise RefusedError."""
     if row.is_left:
         raise RowRefusedError(
@@ -154,10 +154,10 @@ def validate_row(row: Row, rules: ValidationRules) -> ValidatedRow:
     return content
 
 
-def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
+def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
     events.check_event_type(row.event_type)
     if row.tenant is not None:
-        _check_tenant(row.tenant, rules.codec)
+        _check_storable_tenant_id(row.tenant, rules.codec)
     content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
     events.check_content_type(content_type)
     # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
@@ -174,9 +174,9 @@ def _validate_fields(row: Row, rules: ValidationRules) -> ValidatedRow:
     )
 
 
-def _check_tenant(tenant: str, codec: str) -> None:
+def _check_storable_tenant_id(tenant: str, codec: str) -> None:
     try:
-        events.check_tenant(tenant).encode(codec)
+        events.check_tenant_id(tenant).encode(codec)
     except UnicodeEncodeError:
         reason = "tenant has a character that the encoding of Fencepost's database lacks"
         raise InvalidInputError("tenant", reason) from None
@@ -193,7 +193,7 @@ def _parse_refs(text: str | None) -> Mapping[str, str] | None:
 def tenant_if_valid(row: Row, codec: str) -> str | None:
     """Return a row's tenant if it is valid, and so safe to store unencrypted."""
     try:
-        _check_tenant(row.tenant or "", codec)
+        _check_storable_tenant_id(row.tenant or "", codec)
     except InvalidInputError:
         return None
     return row.tenant
@@ -213,7 +213,7 @@ def event_type_if_valid(row: Row) -> str | None:
 
 def encrypt_payload_and_refs(row: Row, keyring: Keyring) -> bytes:
     """Encrypt a row's payload and references, bound to its id, type, content type and tenant."""
-    return keyring.seal(
+    return keyring.seal_with_context(
         _pack_length_prefixed((row.refs or "").encode(), row.plaintext_payload or b""),
         context=_encryption_context(row),
     )
@@ -230,7 +230,7 @@ def decrypt_payload_and_refs(row: Row, keyring: Keyring) -> Row:
         return row
     try:
         refs, body = _unpack_length_prefixed(
-            keyring.unseal(row.encrypted, context=_encryption_context(row))
+            keyring.unseal_with_context(row.encrypted, context=_encryption_context(row))
         )
     except UndecryptableError as error:
         raise RowRefusedError(RefusalCode.UNDECRYPTABLE, str(error)) from None
@@ -265,15 +265,15 @@ def seal_refused_row(row: Row, keyring: Keyring) -> bytes:
         "sizes": {name: len(body) for name, body in bodies.items()},
     }
     data = _pack_length_prefixed(json.dumps(head).encode(), b"".join(bodies.values()))
-    return keyring.seal(data, context=refused_row_seal_context(row.event_id))
+    return keyring.seal_with_context(data, context=refused_row_seal_context(row.event_id))
 
 
 def unseal_refused_row(
     blob: bytes, keyring: Keyring, *, event_id: UUID, published: float = 0
 ) -> Row:
-    """Reverse ``seal_refused_row``. Raises like ``Keyring.unseal``."""
+    """Reverse ``seal_refused_row``. Raises like ``Keyring.unseal_with_context``."""
     head, rest = _unpack_length_prefixed(
-        keyring.unseal(blob, context=refused_row_seal_context(event_id))
+        keyring.unseal_with_context(blob, context=refused_row_seal_context(event_id))
     )
     fields = json.loads(head)
     for name, size in fields.pop("sizes").items():

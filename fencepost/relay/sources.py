@@ -151,7 +151,7 @@ _ADVICE_BY_STATE: Final = {
 }
 
 
-def check_name(name: object) -> str:
+def check_source_name(name: object) -> str:
     """Return a source's name if it is valid, or raise InvalidInputError."""
     if not isinstance(name, str) or not _SOURCE_NAME_PATTERN.fullmatch(name):
         raise InvalidInputError(

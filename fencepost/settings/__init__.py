@@ -20,11 +20,15 @@ from fencepost.encryption.kms import WrappedKeyStore
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.settings import database_files
 from fencepost.settings import values as read
-from fencepost.settings.secrets import has_embedded_database, missing_secret_advice, read_or_create
+from fencepost.settings.secrets import (
+    has_embedded_database,
+    missing_secret_advice,
+    read_or_create_secret,
+)
 from fencepost.settings.table import (
     ENV_PREFIX,
     declare_setting,
-    gather_settings,
+    gather_setting_texts,
     settings_of,
 )
 from fencepost.subscriptions import signing
@@ -32,9 +36,9 @@ from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
     DEFAULT_HEADER_PREFIX,
     RETRY_PRESET_NAMES,
-    Conventions,
+    InstallationConventions,
 )
-from fencepost.subscriptions.egress import EndpointRules, Network
+from fencepost.subscriptions.egress import EndpointEgressRules, IpNetwork
 from fencepost.subscriptions.options import HTTP_METHODS
 from fencepost.text import bracket_if_ipv6
 
@@ -50,7 +54,7 @@ _CONCURRENCY_BY_TRANSPORT: Final = {"native": 1000, "requests": 64}
 """Default concurrency by transport. Only ``requests`` needs a thread for each request."""
 
 ProcessKind = Literal["dashboard", "worker", "migrate", "command"]
-_SECRETS_BY_PROGRAM: Final[Mapping[ProcessKind, Collection[str]]] = {
+_SENSITIVE_FIELDS_BY_PROGRAM: Final[Mapping[ProcessKind, Collection[str]]] = {
     "dashboard": (
         "database_url", "replica_url", "keys", "endpoint_keys", "secret_key", "oidc_client_secret",
     ),
@@ -136,7 +140,7 @@ class Settings:
         default="off",
     )
     trusted_hosts: tuple[str, ...] = declare_setting(
-        read.parse_hosts,
+        read.parse_host_names,
         "dashboard host names, comma-separated",
         shown="the host of `FENCEPOST_BIND`",
     )
@@ -195,13 +199,13 @@ class Settings:
         "requests in flight per worker and subscription",
         shown="`32`, and up to `400` while the receiver answers as fast",
     )
-    allow_networks: tuple[Network, ...] = declare_setting(
+    allow_networks: tuple[IpNetwork, ...] = declare_setting(
         read.parse_networks,
         "private CIDRs that endpoints may use; Fencepost itself, its database and cloud metadata "
         "services need an exact `/32`",
         default="",
     )
-    tenant_allow_networks: tuple[Network, ...] = declare_setting(
+    tenant_allow_networks: tuple[IpNetwork, ...] = declare_setting(
         read.parse_networks, "private CIDRs that tenants' endpoints may use", default=""
     )
     practice_port: int = declare_setting(
@@ -221,7 +225,7 @@ class Settings:
         read.parse_bool, "`1` leaves DNS, and so the address guard, to the proxy", default="0"
     )
     outgoing_proxy_bypass: tuple[str, ...] = declare_setting(
-        read.parse_hosts,
+        read.parse_host_names,
         "hosts reached without the proxy, comma-separated; `.corp` includes subdomains",
         shown="none",
     )
@@ -281,7 +285,9 @@ class Settings:
         shown="`Fencepost/VERSION`, or `Webhooks` with another prefix",
     )
     signature_scheme: str = declare_setting(
-        read.choice_parser(*signing.SCHEMES), "the scheme of new subscriptions", default="standard"
+        read.choice_parser(*signing.SIGNATURE_SCHEMES),
+        "the scheme of new subscriptions",
+        default="standard",
     )
     signature_header: str | None = declare_setting(
         str, "their `signature_header`", shown="the scheme's"
@@ -348,7 +354,7 @@ class Settings:
         read.parse_colour, "its colour, such as `#635bff`", default=""
     )
     portal_origins: tuple[str, ...] = declare_setting(
-        read.parse_origins,
+        read.parse_csp_origins,
         "origins that may frame the portal or be returned to, comma-separated",
         default="",
     )
@@ -416,7 +422,7 @@ class Settings:
         default="",
     )
     oidc_default_role: str | None = declare_setting(
-        read.parse_role, "role of anyone whom no value matches", shown="none: they are refused"
+        read.parse_user_role, "role of anyone whom no value matches", shown="none: they are refused"
     )
     oidc_name: str = declare_setting(
         read.parse_display_label,
@@ -427,7 +433,7 @@ class Settings:
     """True if no database URL was set, so the embedded PostgreSQL in ``home`` is used."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """Possible mistakes, such as unknown variables, for ``fencepost doctor`` to report."""
-    conventions: Conventions = field(init=False, compare=False, repr=False)
+    conventions: InstallationConventions = field(init=False, compare=False, repr=False)
     """The header names and user agent of webhook requests, and defaults for new subscriptions."""
 
     @classmethod
@@ -449,11 +455,11 @@ class Settings:
         uses_replica = program in {None, "dashboard"}
         if environ is None:
             environ = os.environ
-        gathered = gather_settings(
+        gathered = gather_setting_texts(
             environ,
             names=[entry.name for entry in SETTING_DEFINITIONS],
             secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
-            unused=_unused_secrets(program, require),
+            unused=_unused_secret_settings(program, require),
             optional=() if uses_replica else (ENV_PREFIX + "REPLICA_URL",),
         )
         texts = gathered.texts
@@ -472,32 +478,32 @@ class Settings:
         are_all_readable = not errors
         errors += _conflicting_setting_errors(values)
         if are_all_readable:
-            errors += _header_convention_errors(values)
+            errors += _webhook_header_errors(values)
         _check_files_in_database_urls(values, errors, uses_replica=uses_replica)
         # Only the dashboard requires secret_key, and only the dashboard uses the logo and OIDC.
         if "secret_key" in require:
-            errors += _logo_file_errors(values["portal_logo"]) + _missing_oidc_errors(texts)
+            errors += _logo_file_errors(values["portal_logo"]) + _incomplete_oidc_errors(texts)
         if errors:
             raise SettingsError("\n".join(errors))
-        _fill_defaults(values)
+        _fill_derived_defaults(values)
         return cls(**values)
 
     @property
-    def base_url(self) -> str:
+    def link_base_url(self) -> str:
         """The base URL for links that are made outside an HTTP request."""
         is_everywhere = self.bind.host in {"0.0.0.0", "::"}  # noqa: S104  # compared, not bound
         address = replace(self.bind, host="localhost") if is_everywhere else self.bind
         return self.public_url or f"http://{address}"
 
     @property
-    def endpoint_url_rules(self) -> EndpointRules:
+    def endpoint_url_rules(self) -> EndpointEgressRules:
         """The rules for endpoint URLs, which exclude Fencepost's own addresses."""
         listening = [each for each in (self.bind, self.worker_bind) if each is not None]
         own_addresses = {(each.host, each.port) for each in listening}
         for url in (self.database_url, self.replica_url):
             if url:
-                own_addresses |= read.database_addresses(url)
-        return EndpointRules(
+                own_addresses |= read.database_hosts_and_ports(url)
+        return EndpointEgressRules(
             self.allow_http,
             self.allow_networks,
             frozenset(own_addresses),
@@ -541,7 +547,7 @@ class Settings:
             raise SettingsError(
                 missing_secret_advice(name, self.home, is_embedded=self.is_embedded)
             )
-        return read_or_create(self.home / name, generate)
+        return read_or_create_secret(self.home / name, generate)
 
 
 SETTING_DEFINITIONS: Final = settings_of(Settings)
@@ -565,7 +571,7 @@ def _logo_file_errors(logo: str | None) -> list[str]:
     return [f"{ENV_PREFIX}PORTAL_LOGO: {logo!r} is larger than 16 MiB"] if is_large else []
 
 
-def _missing_oidc_errors(texts: Collection[str]) -> list[str]:
+def _incomplete_oidc_errors(texts: Collection[str]) -> list[str]:
     oidc = f"{ENV_PREFIX}OIDC_"
     set_names = {name.removeprefix(oidc) for name in texts if name.startswith(oidc)}
     if not set_names & {"ISSUER", "CLIENT_ID"}:
@@ -583,10 +589,10 @@ def _missing_oidc_errors(texts: Collection[str]) -> list[str]:
     return errors
 
 
-def _unused_secrets(program: ProcessKind | None, require: Collection[str]) -> list[str]:
+def _unused_secret_settings(program: ProcessKind | None, require: Collection[str]) -> list[str]:
     if program is None:
         return []
-    used = {*_SECRETS_BY_PROGRAM[program], *require}
+    used = {*_SENSITIVE_FIELDS_BY_PROGRAM[program], *require}
     return [
         entry.name
         for entry in SETTING_DEFINITIONS
@@ -629,14 +635,14 @@ def _conflicting_setting_errors(values: Mapping[str, Any]) -> list[str]:
     return errors
 
 
-def _build_webhook_header_settings(get: Callable[[str], Any]) -> Conventions:
+def _build_webhook_header_settings(get: Callable[[str], Any]) -> InstallationConventions:
     prefix = get("header_prefix")
-    signature = {name: get(name) for name in signing.SIGNATURE_FIELDS if get(name)}
+    signature = {name: get(name) for name in signing.SIGNATURE_OPTION_NAMES if get(name)}
     if get("signature_scheme") in signing.STANDARD_WEBHOOKS_SCHEMES:
         signature.pop("standard_signature", None)  # these schemes always send that signature
     is_default_prefix = prefix == DEFAULT_HEADER_PREFIX
     default_agent = DEFAULT_CONVENTIONS.user_agent if is_default_prefix else "Webhooks"
-    return Conventions(
+    return InstallationConventions(
         prefix,
         get("event_type_header"),
         get("user_agent") or default_agent,
@@ -649,7 +655,7 @@ def _build_webhook_header_settings(get: Callable[[str], Any]) -> Conventions:
     )
 
 
-def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
+def _webhook_header_errors(values: Mapping[str, Any]) -> list[str]:
     try:
         _build_webhook_header_settings(values.__getitem__).validate()
     except InvalidInputError as error:
@@ -657,7 +663,7 @@ def _header_convention_errors(values: Mapping[str, Any]) -> list[str]:
     return []
 
 
-def _fill_defaults(values: dict[str, Any]) -> None:
+def _fill_derived_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _url_hosts_for_bind_host(values["bind"].host)

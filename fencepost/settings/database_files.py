@@ -34,14 +34,16 @@ _NON_FILE_OPTION_PATTERN: Final = re.compile(r"sslrootcert=system|passfile=/dev/
 _GROUP_OR_OTHER_MODE_BITS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
-class FileProblem(NamedTuple):
+class LibpqFileProblem(NamedTuple):
     """A problem with a file that libpq opens. If not fatal, libpq connects without the file."""
 
     message: str
     is_fatal: bool
 
 
-def find_file_problems(url: str, environ: Mapping[str, str] = os.environ) -> Iterator[FileProblem]:
+def find_file_problems(
+    url: str, environ: Mapping[str, str] = os.environ
+) -> Iterator[LibpqFileProblem]:
     """Yield the problems that this process would have with the files that a database URL names."""
     options = {
         name: environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if environ.get(key)
@@ -56,7 +58,7 @@ def find_file_problems(url: str, environ: Mapping[str, str] = os.environ) -> Ite
         ):
             continue
         if problem := _describe_file_problem(name, Path(path)):
-            yield FileProblem(f"{name}={path} {problem}", _is_needed_to_connect(name, options))
+            yield LibpqFileProblem(f"{name}={path} {problem}", _is_needed_to_connect(name, options))
 
 
 def _will_libpq_open(name: str, options: Mapping[str, str]) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 
 from fencepost.errors import SettingsError
 from fencepost.settings import SETTING_DEFINITIONS, Settings
-from fencepost.settings.table import CONFIG_FILE_ENV_VAR, ENV_PREFIX, gather_settings
+from fencepost.settings.table import CONFIG_FILE_ENV_VAR, ENV_PREFIX, gather_setting_texts
 
 PRODUCER_SETTING_NAMES: Final = frozenset(
     ENV_PREFIX + name
@@ -30,10 +30,10 @@ _HIGHEST_BATCH_LIMIT_ENV: Final = {
 }
 
 
-def load_for_producer(environ: Mapping[str, str] = os.environ) -> Settings:
+def load_producer_settings(environ: Mapping[str, str] = os.environ) -> Settings:
     """Return the settings that a producer uses, and defaults for the rest. Raises SettingsError."""
     names = {entry.name for entry in SETTING_DEFINITIONS}
-    gathered = gather_settings(
+    gathered = gather_setting_texts(
         environ,
         names=names,
         secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],

@@ -53,7 +53,7 @@ def missing_secret_advice(name: str, home: Path | None, *, is_embedded: bool) ->
     return f"{setting}: is not set; {advice}"
 
 
-def read_or_create(path: Path, generate: Callable[[], str]) -> str:
+def read_or_create_secret(path: Path, generate: Callable[[], str]) -> str:
     """Read a secret from a private file, creating it if necessary, or raise SettingsError.
 
     The file is linked into place atomically, so racing processes all get the winner's secret.
@@ -61,7 +61,7 @@ def read_or_create(path: Path, generate: Callable[[], str]) -> str:
     try:
         if not path.exists():
             _create_secret_file(path, generate())
-        return _read_secret_file(path)
+        return _read_owner_only_file(path)
     except OSError as error:
         raise SettingsError(f"{path}: {error.strerror}") from error
 
@@ -90,7 +90,7 @@ def _create_secret_file(path: Path, text: str) -> None:
         temp_path.unlink()
 
 
-def _read_secret_file(path: Path) -> str:
+def _read_owner_only_file(path: Path) -> str:
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), "rb") as file:
         status = os.fstat(file.fileno())
         if status.st_mode & _GROUP_OR_OTHER_MODE_BITS or status.st_uid != os.geteuid():

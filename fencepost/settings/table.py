@@ -101,7 +101,7 @@ def settings_of(table: type) -> tuple[SettingDefinition, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class UnparsedSettings:
+class GatheredSettingTexts:
     """The non-empty text of each setting by name, with one-line errors and warnings."""
 
     texts: dict[str, str] = field(default_factory=dict)
@@ -109,7 +109,7 @@ class UnparsedSettings:
     warnings: list[str] = field(default_factory=list)
 
 
-class _RawSetting(NamedTuple):
+class _SettingTextOrPath(NamedTuple):
     """A setting from the environment or the config file: its text, or the path of a secret file."""
 
     text: str
@@ -117,14 +117,14 @@ class _RawSetting(NamedTuple):
     where: str
 
 
-def gather_settings(
+def gather_setting_texts(
     environ: Mapping[str, str],
     *,
     names: Collection[str],
     secrets: Collection[str],
     unused: Collection[str] = (),
     optional: Collection[str] = (),
-) -> UnparsedSettings:
+) -> GatheredSettingTexts:
     """Collect the text of all settings. The environment overrides the ``FENCEPOST_CONFIG`` file.
 
     Empty values count as unset. Unknown names are errors in the file but only warnings in the
@@ -133,7 +133,7 @@ def gather_settings(
     Programs share settings but may run as users with different file permissions. So ``unused``
     settings are never read, and ``optional`` ones are skipped if their file is unreadable.
     """
-    gathered = UnparsedSettings()
+    gathered = GatheredSettingTexts()
     known_names = {*names, *(name + _FILE_VARIABLE_SUFFIX for name in secrets)}
     skipped = {*unused, *(name + _FILE_VARIABLE_SUFFIX for name in unused)}
     env_values = _fencepost_env_vars(environ)
@@ -147,10 +147,10 @@ def gather_settings(
                 gathered,
             )
         sources.insert(0, (values, gathered.errors, f"{config}: "))
-    raw_settings: dict[str, _RawSetting] = {}
+    raw_settings: dict[str, _SettingTextOrPath] = {}
     for values, unknown_name_messages, where in sources:
         used = {name: text for name, text in values.items() if name not in skipped}
-        raw_settings |= _collect_raw_settings(
+        raw_settings |= _settings_from_variables(
             used,
             known_names,
             gathered.errors,
@@ -177,14 +177,14 @@ def _fencepost_env_vars(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _collect_raw_settings(
+def _settings_from_variables(
     values: Mapping[str, str],
     known_names: Collection[str],
     errors: list[str],
     *,
     unknown_name_messages: list[str],
     where: str,
-) -> dict[str, _RawSetting]:
+) -> dict[str, _SettingTextOrPath]:
     """Return the settings in the environment or the config file. ``NAME_FILE`` becomes ``NAME``."""
     raw_settings = {}
     for name, text in sorted(values.items()):
@@ -196,7 +196,7 @@ def _collect_raw_settings(
         elif target != name and target in values:
             errors.append(f"{where}{name}: {target} is set as well; keep one of the two")
         else:
-            raw_settings[target] = _RawSetting(text, target != name, where)
+            raw_settings[target] = _SettingTextOrPath(text, target != name, where)
     return raw_settings
 
 
@@ -244,7 +244,7 @@ def _prefer_systemd_credential(path: str, credentials: str | None) -> str:
 
 
 def _read_secret_file(
-    path: str, name: str, gathered: UnparsedSettings, environ: Mapping[str, str]
+    path: str, name: str, gathered: GatheredSettingTexts, environ: Mapping[str, str]
 ) -> str:
     """Read a secret from a file. Messages never include its content."""
     try:
@@ -269,7 +269,7 @@ def _read_small_file(path: str) -> str:
     return decode_text_file(data)
 
 
-def _check_file_permissions(path: str, message: str, gathered: UnparsedSettings) -> None:
+def _check_file_permissions(path: str, message: str, gathered: GatheredSettingTexts) -> None:
     """Reject a world-accessible secrets file, or only warn if we cannot change its mode."""
     if not Path(path).stat().st_mode & stat.S_IRWXO:
         return

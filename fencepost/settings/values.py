@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.egress import Network
+from fencepost.subscriptions.egress import IpNetwork
 from fencepost.text import bracket_if_ipv6, check_email_address
 
 _HOST_PATTERN: Final = re.compile(r"\.?[A-Za-z0-9]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9])?")
@@ -33,7 +33,7 @@ _LOOPBACK_HOST_PATTERN: Final = r"(localhost|127(\.[0-9]{1,3}){3}|\[::1\])(:[0-9
 _TRUE_WORDS: Final = frozenset({"1", "true", "t", "yes", "y", "on"})
 _FALSE_WORDS: Final = frozenset({"0", "false", "f", "no", "n", "off"})
 # The roles are duplicated from fencepost.access.accounts, which producers cannot import.
-_ROLES: Final = ("viewer", "operator", "admin")
+_USER_ROLES: Final = ("viewer", "operator", "admin")
 
 IMAGE_MIME_TYPES: Final = {
     ".svg": "image/svg+xml",
@@ -42,7 +42,7 @@ IMAGE_MIME_TYPES: Final = {
     ".jpeg": "image/jpeg",
     ".webp": "image/webp",
 }
-MIN_SECRET_LENGTH: Final = 32
+MIN_SECRET_KEY_LENGTH: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ def parse_database_url(text: str) -> str:
     return text
 
 
-def database_addresses(url: str) -> set[tuple[str, int]]:
+def database_hosts_and_ports(url: str) -> set[tuple[str, int]]:
     """Return the TCP hosts and ports in a database URL."""
     parts = conninfo_to_dict(url)
     ports = [
@@ -166,15 +166,15 @@ def parse_folder(text: str) -> Path:
 
 def parse_secret_key(text: str) -> str:
     """Parse a secret that is long enough to sign with."""
-    if len(text) < MIN_SECRET_LENGTH or not text.isascii() or not text.isprintable():
-        raise ValueError(f"must be at least {MIN_SECRET_LENGTH} visible ASCII characters")
+    if len(text) < MIN_SECRET_KEY_LENGTH or not text.isascii() or not text.isprintable():
+        raise ValueError(f"must be at least {MIN_SECRET_KEY_LENGTH} visible ASCII characters")
     return text
 
 
 def parse_listen_address(text: str) -> ListenAddress:
     """Parse ``host:port``, with IPv6 addresses in brackets."""
     host, separator, port = text.rpartition(":")
-    if not separator or not _is_host(host):
+    if not separator or not _is_valid_host(host):
         raise ValueError(f"must be host:port, such as 127.0.0.1:8080 or [::1]:8080, not {text!r}")
     return ListenAddress(host.removeprefix("[").removesuffix("]"), integer_parser(0, 65535)(port))
 
@@ -184,16 +184,16 @@ def parse_listen_address_or_off(text: str) -> ListenAddress | None:
     return None if text.lower() in _FALSE_WORDS else parse_listen_address(text)
 
 
-def parse_hosts(text: str) -> tuple[str, ...]:
+def parse_host_names(text: str) -> tuple[str, ...]:
     """Parse comma-separated host names. A leading dot matches all subdomains."""
     names = tuple(name.strip() for name in text.split(",")) if text else ()
     for name in names:
-        if not _is_host(name):
+        if not _is_valid_host(name):
             raise ValueError(f"{name!r} is not a host name (a port does not belong here)")
     return names
 
 
-def parse_networks(text: str) -> tuple[Network, ...]:
+def parse_networks(text: str) -> tuple[IpNetwork, ...]:
     """Parse comma-separated CIDR networks."""
     return tuple(_parse_ip_network(part.strip()) for part in text.split(",")) if text else ()
 
@@ -234,14 +234,16 @@ def parse_text_with_link(text: str) -> TextWithLink:
 
 def parse_base_url(text: str) -> str:
     """Validate a URL to which paths are appended."""
-    if text and not _matches_pattern(rf"https?://{_URL_AUTHORITY_PATTERN}(/[\w.~:@+=/-]*)?", text):
+    if text and not _fullmatch_ignoring_case(
+        rf"https?://{_URL_AUTHORITY_PATTERN}(/[\w.~:@+=/-]*)?", text
+    ):
         raise ValueError("must be a URL such as https://webhooks.example.com, without a query")
     return text.rstrip("/")
 
 
 def is_https_or_loopback(text: str) -> bool:
     """Return whether a URL uses HTTPS or stays on this machine."""
-    return _matches_pattern(
+    return _fullmatch_ignoring_case(
         rf"(https://{_URL_AUTHORITY_PATTERN}|http://{_LOOPBACK_HOST_PATTERN})([/?][!-~]*)?", text
     )
 
@@ -262,14 +264,14 @@ def parse_printable_line(text: str) -> str:
 
 def parse_header_name_prefix(text: str) -> str:
     """Parse the prefix of header names, such as ``X-Acme-``. The final dash is optional."""
-    if not _matches_pattern(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
+    if not _fullmatch_ignoring_case(r"[A-Za-z][A-Za-z0-9_-]{0,39}", text):
         raise ValueError("expected up to 40 letters, digits and dashes, such as X-Acme-")
     return text.rstrip("-") + "-"
 
 
 def parse_header_value(text: str) -> str:
     """Validate the value of a header."""
-    if not _matches_pattern(r"[ -~]{1,200}", text):
+    if not _fullmatch_ignoring_case(r"[ -~]{1,200}", text):
         raise ValueError("expected up to 200 printable ASCII characters")
     return text
 
@@ -303,7 +305,7 @@ def parse_oauth_scopes(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(["openid", *parse_printable_line(text).replace(",", " ").split()]))
 
 
-parse_role: Final = choice_parser(*_ROLES)
+parse_user_role: Final = choice_parser(*_USER_ROLES)
 
 
 def parse_sso_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
@@ -317,20 +319,20 @@ def parse_sso_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
         parts = (part.rpartition("=") for part in text.split(",") if part.strip())
         pairs = [(value.strip(), name.strip()) for value, _, name in parts]
     for value, name in pairs:
-        if not value or str(name).lower() not in _ROLES:
+        if not value or str(name).lower() not in _USER_ROLES:
             pair_text = f"{value}={name}".removeprefix("=")
             raise ValueError(
-                f"{pair_text!r} is not value=role with one of {', '.join(_ROLES)}; write"
+                f"{pair_text!r} is not value=role with one of {', '.join(_USER_ROLES)}; write"
                 ' sre=admin,support=viewer or, for values with commas, {"cn=sre,ou=it": "admin"}'
             )
     return tuple((value, name.lower()) for value, name in pairs)
 
 
-def parse_origins(text: str) -> tuple[str, ...]:
+def parse_csp_origins(text: str) -> tuple[str, ...]:
     """Parse origins for a content security policy. ``*.`` matches all subdomains."""
     names = tuple(name.removesuffix("/") for name in text.replace(",", " ").split())
     for name in names:
-        if not _matches_pattern(rf"https?://(\*\.)?{_URL_AUTHORITY_PATTERN}", name):
+        if not _fullmatch_ignoring_case(rf"https?://(\*\.)?{_URL_AUTHORITY_PATTERN}", name):
             raise ValueError(f"{name!r} is not an origin such as https://app.example.com")
     return names
 
@@ -356,7 +358,9 @@ def is_url_in_origins(url: str, origins: Collection[str]) -> bool:
 
 def parse_portal_page_url(text: str) -> str:
     """Validate the URL of a page, in which ``{tenant}`` stands for a tenant's id."""
-    if text and not _matches_pattern(rf"https?://{_URL_AUTHORITY_PATTERN}([/?#][!-~]*)?", text):
+    if text and not _fullmatch_ignoring_case(
+        rf"https?://{_URL_AUTHORITY_PATTERN}([/?#][!-~]*)?", text
+    ):
         raise ValueError("must be a URL such as https://app.example.com/{tenant}/webhooks")
     return text
 
@@ -365,7 +369,10 @@ def parse_smtp_url(text: str) -> str:
     """Validate the URL of a mail server, which may contain a password."""
     with suppress(ValueError):  # hide urlsplit's error, which can quote the password
         parts = urlsplit(text)
-        is_local = _matches_pattern(_LOOPBACK_HOST_PATTERN, parts.netloc) and parts.scheme == "smtp"
+        is_local = (
+            _fullmatch_ignoring_case(_LOOPBACK_HOST_PATTERN, parts.netloc)
+            and parts.scheme == "smtp"
+        )
         if parts.query == "tls=off" and not is_local:
             raise SettingsError(
                 "FENCEPOST_SMTP_URL: tls=off is only for smtp:// on this machine, without a login"
@@ -395,7 +402,7 @@ def parse_mail_address(text: str) -> str:
 
 def parse_colour(text: str) -> str:
     """Parse a hex colour into ``#rrggbb``."""
-    if text and not _matches_pattern(r"#?([0-9a-f]{3}){1,2}", text):
+    if text and not _fullmatch_ignoring_case(r"#?([0-9a-f]{3}){1,2}", text):
         raise ValueError(f"must be a colour such as #635bff, not {text!r}")
     digits = re.sub(r"^(.)(.)(.)$", r"\1\1\2\2\3\3", text.removeprefix("#"))
     return digits and f"#{digits.lower()}"
@@ -407,17 +414,17 @@ def parse_image_url_or_path(text: str) -> str:
     if (
         text
         and not is_file
-        and not _matches_pattern(rf"https://{_URL_AUTHORITY_PATTERN}/[!-~]*", text)
+        and not _fullmatch_ignoring_case(rf"https://{_URL_AUTHORITY_PATTERN}/[!-~]*", text)
     ):
         raise ValueError(f"must be an HTTPS URL or a file ending in {', '.join(IMAGE_MIME_TYPES)}")
     return text
 
 
-def _matches_pattern(pattern: str, text: str) -> bool:
+def _fullmatch_ignoring_case(pattern: str, text: str) -> bool:
     return re.fullmatch(pattern, text, re.ASCII | re.IGNORECASE) is not None
 
 
-def _parse_ip_network(text: str) -> Network:
+def _parse_ip_network(text: str) -> IpNetwork:
     with suppress(ValueError):
         return ipaddress.ip_network(text)
     try:
@@ -427,7 +434,7 @@ def _parse_ip_network(text: str) -> Network:
     raise ValueError(f"{text!r} has bits set beyond its prefix; did you mean {suggestion}?")
 
 
-def _is_host(text: str) -> bool:
+def _is_valid_host(text: str) -> bool:
     if not (text.startswith("[") and text.endswith("]")):
         return _HOST_PATTERN.fullmatch(text) is not None
     try:

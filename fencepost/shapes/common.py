@@ -67,7 +67,7 @@ _TENANT: Final = Meta(
     examples=["acme"],
     extra_json_schema={"format": "tenant"},
 )
-"""Non-blank text without control characters, as accepted by ``check_tenant``."""
+"""Non-blank text without control characters, as accepted by ``check_tenant_id``."""
 TenantId: TypeAlias = Annotated[str, _TENANT, Meta(description="your id for a customer; not `*`")]
 TenantOrAll: TypeAlias = Annotated[str, _TENANT, Meta(description="a tenant's id, or `*`")]
 Reference: TypeAlias = Annotated[

@@ -22,14 +22,14 @@ from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import TransformedBody
 from fencepost.health.alerts import Alert
-from fencepost.health.diagnosis import Diagnosis
+from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.health.incidents import Incident
 from fencepost.health.story import IncidentReport, incident_headline
 from fencepost.health.story import build_incident_timeline as tell
 from fencepost.relay.rows import RefusedRowSummary
 from fencepost.relay.sources import Source
 from fencepost.stats.figures import DeliveryMetrics, Percentiles, Stats, TimeSeries, TimeWindow
-from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 
 ShapeT = TypeVar("ShapeT")
 
@@ -149,11 +149,11 @@ class _ExpressionTrialLike(Protocol):
 
 def expression_trial_json(trial: _ExpressionTrialLike) -> shapes.Trial:
     """Convert the result of trying expressions on one event."""
-    body = trial.body and request_body_json(trial.body)
+    body = trial.body and transformed_body_json(trial.body)
     return json_from_attributes(shapes.Trial, trial, published_at=trial.created_at, body=body)
 
 
-def request_body_json(body: TransformedBody) -> shapes.Body:
+def transformed_body_json(body: TransformedBody) -> shapes.Body:
     """Convert the body of a request."""
     return {"content_type": body.content_type, "body_base64": base64.b64encode(body.data).decode()}
 
@@ -217,7 +217,7 @@ def bulk_discard_json(discard: models.Discard) -> shapes.Discard:
 
 
 def subscription_json(
-    sub: models.Subscription, *, url: str | None = None, diagnosis: Diagnosis | None = None
+    sub: models.Subscription, *, url: str | None = None, diagnosis: HealthDiagnosis | None = None
 ) -> shapes.Subscription:
     """Convert a subscription. Pass ``url`` if the reader may see it unmasked."""
     certificate = sub.certificate_expires_at and {
@@ -228,14 +228,14 @@ def subscription_json(
         shapes.Subscription,
         sub,
         url=url or sub.endpoint_masked,
-        headers=dict.fromkeys(sub.header_names, MASKED_VALUE),
+        headers=dict.fromkeys(sub.header_names, CREDENTIAL_MASK),
         client_certificate=certificate,
         state=sub.shown_state,
         **_diagnosis_json_fields(diagnosis),
     )
 
 
-def _diagnosis_json_fields(diagnosis: Diagnosis | None) -> dict[str, object]:
+def _diagnosis_json_fields(diagnosis: HealthDiagnosis | None) -> dict[str, object]:
     if diagnosis is None:
         return {"health": None, "problems": []}
     problems = [
@@ -258,13 +258,13 @@ def public_keys_json(keys: Sequence[tuple[str, datetime | None]]) -> shapes.Publ
 
 
 def _public_key_to_jwk(key: str) -> shapes.Jwk:
-    x = _base64url(base64.b64decode(key.partition("_")[2]))
+    x = _encode_base64url(base64.b64decode(key.partition("_")[2]))
     members = msgspec.json.encode({"crv": "Ed25519", "kty": "OKP", "x": x})
-    kid = _base64url(hashlib.sha256(members).digest())
+    kid = _encode_base64url(hashlib.sha256(members).digest())
     return {"kty": "OKP", "crv": "Ed25519", "x": x, "kid": kid, "use": "sig", "alg": "EdDSA"}
 
 
-def _base64url(data: bytes) -> str:
+def _encode_base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
@@ -273,13 +273,13 @@ def subscription_with_secret_json(
     secret: str,
     *,
     url: str | None = None,
-    diagnosis: Diagnosis | None = None,
+    diagnosis: HealthDiagnosis | None = None,
 ) -> shapes.SubscriptionWithSecret:
     """Convert a subscription with its secret, which is shown only on creation and rotation."""
     return {**subscription_json(sub, url=url, diagnosis=diagnosis), "secret": secret}
 
 
-def tenant_json(tenant: models.Tenant, diagnosis: Diagnosis | None = None) -> shapes.Tenant:
+def tenant_json(tenant: models.Tenant, diagnosis: HealthDiagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
     return _put_node_last_or_omit(
         json_from_attributes(
@@ -289,7 +289,9 @@ def tenant_json(tenant: models.Tenant, diagnosis: Diagnosis | None = None) -> sh
 
 
 def detailed_tenant_json(
-    tenant: models.Tenant, activity: models.TenantHealthStats, diagnosis: Diagnosis | None = None
+    tenant: models.Tenant,
+    activity: models.TenantHealthStats,
+    diagnosis: HealthDiagnosis | None = None,
 ) -> shapes.DetailedTenant:
     """Convert a tenant with its activity."""
     fields = json_from_attributes(
@@ -322,14 +324,14 @@ def user_with_sessions_json(
     }
 
 
-def token_json(token: models.ApiToken) -> shapes.Token:
+def api_token_json(token: models.ApiToken) -> shapes.Token:
     """Convert an API token."""
     return json_from_attributes(shapes.Token, token)
 
 
 def new_token_json(token: models.ApiToken, text: str) -> shapes.TokenWithText:
     """Convert an API token with its secret text, which is shown only on creation."""
-    return {"token": text, **token_json(token)}
+    return {"token": text, **api_token_json(token)}
 
 
 def alert_json(alert: Alert) -> shapes.Alert:
@@ -394,7 +396,7 @@ def stats_json(stats: Stats, *, tenant: str | None = None) -> shapes.Stats:
         "tenant": tenant,
         "received": stats.received,
         "states": {state.value: count for state, count in stats.states.items()},
-        **_figures_json(stats.figures),
+        **_delivery_metrics_json(stats.figures),
     }
 
 
@@ -414,13 +416,17 @@ def time_series_json(
         "tenant": tenant,
         "step_seconds": step.total_seconds(),
         "data": [
-            {"at": format_rfc3339(at), "received": figures.received, **_figures_json(figures)}
+            {
+                "at": format_rfc3339(at),
+                "received": figures.received,
+                **_delivery_metrics_json(figures),
+            }
             for at, figures in series.steps
         ],
     }
 
 
-def _figures_json(figures: DeliveryMetrics) -> shapes.Figures:
+def _delivery_metrics_json(figures: DeliveryMetrics) -> shapes.Figures:
     return json_from_attributes(
         shapes.Figures,
         figures,

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from fencepost.subscriptions.options import OPTIONS
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
 
 _SUBSCRIPTION_OPTION_HELP: Final = {
     name: option.help[0].lower() + option.help[1:].removesuffix(".")
-    for name, option in OPTIONS.items()
+    for name, option in OPTIONS_BY_NAME.items()
 }
 
 FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
@@ -215,7 +215,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
 }
 
 
-def describe_field(shapes: list[str], name: str) -> str:
+def get_field_description(shapes: list[str], name: str) -> str:
     """Return a field's description. ``shapes`` names the field's shape, then its base shapes."""
     keys = (f"{shape}.{name}" for shape in shapes)
     overrides = (FIELD_DESCRIPTIONS[key] for key in keys if key in FIELD_DESCRIPTIONS)

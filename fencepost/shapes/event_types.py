@@ -17,7 +17,8 @@ from fencepost.shapes.common import Detail, EventType, Id, Moment
 from fencepost.subscriptions import headers
 
 Validation: TypeAlias = Annotated[
-    entries.ValidationMode, Meta(description="what happens to a payload that breaks the schema")
+    entries.PayloadValidationMode,
+    Meta(description="what happens to a payload that breaks the schema"),
 ]
 Feature: TypeAlias = Annotated[
     str, Meta(pattern=entries.FEATURE_FLAG_NAME_PATTERN, examples=["beta-exports"])
@@ -31,7 +32,7 @@ TypeLabel: TypeAlias = Annotated[
     str,
     Meta(
         max_length=entries.MAX_GROUP_OR_LABEL_LENGTH,
-        pattern=headers.VALUE_PATTERN,
+        pattern=headers.HEADER_VALUE_PATTERN,
         description="what a header template's `{event.label}` says for it; empty for its name",
     ),
 ]
@@ -97,7 +98,9 @@ class ImportQuery(TypedDict, total=False):
     """Parameters for importing event types."""
 
     dry_run: Annotated[Literal["0", "1", "false", "true"], Meta(description="save nothing")]
-    validation: Annotated[entries.ValidationMode, Meta(description="for each type with a schema")]
+    validation: Annotated[
+        entries.PayloadValidationMode, Meta(description="for each type with a schema")
+    ]
     name_from: Annotated[
         str, Meta(min_length=1, description="the payloads' field that has their type's name")
     ]

@@ -11,7 +11,7 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.health.incidents import HistoryStepKind, IncidentStage
-from fencepost.health.story import TimelineEntryKind
+from fencepost.health.story import IncidentTimelineEntryKind
 from fencepost.shapes.bulk import Replay
 from fencepost.shapes.common import Count, Id, Moment
 from fencepost.shapes.tenants import Address
@@ -60,7 +60,7 @@ class IncidentEntry(TypedDict):
         str,
         Meta(
             description="what it is about",
-            extra_json_schema={"enum": [*TimelineEntryKind, *HistoryStepKind]},
+            extra_json_schema={"enum": [*IncidentTimelineEntryKind, *HistoryStepKind]},
         ),
     ]
     summary: Annotated[str, Meta(description="what happened, for people")]

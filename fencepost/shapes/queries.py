@@ -74,7 +74,7 @@ class DeadTraits(TypedDict, total=False):
     tenant: Annotated[Many[TenantId], Meta(description="tenant ids")]
     type: Annotated[Many[Glob], Meta(description="event type patterns")]
     code: Annotated[
-        Many[Annotated[str, Meta(pattern=filters.STATUS_CODE_PATTERN, examples=["5xx"])]],
+        Many[Annotated[str, Meta(pattern=filters.STATUS_RANGE_PATTERN, examples=["5xx"])]],
         Meta(description="last response status: 503, 5xx, 400-499, or none"),
     ]
     err: Annotated[
@@ -184,7 +184,7 @@ class PublishQuery(TypedDict, total=False):
     tenant: TenantId
     subscription: Annotated[Id, Meta(description="send to this subscription only")]
     ref: Annotated[
-        Reference | Annotated[list[Reference], Meta(max_length=events.MAX_REFS)],
+        Reference | Annotated[list[Reference], Meta(max_length=events.MAX_REFS_PER_EVENT)],
         Meta(description="references to find the event by, each with its own name"),
     ]
 

@@ -13,7 +13,7 @@ from typing import (
 from msgspec import Meta
 
 from fencepost.deliveries import retry
-from fencepost.health.incidents import Health
+from fencepost.health.incidents import HealthStatus
 from fencepost.shapes.bulk import Reason
 from fencepost.shapes.common import LINE, MAX_LIMIT, EventType, Id, Moment, TenantOrAll
 from fencepost.shapes.deliveries import Body
@@ -47,17 +47,17 @@ EventTypes: TypeAlias = Annotated[
         extra_json_schema={"default": ["*"]},
     ),
 ]
-Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SCHEMES]})]
+Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SIGNATURE_SCHEMES]})]
 Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.HMAC_ALGORITHMS]})]
 Encoding: TypeAlias = Annotated[
     str, Meta(extra_json_schema={"enum": [*signing.SIGNATURE_ENCODINGS]})
 ]
 HeaderName: TypeAlias = Annotated[
-    str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.NAME_PATTERN)
+    str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.HEADER_NAME_PATTERN)
 ]
 CustomHeaders: TypeAlias = Annotated[
-    dict[HeaderName, Annotated[str, Meta(pattern=headers.VALUE_PATTERN)]],
-    Meta(max_length=headers.MAX_HEADERS),
+    dict[HeaderName, Annotated[str, Meta(pattern=headers.HEADER_VALUE_PATTERN)]],
+    Meta(max_length=headers.MAX_CUSTOM_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_BACKOFF_SECONDS)]
@@ -222,7 +222,8 @@ class Terms(Limits, Expressions, total=False):
     ]
     user_agent: (
         Annotated[
-            str, Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, pattern=headers.VALUE_PATTERN)
+            str,
+            Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, pattern=headers.HEADER_VALUE_PATTERN),
         ]
         | None
     )
@@ -287,7 +288,7 @@ class TestEvent(TypedDict, total=False):
 
 
 HealthWord: TypeAlias = Annotated[
-    Annotated[str, Meta(extra_json_schema={"enum": [*Health]})] | None,
+    Annotated[str, Meta(extra_json_schema={"enum": [*HealthStatus]})] | None,
     Meta(description="how deliveries are doing; null if it was removed, or that is not known"),
 ]
 

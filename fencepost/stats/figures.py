@@ -182,7 +182,7 @@ class DeliveryMetrics:
         return cls(cells=cells, **counters)
 
     @property
-    def retried_failures(self) -> int:
+    def retried_failure_count(self) -> int:
         """The number of failures that led to a retry."""
         expired = sum(
             self.cells.get(COUNTER_ID_BY_DLQ_REASON[each], 0) for each in _NON_FAILURE_DLQ_REASONS
@@ -358,7 +358,7 @@ def round_up_to_period(at: datetime, length: timedelta) -> datetime:
     return at + (PERIOD_ALIGNMENT_EPOCH - at) % length
 
 
-def split_into_periods(
+def split_into_rollup_periods(
     since: datetime, until: datetime, lengths: Sequence[timedelta] = ROLLUP_PERIOD_LENGTHS
 ) -> Iterator[RollupPeriodRange]:
     """Cover an interval with as few periods as possible.
@@ -371,8 +371,8 @@ def split_into_periods(
     first = round_up_to_period(since, longest)
     last = round_down_to_period(until, longest)
     if first >= last:
-        yield from split_into_periods(since, until, shorter)
+        yield from split_into_rollup_periods(since, until, shorter)
         return
-    yield from split_into_periods(since, first, shorter)
+    yield from split_into_rollup_periods(since, first, shorter)
     yield RollupPeriodRange(longest, first, last)
-    yield from split_into_periods(last, until, shorter)
+    yield from split_into_rollup_periods(last, until, shorter)

@@ -80,7 +80,7 @@ class BacklogTrend:
         return f"{text}, empty in {qualifier} {max(1, round(time_left / unit)):,} {name}"
 
     @property
-    def backlog_sentence(self) -> str:
+    def size_and_trend_sentence(self) -> str:
         """A sentence on the backlog's size and trend, with a leading space; empty if no backlog."""
         size = f"{self.size - 1:,}+" if self.is_size_capped else f"{self.size:,}"
         when = ""

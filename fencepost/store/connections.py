@@ -18,7 +18,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from fencepost.connections import as_wrong_node_error
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
-from fencepost.store.encodings import replace_unstorable_chars, unstorable_text_error
+from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
 from fencepost.store.queries import to_json_bytes
 
 DatabaseRole = Literal["owner", "worker", "dashboard", "producer"]
@@ -65,7 +65,9 @@ _SETTINGS_RESET_TO_DEFAULT: Final[Mapping[str, str]] = {
 _TLS_FILE_ERROR_PATTERN: Final = re.compile(
     r'(could not (?:read|load) [a-z ]+ file "[^"]*"):.*', re.DOTALL
 )
-_TLS_FILE_HINT: Final = r"\1; check that this process's user can read it, and that it is valid PEM"
+_TLS_FILE_ERROR_REPLACEMENT: Final = (
+    r"\1; check that this process's user can read it, and that it is valid PEM"
+)
 
 # Keepalives detect a dead network within seconds. The URL may set other limits: a database that
 # sleeps while idle takes longer to accept a connection.
@@ -96,10 +98,12 @@ def connect(
         SettingsError: the login may not take the role, or lacks a required setting.
     """
     with translate_database_errors():
-        conn = _open_connection(url, name)
+        conn = _open_autocommit_connection(url, name)
     try:
         with translate_database_errors():
-            configure_session(conn, role=role, schema=schema, statement_limit=statement_limit)
+            configure_database_session(
+                conn, role=role, schema=schema, statement_limit=statement_limit
+            )
     except BaseException:
         conn.close()
         raise
@@ -108,12 +112,12 @@ def connect(
 
 def connect_to_source(url: str) -> Connection[Any]:
     """Open an autocommit connection to an application's database, and set nothing on it."""
-    conn = _open_connection(url, "fencepost relay")
+    conn = _open_autocommit_connection(url, "fencepost relay")
     conn.prepare_threshold = None
     return conn
 
 
-def _open_connection(url: str, name: str) -> Connection[Any]:
+def _open_autocommit_connection(url: str, name: str) -> Connection[Any]:
     tcp_options = {
         key: _TCP_OPTIONS[key] for key in _TCP_OPTIONS.keys() - conninfo_to_dict(url).keys()
     }
@@ -128,7 +132,7 @@ def connect_without_role(url: str, *, timeout: int | None = None) -> Connection[
     return psycopg.connect(url, autocommit=True, client_encoding="utf8", connect_timeout=timeout)
 
 
-def configure_session(
+def configure_database_session(
     conn: Connection[Any],
     *,
     role: DatabaseRole,
@@ -148,7 +152,7 @@ def configure_session(
     conn.adapters.register_dumper(int, Int8Dumper)
     set_json_dumps(to_json_bytes, conn)
     if role == "worker":
-        replace_unstorable_chars(conn)
+        register_replacing_dumpers(conn)
     settings = {
         "search_path": f'"{schema}", pg_temp',
         **_REQUIRED_SESSION_SETTINGS,
@@ -299,7 +303,9 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
             "SELECT session_user::text, current_database()::text"
         ).fetchall()
     wrong_settings = [
-        name for name, setting in current if not _is_setting_acceptable(name, setting, wanted[name])
+        name
+        for name, setting in current
+        if not _is_session_setting_acceptable(name, setting, wanted[name])
     ]
     if not wrong_settings:
         return
@@ -324,7 +330,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
     )
 
 
-def _is_setting_acceptable(name: str, setting: str, wanted: str) -> bool:
+def _is_session_setting_acceptable(name: str, setting: str, wanted: str) -> bool:
     if name in _SESSION_TIMEOUT_SETTINGS or name == "statement_timeout":
         return setting != "0"
     return setting.replace('"', "") == wanted.replace('"', "")
@@ -338,14 +344,14 @@ def translate_database_errors() -> Iterator[None]:
     except psycopg.Error as error:
         if translated := as_wrong_node_error(error) or unstorable_text_error(error):
             raise translated from error
-        if is_outage(error):
-            text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_HINT, str(error))
+        if is_database_outage(error):
+            text = _TLS_FILE_ERROR_PATTERN.sub(_TLS_FILE_ERROR_REPLACEMENT, str(error))
             message = " ".join(text.split())[:300]
             raise DatabaseUnavailableError(f"The database cannot be reached: {message}") from error
         raise
 
 
-def is_outage(error: psycopg.Error) -> bool:
+def is_database_outage(error: psycopg.Error) -> bool:
     """Return whether an error means that the server is unavailable.
 
     Connection failures have no SQLSTATE. Class 08 is a connection exception, 57P a shutdown or

@@ -11,14 +11,14 @@ from psycopg import Connection
 
 from fencepost.models import MAX_ROWS_COUNTED
 
-K = TypeVar("K")
-T = TypeVar("T")
+KeyT = TypeVar("KeyT")
+ResultT = TypeVar("ResultT")
 
 
 class EachNodeReader(Protocol):
     """Runs a read on every database, for callers whose next query depends on all the results."""
 
-    def __call__(self, read: Callable[[Connection[Any]], T], /) -> Sequence[T]:
+    def __call__(self, read: Callable[[Connection[Any]], ResultT], /) -> Sequence[ResultT]:
         """Return what ``read`` returns on each database, of which there is at least one."""
 
 
@@ -27,9 +27,11 @@ def sequential_node_reader(*conns: Connection[Any]) -> EachNodeReader:
     return lambda read: [read(conn) for conn in conns]
 
 
-def merge_by_key(merge: Callable[[Sequence[T]], T], parts: Iterable[Mapping[K, T]]) -> dict[K, T]:
+def merge_node_mappings(
+    merge: Callable[[Sequence[ResultT]], ResultT], parts: Iterable[Mapping[KeyT, ResultT]]
+) -> dict[KeyT, ResultT]:
     """Combine the nodes' mappings into one, calling ``merge`` on values that share a key."""
-    values_by_key: defaultdict[K, list[T]] = defaultdict(list)
+    values_by_key: defaultdict[KeyT, list[ResultT]] = defaultdict(list)
     for part in parts:
         for key, value in part.items():
             values_by_key[key].append(value)

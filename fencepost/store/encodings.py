@@ -16,7 +16,7 @@ from psycopg.errors import UntranslatableCharacter
 from psycopg.pq import Format
 
 from fencepost.errors import InvalidInputError
-from fencepost.store.queries import jsonb_array, text_array
+from fencepost.store.queries import encode_jsonb_array, encode_text_array
 
 _SINGLE_BYTE_ENCODING_PATTERN: Final = re.compile(r"LATIN\d+|WIN\d+|ISO_8859_\d")
 # The size of an array's header in PostgreSQL's binary format, as queries.py writes it.
@@ -44,13 +44,16 @@ def python_codec_for(encoding: str) -> str:
         return "ascii"
 
 
-def replace_unstorable_chars(conn: Connection[Any]) -> None:
+def register_replacing_dumpers(conn: Connection[Any]) -> None:
     """Make a connection send ``?`` for unstorable characters in arrays of text or JSON."""
     encoding = conn.info.parameter_status("server_encoding") or ""
     if not _SINGLE_BYTE_ENCODING_PATTERN.fullmatch(encoding):
         return
     codec = python_codec_for(encoding)
-    for name, kind in (("text", type(text_array([]))), ("jsonb", type(jsonb_array([])))):
+    for name, kind in (
+        ("text", type(encode_text_array([]))),
+        ("jsonb", type(encode_jsonb_array([]))),
+    ):
 
         class ReplacingDumper(Dumper):
             format = Format.BINARY

@@ -21,7 +21,7 @@ from fencepost.deliveries.filters import (
     StatusCodeRange,
 )
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
-from fencepost.deliveries.timeline import SEGMENT_RULES, SegmentKind
+from fencepost.deliveries.timeline import SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
 from fencepost.store.queries import load_named_statements
 from fencepost.subscriptions.conventions import (
@@ -30,9 +30,9 @@ from fencepost.subscriptions.conventions import (
 )
 
 _SQL = load_named_statements("lists.sql")
-Row = TypeVar("Row")
-_Query: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
-_Params: TypeAlias = Mapping[str, Any] | None
+RowT = TypeVar("RowT")
+_SqlQuery: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
+_SqlParams: TypeAlias = Mapping[str, Any] | None
 _ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
 _RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.type_as_sent).format(
@@ -54,28 +54,28 @@ _DELIVERY_PHASE_PREDICATES = {
 
 
 def fetch_one(
-    conn: Connection[Any], cls: type[Row], query: _Query, params: _Params = None
-) -> Row | None:
+    conn: Connection[Any], cls: type[RowT], query: _SqlQuery, params: _SqlParams = None
+) -> RowT | None:
     """Return the first row as an instance of ``cls``, or None."""
     with conn.cursor(row_factory=class_row(cls)) as cur:
         return cur.execute(query, params).fetchone()
 
 
 def fetch_all(
-    conn: Connection[Any], cls: type[Row], query: _Query, params: _Params = None
-) -> list[Row]:
+    conn: Connection[Any], cls: type[RowT], query: _SqlQuery, params: _SqlParams = None
+) -> list[RowT]:
     """Return all rows as instances of ``cls``."""
     with conn.cursor(row_factory=class_row(cls)) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def fetch_column(conn: Connection[Any], query: _Query, params: _Params = None) -> list[Any]:
+def fetch_column(conn: Connection[Any], query: _SqlQuery, params: _SqlParams = None) -> list[Any]:
     """Return the first column of all rows."""
     with conn.cursor(row_factory=scalar_row) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def fetch_value(conn: Connection[Any], query: _Query, params: _Params = None) -> Any | None:  # noqa: ANN401
+def fetch_value(conn: Connection[Any], query: _SqlQuery, params: _SqlParams = None) -> Any | None:  # noqa: ANN401
     """Return the first column of the first row, or None."""
     return next(iter(fetch_column(conn, query, params)), None)
 
@@ -98,7 +98,7 @@ def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     parts = [
         *_id_and_state_conditions(scope),
         *_time_range_conditions(scope),
-        *_last_result_conditions(scope),
+        *_status_and_error_conditions(scope),
         *_search_and_history_conditions(scope),
     ]
     conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
@@ -141,7 +141,7 @@ def _state_conditions(states: Sequence[State]) -> Iterator[_ConditionWithParams]
         yield sql.SQL(_SQL.state).format(states=state_literals), {}
 
 
-def _last_result_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
+def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     can_use_dlq_index = scope.is_sorted_by_dlq_time and len(scope.sub) == 1
     if can_use_dlq_index and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
         yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
@@ -179,11 +179,11 @@ def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
 
 def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.q is not None or scope.ref_hash:
-        yield _search_condition(scope)
+        yield _search_text_condition(scope)
     if scope.replay is not None:
         yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
     if scope.incident is not None:
-        yield incident_condition(_SQL.of_incident), {"f_incident": scope.incident}
+        yield affected_by_incident_sql(_SQL.of_incident), {"f_incident": scope.incident}
     if scope.worker is not None:
         yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
     if scope.fenced is not None:
@@ -194,7 +194,7 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
         yield sql.SQL(condition), {}
 
 
-def incident_condition(column: LiteralString) -> sql.Composed:
+def affected_by_incident_sql(column: LiteralString) -> sql.Composed:
     """Return the condition that an incident delayed or lost delivery ``d``.
 
     ``column`` is an SQL template that reads the incident's column ``{}``.
@@ -238,7 +238,7 @@ def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
         return sql.SQL(getattr(_SQL, f"counted_{statistic}"))
     is_held = statistic == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
-    rules = [rule for rule in SEGMENT_RULES if rule.kind is kind]
+    rules = [rule for rule in SEGMENT_KIND_RULES if rule.kind is kind]
     due = sql.SQL(_SQL.due)
     return sql.SQL(_SQL.counted_segment).format(
         states=[str(rule.state) for rule in rules],
@@ -255,7 +255,7 @@ def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
     return UUID(digits.ljust(32, "0")), UUID(digits.ljust(32, "f"))
 
 
-def _search_condition(scope: DeliveryFilter) -> _ConditionWithParams:
+def _search_text_condition(scope: DeliveryFilter) -> _ConditionWithParams:
     text = scope.q or ""
     of_tenants = _SQL.q_of_tenants if scope.tenant else _SQL.everything
     by_key = sql.SQL(_SQL.q_key).format(of_tenants=sql.SQL(of_tenants))
@@ -289,8 +289,8 @@ def fetch_page(
     query: sql.SQL,
     params: Mapping[str, Any],
     *,
-    row_factory: RowFactory[Row],
-    position: Callable[[Row], KeysetPosition],
+    row_factory: RowFactory[RowT],
+    position: Callable[[RowT], KeysetPosition],
     limit: int,
     after: KeysetPosition | None,
     before: KeysetPosition | None,
@@ -299,7 +299,7 @@ def fetch_page(
     is_oldest_first: bool = False,
     parts: Mapping[str, sql.Composable] | None = None,
     scan_end_finder: LastRowToScanFinder | None = None,
-) -> Page[Row]:
+) -> Page[RowT]:
     """Return one page, with the positions of the previous and next pages.
 
     ``query`` contains ``{keyset}``, ``{order}``, ``%(limit)s`` and any placeholders in ``parts``.
@@ -346,7 +346,7 @@ def last_row_to_scan_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL
     return sql.SQL(condition)
 
 
-def first_page_clauses(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
+def first_page_keyset_and_order(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
     """Return the keyset condition and order of a first page, newest first."""
     order = _order_by_sql(is_by_entry=is_by_entry, ascending=False)
     return sql.SQL(_SQL.from_the_start), sql.SQL(order)

@@ -17,10 +17,10 @@ from psycopg.adapt import Dumper
 from psycopg.pq import Format
 from psycopg.rows import RowFactory
 
-_Row = TypeVar("_Row")
+_RowT = TypeVar("_RowT")
 
 _STATEMENT_NAME_PATTERN = re.compile(r"^-- name: (\w+)$", re.MULTILINE)
-_PLACEHOLDER_PATTERN = re.compile(r"%\((\w+)\)s")
+_NAMED_PARAM_PATTERN = re.compile(r"%\((\w+)\)s")
 _SQL_FOLDER = Path(__file__).parent
 
 
@@ -66,14 +66,14 @@ def fetch_all_with_raw_cursor(
     conn: psycopg.Connection[Any],
     query: LiteralString,
     params: Mapping[str, object],
-    row_factory: RowFactory[_Row],
-) -> list[_Row]:
+    row_factory: RowFactory[_RowT],
+) -> list[_RowT]:
     """Run a frequently used statement with minimal client overhead, and return its rows."""
     cur = psycopg.RawCursor(conn, row_factory=row_factory)
-    return cur.execute(*to_positional_params(query, params), binary=True).fetchall()
+    return cur.execute(*to_raw_cursor_args(query, params), binary=True).fetchall()
 
 
-def to_positional_params(
+def to_raw_cursor_args(
     query: LiteralString, params: Mapping[str, object]
 ) -> tuple[bytes, list[object]]:
     """Convert a statement and its parameters to the ``$1`` form that a ``RawCursor`` takes.
@@ -86,7 +86,7 @@ def to_positional_params(
 
 @cache
 def _to_numbered_placeholders(query: str) -> tuple[bytes, list[str]]:
-    names = list(dict.fromkeys(_PLACEHOLDER_PATTERN.findall(query)))
+    names = list(dict.fromkeys(_NAMED_PARAM_PATTERN.findall(query)))
     return (query % {name: f"${n}" for n, name in enumerate(names, 1)}).encode(), names
 
 
@@ -124,14 +124,14 @@ def _register_array_type(name: str) -> Callable[[list[bytes]], _BinaryArrayParam
         f"_{name.capitalize()}Array", (_BinaryArrayParam,), {"__slots__": ()}
     )
 
-    class _Dumper(Dumper):
+    class _EncodedArrayDumper(Dumper):
         format = Format.BINARY
         oid = element_type.array_oid
 
         def dump(self, obj: _BinaryArrayParam) -> bytes:
             return obj
 
-    psycopg.adapters.register_dumper(array_class, _Dumper)
+    psycopg.adapters.register_dumper(array_class, _EncodedArrayDumper)
 
     def build_array(elements: list[bytes]) -> _BinaryArrayParam:
         return array_class(
@@ -151,7 +151,7 @@ _build_bytea_array = _register_array_type("bytea")
 _build_timestamp_array = _register_array_type("timestamptz")
 
 
-def uuid_array(values: Iterable[UUID]) -> _BinaryArrayParam:
+def encode_uuid_array(values: Iterable[UUID]) -> _BinaryArrayParam:
     """Encode a ``uuid[]``."""
     return _build_uuid_array([_UUID_LENGTH_PREFIX + value.int.to_bytes(16) for value in values])
 
@@ -161,21 +161,21 @@ def uuid_array_from_bytes(values: Iterable[bytes]) -> _BinaryArrayParam:
     return _build_uuid_array([_UUID_LENGTH_PREFIX + value for value in values])
 
 
-def bigint_array(values: Iterable[int | None]) -> _BinaryArrayParam:
+def encode_bigint_array(values: Iterable[int | None]) -> _BinaryArrayParam:
     """Encode a ``bigint[]``."""
     return _build_bigint_array(
         [_NULL_ARRAY_ELEMENT if value is None else _pack_bigint(8, value) for value in values]
     )
 
 
-def float_array(values: Iterable[float | None]) -> _BinaryArrayParam:
+def encode_float_array(values: Iterable[float | None]) -> _BinaryArrayParam:
     """Encode a ``double precision[]``."""
     return _build_float_array(
         [_NULL_ARRAY_ELEMENT if value is None else _pack_float(8, value) for value in values]
     )
 
 
-def timestamp_array(values: Iterable[datetime | None]) -> _BinaryArrayParam:
+def encode_timestamp_array(values: Iterable[datetime | None]) -> _BinaryArrayParam:
     """Encode a ``timestamptz[]`` from aware datetimes."""
     microseconds = (None if at is None else (at - _POSTGRES_EPOCH) // _MICROSECOND for at in values)
     return _build_timestamp_array(
@@ -183,12 +183,12 @@ def timestamp_array(values: Iterable[datetime | None]) -> _BinaryArrayParam:
     )
 
 
-def bool_array(values: Iterable[bool]) -> _BinaryArrayParam:
+def encode_bool_array(values: Iterable[bool]) -> _BinaryArrayParam:
     """Encode a ``boolean[]``."""
     return _build_bool_array([_BOOL_ARRAY_ELEMENTS[value] for value in values])
 
 
-def text_array(values: Iterable[str | None]) -> _BinaryArrayParam:
+def encode_text_array(values: Iterable[str | None]) -> _BinaryArrayParam:
     """Encode a ``text[]``."""
     return _build_text_array(
         [
@@ -198,14 +198,14 @@ def text_array(values: Iterable[str | None]) -> _BinaryArrayParam:
     )
 
 
-def bytea_array(values: Iterable[bytes | None]) -> _BinaryArrayParam:
+def encode_bytea_array(values: Iterable[bytes | None]) -> _BinaryArrayParam:
     """Encode a ``bytea[]``."""
     return _build_bytea_array(
         [_NULL_ARRAY_ELEMENT if value is None else _with_length_prefix(value) for value in values]
     )
 
 
-def jsonb_array(values: Iterable[Any]) -> _BinaryArrayParam:
+def encode_jsonb_array(values: Iterable[Any]) -> _BinaryArrayParam:
     """Encode a ``jsonb[]``."""
     return _build_jsonb_array(
         [_with_length_prefix(_JSONB_VERSION + to_json_bytes(value)) for value in values]

@@ -73,7 +73,7 @@ def migrate(
     """
     with connect_with_migration_lock(url, schema, patience) as conn:
         # Check for obstacles before any role or schema is created.
-        if not _is_installed(conn, schema):
+        if not _has_alembic_version_table(conn, schema):
             _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.create_roles_and_schemas(conn, schema)
         with _explain_migration_errors(conn, schema):
@@ -83,10 +83,10 @@ def migrate(
                 return current
             if current is not None:
                 _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
-                _restore_rights(conn, schema, current, patience, say)
+                _restore_owners_and_grants(conn, schema, current, patience, say)
                 conn.execute(_SQL.seed_version, {"revision": current})
                 _check_no_outdated_workers(conn)
-            _take_owner_role(conn)
+            _switch_to_owner_role(conn)
             if current != head_revision():
                 _run_pending_migrations(url, schema, patience, is_new=current is None)
             _write_revision_to_pg_catalog(conn, patience)
@@ -145,7 +145,7 @@ def _detect_installed_revision(conn: Connection[Any]) -> str | None:
         with conn.transaction():
             current = current_revision(conn)
     except psycopg.errors.InsufficientPrivilege:  # a NOINHERIT login must SET ROLE first
-        _take_owner_role(conn)
+        _switch_to_owner_role(conn)
         current = current_revision(conn)
     current = current or revision_from_pg_catalog(conn)
     if current is None and fetch_value(conn, "SELECT to_regclass('webhook_outbox')"):
@@ -208,11 +208,11 @@ def _set_search_path(conn: Connection[Any], schema: str) -> None:
     conn.execute(sql.SQL("SET search_path = {}, pg_temp").format(sql.Identifier(schema)))
 
 
-def _take_owner_role(conn: Connection[Any]) -> None:
+def _switch_to_owner_role(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
 
 
-def _is_installed(conn: Connection[Any], schema: str) -> bool:
+def _has_alembic_version_table(conn: Connection[Any], schema: str) -> bool:
     query = "SELECT FROM pg_tables WHERE schemaname = %s AND tablename = %s"
     return conn.execute(query, (schema, objects.ALEMBIC_VERSION_TABLE)).rowcount > 0
 
@@ -230,7 +230,9 @@ def _explain_migration_errors(conn: Connection[Any], schema: str) -> Iterator[No
     except _NAME_CLASH_ERRORS as error:
         raise _name_clash_error(schema, error.diag.message_primary or "") from error
     except psycopg.errors.InsufficientPrivilege as error:
-        misowned = grants.list_misowned_objects(objects.list_objects(conn, schema, head_revision()))
+        misowned = grants.list_misowned_objects(
+            objects.list_installed_objects(conn, schema, head_revision())
+        )
         owner = f"{misowned[0].owner!r}, who owns them now, or as " if misowned else ""
         raise SchemaError(
             f"The login {conn.info.user!r} lacks a right ({error.diag.message_primary}). The role"
@@ -265,7 +267,7 @@ def _check_can_upgrade(
         )
 
 
-def _restore_rights(
+def _restore_owners_and_grants(
     conn: Connection[Any],
     schema: str,
     current: str,
@@ -273,9 +275,9 @@ def _restore_rights(
     say: Callable[[str], object],
 ) -> None:
     """Restore the objects' owners, then their grants. The connection is left in the owner role."""
-    schema_objects = objects.list_objects(conn, schema, current)
-    owners_restored = grants.restore_owners(conn, schema_objects, patience)
-    _take_owner_role(conn)
+    schema_objects = objects.list_installed_objects(conn, schema, current)
+    owners_restored = grants.restore_object_ownership(conn, schema_objects, patience)
+    _switch_to_owner_role(conn)
     grants_restored = 0
     if current == head_revision():  # on an older schema, the pending migrations restore the grants
         with conn.transaction():
@@ -308,7 +310,7 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
     def open_connection() -> Connection[Any]:
         conn = connect_without_role(url)
         configure_migration_session(conn)
-        _take_owner_role(conn)
+        _switch_to_owner_role(conn)
         _set_search_path(conn, schema)
         conn.autocommit = False
         return conn
@@ -317,7 +319,9 @@ def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_ne
         """Apply grants in each revision's transaction, so PUBLIC can never run a new function."""
         revision = max(heads)
         if revision >= _GRANTS_TOML_SINCE_REVISION:
-            grants.restore_grants(driver_conn, objects.list_objects(driver_conn, schema, revision))
+            grants.restore_grants(
+                driver_conn, objects.list_installed_objects(driver_conn, schema, revision)
+            )
 
     def try_upgrade() -> None:
         try:

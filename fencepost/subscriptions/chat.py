@@ -50,14 +50,14 @@ BODY_TEMPLATES: Final = MappingProxyType(
 )
 
 _SUCCESS_RESPONSE_BODIES: Final = frozenset({"", "1", "ok", "accepted", "success", "true"})
-_FAILURE_STATUS_VALUES: Final = frozenset({"error", "fail", "failed", "failure"})
+_JSON_FAILURE_STATUSES: Final = frozenset({"error", "fail", "failed", "failure"})
 _DISCORD_URL_PATTERN: Final = re.compile(r"https://([a-z]+\.)?discord(app)?\.com/api/")
-_DISCORD_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
+_DISCORD_API_VERSION_PATTERN: Final = re.compile(r"/api/v([0-9]{1,3})/")
 # From this version on, Discord's API gives retry delays in seconds. Its default version is 6.
 _DISCORD_SECONDS_SINCE_VERSION: Final = 8
 
 
-def expand_transform_template(transform: str) -> str:
+def resolve_transform_expression(transform: str) -> str:
     """Return the expression for a subscription's ``transform``, which may name a template."""
     return BODY_TEMPLATES.get(transform, transform)
 
@@ -77,7 +77,7 @@ def response_reports_failure(body: bytes) -> bool:
             return not parsed_body[name]
     statuses = {str(parsed_body.get(name)).lower() for name in ("status", "state", "result")}
     has_error_field = any(map(parsed_body.get, ("error", "errors", "errcode")))
-    return has_error_field or bool(statuses & _FAILURE_STATUS_VALUES)
+    return has_error_field or bool(statuses & _JSON_FAILURE_STATUSES)
 
 
 def with_discord_wait_param(url: str) -> str:
@@ -96,7 +96,7 @@ def discord_retry_after(url: str, transform: str | None, reply: AttemptResult) -
     """
     if transform != "discord" and not _DISCORD_URL_PATTERN.match(url):
         return None
-    version = _DISCORD_VERSION_PATTERN.search(url)
+    version = _DISCORD_API_VERSION_PATTERN.search(url)
     is_old_api = version is None or int(version[1]) < _DISCORD_SECONDS_SINCE_VERSION
     parsed_body = _parse_json_or_text(reply.body)
     wait = parsed_body.get("retry_after") if isinstance(parsed_body, dict) else None

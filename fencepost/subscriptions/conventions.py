@@ -32,10 +32,10 @@ class DeliveryHeaderNames(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Conventions:
+class InstallationConventions:
     """An installation's naming and default settings. Each field mirrors the setting of its name.
 
-    ``signature`` holds the ``signing.SIGNATURE_FIELDS`` that are set.
+    ``signature`` holds the ``signing.SIGNATURE_OPTION_NAMES`` that are set.
     """
 
     header_prefix: str = DEFAULT_HEADER_PREFIX
@@ -90,7 +90,7 @@ class Conventions:
         if self.event_type_header:
             other_headers = list(self.header_names._replace(event_type=events.TRACEPARENT_HEADER))
             check_name("event_type_header", self.event_type_header, taken=other_headers)
-        check_signature_fields(
+        check_signature_and_templates(
             self.fill_signature_defaults({}), self.header_templates, taken=self.header_names
         )
 
@@ -119,12 +119,12 @@ class Conventions:
         """
         fields = {
             name: requested_fields[name]
-            for name in signing.SIGNATURE_FIELDS
+            for name in signing.SIGNATURE_OPTION_NAMES
             if name in requested_fields
         }
         requested_scheme = fields.pop("signature_scheme", None)
         is_customized = any(
-            fields.get(name) for name in ("signature_header", *signing.CUSTOM_SCHEME_FIELDS)
+            fields.get(name) for name in ("signature_header", *signing.CUSTOM_SCHEME_OPTION_NAMES)
         )
         if requested_scheme is None or (
             requested_scheme == self.default_signature_scheme and not is_customized
@@ -149,11 +149,11 @@ class Conventions:
         return fields
 
 
-def check_signature_fields(
+def check_signature_and_templates(
     fields: Mapping[str, Any], header_templates: Sequence[str], *, taken: Sequence[str] = ()
 ) -> signing.SignatureFormat:
     """Raise InvalidInputError unless the signature's fields and the header templates agree."""
-    has_signing_template = templates.needs_secret(header_templates)
+    has_signing_template = templates.needs_signing_secret(header_templates)
     signature = signing.validate_signature_format(
         fields, taken=taken, has_signing_template=has_signing_template
     )
@@ -163,4 +163,4 @@ def check_signature_fields(
     return signature
 
 
-DEFAULT_CONVENTIONS: Final = Conventions()
+DEFAULT_CONVENTIONS: Final = InstallationConventions()

@@ -17,14 +17,14 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
 from fencepost.subscriptions.urls import check_url_rejecting_masked
 from fencepost.text import check_single_line_text, mask_url
 from fencepost.trust import tls_context_without_cas
 from fencepost.trust.pem import PEM_BLOCK_PATTERN, load_client_certificate
 
-MASKED_VALUE: Final = "••••"
+CREDENTIAL_MASK: Final = "••••"
 """Shown instead of a secret value. It is not a valid value, so it cannot be saved by mistake."""
 
 OAUTH2_CLIENT_AUTH_METHODS: Final = ("basic", "body")
@@ -69,24 +69,26 @@ class OAuth2Client:
         """The fields with their secrets masked."""
         return self.as_json() | {
             "token_url": mask_url(self.token_url),
-            "client_secret": MASKED_VALUE,
+            "client_secret": CREDENTIAL_MASK,
         }
 
     def has_masked_values(self, masked_stored: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""
         if masked_stored is None:
             return False
-        return self.client_secret == MASKED_VALUE or self.token_url == masked_stored["token_url"]
+        return self.client_secret == CREDENTIAL_MASK or self.token_url == masked_stored["token_url"]
 
     def with_stored_secrets(self, stored: OAuth2Client) -> OAuth2Client:
         """Replace masked values with stored ones. A new token URL never gets the stored secret."""
         is_same_url = self.token_url in (stored.token_url, stored.as_masked_json["token_url"])
-        if self.client_secret == MASKED_VALUE and not is_same_url:
+        if self.client_secret == CREDENTIAL_MASK and not is_same_url:
             raise _invalid_field_error(
                 "oauth2", "a new token_url needs the client_secret again", "client_secret"
             )
         token_url = stored.token_url if is_same_url else self.token_url
-        secret = stored.client_secret if self.client_secret == MASKED_VALUE else self.client_secret
+        secret = (
+            stored.client_secret if self.client_secret == CREDENTIAL_MASK else self.client_secret
+        )
         return replace(self, token_url=token_url, client_secret=secret)
 
 
@@ -114,16 +116,16 @@ class ClientCertificate:
 
 
 def parse_oauth2_client(
-    value: object, rules: EndpointRules, masked_stored: Mapping[str, Any] | None = None
+    value: object, rules: EndpointEgressRules, masked_stored: Mapping[str, Any] | None = None
 ) -> OAuth2Client | None:
     """Validate a subscription's ``oauth2``. A masked secret or token URL is left masked."""
     if value is None:
         return None
     fields = _reject_unknown_fields("oauth2", value, tuple(OAuth2Client.__dataclass_fields__))
     if masked_stored is not None:
-        fields.setdefault("client_secret", MASKED_VALUE)
+        fields.setdefault("client_secret", CREDENTIAL_MASK)
     for name in ("token_url", "client_id", "client_secret"):
-        if name not in fields or (fields[name] == MASKED_VALUE and masked_stored is None):
+        if name not in fields or (fields[name] == CREDENTIAL_MASK and masked_stored is None):
             raise _invalid_field_error("oauth2", f"{name} is missing", name)
     try:
         fields["parameters"] = _parse_oauth2_parameters(fields.get("parameters", {}))
@@ -189,7 +191,7 @@ def parse_client_certificate(value: object) -> ClientCertificate | None:
     key = _parse_private_key(key_pem)
     chain.sort(key=lambda one: one.public_key() != key.public_key())
     if chain[0].public_key() != key.public_key():
-        raise _bad_key_error("the key does not belong to the certificate; use its own")
+        raise _bad_private_key_error("the key does not belong to the certificate; use its own")
     encoding = serialization.Encoding.PEM
     unencrypted_format = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     client_certificate = ClientCertificate(
@@ -211,11 +213,15 @@ def _parse_private_key(pem: bytes) -> PrivateKeyTypes:
     try:
         key = serialization.load_pem_private_key(pem, None)
     except TypeError:
-        raise _bad_key_error("the key has a password; remove it with: openssl pkey") from None
+        raise _bad_private_key_error(
+            "the key has a password; remove it with: openssl pkey"
+        ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise _bad_key_error("the certificate's private key is missing; add it as PEM") from None
+        raise _bad_private_key_error(
+            "the certificate's private key is missing; add it as PEM"
+        ) from None
     if isinstance(key, rsa.RSAPrivateKey) and key.key_size < _MIN_RSA_BITS:
-        raise _bad_key_error(f"an RSA key needs at least {_MIN_RSA_BITS} bits")
+        raise _bad_private_key_error(f"an RSA key needs at least {_MIN_RSA_BITS} bits")
     return key
 
 
@@ -258,7 +264,7 @@ def _bad_certificate_error(message: str) -> InvalidInputError:
     return _invalid_field_error("client_certificate", message, "certificate")
 
 
-def _bad_key_error(message: str) -> InvalidInputError:
+def _bad_private_key_error(message: str) -> InvalidInputError:
     return _invalid_field_error("client_certificate", message, "key")
 
 

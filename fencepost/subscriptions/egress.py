@@ -12,7 +12,7 @@ from typing import Final
 from fencepost.events import TENANT_WILDCARD
 
 IpAddress = IPv4Address | IPv6Address
-Network = IPv4Network | IPv6Network
+IpNetwork = IPv4Network | IPv6Network
 
 HOST_NOT_PUBLIC_MESSAGE: Final = "{host} is not allowed; use a server with a public address"
 
@@ -100,7 +100,7 @@ def parse_ip_address(text: str) -> IpAddress | None:
     return address
 
 
-def reason_ip_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -> str | None:
+def reason_ip_blocked(address: str, *, allow_networks: Iterable[IpNetwork] = ()) -> str | None:
     """Return why an IP address is blocked, such as ``a private address``, or None if it is not.
 
     ``allow_networks`` are exempt. A cloud metadata service must be listed exactly (/32 or /128), so
@@ -123,13 +123,13 @@ def reason_ip_blocked(address: str, *, allow_networks: Iterable[Network] = ()) -
     return next((why for network, why in _FORBIDDEN_V6_NETWORKS if ip in network), None)
 
 
-def _is_exact_ip_allowed(networks: Iterable[Network], address: str) -> bool:
+def _is_exact_ip_allowed(networks: Iterable[IpNetwork], address: str) -> bool:
     ip = parse_ip_address(address)
     return ip is not None and any(net.num_addresses == 1 and ip in net for net in networks)
 
 
 @dataclass(frozen=True, slots=True)
-class EndpointRules:
+class EndpointEgressRules:
     """The rules for endpoints, applied when a subscription is saved and on every connection.
 
     ``own`` holds the hosts and ports of Fencepost and its database. They stay blocked unless
@@ -137,9 +137,9 @@ class EndpointRules:
     """
 
     allow_http: bool = False
-    allow_networks: tuple[Network, ...] = ()
+    allow_networks: tuple[IpNetwork, ...] = ()
     own: frozenset[tuple[str, int]] = frozenset()
-    tenant_networks: tuple[Network, ...] = ()
+    tenant_networks: tuple[IpNetwork, ...] = ()
     setting: str = "FENCEPOST_ALLOW_NETWORKS"
     """The name of the setting that ``allow_networks`` comes from, for error messages."""
     is_discreet: bool = False
@@ -147,20 +147,20 @@ class EndpointRules:
     practice: tuple[str, int] | None = None
     """The address and port of the practice receiver, which may use plain HTTP."""
 
-    def for_subscription_tenant(self, tenant: str | None) -> EndpointRules:
+    def for_subscription_tenant(self, tenant: str | None) -> EndpointEgressRules:
         """Return the rules for a subscription's tenant. None and ``*`` get the operator's rules."""
         return self if tenant in (None, TENANT_WILDCARD) else self.with_tenant_allowlist()
 
-    def with_tenant_allowlist(self) -> EndpointRules:
+    def with_tenant_allowlist(self) -> EndpointEgressRules:
         """Return the rules for tenants' endpoints, which get none of the operator's exemptions."""
         setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
         return replace(self, allow_networks=self.tenant_networks, setting=setting, practice=None)
 
-    def with_safe_errors_if_bound(self, tenant: str | None) -> EndpointRules:
+    def with_safe_errors_if_bound(self, tenant: str | None) -> EndpointEgressRules:
         """Return the rules for a user or token that is bound to ``tenant``, or for an operator."""
         return self if tenant is None else self.with_customer_safe_errors()
 
-    def with_customer_safe_errors(self) -> EndpointRules:
+    def with_customer_safe_errors(self) -> EndpointEgressRules:
         """Return the rules for tenants' endpoints, with error messages that tenants may see."""
         return replace(self.with_tenant_allowlist(), is_discreet=True)
 

@@ -1,7 +1,8 @@
 """The options of a subscription, each declared once with its type, check and help.
 
-``OPTIONS`` generates the SQL column lists, the CLI flags, the dashboard's form, the file format of
-``apply`` and the reference docs. Rules across options, and the secret fields, are in ``spec.py``.
+``OPTIONS_BY_NAME`` generates the SQL column lists, the CLI flags, the dashboard's form, the file
+format of ``apply`` and the reference docs. Rules across options, and the secret fields, are in
+``spec.py``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_content_type, check_globs
+from fencepost.events import check_content_type, check_event_type_globs
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.conventions import RETRY_PRESET_NAMES
 from fencepost.text import check_single_line_text
@@ -67,7 +68,7 @@ class OptionType(ABC):
 
 
 @dataclass(frozen=True)
-class Text(OptionType):
+class TextType(OptionType):
     """One line of text. An empty string means that the option is unset."""
 
     is_ascii: bool = False
@@ -88,7 +89,7 @@ class Text(OptionType):
 
 
 @dataclass(frozen=True)
-class Choice(OptionType):
+class ChoiceType(OptionType):
     """One of a fixed set of strings."""
 
     values: tuple[str, ...]
@@ -102,7 +103,7 @@ class Choice(OptionType):
 
 
 @dataclass(frozen=True)
-class TextMatchingPattern(OptionType):
+class RegexTextType(OptionType):
     """Text that must match a pattern, and is stored unchanged."""
 
     pattern: str
@@ -119,7 +120,7 @@ class TextMatchingPattern(OptionType):
         return None if value == "" else super().check(name, value)
 
 
-class MediaType(OptionType):
+class MediaTypeOptionType(OptionType):
     """A media type for a UTF-8 body."""
 
     valid_values_text = (
@@ -138,7 +139,7 @@ class MediaType(OptionType):
 
 
 @dataclass(frozen=True)
-class Number(OptionType):
+class NumberType(OptionType):
     """A number from ``lowest`` to ``highest``, inclusive, except that 0 is never valid."""
 
     written_as = "number"
@@ -166,7 +167,7 @@ class Number(OptionType):
         return float(value) if self.accepts(value) and not self.is_whole else value
 
 
-class Flag(OptionType):
+class BooleanType(OptionType):
     """A boolean option."""
 
     written_as = "flag"
@@ -177,7 +178,7 @@ class Flag(OptionType):
 
 
 @dataclass(frozen=True)
-class HttpStatusSet(OptionType):
+class HttpStatusSetType(OptionType):
     """A set of HTTP status codes."""
 
     written_as = "numbers"
@@ -190,7 +191,7 @@ class HttpStatusSet(OptionType):
         return f"a list of up to {MAX_HTTP_STATUSES_PER_OPTION} statuses {bounds}"
 
     def check(self, name: str, value: object) -> object:
-        status_type = Number(self.lowest, _HIGHEST_HTTP_STATUS, is_whole=True)
+        status_type = NumberType(self.lowest, _HIGHEST_HTTP_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
             or len(value) > MAX_HTTP_STATUSES_PER_OPTION
@@ -200,7 +201,7 @@ class HttpStatusSet(OptionType):
         return tuple(sorted(set(value)))
 
 
-class EventTypePatterns(OptionType):
+class EventTypePatternsType(OptionType):
     """Event types, in which ``*`` stands for any text."""
 
     written_as = "texts"
@@ -209,10 +210,10 @@ class EventTypePatterns(OptionType):
     def check(self, name: str, value: object) -> object:
         if not isinstance(value, list | tuple) or not value:
             raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
-        return check_globs(value, field=name, maximum=MAX_EVENT_TYPE_PATTERNS)
+        return check_event_type_globs(value, field=name, maximum=MAX_EVENT_TYPE_PATTERNS)
 
 
-class HeaderTemplates(OptionType):
+class HeaderTemplatesType(OptionType):
     """Header templates, written one per line in a form."""
 
     written_as = "lines"
@@ -223,14 +224,14 @@ class HeaderTemplates(OptionType):
         return templates.check_templates(value)
 
 
-class Expression(OptionType):
+class CelExpressionType(OptionType):
     """A CEL expression. ``spec.parse_expression`` validates it, because that needs the sandbox."""
 
     written_as = "expression"
     valid_values_text = "an expression, as text"
 
 
-class CaCertificates(OptionType):
+class CaCertificatesType(OptionType):
     """Certificates in PEM. Text around them is dropped."""
 
     written_as = "document"
@@ -261,7 +262,7 @@ class FormFieldLayout(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Option:
+class OptionDefinition:
     """A subscription option. Its name and default come from the dataclass field it annotates.
 
     Attributes:
@@ -286,7 +287,7 @@ class Option:
         return self.default if value is None else self.kind.check(self.name, value)
 
 
-_BACKOFF_SECONDS_TYPE: Final = Number(0, MAX_BACKOFF_SECONDS)
+_BACKOFF_SECONDS_TYPE: Final = NumberType(0, MAX_BACKOFF_SECONDS)
 
 
 # fmt: off
@@ -294,107 +295,111 @@ _BACKOFF_SECONDS_TYPE: Final = Number(0, MAX_BACKOFF_SECONDS)
 class SendingOptions:
     """The options that a worker reads to make a request and to judge its response."""
 
-    signature_scheme: Annotated[str, Option(
-        Choice(signing.SCHEMES),
+    signature_scheme: Annotated[str, OptionDefinition(
+        ChoiceType(signing.SIGNATURE_SCHEMES),
         "How requests are signed.", FormFieldLayout(), by_customers=True,
     )] = "standard"
-    signature_header: Annotated[str | None, Option(
-        Text(), "The signature's header, if the scheme allows a choice.", FormFieldLayout(),
+    signature_header: Annotated[str | None, OptionDefinition(
+        TextType(), "The signature's header, if the scheme allows a choice.", FormFieldLayout(),
     )] = None
-    signature_algorithm: Annotated[str | None, Option(
-        Choice(signing.HMAC_ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
+    signature_algorithm: Annotated[str | None, OptionDefinition(
+        ChoiceType(signing.HMAC_ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
         FormFieldLayout("custom", "Algorithm", "default: sha256"),
     )] = None
-    signature_encoding: Annotated[str | None, Option(
-        Choice(signing.SIGNATURE_ENCODINGS), "How a custom signature is written; hex if unset.",
+    signature_encoding: Annotated[str | None, OptionDefinition(
+        ChoiceType(signing.SIGNATURE_ENCODINGS), "How a custom signature is written; hex if unset.",
         FormFieldLayout("custom", "Encoding", "default: hex"),
     )] = None
-    signature_prefix: Annotated[str | None, Option(
-        TextMatchingPattern(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
+    signature_prefix: Annotated[str | None, OptionDefinition(
+        RegexTextType(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
         "Text in front of a custom signature, such as 'sha256='.",
         FormFieldLayout("custom", "Prefix", "none"),
     )] = None
-    signature_content: Annotated[str | None, Option(
-        TextMatchingPattern(
+    signature_content: Annotated[str | None, OptionDefinition(
+        RegexTextType(
             signing.SIGNED_CONTENT_OPTION_PATTERN,
             "body, or timestamp, a separator and body, as in timestamp.body",
         ),
         "What a custom signature covers; the body if unset.",
         FormFieldLayout("custom", "What is signed", "body, or timestamp.body"),
     )] = None
-    signature_timestamp_header: Annotated[str | None, Option(
-        Text(), "The header for the timestamp of a custom signature.",
+    signature_timestamp_header: Annotated[str | None, OptionDefinition(
+        TextType(), "The header for the timestamp of a custom signature.",
         FormFieldLayout("custom", "Timestamp's header", "none"),
     )] = None
-    standard_signature: Annotated[bool, Option(
-        Flag(), "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
+    standard_signature: Annotated[bool, OptionDefinition(
+        BooleanType(),
+        "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
         FormFieldLayout(), by_customers=True,
     )] = False
-    retry_preset: Annotated[str | None, Option(
-        Choice(RETRY_PRESET_NAMES),
+    retry_preset: Annotated[str | None, OptionDefinition(
+        ChoiceType(RETRY_PRESET_NAMES),
         "A named retry schedule. A new subscription gets the installation's, unless it sets"
         " attempts, delays or ordered.", FormFieldLayout(),
     )] = None
-    max_attempts: Annotated[int, Option(
-        Number(1, MAX_ATTEMPTS_UPPER_BOUND, is_whole=True),
+    max_attempts: Annotated[int, OptionDefinition(
+        NumberType(1, MAX_ATTEMPTS_UPPER_BOUND, is_whole=True),
         "Attempts before a delivery is a dead letter.",
         FormFieldLayout("limits", "Attempts", "default"),
     )] = 5
-    backoff_base_seconds: Annotated[float, Option(
+    backoff_base_seconds: Annotated[float, OptionDefinition(
         _BACKOFF_SECONDS_TYPE, "The delay after the first failure, without a preset.",
     )] = 15.0
-    backoff_cap_seconds: Annotated[float, Option(
+    backoff_cap_seconds: Annotated[float, OptionDefinition(
         _BACKOFF_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
     )] = 3600.0
-    retry_statuses: Annotated[Sequence[int], Option(
-        HttpStatusSet(300), "Further HTTP statuses to retry.", flag="--retry-status",
+    retry_statuses: Annotated[Sequence[int], OptionDefinition(
+        HttpStatusSetType(300), "Further HTTP statuses to retry.", flag="--retry-status",
     )] = ()
-    no_retry_statuses: Annotated[Sequence[int], Option(
-        HttpStatusSet(300), "HTTP statuses not to retry.", flag="--no-retry-status",
+    no_retry_statuses: Annotated[Sequence[int], OptionDefinition(
+        HttpStatusSetType(300), "HTTP statuses not to retry.", flag="--no-retry-status",
     )] = ()
-    filter: Annotated[str | None, Option(
-        Expression(), "Send only events for which this is true, such as 'payload.total > 100'.",
+    filter: Annotated[str | None, OptionDefinition(
+        CelExpressionType(),
+        "Send only events for which this is true, such as 'payload.total > 100'.",
         FormFieldLayout(), by_customers=True,
     )] = None
-    transform: Annotated[str | None, Option(
-        Expression(), "Send this instead of the payload: an expression, slack, teams or discord.",
+    transform: Annotated[str | None, OptionDefinition(
+        CelExpressionType(),
+        "Send this instead of the payload: an expression, slack, teams or discord.",
         FormFieldLayout(), by_customers=True,
     )] = None
-    transform_content_type: Annotated[str | None, Option(
-        MediaType(), "The Content-Type of a transformed body. A form's type sends a map as a form.",
+    transform_content_type: Annotated[str | None, OptionDefinition(
+        MediaTypeOptionType(),
+        "The Content-Type of a transformed body. A form's type sends a map as a form.",
         FormFieldLayout(), by_customers=True,
     )] = None
-    user_agent: Annotated[str | None, Option(
-        Text(is_ascii=True), "The User-Agent header.",
+    user_agent: Annotated[str | None, OptionDefinition(
+        TextType(is_ascii=True), "The User-Agent header.",
         FormFieldLayout("request", "User-Agent", "default"), by_customers=True,
     )] = None
-    deadline_seconds: Annotated[float | None, Option(
-        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_ATTEMPT_DEADLINE_SECONDS),
+    deadline_seconds: Annotated[float | None, OptionDefinition(
+        NumberType(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_ATTEMPT_DEADLINE_SECONDS),
         "How long one attempt may take.",
         FormFieldLayout("request", "Deadline (seconds)"), by_customers=True,
     )] = None
-    success_statuses: Annotated[Sequence[int], Option(
-        HttpStatusSet(200), "The HTTP statuses that count as success, instead of any 2xx.",
+    success_statuses: Annotated[Sequence[int], OptionDefinition(
+        HttpStatusSetType(200), "The HTTP statuses that count as success, instead of any 2xx.",
         FormFieldLayout(), flag="--success-status", by_customers=True,
     )] = ()
-    success_text: Annotated[str | None, Option(
-        Text(), "Text that a successful answer must contain.",
+    success_text: Annotated[str | None, OptionDefinition(
+        TextType(), "Text that a successful answer must contain.",
         FormFieldLayout("success", "The body must contain"), by_customers=True,
     )] = None
-    failure_text: Annotated[str | None, Option(
-        Text(), "Text that makes an answer a failure.",
+    failure_text: Annotated[str | None, OptionDefinition(
+        TextType(), "Text that makes an answer a failure.",
         FormFieldLayout("success", "The body must not contain"), by_customers=True,
     )] = None
-    certificate_authority: Annotated[str | None, Option(
-        CaCertificates(), "Trust these for this endpoint, in place of the public authorities.",
+    certificate_authority: Annotated[str | None, OptionDefinition(
+        CaCertificatesType(), "Trust these for this endpoint, in place of the public authorities.",
         FormFieldLayout(), by_customers=True,
     )] = None
-    header_templates: Annotated[Sequence[str], Option(
-        HeaderTemplates(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
+    header_templates: Annotated[Sequence[str], OptionDefinition(
+        HeaderTemplatesType(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
         FormFieldLayout(), flag="--header-template", since="0102",
     )] = ()
-    http_method: Annotated[str, Option(
-        Choice(HTTP_METHODS), "The method of its requests.",
+    http_method: Annotated[str, OptionDefinition(
+        ChoiceType(HTTP_METHODS), "The method of its requests.",
         FormFieldLayout("request", "Method"), by_customers=True, since="0102",
     )] = "POST"
 
@@ -408,7 +413,7 @@ class SendingOptions:
     @property
     def signature_format(self) -> signing.SignatureFormat:
         """How the subscription's requests are signed."""
-        fields = {name: getattr(self, name) for name in signing.SIGNATURE_FIELDS}
+        fields = {name: getattr(self, name) for name in signing.SIGNATURE_OPTION_NAMES}
         return signing.signature_format_from_fields(fields)
 
 
@@ -418,29 +423,31 @@ class SubscriptionOptions(SendingOptions):
 
     name: str
     tenant: str | None = None  # "*" receives the events of every tenant
-    event_types: Annotated[tuple[str, ...], Option(
-        EventTypePatterns(), "The event types to send, such as 'invoice.*'.",
+    event_types: Annotated[tuple[str, ...], OptionDefinition(
+        EventTypePatternsType(), "The event types to send, such as 'invoice.*'.",
         FormFieldLayout(), flag="--event-type", by_customers=True,
     )] = ("*",)
-    rate_limit_per_second: Annotated[float | None, Option(
-        Number(MIN_RATE_PER_SECOND, MAX_RATE_PER_SECOND), "Requests per second, over all workers.",
+    rate_limit_per_second: Annotated[float | None, OptionDefinition(
+        NumberType(MIN_RATE_PER_SECOND, MAX_RATE_PER_SECOND),
+        "Requests per second, over all workers.",
         FormFieldLayout("limits", "Requests per second", "no limit"),
     )] = None
-    max_in_flight: Annotated[int | None, Option(
-        Number(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True), "Concurrent requests, over all workers.",
+    max_in_flight: Annotated[int | None, OptionDefinition(
+        NumberType(1, MAX_IN_FLIGHT_REQUESTS, is_whole=True),
+        "Concurrent requests, over all workers.",
         FormFieldLayout("limits", "Max. in flight", "no limit"),
     )] = None
-    ordered: Annotated[bool, Option(
-        Flag(), "Send one event at a time, in publishing order.", FormFieldLayout(),
+    ordered: Annotated[bool, OptionDefinition(
+        BooleanType(), "Send one event at a time, in publishing order.", FormFieldLayout(),
     )] = False
-    off_when_gone: Annotated[bool, Option(
-        Flag(), "Let a 410 turn it off, instead of pausing it.",
+    off_when_gone: Annotated[bool, OptionDefinition(
+        BooleanType(), "Let a 410 turn it off, instead of pausing it.",
         FormFieldLayout("success", "A 410 turns it off"), since="0103",
     )] = False
 # fmt: on
 
 
-def _collect_declared_options() -> dict[str, Option]:
+def _collect_declared_options() -> dict[str, OptionDefinition]:
     hints = get_type_hints(SubscriptionOptions, include_extras=True)
     declared = {
         field.name: replace(
@@ -455,14 +462,14 @@ def _collect_declared_options() -> dict[str, Option]:
     return {"event_types": declared["event_types"], **declared}
 
 
-OPTIONS: Final[Mapping[str, Option]] = _collect_declared_options()
+OPTIONS_BY_NAME: Final[Mapping[str, OptionDefinition]] = _collect_declared_options()
 
 
 def required_worker_revision(options: SubscriptionOptions) -> str | None:
     """Return the revision that a worker needs for these options, or None if any worker will do."""
     revisions = [
         option.since
-        for name, option in OPTIONS.items()
+        for name, option in OPTIONS_BY_NAME.items()
         if option.since and getattr(options, name) != option.default
     ]
     return max(revisions, default=None)
@@ -471,7 +478,7 @@ def required_worker_revision(options: SubscriptionOptions) -> str | None:
 def options_as_markdown() -> str:
     """Render the table of subscription options for the reference docs."""
     lines = ["| Field and flag | Meaning |", "|---|---|"]
-    for name, option in OPTIONS.items():
+    for name, option in OPTIONS_BY_NAME.items():
         default = ", ".join(option.default) if isinstance(option.default, tuple) else option.default
         sentences = [option.help, f"Takes {option.kind.valid_values_text}."]
         if default not in (None, ""):

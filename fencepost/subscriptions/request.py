@@ -9,21 +9,21 @@ from urllib.parse import quote
 from uuid import UUID
 
 from fencepost import events
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
-from fencepost.subscriptions.headers import Header
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.subscriptions.headers import HeaderNameAndValue
 from fencepost.subscriptions.options import SendingOptions
 
 _TENANT_HEADER_SAFE_CHARS: Final = string.punctuation.replace("%", "")
 
 
-def user_agent(options: SendingOptions, conventions: Conventions) -> str:
+def effective_user_agent(options: SendingOptions, conventions: InstallationConventions) -> str:
     """Return the ``User-Agent`` of a subscription's requests."""
     return options.user_agent or conventions.user_agent
 
 
-def request_headers(
+def build_request_headers(
     options: SendingOptions,
-    conventions: Conventions,
+    conventions: InstallationConventions,
     *,
     content_type: str,
     event_id: str,
@@ -32,11 +32,11 @@ def request_headers(
     delivery_id: UUID,
     attempt: int,
     token: int | str,
-    signed: tuple[int, Sequence[Header]] | None,
+    signed: tuple[int, Sequence[HeaderNameAndValue]] | None,
     tenant: str | None = None,
     traceparent: str | None = None,
-    custom: Sequence[Header] = (),
-) -> tuple[Header, ...]:
+    custom: Sequence[HeaderNameAndValue] = (),
+) -> tuple[HeaderNameAndValue, ...]:
     """Return all headers but ``Host``, ``Content-Length`` and ``Connection``, in their order.
 
     Args:
@@ -56,7 +56,7 @@ def request_headers(
     """
     headers = [
         ("Content-Type", content_type),
-        ("User-Agent", user_agent(options, conventions)),
+        ("User-Agent", effective_user_agent(options, conventions)),
         ("webhook-id", event_id),
     ]
     if signed:

@@ -34,9 +34,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fencepost.encryption.sealing import hmac_sha256
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.headers import Header, check_name
+from fencepost.subscriptions.headers import HeaderNameAndValue, check_name
 
-SCHEMES: Final = (
+SIGNATURE_SCHEMES: Final = (
     "standard",
     "stripe",
     "prefixed",
@@ -56,15 +56,15 @@ SIGNED_CONTENT_OPTION_PATTERN: Final = (
     r"^(body|(v[0-9]:)?timestamp(_ms)?(\\n|[ -/:-@_|~]{0,2})body)$"
 )
 
-CUSTOM_SCHEME_FIELDS: Final = (
+CUSTOM_SCHEME_OPTION_NAMES: Final = (
     "signature_algorithm", "signature_encoding", "signature_prefix", "signature_content",
     "signature_timestamp_header",
 )  # fmt: skip
 """The signature options that apply only to the scheme ``custom``."""
-SIGNATURE_FIELDS: Final[tuple[str, ...]] = (
+SIGNATURE_OPTION_NAMES: Final[tuple[str, ...]] = (
     "signature_scheme",
     "signature_header",
-    *CUSTOM_SCHEME_FIELDS,
+    *CUSTOM_SCHEME_OPTION_NAMES,
     "standard_signature",
 )
 
@@ -76,7 +76,7 @@ MAX_SECRET_LENGTH: Final = 256
 _WHSEC_PREFIX: Final = "whsec_"
 _PRIVATE_KEY_PREFIX = "whsk_"
 _PUBLIC_KEY_PREFIX = "whpk_"
-_STANDARD_SIGNATURE_HEADER: Final = "webhook-signature"
+_STANDARD_SIGNATURE_HEADER_NAME: Final = "webhook-signature"
 _STANDARD_KEY_SIZE_RANGE: Final = range(24, 65)
 _BASE64_KEY_SCHEMES: Final = frozenset({"standard", "svix"})
 
@@ -113,7 +113,7 @@ class SignatureFormat:
         if self.header:
             names.append(self.header)
         if self.with_standard:
-            names.append(_STANDARD_SIGNATURE_HEADER)
+            names.append(_STANDARD_SIGNATURE_HEADER_NAME)
         return names
 
     def describe(self) -> str:
@@ -131,7 +131,7 @@ class SignatureFormat:
 
     def sign(
         self, secrets: Sequence[str], *, message_id: str, timestamp: int, body: bytes
-    ) -> list[Header]:
+    ) -> list[HeaderNameAndValue]:
         """Return a request's signature headers. ``secrets`` are the valid secrets, newest first.
 
         Every secret signs, so a receiver may hold any of them. If only one signature fits, the
@@ -141,13 +141,13 @@ class SignatureFormat:
         if not secrets:
             raise ValueError("a request needs at least one secret to be signed with")
         if self.scheme in STANDARD_WEBHOOKS_SCHEMES:
-            return [(self.header, _standard_signature_header(secrets, message_id, timestamp, body))]
+            return [(self.header, _sign_standard_webhook(secrets, message_id, timestamp, body))]
         headers = [("svix-id", message_id)] if self.scheme == "svix" else []
         time = str(timestamp * 1000) if "_ms" in self.content else str(timestamp)
         if self.timestamp_header:
             headers.append((self.timestamp_header, time))
         if self.scheme == "svix":
-            value = _standard_signature_header(secrets, message_id, timestamp, body)
+            value = _sign_standard_webhook(secrets, message_id, timestamp, body)
         elif self.fits_one_signature_only:
             signed = self.signed_text_before_body(time).encode() + body
             mac = hmac.digest(secrets[-1].encode(), signed, self.algorithm)
@@ -163,8 +163,8 @@ class SignatureFormat:
         if self.with_standard:
             headers.append(
                 (
-                    _STANDARD_SIGNATURE_HEADER,
-                    _standard_signature_header(secrets, message_id, timestamp, body),
+                    _STANDARD_SIGNATURE_HEADER_NAME,
+                    _sign_standard_webhook(secrets, message_id, timestamp, body),
                 )
             )
         return headers
@@ -178,8 +178,8 @@ class SignatureFormat:
 _SIGNATURE_FORMAT_BY_SCHEME: Final = {
     each.scheme: each
     for each in (
-        SignatureFormat("standard", _STANDARD_SIGNATURE_HEADER),
-        SignatureFormat("ed25519", _STANDARD_SIGNATURE_HEADER),
+        SignatureFormat("standard", _STANDARD_SIGNATURE_HEADER_NAME),
+        SignatureFormat("ed25519", _STANDARD_SIGNATURE_HEADER_NAME),
         SignatureFormat("svix", "svix-signature", timestamp_header="svix-timestamp"),
         SignatureFormat("stripe", "Fencepost-Signature", content="timestamp.body"),
         SignatureFormat("prefixed", "Fencepost-Signature", content="t=timestamp.body"),
@@ -191,19 +191,19 @@ _SIGNATURE_FORMAT_BY_SCHEME: Final = {
 
 
 def option_applies_to_scheme(name: str, scheme: str) -> bool:
-    """Return whether the option ``name``, one of ``SIGNATURE_FIELDS``, applies to a scheme."""
+    """Return whether ``name``, one of ``SIGNATURE_OPTION_NAMES``, applies to a scheme."""
     if name == "signature_header":
         return scheme not in {*STANDARD_WEBHOOKS_SCHEMES, "svix"}
     if name == "standard_signature":
         return scheme not in STANDARD_WEBHOOKS_SCHEMES
-    return scheme == "custom" or name not in CUSTOM_SCHEME_FIELDS
+    return scheme == "custom" or name not in CUSTOM_SCHEME_OPTION_NAMES
 
 
 def signature_format_from_fields(fields: Mapping[str, Any]) -> SignatureFormat:
-    """Return the signature that stored ``SIGNATURE_FIELDS`` describe."""
+    """Return the signature that stored ``SIGNATURE_OPTION_NAMES`` describe."""
     scheme = fields.get("signature_scheme") or "standard"
     overrides: dict[str, Any] = {}
-    for name in SIGNATURE_FIELDS[1:]:
+    for name in SIGNATURE_OPTION_NAMES[1:]:
         value = fields.get(name)
         if not value or not option_applies_to_scheme(name, scheme):
             continue
@@ -226,15 +226,17 @@ def validate_signature_format(
     scheme = signature.scheme
     header = signature.header
     timestamp_header = signature.timestamp_header
-    for name in SIGNATURE_FIELDS:
+    for name in SIGNATURE_OPTION_NAMES:
         if fields.get(name) and not option_applies_to_scheme(name, scheme):
             problem = f"only the scheme 'custom' has this, not {scheme!r}"
-            if name not in CUSTOM_SCHEME_FIELDS:
+            if name not in CUSTOM_SCHEME_OPTION_NAMES:
                 problem = f"the scheme {scheme!r} uses a fixed header"
             if name == "standard_signature":
                 problem = f"the scheme {scheme!r} is that signature already"
             raise InvalidInputError(name, f"{name}: {problem}")
-    if not header and (not has_signing_template or any(map(fields.get, CUSTOM_SCHEME_FIELDS))):
+    if not header and (
+        not has_signing_template or any(map(fields.get, CUSTOM_SCHEME_OPTION_NAMES))
+    ):
         raise InvalidInputError(
             "signature_header", "signature_header: the scheme 'custom' needs it"
         )
@@ -265,7 +267,7 @@ def derive_public_key(secret: str) -> str | None:
     return _PUBLIC_KEY_PREFIX + _encode_base64(key.public_key().public_bytes_raw())
 
 
-def verification_key(secret: str, scheme: str) -> str:
+def derive_verification_key(secret: str, scheme: str) -> str:
     """Return what a receiver verifies with: the public key for ed25519, else the shared secret."""
     key = derive_public_key(secret) if scheme == "ed25519" else None
     return key or secret_in_scheme_format(secret, scheme)
@@ -273,17 +275,17 @@ def verification_key(secret: str, scheme: str) -> str:
 
 def secret_in_scheme_format(secret: str, scheme: str) -> str:
     """Return a stored secret in the scheme's format, even if it was set for another scheme."""
-    return to_standard_secret(secret) if scheme in _BASE64_KEY_SCHEMES else secret
+    return to_standard_webhooks_secret(secret) if scheme in _BASE64_KEY_SCHEMES else secret
 
 
-def to_standard_secret(secret: str) -> str:
+def to_standard_webhooks_secret(secret: str) -> str:
     """Return a shared secret in the form that a Standard Webhooks library takes."""
     if _decode_prefixed_secret(secret, _WHSEC_PREFIX):
         return secret
     return _WHSEC_PREFIX + _encode_base64(secret.encode())
 
 
-def check_secret(secret: str, scheme: str = "standard") -> str:
+def parse_signing_secret(secret: str, scheme: str = "standard") -> str:
     """Validate a user's secret and return its stored form. Errors never include the secret.
 
     A missing prefix or padding is added, since Standard Webhooks libraries accept such secrets.
@@ -327,7 +329,7 @@ def has_nonstandard_key_size(secret: str, scheme: str) -> bool:
     )
 
 
-def _standard_signature_header(
+def _sign_standard_webhook(
     secrets: Sequence[str], message_id: str, timestamp: int, body: bytes
 ) -> str:
     signed = f"{message_id}.{timestamp}.".encode() + body
@@ -345,7 +347,7 @@ def _sign_with_version_prefix(key: bytes | Ed25519PrivateKey, signed: bytes) -> 
 @lru_cache(maxsize=1024)
 def _standard_signing_key(secret: str) -> bytes | Ed25519PrivateKey:
     return _parse_private_key(secret) or _decode_prefixed_secret(
-        to_standard_secret(secret), _WHSEC_PREFIX
+        to_standard_webhooks_secret(secret), _WHSEC_PREFIX
     )
 
 

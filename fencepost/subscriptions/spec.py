@@ -9,41 +9,41 @@ from typing import Any, Final, cast
 
 from fencepost.deliveries import retry
 from fencepost.errors import InvalidInputError
-from fencepost.events import TENANT_WILDCARD, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.expressions.sandbox import ExpressionKind
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
 from fencepost.subscriptions import chat, signing, templates
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
-    Conventions,
-    check_signature_fields,
+    InstallationConventions,
+    check_signature_and_templates,
 )
 from fencepost.subscriptions.credentials import (
-    MASKED_VALUE,
+    CREDENTIAL_MASK,
     ClientCertificate,
     OAuth2Client,
     parse_client_certificate,
     parse_oauth2_client,
 )
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.headers import check_headers, is_valid_name
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.subscriptions.headers import check_custom_headers, is_valid_name
 from fencepost.subscriptions.options import (
     MAX_SUBSCRIPTION_NAME_LENGTH,
     MIN_ATTEMPT_DEADLINE_SECONDS,
-    OPTIONS,
-    Number,
+    OPTIONS_BY_NAME,
+    NumberType,
     SubscriptionOptions,
 )
-from fencepost.subscriptions.urls import Endpoint, check_url, check_url_rejecting_masked
-from fencepost.text import check_single_line_text, escape_keeping_lines
+from fencepost.subscriptions.urls import ValidatedUrl, check_url, check_url_rejecting_masked
+from fencepost.text import check_single_line_text, escape_multiline_text
 
 WRITABLE_FIELDS: Final = (
     "name",
     "url",
     "tenant",
     "headers",
-    *OPTIONS,
+    *OPTIONS_BY_NAME,
     "oauth2",
     "client_certificate",
 )
@@ -60,7 +60,7 @@ class SubscriptionSpec:
     """A validated new subscription."""
 
     terms: SubscriptionOptions
-    endpoint: Endpoint
+    endpoint: ValidatedUrl
     headers: Mapping[str, str] = field(repr=False)
     secret: str | None = field(repr=False)
     """The signing secret that the caller supplied, or None to generate a secret."""
@@ -73,16 +73,18 @@ class SubscriptionChange:
     """A validated update. ``endpoint`` and ``headers`` are None if unchanged."""
 
     terms: SubscriptionOptions
-    endpoint: Endpoint | None
+    endpoint: ValidatedUrl | None
     headers: Mapping[str, str] | None = field(repr=False)
-    """All custom headers after the update. A value of ``MASKED_VALUE`` keeps the stored value."""
+    """All custom headers after the update. ``CREDENTIAL_MASK`` keeps a stored value."""
     oauth2: OAuth2Client | EllipsisType | None = ...
     """``...`` if unchanged, None to remove the client. A masked field keeps its stored value."""
     client_certificate: ClientCertificate | EllipsisType | None = ...
 
 
 def parse_subscription_spec(
-    fields: object, rules: EndpointRules, conventions: Conventions = DEFAULT_CONVENTIONS
+    fields: object,
+    rules: EndpointEgressRules,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> SubscriptionSpec:
     """Validate a new subscription. Raise InvalidInputError for the first invalid field.
 
@@ -90,12 +92,12 @@ def parse_subscription_spec(
     in an ordered subscription, one failing event would block later events for days.
     """
     values = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
-    name = _parse_name(values.get("name"))
-    tenant_rules = rules.for_subscription_tenant(parse_tenant(values.get("tenant")))
+    name = _parse_subscription_name(values.get("name"))
+    tenant_rules = rules.for_subscription_tenant(parse_subscription_tenant(values.get("tenant")))
     endpoint = check_url_rejecting_masked(values.get("url"), tenant_rules)
     if "retry_preset" not in values and not any(map(values.get, (*BACKOFF_FIELDS, "ordered"))):
         values = {**values, "retry_preset": conventions.retry_preset}
-    values = {**values, **_parse_signing_options(values, None, conventions)}
+    values = {**values, **_parse_signature_and_templates(values, None, conventions)}
     for option_name in ("http_method", "off_when_gone"):
         if values.get(option_name) is None:
             values[option_name] = getattr(conventions, option_name)
@@ -105,7 +107,7 @@ def parse_subscription_spec(
     if secret is not None:
         if not isinstance(secret, str):
             raise InvalidInputError("secret", "secret must be text")
-        secret = signing.check_secret(secret, terms.signature_scheme)
+        secret = signing.parse_signing_secret(secret, terms.signature_scheme)
         templates.check_secret_fits_header(terms.header_templates, secret)
     oauth2 = parse_oauth2_client(values.get("oauth2"), tenant_rules)
     certificate = parse_client_certificate(values.get("client_certificate"))
@@ -128,8 +130,8 @@ def parse_subscription_spec(
 def parse_subscription_change(
     fields: object,
     current: Subscription,
-    rules: EndpointRules,
-    conventions: Conventions = DEFAULT_CONVENTIONS,
+    rules: EndpointEgressRules,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> SubscriptionChange:
     """Validate a PATCH. Raise InvalidInputError for the first invalid field.
 
@@ -137,17 +139,17 @@ def parse_subscription_change(
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
     values = _check_field_names(fields, WRITABLE_FIELDS)
-    name = _parse_name(values["name"]) if "name" in values else current.name
+    name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
     endpoint = None
     if values.get("url", current.endpoint_masked) != current.endpoint_masked:
         endpoint = check_url_rejecting_masked(values["url"], rules.for_subscription_tenant(tenant))
     elif tenant not in (current.tenant, TENANT_WILDCARD):
         check_url(current.endpoint_origin, rules.for_subscription_tenant(tenant))
-    values = {**values, **_parse_signing_options(values, current, conventions)}
+    values = {**values, **_parse_signature_and_templates(values, current, conventions)}
     terms = _parse_options(values, replace(current.options, name=name), rules)
     headers = None
-    masked_headers = dict.fromkeys(current.header_names, MASKED_VALUE)
+    masked_headers = dict.fromkeys(current.header_names, CREDENTIAL_MASK)
     if values.get("headers", masked_headers) != masked_headers:
         headers = _parse_custom_headers(values["headers"], terms, stored=current.header_names)
     elif clashing_names := {*map(str.lower, terms.signature_format.header_names)} & {
@@ -209,7 +211,8 @@ def parse_tenant_limits(fields: object) -> dict[str, float | None]:
     """Validate a tenant's limits, which have the same ranges as a subscription's."""
     values = _check_field_names(fields, ("max_in_flight", "rate_limit_per_second"))
     return {
-        name: OPTIONS[name].validate_or_default_if_none(value) for name, value in values.items()
+        name: OPTIONS_BY_NAME[name].validate_or_default_if_none(value)
+        for name, value in values.items()
     }
 
 
@@ -222,21 +225,22 @@ def _check_field_names(fields: object, allowed_names: Iterable[str]) -> Mapping[
     return fields
 
 
-def _parse_name(value: object) -> str:
+def _parse_subscription_name(value: object) -> str:
     return check_single_line_text(value, field="name", max_length=MAX_SUBSCRIPTION_NAME_LENGTH)
 
 
 def _parse_options(
-    values: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointRules
+    values: Mapping[str, Any], old: SubscriptionOptions, rules: EndpointEgressRules
 ) -> SubscriptionOptions:
     """Validate each given option, then the rules that involve several options."""
     deadline = values.get("deadline_seconds")
     if rules.is_discreet and deadline not in (None, old.deadline_seconds):
-        Number(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_CUSTOMER_ATTEMPT_SECONDS).check(
+        NumberType(MIN_ATTEMPT_DEADLINE_SECONDS, MAX_CUSTOMER_ATTEMPT_SECONDS).check(
             "deadline_seconds", deadline
         )
     new = replace(
-        old, **{name: _parse_option(name, values[name]) for name in OPTIONS if name in values}
+        old,
+        **{name: _parse_option(name, values[name]) for name in OPTIONS_BY_NAME if name in values},
     )
     preset = new.retry_preset
     clears_preset = "retry_preset" not in values and any(
@@ -266,9 +270,9 @@ def _parse_options(
 
 
 def _parse_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
-    if OPTIONS[name].kind.written_as == "expression":
+    if OPTIONS_BY_NAME[name].kind.written_as == "expression":
         return parse_expression(cast("ExpressionKind", name), value)
-    return OPTIONS[name].validate_or_default_if_none(value)
+    return OPTIONS_BY_NAME[name].validate_or_default_if_none(value)
 
 
 class _ValidatedExpression(str):
@@ -295,7 +299,7 @@ def parse_expression(purpose: ExpressionKind, value: object) -> str | None:
     if not isinstance(value, str):
         raise InvalidInputError(purpose, f"{purpose} must be an expression, as text")
     text = value.replace("\r\n", "\n").strip()
-    if escape_keeping_lines(text) != text:
+    if escape_multiline_text(text) != text:
         raise InvalidInputError(purpose, f"{purpose} must not contain control characters")
     if purpose == "transform" and text.isalpha() and text not in {"payload", "event"}:
         if text.lower() not in chat.BODY_TEMPLATES:
@@ -307,11 +311,11 @@ def parse_expression(purpose: ExpressionKind, value: object) -> str | None:
     return text or None
 
 
-def parse_tenant(value: object) -> str | None:
+def parse_subscription_tenant(value: object) -> str | None:
     """Validate the tenant of a subscription, which may also be ``*`` or None."""
     if value is None:
         return None
-    return TENANT_WILDCARD if value == TENANT_WILDCARD else check_tenant(value)
+    return TENANT_WILDCARD if value == TENANT_WILDCARD else check_tenant_id(value)
 
 
 def _parse_tenant_change(value: object, old: str | None) -> str | None:
@@ -319,30 +323,32 @@ def _parse_tenant_change(value: object, old: str | None) -> str | None:
         raise InvalidInputError(
             "tenant", "tenant cannot be changed once it is set; add another subscription"
         )
-    return parse_tenant(value)
+    return parse_subscription_tenant(value)
 
 
-def _parse_signing_options(
-    values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
+def _parse_signature_and_templates(
+    values: Mapping[str, Any], old: Subscription | None, conventions: InstallationConventions
 ) -> dict[str, Any]:
-    """Return all of ``signing.SIGNATURE_FIELDS``, and the header templates, which may sign too."""
+    """Return all ``SIGNATURE_OPTION_NAMES``, and the header templates, which may sign too."""
     stored_lines = old and old.header_templates
     lines = values.get(templates.TEMPLATES_OPTION_NAME, stored_lines)
     lines = conventions.header_templates if lines is None else templates.check_templates(lines)
     fields = _parse_signature_fields(values, old, conventions)
     if old is None or fields != _stored_signature_fields(old) or lines != old.header_templates:
-        check_signature_fields(fields, lines)
+        check_signature_and_templates(fields, lines)
     return (
-        dict.fromkeys(signing.SIGNATURE_FIELDS) | fields | {templates.TEMPLATES_OPTION_NAME: lines}
+        dict.fromkeys(signing.SIGNATURE_OPTION_NAMES)
+        | fields
+        | {templates.TEMPLATES_OPTION_NAME: lines}
     )
 
 
 def _stored_signature_fields(terms: SubscriptionOptions) -> dict[str, Any]:
-    return {name: getattr(terms, name) for name in signing.SIGNATURE_FIELDS}
+    return {name: getattr(terms, name) for name in signing.SIGNATURE_OPTION_NAMES}
 
 
 def _parse_signature_fields(
-    values: Mapping[str, Any], old: Subscription | None, conventions: Conventions
+    values: Mapping[str, Any], old: Subscription | None, conventions: InstallationConventions
 ) -> dict[str, Any]:
     """Return the signature fields after a change.
 
@@ -350,8 +356,8 @@ def _parse_signature_fields(
     that also apply to it.
     """
     requested_fields = {
-        name: OPTIONS[name].validate_or_default_if_none(values[name])
-        for name in signing.SIGNATURE_FIELDS
+        name: OPTIONS_BY_NAME[name].validate_or_default_if_none(values[name])
+        for name in signing.SIGNATURE_OPTION_NAMES
         if name in values
     }
     if values.get("signature_scheme") is None:
@@ -378,7 +384,10 @@ def _parse_signature_fields(
 
 def _signature_and_template_headers(terms: SubscriptionOptions) -> list[str]:
     """Return the names of the headers that the signature and the header templates set."""
-    return [*terms.signature_format.header_names, *templates.header_names(terms.header_templates)]
+    return [
+        *terms.signature_format.header_names,
+        *templates.templated_header_names(terms.header_templates),
+    ]
 
 
 def _content_type_of_transform(values: Mapping[str, Any], new: SubscriptionOptions) -> str | None:
@@ -400,11 +409,11 @@ def _parse_custom_headers(
         raise InvalidInputError("headers", "headers must be an object of names and values")
     stored_names = {name.lower() for name in stored}
     for name, text in value.items():
-        if text == MASKED_VALUE and is_valid_name(name) and name.lower() not in stored_names:
+        if text == CREDENTIAL_MASK and is_valid_name(name) and name.lower() not in stored_names:
             message = f"{name} has no saved value to keep; give it one, or leave it out"
             raise InvalidInputError("headers", message)
-    unmasked = {name: "" if text == MASKED_VALUE else text for name, text in value.items()}
-    check_headers(unmasked, reserved_names=_signature_and_template_headers(terms))
+    unmasked = {name: "" if text == CREDENTIAL_MASK else text for name, text in value.items()}
+    check_custom_headers(unmasked, reserved_names=_signature_and_template_headers(terms))
     return dict(value)
 
 

@@ -17,7 +17,12 @@ from urllib.parse import quote
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.headers import MAX_HEADERS, Header, check_name, is_valid_value
+from fencepost.subscriptions.headers import (
+    MAX_CUSTOM_HEADERS,
+    HeaderNameAndValue,
+    check_name,
+    is_valid_value,
+)
 from fencepost.subscriptions.signing import HMAC_ALGORITHMS, SIGNATURE_ENCODINGS
 
 TEMPLATES_OPTION_NAME: Final = "header_templates"
@@ -43,7 +48,7 @@ PLACEHOLDER_DESCRIPTIONS: Final = {
 """The placeholders allowed between braces, with descriptions for operators and customers."""
 
 _REF_PLACEHOLDER_PREFIX: Final = "event.refs."
-_TEMPLATE_TOKEN_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
+_TEMPLATE_PIECE_PATTERN: Final = re.compile(r"\{\{|\}\}|\{([^{}]*)\}|[{}]|[^{}]+")
 _SIGNED_FIELD_NAME_PATTERN: Final = re.compile(r"(body|timestamp_ms|timestamp|id)")
 _HMAC_INPUT_SEPARATOR_PATTERN: Final = re.compile(r"(v[0-9])?[!-/:-@|~]{0,2}")
 _UNESCAPED_HEADER_CHARACTERS: Final = " " + string.punctuation.replace("%", "")
@@ -73,14 +78,14 @@ class HmacPlaceholder(NamedTuple):
 Placeholder = NonSecretPlaceholder | SecretPlaceholder | HmacPlaceholder
 
 
-class Template(NamedTuple):
+class ParsedHeaderTemplate(NamedTuple):
     """A header's name, and the pieces of its value."""
 
     name: str
     pieces: tuple[str | Placeholder, ...]
 
 
-class SigningInputs(NamedTuple):
+class SigningSecretsAndBody(NamedTuple):
     """The inputs for signature and secret placeholders. ``secrets`` are sorted newest first."""
 
     secrets: Sequence[str]
@@ -88,7 +93,7 @@ class SigningInputs(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def parse(line: str) -> Template:
+def parse_header_template(line: str) -> ParsedHeaderTemplate:
     """Parse one ``NAME: VALUE`` header template, or raise InvalidInputError."""
     name, colon, text = (part.strip() for part in line.partition(":"))
     is_well_formed = colon and text and is_valid_value(text)
@@ -98,8 +103,12 @@ def parse(line: str) -> Template:
         )
     if name.lower() not in _ALLOWED_RESERVED_HEADERS:
         check_name(TEMPLATES_OPTION_NAME, name)
-    return Template(
-        name, tuple(_parse_piece(name, token) for token in _TEMPLATE_TOKEN_PATTERN.finditer(text))
+    return ParsedHeaderTemplate(
+        name,
+        tuple(
+            _parse_text_or_placeholder(name, token)
+            for token in _TEMPLATE_PIECE_PATTERN.finditer(text)
+        ),
     )
 
 
@@ -107,22 +116,24 @@ def check_templates(lines: object) -> tuple[str, ...]:
     """Return valid templates as they are stored, or raise InvalidInputError."""
     if not isinstance(lines, list | tuple) or not all(isinstance(each, str) for each in lines):
         raise _invalid_template_error('expected a list of texts such as "X-Event: {event.type}"')
-    if len(lines) > MAX_HEADERS:
-        raise _invalid_template_error(f"more than {MAX_HEADERS} headers")
-    lowered = [name.lower() for name in header_names(lines)]
-    if duplicates := [name for name in header_names(lines) if lowered.count(name.lower()) > 1]:
+    if len(lines) > MAX_CUSTOM_HEADERS:
+        raise _invalid_template_error(f"more than {MAX_CUSTOM_HEADERS} headers")
+    lowered = [name.lower() for name in templated_header_names(lines)]
+    if duplicates := [
+        name for name in templated_header_names(lines) if lowered.count(name.lower()) > 1
+    ]:
         raise _invalid_template_error(f"{duplicates[0]} appears twice")
     return tuple(line.strip() for line in lines)
 
 
 def check_no_header_conflicts(lines: Sequence[str], *, scheme: str, taken: Iterable[str]) -> None:
     """Raise InvalidInputError if templates conflict with the signature scheme or other headers."""
-    if scheme == "ed25519" and needs_secret(lines):
+    if scheme == "ed25519" and needs_signing_secret(lines):
         raise _invalid_template_error(
             "a signature or the secret needs a shared secret, which ed25519 lacks"
         )
     taken_names = {name.lower() for name in taken}
-    if clashing := [name for name in header_names(lines) if name.lower() in taken_names]:
+    if clashing := [name for name in templated_header_names(lines) if name.lower() in taken_names]:
         raise _invalid_template_error(f"the header {clashing[0]} is used for something else")
 
 
@@ -133,12 +144,12 @@ def check_secret_fits_header(lines: Sequence[str], secret: str) -> None:
         raise InvalidInputError("secret", message)
 
 
-def header_names(lines: Iterable[str]) -> list[str]:
+def templated_header_names(lines: Iterable[str]) -> list[str]:
     """Return the names of the headers that the templates set."""
-    return [parse(line).name for line in lines]
+    return [parse_header_template(line).name for line in lines]
 
 
-def needs_secret(lines: Iterable[str]) -> bool:
+def needs_signing_secret(lines: Iterable[str]) -> bool:
     """Return whether any template contains a signature or the secret."""
     return any(
         isinstance(piece, SecretPlaceholder | HmacPlaceholder)
@@ -162,12 +173,14 @@ def any_uses_only_one_secret(lines: Iterable[str]) -> bool:
 
 def needs_event_type_label(lines: Iterable[str]) -> bool:
     """Return whether any template uses the event type's label from the catalogue."""
-    return "event.label" in _value_placeholder_names(lines)
+    return "event.label" in _non_secret_placeholder_names(lines)
 
 
 def needs_event_refs(lines: Iterable[str]) -> bool:
     """Return whether any template needs an event's references."""
-    return any(name.startswith(_REF_PLACEHOLDER_PREFIX) for name in _value_placeholder_names(lines))
+    return any(
+        name.startswith(_REF_PLACEHOLDER_PREFIX) for name in _non_secret_placeholder_names(lines)
+    )
 
 
 def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
@@ -182,7 +195,7 @@ def list_used_placeholders(lines: Iterable[str]) -> dict[str, str]:
     }
 
 
-def placeholder_values(
+def used_placeholder_values(
     lines: Iterable[str],
     *,
     event_id: UUID,
@@ -202,25 +215,31 @@ def placeholder_values(
         **{_REF_PLACEHOLDER_PREFIX + name: value for name, value in refs.items()},
     }
     needed = {
-        name: all_values[name] for name in _value_placeholder_names(lines) if name in all_values
+        name: all_values[name]
+        for name in _non_secret_placeholder_names(lines)
+        if name in all_values
     }
     return needed | {"event.id": str(event_id)}
 
 
 def render_headers(
-    lines: Iterable[str], values: Mapping[str, str], *, timestamp: int, signer: SigningInputs | str
-) -> list[Header]:
+    lines: Iterable[str],
+    values: Mapping[str, str],
+    *,
+    timestamp: int,
+    signer: SigningSecretsAndBody | str,
+) -> list[HeaderNameAndValue]:
     """Render the templates as headers, omitting those whose value is empty.
 
     Args:
         lines: the templates.
-        values: from ``placeholder_values``. A missing value renders as empty text.
+        values: from ``used_placeholder_values``. A missing value renders as empty text.
         timestamp: the time of the request, in Unix seconds.
         signer: the secrets and body or, for display only, a text to show in place of secrets.
     """
     all_values = {**values, "timestamp": str(timestamp), "timestamp_ms": str(timestamp * 1000)}
 
-    def render_piece(piece: str | Placeholder) -> str:
+    def render_text_or_placeholder(piece: str | Placeholder) -> str:
         if isinstance(piece, str):
             return piece
         if isinstance(piece, NonSecretPlaceholder):
@@ -231,16 +250,16 @@ def render_headers(
             return quote(signer.secrets[-1], safe=f"{_UNESCAPED_HEADER_CHARACTERS}%")
         return _render_signature(piece, all_values, signer)
 
-    templates = map(parse, lines)
+    templates = map(parse_header_template, lines)
     headers = (
-        (template.name, "".join(map(render_piece, template.pieces)).strip())
+        (template.name, "".join(map(render_text_or_placeholder, template.pieces)).strip())
         for template in templates
     )
     return [(name, value) for name, value in headers if value]
 
 
 def _render_signature(
-    placeholder: HmacPlaceholder, values: Mapping[str, str], signer: SigningInputs
+    placeholder: HmacPlaceholder, values: Mapping[str, str], signer: SigningSecretsAndBody
 ) -> str:
     """Compute a signature placeholder. ``{signature}`` uses only the oldest valid secret."""
     hmac_inputs = {
@@ -257,7 +276,7 @@ def _render_signature(
     return ",".join(base64.b64encode(mac).decode() for mac in macs)
 
 
-def _parse_piece(header: str, token: re.Match[str]) -> str | Placeholder:
+def _parse_text_or_placeholder(header: str, token: re.Match[str]) -> str | Placeholder:
     if token[0] in {"{", "}"}:
         raise _invalid_template_error(f"{header} has a lone {token[0]}; write it twice to send it")
     if token[1] is None:
@@ -297,10 +316,10 @@ def _parse_hmac_placeholder(
 def _pieces_of_all_templates(
     lines: Iterable[str],
 ) -> Iterator[str | Placeholder]:
-    return (piece for line in lines for piece in parse(line).pieces)
+    return (piece for line in lines for piece in parse_header_template(line).pieces)
 
 
-def _value_placeholder_names(lines: Iterable[str]) -> set[str]:
+def _non_secret_placeholder_names(lines: Iterable[str]) -> set[str]:
     return {
         piece.name
         for piece in _pieces_of_all_templates(lines)

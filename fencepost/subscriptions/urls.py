@@ -13,7 +13,7 @@ from urllib3.util import Url, parse_url
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import (
     HOST_NOT_PUBLIC_MESSAGE,
-    EndpointRules,
+    EndpointEgressRules,
     parse_ip_address,
     reason_ip_blocked,
 )
@@ -58,7 +58,7 @@ _FORBIDDEN_PORTS: Final = frozenset({
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class ValidatedUrl:
     """A URL that has passed every check that needs no DNS lookup."""
 
     url: str = field(repr=False)
@@ -73,7 +73,7 @@ class Endpoint:
     """The URL with possible tokens masked. Safe to display and log."""
 
 
-def check_url(text: object, rules: EndpointRules) -> Endpoint:
+def check_url(text: object, rules: EndpointEgressRules) -> ValidatedUrl:
     """Validate a URL, on saving and on sending. The InvalidInputError never includes the URL.
 
     ``urllib3``, ``urllib.parse`` and a strict pattern must all agree on the host, because parser
@@ -81,7 +81,7 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
     """
     if not isinstance(text, str) or not text:
         raise _invalid_url_error("enter the URL that receives the events")
-    _check_characters(text)
+    _check_url_characters(text)
     split, parsed = _parse_with_both_parsers(text)
     if max(len(text), len(parsed.url)) > MAX_URL_CHARACTERS:
         raise _invalid_url_error(f"longer than {MAX_URL_CHARACTERS} characters")
@@ -100,7 +100,7 @@ def check_url(text: object, rules: EndpointRules) -> Endpoint:
         raise _invalid_url_error(
             f"port {port} belongs to another service, not to a webhook receiver"
         )
-    return _build_endpoint(parsed, scheme, host, port)
+    return _build_validated_url(parsed, scheme, host, port)
 
 
 def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
@@ -113,7 +113,7 @@ def _check_parsers_agree(host: str, split: SplitResult, parsed: Url) -> None:
         )
 
 
-def check_url_rejecting_masked(text: object, rules: EndpointRules) -> Endpoint:
+def check_url_rejecting_masked(text: object, rules: EndpointEgressRules) -> ValidatedUrl:
     """Like ``check_url``, but refuse a URL that was copied or edited from its masked form."""
     endpoint = check_url(text, rules)
     if _MASKED_URL_PART_PATTERN.search(endpoint.url):
@@ -121,15 +121,15 @@ def check_url_rejecting_masked(text: object, rules: EndpointRules) -> Endpoint:
     return endpoint
 
 
-def parse_url_allowing_any_host(text: str) -> Endpoint:
+def parse_url_allowing_any_host(text: str) -> ValidatedUrl:
     """Parse an http or https URL that a developer gave for their own server. Any host will do."""
     parsed = parse_url(text)
     scheme = parsed.scheme or "http"
     host = (parsed.host or "").strip("[]")
-    return _build_endpoint(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
+    return _build_validated_url(parsed, scheme, host, parsed.port or _DEFAULT_PORTS[scheme])
 
 
-def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
+def _build_validated_url(parsed: Url, scheme: str, host: str, port: int) -> ValidatedUrl:
     # Drop the host's trailing dot, because certificates and virtual hosts are named without it.
     origin_host = bracket_if_ipv6(host.removesuffix("."))
     origin = f"{scheme}://{origin_host}"
@@ -138,10 +138,10 @@ def _build_endpoint(parsed: Url, scheme: str, host: str, port: int) -> Endpoint:
     masked = origin + mask_url_path(parsed.path or "")
     if parsed.query is not None:
         masked += "?***"
-    return Endpoint(parsed.url, scheme, host, port, origin, masked)
+    return ValidatedUrl(parsed.url, scheme, host, port, origin, masked)
 
 
-def resolve_ip_or_loopback_name(host: str, rules: EndpointRules) -> tuple[str, ...]:
+def resolve_ip_or_loopback_name(host: str, rules: EndpointEgressRules) -> tuple[str, ...]:
     """Return the addresses of a host that needs no lookup: an IP address or a loopback name.
 
     For a loopback name, return only the allowed addresses, or all of them if none is allowed.
@@ -157,7 +157,7 @@ def resolve_ip_or_loopback_name(host: str, rules: EndpointRules) -> tuple[str, .
     return tuple(allowed) or loopback
 
 
-def _check_characters(text: str) -> None:
+def _check_url_characters(text: str) -> None:
     if any(letter <= " " or letter == "\x7f" for letter in text):
         raise _invalid_url_error("a space or control character must be percent-encoded")
     if not text.isascii():
@@ -205,12 +205,12 @@ def _parse_host_and_port(netloc: str) -> tuple[str, int | None]:
     return host, port_number
 
 
-def _check_host(host: str, port: int, rules: EndpointRules) -> None:
+def _check_host(host: str, port: int, rules: EndpointEgressRules) -> None:
     addresses = resolve_ip_or_loopback_name(host, rules)
     for address in addresses:
         reason = rules.reason_ip_and_port_blocked(address, port)
         if reason is not None:
-            hint = _export_settings_hint(rules.setting_to_allow_address(address))
+            hint = _hint_to_set_env_vars(rules.setting_to_allow_address(address))
             detailed_message = f"{host} is {reason}{hint}"
             if rules.is_discreet:
                 raise _invalid_url_error(HOST_NOT_PUBLIC_MESSAGE.format(host=host))
@@ -230,17 +230,17 @@ def _check_host(host: str, port: int, rules: EndpointRules) -> None:
         raise _invalid_url_error(f"{name} is a cloud metadata service")
 
 
-def _http_not_allowed_message(host: str, rules: EndpointRules) -> str:
+def _http_not_allowed_message(host: str, rules: EndpointEgressRules) -> str:
     message = "use https (plain http is not accepted)"
     if rules.is_discreet:
         return message
     host_settings = map(
         rules.setting_to_allow_address, resolve_ip_or_loopback_name(host, rules)[:1]
     )
-    return message + _export_settings_hint("FENCEPOST_ALLOW_HTTP=1", *host_settings)
+    return message + _hint_to_set_env_vars("FENCEPOST_ALLOW_HTTP=1", *host_settings)
 
 
-def _export_settings_hint(*settings: str | None) -> str:
+def _hint_to_set_env_vars(*settings: str | None) -> str:
     needed = " ".join(filter(None, settings))
     if not needed:
         return ""

@@ -20,7 +20,7 @@ _EXCLUDED_CIPHERS: Final = "!aNULL:!aDSS:!AESCCM8"
 def default_tls_context(host: str) -> ssl.SSLContext:
     """Create a TLS context that trusts the default CAs, for a server that the operator chose."""
     context = tls_context_without_cas(has_underscore="_" in host)
-    load_default_authorities(context)
+    load_default_ca_certs(context)
     return context
 
 
@@ -45,7 +45,7 @@ def tls_context_without_cas(*, has_underscore: bool, legacy_ciphers: bool = True
     return context
 
 
-def load_default_authorities(context: ssl.SSLContext) -> None:
+def load_default_ca_certs(context: ssl.SSLContext) -> None:
     """Trust certifi's CAs, and also the system's CAs or those in ``SSL_CERT_FILE``."""
     context.load_default_certs()
     context.load_verify_locations(certifi.where())

@@ -29,7 +29,7 @@ from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
-from fencepost.store.access.logins import make_login_link
+from fencepost.store.access.logins import make_login_link_token
 from support.doors import DOORS
 from support.installation import Fencepost, HttpApi
 from support.leaks import STEM, find, look, mark, read_docs, read_dump
@@ -130,7 +130,7 @@ def log_in(fencepost: Fencepost, url: str, traces: Traces) -> None:
     traces.hide("passwords", PASSWORD, mark("guess"))
     with fencepost.db.transaction():
         ((user,),) = fencepost.rows("SELECT id FROM webhook_users")
-        link = make_login_link(fencepost.db, user)
+        link = make_login_link_token(fencepost.db, user)
     traces.hide("sessions and login links", link)
     tries: tuple[tuple[str, dict[str, str], int], ...] = (
         ("/login", {"name": "clearuser", "password": mark("guess")}, 422),

@@ -22,7 +22,7 @@ from fencepost.publish import NewEvent
 from fencepost.settings import Settings
 from fencepost.store.access import accounts
 from fencepost.store.history import events
-from fencepost.store.publishing.publish import PublishRequest
+from fencepost.store.publishing.publish import HttpPublishRequest
 from fencepost.store.sending import workers
 from support.factories import describe
 from support.waiting import eventually
@@ -276,18 +276,18 @@ def committer(app):
 
 @pytest.fixture
 def call(owner, committer):
-    good = PublishRequest(make_token(owner)[0].id, NewEvent(f"a.{uuid4().hex}", b"{}"))
+    good = HttpPublishRequest(make_token(owner)[0].id, NewEvent(f"a.{uuid4().hex}", b"{}"))
     eventually(lambda: all(committer.publish([good])))
     return good
 
 
 def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner):
     bound = make_token(owner, "acme")[0].id
-    keyed = PublishRequest(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
+    keyed = HttpPublishRequest(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
     bad = [
         call._replace(token_id=uuid4()),
         call._replace(token_id=bound),
-        PublishRequest(bound, NewEvent("a.b", b"{}", tenant="other")),
+        HttpPublishRequest(bound, NewEvent("a.b", b"{}", tenant="other")),
         call._replace(event=NewEvent("a.b", b"{")),
         keyed,
     ]

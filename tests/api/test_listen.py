@@ -98,7 +98,7 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
                 conn.rollback()
                 open_[conn] = []
             else:
-                monkeypatch.setattr(polls, "_MAX_RESPONSE_BYTES", rng.choice([1, 100]))
+                monkeypatch.setattr(polls, "_MAX_POLL_RESPONSE_BYTES", rng.choice([1, 100]))
                 heard += listener.ids()
     committed += [id_ for ids in open_.values() for id_ in ids]
     while ids := listener.ids():

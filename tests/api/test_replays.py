@@ -106,7 +106,7 @@ def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
     """Do what a worker does with a running replay."""
     for _ in range(10):
         with conn.transaction():
-            replay = bulk.get_action(conn, Replay, replay_id)
+            replay = bulk.get_bulk_action(conn, Replay, replay_id)
             if replay.state != "RUNNING":
                 return
             bulk.run_replay_batch(conn, replay, 100)

@@ -19,7 +19,7 @@ from fencepost.dashboard.api.requests import (
     accepts_query_parameters,
     check_request_query_string,
     parse_json_object,
-    read_pagination,
+    read_pagination_parameters,
 )
 from fencepost.shapes import Window
 
@@ -64,7 +64,7 @@ def _client() -> Iterator[FlaskClient]:
     @blueprint.get("/list")
     @accepts_query_parameters(Query)
     def _list() -> Any:
-        window = read_pagination()
+        window = read_pagination_parameters()
         return jsonify([window.limit, window.after, window.before])
 
     app = Flask(__name__)
@@ -152,7 +152,7 @@ def test_a_silent_client_is_given_up(client: FlaskClient) -> None:
 def test_a_body_that_drips_for_too_long_is_given_up(
     client: FlaskClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "BODY_TIMEOUT_SECONDS", -1)
+    monkeypatch.setattr(requests, "BODY_READ_TIMEOUT_SECONDS", -1)
     assert client.post("/api/v1/raw", data=b"x").status_code == 408
 
 

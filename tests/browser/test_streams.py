@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Page, expect
 
-from fencepost.dashboard.__main__ import MAX_LIVE_STREAMS
+from fencepost.dashboard.__main__ import MAX_STREAMS_PER_PROCESS
 from support.dashboard import Site
 from support.live_site import NOISE, LiveSite, is_live
 from support.waiting import eventually
@@ -57,7 +57,7 @@ class Tabs:
 
     def fill(self) -> None:
         """Open as many as there may be."""
-        eventually(lambda: self.ask() and len(self.open) == MAX_LIVE_STREAMS)
+        eventually(lambda: self.ask() and len(self.open) == MAX_STREAMS_PER_PROCESS)
 
     def close(self) -> None:
         for sock in self.open:
@@ -97,7 +97,7 @@ def test_the_others_are_refused_and_poll_and_pages_answer(
     began = time.monotonic()
     tabs.close()
     is_live(page)
-    eventually(lambda: tabs.ask() and len(tabs.open) == MAX_LIVE_STREAMS - 1, within=35)
+    eventually(lambda: tabs.ask() and len(tabs.open) == MAX_STREAMS_PER_PROCESS - 1, within=35)
     assert time.monotonic() - began < 35
 
 

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.worker.stalls import STALL_THRESHOLD_SECONDS
+from fencepost.worker.stalls import MIN_PROCESS_FREEZE_SECONDS
 from support.factories import trail
 from support.invariants import Books
 from support.programs import STOP, Program, wait_for_workers
@@ -202,7 +202,7 @@ def test_a_request_that_times_out_while_its_worker_is_frozen_uses_no_attempt(
         event_id = books.order()
         receiver.wait_for(1)
         a.send(signal.SIGSTOP)
-        wakes_at = time.monotonic() + STALL_THRESHOLD_SECONDS + 0.5
+        wakes_at = time.monotonic() + MIN_PROCESS_FREEZE_SECONDS + 0.5
         eventually(lambda: time.monotonic() > wakes_at)
         a.send(signal.SIGCONT)
         id_, attempts, _, _ = wait_for(db, event_id, "DELIVERED")

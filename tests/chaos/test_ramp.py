@@ -16,7 +16,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.worker.in_flight import INITIAL_CONCURRENCY
+from fencepost.worker.in_flight import INITIAL_SUBSCRIPTION_SHARE
 from support.factories import publish, subscribe
 from support.invariants import check
 from support.programs import Program, wait_for_workers
@@ -159,7 +159,8 @@ def test_a_backlog_ramps_up_and_delays_nobody_else(
     # Each worker begins with one, or with two if none of the failures was its own; every success
     # lets it open one more.
     assert all(
-        crowd <= INITIAL_CONCURRENCY * WORKERS + accepted for crowd, accepted in script.growth
+        crowd <= INITIAL_SUBSCRIPTION_SHARE * WORKERS + accepted
+        for crowd, accepted in script.growth
     )
     assert MOST < max(crowds) <= MOST * WORKERS
     assert p99_then <= max(2 * p99, TOLERANCE * 1000)

@@ -117,7 +117,7 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
             link = ReconnectingDbConnection(db_url, name="before the move")
             moves.make_step(link)()
             link.close()
-            assert bulk.get_action(db, Replay, started.id).requeued == 1
+            assert bulk.get_bulk_action(db, Replay, started.id).requeued == 1
         restore_dump(superuser_url, other)
 
         receiver.script = in_turn(200)
@@ -154,6 +154,6 @@ def _read_totals(db: Connection[Any]) -> dict[str, int]:
 
 
 def _read_done(db: Connection[Any], found: Replay) -> tuple[int, int] | None:
-    now = bulk.get_action(db, Replay, found.id)
+    now = bulk.get_bulk_action(db, Replay, found.id)
     db.commit()
     return (now.requeued, now.skipped) if now.state == "DONE" else None

@@ -16,7 +16,7 @@ import yaml
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import read_secrets
+from fencepost.store.configuration.subscriptions import read_subscription_secrets
 from fencepost.store.connections import connect
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
@@ -148,7 +148,7 @@ def test_every_field_is_applied_and_a_second_run_writes_nothing(
     }
     assert {name: sub[name] for name in expected} == expected
     assert '"Invoice ${"' in sub["transform"]
-    secrets = read_secrets(db, endpoint_keyring, sub["id"])
+    secrets = read_subscription_secrets(db, endpoint_keyring, sub["id"])
     assert (secrets.secret, secrets.headers) == (SECRET, {"X-Key": "hush-key", "X-Region": "no"})
     assert secrets.oauth2.client_secret == "hush-hush-key"
     assert secrets.oauth2.resource == "urn:api"
@@ -183,8 +183,10 @@ def test_a_sealed_export_opens_only_on_its_installation(
 ):
     def all_secrets(url, keyring):
         with connect(url, role="dashboard", name="test") as conn:
-            subs = snapshot.all_subscriptions(conn)
-            return {(s.name, s.tenant): read_secrets(conn, keyring, s.id) for s in subs}
+            subs = snapshot.read_all_subscriptions(conn)
+            return {
+                (s.name, s.tenant): read_subscription_secrets(conn, keyring, s.id) for s in subs
+            }
 
     apply(EVERYTHING)
     key = Keyring.generate_key_setting()
@@ -362,7 +364,7 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
     waiting += " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     with ThreadPoolExecutor() as pool:
         with db.transaction():
-            snapshot.take_apply_lock(db)
+            snapshot.take_config_apply_lock(db)
             runs = [pool.submit(run_command, environ, db_url, path) for _ in range(2)]
             eventually(lambda: db.execute(waiting).fetchone() == (2,), within=120)
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]

@@ -13,7 +13,7 @@ from psycopg import Connection, sql
 
 from fencepost import __version__
 from fencepost.cli import doctor
-from fencepost.store.sending.refused_rows import record_refused_rows
+from fencepost.store.sending.refused_rows import record_database_refusals
 from support.commands import WORKER, Commands, findings, make_healthy
 from support.factories import make_deliveries, make_subscription
 
@@ -40,7 +40,7 @@ def test_a_healthy_installation_has_only_good_news(fencepost: Commands) -> None:
 
 def test_rows_that_are_set_aside_are_named_with_the_reason(fencepost, owner):
     (bad,) = make_deliveries(owner, make_subscription(owner))
-    record_refused_rows(owner, "replay", {bad: psycopg.Error("not this one")})
+    record_database_refusals(owner, "replay", {bad: psycopg.Error("not this one")})
     (found,) = (line for line in findings(fencepost) if "set aside" in line)
     assert "could not replay 1 delivery: not this one" in found
     assert f"fencepost delivery show {bad}" in found

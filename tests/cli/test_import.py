@@ -11,7 +11,7 @@ import yaml
 from fencepost.cli import switching
 from fencepost.client.svix import SvixClient
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import read_secrets
+from fencepost.store.configuration.subscriptions import read_subscription_secrets
 from fencepost.worker.worker import Worker
 from support.receiver import Receiver
 from support.svix import SECRET, TOKEN, FakeSvix
@@ -89,7 +89,7 @@ def test_svix_moves_over_pages_and_429s(
 
     subs = {
         (one.tenant, re.sub(r" [0-9a-f]{6}", "", one.name)): one
-        for one in snapshot.all_subscriptions(records.conn)
+        for one in snapshot.read_all_subscriptions(records.conn)
     }
     erp, off, basic = (subs["007", name] for name in ("ERP", "a.example", "a.example (2)"))
     assert len(subs) == 4
@@ -103,15 +103,18 @@ def test_svix_moves_over_pages_and_429s(
         "Shop/1",
     )
     assert (erp.state, off.state, off.event_types) == ("active", "paused", ("*",))
-    secrets = read_secrets(records.conn, endpoint_keyring, erp.id)
+    secrets = read_subscription_secrets(records.conn, endpoint_keyring, erp.id)
     assert (secrets.secret, secrets.headers) == (SECRET, {"X-Shop": "${A}"})
-    secrets = read_secrets(records.conn, endpoint_keyring, basic.id)
+    secrets = read_subscription_secrets(records.conn, endpoint_keyring, basic.id)
     assert secrets.url == URL
     assert secrets.headers == {"Authorization": "Basic " + base64.b64encode(b"me:p@ss").decode()}
-    paid, old, _ = snapshot.all_event_types(records.conn)
+    paid, old, _ = snapshot.read_all_event_types(records.conn)
     assert (paid.description, paid.group, paid.schema) == ("Costs ${X}", "Billing", schemas["10"])
     assert old.deprecated
-    assert (basic.rate_limit_per_second, snapshot.all_tenant_settings(records.conn)) == (50, {})
+    assert (basic.rate_limit_per_second, snapshot.read_all_tenant_settings(records.conn)) == (
+        50,
+        {},
+    )
 
 
 def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written, fencepost):
@@ -395,9 +398,9 @@ def test_options_say_what_the_table_does_not(
     )
     assert b"hush" not in (tmp_path / "imported.yaml").read_bytes()
     fencepost.run("apply", "-f", "imported.yaml")
-    (sub,) = snapshot.all_subscriptions(records.conn)
+    (sub,) = snapshot.read_all_subscriptions(records.conn)
     assert (sub.tenant, sub.event_types, sub.signature_scheme) == ("acme", ("*",), "github")
-    assert read_secrets(records.conn, endpoint_keyring, sub.id).secret == "hush"
+    assert read_subscription_secrets(records.conn, endpoint_keyring, sub.id).secret == "hush"
     assert "pass --force" in fencepost.run("import", "csv", "t.csv", status=2).stderr
 
 
@@ -462,7 +465,7 @@ def test_a_row_may_name_its_own_scheme(from_csv, fencepost, records):
     assert "1 will be signed as custom: the HMAC-SHA1 of body, as hex in X-Sig." in said
     assert "Left out line 4 (tenant c): signature_scheme" in said
     fencepost.run("apply", "-f", "imported.yaml", **own)
-    subs = snapshot.all_subscriptions(records.conn)
+    subs = snapshot.read_all_subscriptions(records.conn)
     assert {
         one.tenant: (one.signature_format.header, one.signature_format.algorithm) for one in subs
     } == {

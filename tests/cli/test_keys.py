@@ -63,7 +63,7 @@ def open_payload(conn: Connection[Any], keys: str, event_id: UUID) -> bytes:
 def store_response(conn: Connection[Any], attempt: int) -> UUID:
     """Insert a kept response that the old key seals."""
     delivery_id = uuid4()
-    sealed = Keyring.parse(OLD_ENDPOINT).seal(
+    sealed = Keyring.parse(OLD_ENDPOINT).seal_with_context(
         b"{}", context=("response", str(delivery_id), str(attempt))
     )
     conn.execute(
@@ -97,11 +97,13 @@ def test_everything_opens_with_the_new_keys_alone(
     ).fetchone()
     assert row is not None
     url, headers, secret_id, sealed_secret, response, version = row
-    assert new.unseal(url, context=("endpoint", str(id_))) == b"http://127.0.0.1/x"
-    assert json.loads(new.unseal(headers, context=("headers", str(id_)))) == {"X-A": "b"}
+    assert new.unseal_with_context(url, context=("endpoint", str(id_))) == b"http://127.0.0.1/x"
+    assert json.loads(new.unseal_with_context(headers, context=("headers", str(id_)))) == {
+        "X-A": "b"
+    }
     place = ("signing-secret", str(id_), str(secret_id))
-    assert new.unseal(sealed_secret, context=place).decode() == secret
-    assert new.unseal(response, context=("response", str(delivery_id), "3")) == b"{}"
+    assert new.unseal_with_context(sealed_secret, context=place).decode() == secret
+    assert new.unseal_with_context(response, context=("response", str(delivery_id), "3")) == b"{}"
     assert version == 1, "nothing that is sent has changed"
     logged = owner.execute(
         "SELECT params FROM webhook_operator_actions WHERE action = 'keys.rotate'"
@@ -113,7 +115,7 @@ def test_everything_opens_with_the_new_keys_alone(
 
 def test_the_list_says_when_an_old_key_can_go(fencepost: Commands, owner: Connection[Any]) -> None:
     store_payload(owner)
-    mac = Keyring.parse(OLD).mac("a")
+    mac = Keyring.parse(OLD).compute_mac("a")
     owner.execute(
         "INSERT INTO webhook_idempotency_keys VALUES ('k', gen_random_uuid(), %s)", (mac,)
     )
@@ -270,7 +272,7 @@ def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
     fencepost.run_quietly("keys", "rotate", **BOTH)
     for key in keys:
         assert (
-            idempotency.read_response(owner, Keyring.parse(NEW_ENDPOINT), key)[0]
+            idempotency.read_saved_response(owner, Keyring.parse(NEW_ENDPOINT), key)[0]
             == repr(key).encode()
         )
 

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.dashboard.api.errors import problem_from_error
 from fencepost.errors import SettingsError
-from fencepost.files import TooLargeError, read_at_most
+from fencepost.files import FileTooLargeError, read_all_within_limit
 from fencepost.ndjson import LineTooLongError, parse_event_lines
 from fencepost.settings import Settings
 
@@ -48,9 +48,9 @@ def test_a_huge_logo_is_refused_at_startup(environ, tmp_path):
 
 
 def test_the_limit_is_exact():
-    assert read_at_most(io.BytesIO(b"abc"), 3) == b"abc"
-    with pytest.raises(TooLargeError):
-        read_at_most(io.BytesIO(b"abcd"), 3)
+    assert read_all_within_limit(io.BytesIO(b"abc"), 3) == b"abc"
+    with pytest.raises(FileTooLargeError):
+        read_all_within_limit(io.BytesIO(b"abcd"), 3)
 
 
 def test_a_long_line_of_a_batch_is_refused_unparsed():

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fencepost.logs import LineFormatter, LogLineBatch
+from fencepost.logs import LogLineBatch, SingleLineFormatter
 from support.waiting import eventually
 
 PAIR = r'(\w+)=("(?:[^"\\]|\\.)*"|[^\s="]+)'
@@ -27,7 +27,7 @@ def parse(line, log_format):
 
 def formatted(log_format, message, *args, **more):
     record = {"msg": message, "args": args, "created": 0.25, "levelname": "INFO", **more}
-    return LineFormatter(log_format).format(logging.makeLogRecord(record))
+    return SingleLineFormatter(log_format).format(logging.makeLogRecord(record))
 
 
 @pytest.mark.parametrize("log_format", ["logfmt", "json"])

@@ -9,7 +9,7 @@ import sys
 import pytest
 from alembic.script import ScriptDirectory
 
-from fencepost.dashboard.__main__ import GunicornApplication, StartupSettings
+from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.resources import resource_path
 from fencepost.store.schema import head_revision
 from support.dashboard import start, stop
@@ -72,7 +72,7 @@ def test_an_evaluator_does_not_import_the_shell_of_its_library():
 def test_a_setting_gives_the_dashboard_more_processes(settings):
     assert (
         GunicornApplication(
-            StartupSettings.from_settings(settings(dashboard_processes=3))
+            GunicornMasterSettings.from_settings(settings(dashboard_processes=3))
         ).cfg.workers
         == 3
     )

@@ -18,8 +18,8 @@ from fencepost.local.processes import (
     ProcessSpec,
     StopSignalListener,
     Supervisor,
+    argv_to_run_module,
     describe_exit,
-    module_argv,
 )
 from support.programs import is_alive
 from support.waiting import eventually
@@ -42,7 +42,7 @@ class Bench:
 
     def start(self) -> Supervisor:
         supervisor = Supervisor(self.programs, say=self.said.append)
-        supervisor.start()
+        supervisor.start_programs()
         return supervisor
 
     def read(self, name: str) -> list[int]:
@@ -107,7 +107,7 @@ def test_the_dead_are_started_again_later_each_time_and_said_so(bench: Bench) ->
     supervisor = bench.start()
 
     def has_started(times: int) -> bool:
-        supervisor.restart_exited()
+        supervisor.restart_exited_programs()
         return len(bench.read("frail")) >= times
 
     eventually(lambda: has_started(3))
@@ -167,7 +167,7 @@ def test_exits_in_words() -> None:
 @pytest.mark.slow
 def test_our_programs_are_not_shadowed_by_the_current_folder(tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text("raise SystemExit(77)")
-    argv = module_argv("fencepost.worker", "--help")
+    argv = argv_to_run_module("fencepost.worker", "--help")
     assert subprocess.run(argv, cwd=tmp_path, check=False, capture_output=True).returncode != 77
 
 

@@ -9,7 +9,10 @@ from typing import Any
 
 import pytest
 
-from fencepost.store.configuration.subscriptions import add_subscription, find_duplicate
+from fencepost.store.configuration.subscriptions import (
+    add_subscription,
+    find_duplicate_subscription,
+)
 from fencepost.store.connections import connect
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support.commands import Commands
@@ -162,7 +165,7 @@ def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings,
     )
     with ThreadPoolExecutor() as pool, connect(db_url, role="dashboard") as conn:
         with conn.transaction():
-            assert find_duplicate(conn, endpoint_keyring, spec) is None
+            assert find_duplicate_subscription(conn, endpoint_keyring, spec) is None
             second = pool.submit(add, fencepost, "shop", "--if-missing")
             eventually(lambda: conn.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
             first, _ = add_subscription(conn, endpoint_keyring, spec, actor="test")

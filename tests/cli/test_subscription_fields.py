@@ -6,7 +6,7 @@ import psycopg
 import pytest
 import trustme
 
-from fencepost.store.configuration.subscriptions import read_secrets
+from fencepost.store.configuration.subscriptions import read_subscription_secrets
 from fencepost.store.sending import fanout
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
@@ -79,7 +79,7 @@ def test_an_edit_keeps_other_secrets_and_a_removal_erases_them(
     edit = ("subscription", "edit", "shop")
     fencepost.run(*edit, "--oauth2-scope", "c", "--header", "X-C: 3", "--remove-header", "x-a")
     fencepost.run(*edit, "--oauth2-parameter", "a=", "--oauth2-parameter", "c=3")
-    secrets = read_secrets(db, endpoint_keyring, sub["id"])
+    secrets = read_subscription_secrets(db, endpoint_keyring, sub["id"])
     assert (secrets.oauth2.resource, dict(secrets.oauth2.parameters)) == (
         "r",
         {"b": "2=2", "c": "3"},

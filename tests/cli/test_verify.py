@@ -13,8 +13,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.store.history import verify as invariants
-from fencepost.store.history.verify import RULES, verify_database, verify_deliveries
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.history.verify import INVARIANT_RULES, verify_database, verify_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.commands import Commands
 from support.factories import fan_out, make_subscription, pass_time, publish
 
@@ -37,7 +37,10 @@ def claimed(owner: Connection[Any]) -> list[UUID]:
         fan_out(owner)
     pass_time(owner, 0)
     found = claim_due_deliveries(
-        owner, worker_id="a", lease=timedelta(minutes=1), room=FreeCapacity(slots=10, share=10)
+        owner,
+        worker_id="a",
+        lease=timedelta(minutes=1),
+        room=FreeWorkerCapacity(slots=10, share=10),
     )
     return [one.lease.delivery_id for one in found.claimed]
 
@@ -45,7 +48,7 @@ def claimed(owner: Connection[Any]) -> list[UUID]:
 @pytest.mark.usefixtures("claimed")
 def test_a_line_for_each_rule_says_that_it_holds(fencepost: Commands) -> None:
     *lines, last = fencepost.run("verify").stdout.splitlines()
-    assert [line.split()[:2] for line in lines] == [["ok", name] for name in RULES]
+    assert [line.split()[:2] for line in lines] == [["ok", name] for name in INVARIANT_RULES]
     assert last == "Checked all 300 deliveries and 300 events."
 
 
@@ -94,7 +97,7 @@ def test_a_busy_server_is_asked_for_less_at_once(
 ) -> None:
     sizes: list[int] = []
 
-    def judge(conn: Connection[Any], stretch: invariants.IdBatch) -> list[invariants.Fault]:
+    def judge(conn: Connection[Any], stretch: invariants.IdBatch) -> list[invariants.RuleViolation]:
         sizes.append(len(stretch.ids))
         if len(stretch.ids) > 60:
             conn.execute("SET statement_timeout = '1ms'; SELECT pg_sleep(1)")

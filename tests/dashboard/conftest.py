@@ -12,7 +12,7 @@ from flask.testing import FlaskClient
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import DatabasePoller
+from fencepost.dashboard.live import DatabaseChangePoller
 from support.records import Records
 
 
@@ -27,7 +27,7 @@ def make_app(db_url: str, settings: Callable[..., Any]) -> Iterator[Callable[...
 
     yield make
     for app in made:
-        app.extensions["fencepost"].hub.close()
+        app.extensions["fencepost"].hub.stop_and_wait()
         with app.app_context():
             db.engine.dispose()
 
@@ -38,10 +38,10 @@ def app(make_app: Callable[..., Flask]) -> Flask:
 
 
 @pytest.fixture
-def source(app: Flask) -> DatabasePoller:
+def source(app: Flask) -> DatabaseChangePoller:
     """What the hub of a live process reads."""
     with app.app_context():
-        return DatabasePoller(db.engine)
+        return DatabaseChangePoller(db.engine)
 
 
 @pytest.fixture

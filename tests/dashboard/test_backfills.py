@@ -126,7 +126,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
             [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )
     bulk.update_replay_counters(records.conn)
-    assert bulk.get_action(records.conn, Replay, backfill.id).delivered == 5
+    assert bulk.get_bulk_action(records.conn, Replay, backfill.id).delivered == 5
     (first,) = deliveries.list_event_deliveries(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]
     assert (row.detail["backfill"], row.created_at) == (str(backfill.id), first.created_at)

@@ -10,7 +10,7 @@ import requests
 
 from fencepost import shapes
 from fencepost.dashboard.access import customers
-from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, declared_role, is_view_in_portal
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, is_view_in_portal, role_required_by_view
 from fencepost.dashboard.runtime import PORTAL_ROOT_ENVIRON_KEY
 from fencepost.dashboard.ui.subscription_form import inputs_with_inline_errors
 from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
@@ -34,7 +34,7 @@ def test_the_api_has_the_portals_actions(app):
     assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
     assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():
-        is_public = declared_role(app.view_functions[rule.endpoint]) == NO_LOGIN_REQUIRED
+        is_public = role_required_by_view(app.view_functions[rule.endpoint]) == NO_LOGIN_REQUIRED
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
             is_about_tokens = rule.endpoint.startswith("own_tokens.")  # no token makes another
             assert is_about_tokens or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()

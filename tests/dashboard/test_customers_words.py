@@ -54,7 +54,7 @@ def test_an_authority_is_kept_through_an_edit(portal, records):
 
 
 def test_hints(portal, records):
-    assert "secret" not in customer_wording.suggest_fix(403, "http_4xx")
+    assert "secret" not in customer_wording.suggest_fix_for_failure(403, "http_4xx")
     (moved,) = records.deliveries(records.subscription(tenant="acme").id)
     records.send(moved, 301)
     records.answer(moved, 1, b"", status=301, Location="https://www.example.test/in")

@@ -12,7 +12,7 @@ import time
 import pytest
 
 from fencepost.dashboard.views.docs import list_payload_fields
-from fencepost.store.configuration.typos import unknown_type_warnings
+from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.subscriptions.signing import derive_public_key, generate_secret
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
@@ -273,16 +273,16 @@ def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, record
 
 def test_only_a_catalogue_makes_a_pattern_unknown(conn):
     patterns = ["*", "fencepost.*", "invoice.*", "*.paid", "invoices.*", "Invoice.paid", "zzz"]
-    assert unknown_type_warnings(conn, patterns) == {}
+    assert unknown_event_type_warnings(conn, patterns) == {}
     describe(conn, "invoice.paid")
-    warnings = unknown_type_warnings(conn, patterns)
+    warnings = unknown_event_type_warnings(conn, patterns)
     assert list(warnings) == patterns[-3:]
     assert warnings["invoices.*"].endswith(" invoice.*?")
 
 
 def test_an_undescribed_type_is_known_to_operators_only(guest, records):
     records.conn.execute("INSERT INTO webhook_published_types VALUES ('secret.plan', now())")
-    assert unknown_type_warnings(records.conn, ["secret.*"]) == {}
+    assert unknown_event_type_warnings(records.conn, ["secret.*"]) == {}
     assert save(guest, event_types="secret.*").status_code == 422
     assert "secret.plan" not in save(guest, event_types="secret.plain").text
 

@@ -63,7 +63,7 @@ def test_a_url_is_enough_for_the_first_endpoint(customer, records):
     read(customer.post(HOME, data={"url": URL}), 422)  # the page was reloaded
     (added,) = subscriptions.list_subscriptions(records.conn).rows
     assert (added.name, added.tenant, added.event_types) == ("acme.test", "acme", ("*",))
-    for action in actions.SUBSCRIPTION_ACTIONS:
+    for action in actions.SUBSCRIPTION_ACTION_BUTTONS:
         read(customer.get(f"{HOME}/{added.id}/confirm/{action.name}"))
     read(customer.post(f"{HOME}/{added.id}/remove", follow_redirects=True))
     read(customer.get(f"{HOME}/{added.id}/edit"), 404)
@@ -81,14 +81,16 @@ def test_fields_that_are_not_shown_are_neither_reset_nor_set(customer, records):
     expected = replace(old, name="new", event_types=("invoice.paid",))
     assert subscriptions.get_subscription(records.conn, old.id) == expected
     read(customer.post(HOME, data=form | {"name": "second"}), 201)
-    assert subscriptions.find_subscription(records.conn, "second").max_in_flight is None
+    assert (
+        subscriptions.get_subscription_by_id_or_name(records.conn, "second").max_in_flight is None
+    )
 
 
 def test_read_only_access_offers_and_changes_nothing(app, records, sub):
     reader = portal_client(app, records, read_only=True)
     assert "/new" not in read(reader.get(HOME))
     assert "#modal-body" not in read(reader.get(f"{HOME}/{sub}"))
-    posted = {action.name for action in actions.SUBSCRIPTION_ACTIONS} - {
+    posted = {action.name for action in actions.SUBSCRIPTION_ACTION_BUTTONS} - {
         "turn-off"
     }  # it is a pause
     for name in ("update", *posted):

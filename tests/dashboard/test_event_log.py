@@ -38,7 +38,7 @@ def send(app, records):
             if not waits:
                 rows = fanout.read_outbox(conn, 9)
                 fanout.fan_out(conn, [(row, None) for row in rows], worker_id="a")
-                events.index_refs(conn, state.keyring, [id_])
+                events.index_refs_for_search(conn, state.keyring, [id_])
         return str(id_)
 
     return publish_one

@@ -10,8 +10,8 @@ import pytest
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.health.alerts import AlertKind, ThresholdBreach
-from fencepost.health.diagnosis import Diagnosis, diagnose_tenants
-from fencepost.health.incidents import Health
+from fencepost.health.diagnosis import HealthDiagnosis, diagnose_tenants
+from fencepost.health.incidents import HealthStatus
 from fencepost.models import ErrorClass, FailureSubcategory, Tenant
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
@@ -32,9 +32,9 @@ MINUTE = timedelta(minutes=1)
 
 def seen(records, sub):
     track(records.conn)
-    found = diagnoses.read_diagnoses(records.conn, [sub])[sub]
+    found = diagnoses.diagnose_subscriptions(records.conn, [sub])[sub]
     is_listed = sub in diagnoses.survey_subscription_health(records.conn).found
-    assert is_listed == (found.health not in {Health.HEALTHY, Health.PAUSED})
+    assert is_listed == (found.health not in {HealthStatus.HEALTHY, HealthStatus.PAUSED})
     return found.health, *(each.reason.code for each in found.problems)
 
 
@@ -185,8 +185,10 @@ def test_a_customer_reads_the_token_servers_answer(app, records):
 )
 def test_a_tenant_has_the_worst_health_of_its_endpoints(endpoints, health):
     acme = Tenant("acme", None, None, None, None, None, None)
-    parts = [Diagnosis(Health(each), tenant="acme") for each in endpoints]
-    found = diagnose_tenants([acme], [*parts, Diagnosis(Health.FAILING, tenant="globex")])
+    parts = [HealthDiagnosis(HealthStatus(each), tenant="acme") for each in endpoints]
+    found = diagnose_tenants(
+        [acme], [*parts, HealthDiagnosis(HealthStatus.FAILING, tenant="globex")]
+    )
     assert found["acme"].health == health
 
 
@@ -247,7 +249,10 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
         before = rows_read(conn, "webhook_subscriptions")
         survey = diagnoses.survey_subscription_health(conn, maximum=20)
         assert rows_read(conn, "webhook_subscriptions") - before < 300
-    assert (len(survey.found), survey.counts_by_health_and_reason()[Health.DEGRADED]) == (20, 100)
+    assert (len(survey.found), survey.counts_by_health_and_reason()[HealthStatus.DEGRADED]) == (
+        20,
+        100,
+    )
 
 
 def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):

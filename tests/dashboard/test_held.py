@@ -13,7 +13,7 @@ def app(make_app):
 
 
 def test_pages_say_so_until_the_name_is_accepted(viewer, records):
-    environment.register_if_accepted(records.conn, "<production>")
+    environment.record_environment_if_accepted(records.conn, "<production>")
     for path in ("/overview", "/deliveries", "/settings"):
         page = viewer.get(path).text
         assert BANNER in page
@@ -23,21 +23,21 @@ def test_pages_say_so_until_the_name_is_accepted(viewer, records):
 
 
 def test_a_held_worker_shows_on_an_accepted_dashboard(viewer, records):
-    environment.register_if_accepted(records.conn, "staging")
+    environment.record_environment_if_accepted(records.conn, "staging")
     records.beat()
     records.conn.execute("UPDATE webhook_workers SET environment = 'laptop'")
     assert "laptop" in viewer.get("/settings").text.partition(BANNER)[2]
 
 
 def test_a_dashboard_of_another_name_says_nothing_while_workers_send(viewer, records):
-    environment.register_if_accepted(records.conn, "")
-    environment.register_if_accepted(records.conn, "production")
+    environment.record_environment_if_accepted(records.conn, "")
+    environment.record_environment_if_accepted(records.conn, "production")
     records.beat()
     assert BANNER not in viewer.get("/settings").text
 
 
 def test_a_customer_is_told_without_the_names(app, records):
-    environment.register_if_accepted(records.conn, "production")
+    environment.record_environment_if_accepted(records.conn, "production")
     headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     page = app.test_client().get("/deliveries", headers=headers).text
     assert BANNER in page

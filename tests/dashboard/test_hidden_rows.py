@@ -70,7 +70,7 @@ def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app,
     with records.conn.transaction():
         rows = fanout.read_outbox(records.conn, 2)
         fanout.fan_out(records.conn, [(row, None) for row in rows], worker_id="w")
-        events.index_refs(records.conn, state.keyring, hidden)
+        events.index_refs_for_search(records.conn, state.keyring, hidden)
     hidden.append(publish_to(archive, mark("waiting")))
 
     views = list_views(records)

@@ -31,7 +31,7 @@ def read_as_a_worker_does(raw: bytes) -> AttemptResult:
     while call.status is None:
         line, _, raw = raw.partition(b"\n")
         call.add_response_head_lines([line + b"\n"])
-    call.add_response_body(raw)
+    call.add_response_body_chunk(raw)
     return call.build_attempt_result(None)
 
 
@@ -47,7 +47,9 @@ def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:
         "body": base64.b64encode(reply.body).decode(),
         "is_truncated": reply.body_truncated,
     }
-    sealed = keyring.seal(json.dumps(kept).encode(), context=("response", str(delivery_id), "1"))
+    sealed = keyring.seal_with_context(
+        json.dumps(kept).encode(), context=("response", str(delivery_id), "1")
+    )
     settlement = LeaseOutcome(
         lease, State.ATTEMPTED, Cause.REJECT, status=outcome.status, latency_ms=1,
         error=outcome.error, message=outcome.message, detail=reply.detail, reason="not_retryable",

@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
-from fencepost.store.configuration.subscriptions import pause_subscription, rotate_secret
+from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.history import events
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -133,7 +133,7 @@ def test_the_timeline_has_edits_and_who_was_told(
     db = records.conn
     with db.transaction():
         tenants.create_tenant(db, "acme", {"contacts": ["ops@acme.test"]}, actor="test")
-        rotate_secret(db, endpoint_keyring, sub, actor="user hidden-dana")
+        rotate_signing_secret(db, endpoint_keyring, sub, actor="user hidden-dana")
     records.subscription("other", tenant="acme")
     incident = make_failing(records, sub)
     pass_time(db, 700)

@@ -260,7 +260,7 @@ def prepare(records, before):
     with conn.transaction():
         describe(conn, f"{tenant}.paid")
         token, _ = accounts.create_token(conn, tenant, role="viewer", **by)
-        user = accounts.find_user(conn, tenant).id
+        user = accounts.get_user_by_name(conn, tenant).id
         replay = None
         if before.endswith("replay"):
             draft = bulk.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)

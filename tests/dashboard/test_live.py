@@ -12,17 +12,17 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.live import DatabasePoller, SseSubscriber, StreamHub
+from fencepost.dashboard.live import DatabaseChangePoller, SseSubscriber, StreamHub
 from fencepost.store.access import logins
 from support.records import Records
 from support.waiting import eventually
 
 
 @pytest.fixture
-def hub(source: DatabasePoller) -> Iterator[StreamHub]:
+def hub(source: DatabaseChangePoller) -> Iterator[StreamHub]:
     found = StreamHub(source, limit=3, interval=0.02)
     yield found
-    found.close()
+    found.stop_and_wait()
 
 
 def told(hub: StreamHub, viewer: SseSubscriber) -> Mapping[str, Mapping[str, Any]]:
@@ -144,7 +144,7 @@ def test_an_outage_ends_in_a_resync(hub: StreamHub, records: Records) -> None:
 
 def test_stopping_ends_a_wait(hub: StreamHub) -> None:
     viewer = join(hub, "overview")
-    hub.stop()
+    hub.request_stop()
     assert hub.wait_for_signals(viewer, seconds=60).is_over
     assert hub.open_stream(frozenset()) is None
 
@@ -195,7 +195,7 @@ def test_streams_end_when_the_server_stops(app: Flask, viewer: FlaskClient) -> N
     answer = viewer.get("/live?t=overview", buffered=False)
     found = events(answer)
     assert next(found)[0] == "resync"
-    app.extensions["fencepost"].hub.stop()
+    app.extensions["fencepost"].hub.request_stop()
     assert [name for name, _ in found][-1] == "bye"
     answer.close()
 

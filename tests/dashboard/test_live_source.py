@@ -6,14 +6,14 @@ import psycopg
 from flask import Flask
 
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.live import DatabasePoller, PollTargets, TrailChangeSummary
+from fencepost.dashboard.live import DatabaseChangePoller, PollTargets, TrailChangeSummary
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.history import changes
 from fencepost.store.sending import bulk
 from support.records import Records
 
 
-def test_a_look_finds_what_is_new_once(source: DatabasePoller, records: Records) -> None:
+def test_a_look_finds_what_is_new_once(source: DatabaseChangePoller, records: Records) -> None:
     sub = records.subscription()
     records.deliveries(sub.id)
     first = source.poll_changes(PollTargets())
@@ -25,7 +25,9 @@ def test_a_look_finds_what_is_new_once(source: DatabasePoller, records: Records)
     assert source.poll_changes(PollTargets()).trail == TrailChangeSummary()
 
 
-def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabasePoller, records: Records) -> None:
+def test_who_gives_a_dead_letter_up_kills_nobody(
+    source: DatabaseChangePoller, records: Records
+) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
     source.poll_changes(PollTargets())
     records.discard(dead)
@@ -35,7 +37,7 @@ def test_who_gives_a_dead_letter_up_kills_nobody(source: DatabasePoller, records
 
 
 def test_a_commit_is_found_however_late_it_comes(
-    source: DatabasePoller, records: Records, superuser_url: str
+    source: DatabaseChangePoller, records: Records, superuser_url: str
 ) -> None:
     """Rows appear in the order of commits, not of their times, and not of their transactions."""
     (one, *_) = records.deliveries(records.subscription().id, 2)
@@ -56,7 +58,7 @@ def test_a_commit_is_found_however_late_it_comes(
 
 
 def test_more_than_is_counted_is_a_change_of_everything(
-    source: DatabasePoller, records: Records
+    source: DatabaseChangePoller, records: Records
 ) -> None:
     sub = records.subscription()
     before = source.poll_changes(PollTargets())
@@ -68,12 +70,12 @@ def test_more_than_is_counted_is_a_change_of_everything(
 
 
 def test_another_process_goes_on_from_a_mark(
-    source: DatabasePoller, app: Flask, records: Records
+    source: DatabaseChangePoller, app: Flask, records: Records
 ) -> None:
     sub = records.subscription()
     mark = source.poll_changes(PollTargets()).mark
     with app.app_context():
-        other = DatabasePoller(db.engine)
+        other = DatabaseChangePoller(db.engine)
     assert other.poll_changes(PollTargets(since=mark)).resumed == TrailChangeSummary()
     records.dead(sub.id, 1)
     newer = other.poll_changes(PollTargets(since=mark))
@@ -85,7 +87,7 @@ def test_another_process_goes_on_from_a_mark(
 
 
 def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
-    source: DatabasePoller, records: Records
+    source: DatabaseChangePoller, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
     with records.conn.transaction():

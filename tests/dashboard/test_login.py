@@ -128,8 +128,8 @@ def test_a_login_ends_the_session_that_was_open_in_the_browser(
 def test_a_flood_of_logins_is_turned_away_and_says_when_to_come_back(
     app: Flask, post: Post, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(accounts, "_HASHING_QUEUE_SLOTS", threading.BoundedSemaphore(1))
-    with accounts._hold_hashing_slot():  # noqa: SLF001 - somebody else's login takes its time
+    monkeypatch.setattr(accounts, "_HASHING_QUEUE_SEMAPHORE", threading.BoundedSemaphore(1))
+    with accounts._limit_concurrent_hashing():  # noqa: SLF001 - somebody else's login takes its time
         answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     assert answer.status_code == 503
     assert int(answer.headers["Retry-After"]) > 0

@@ -32,7 +32,7 @@ def test_the_page_follows_the_message(admin, post, records):
 
 def test_the_page_lists_a_message_until_it_is_sent(admin, records):
     item = {"title": "<shop> is failing", "about": "", "text": "", "is_good": False}
-    mail.queue_for_operators(records.conn, ["oncall@example.com"], [item])
+    mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
     assert "&lt;shop&gt; is failing" in admin.get("/settings/mail").text
     try_to_send(records, "the mail server answered 451")
     page = admin.get("/settings/mail").text

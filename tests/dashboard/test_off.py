@@ -78,7 +78,7 @@ def test_turning_it_off_again_changes_nothing_and_counts_as_no_pause(api, record
     pause = f"/subscriptions/{api.subscribe()['id']}/pause"
     first = api.post(pause, json={"off": True, "reason": "first"})
     assert api.post(pause, json={"off": True, "reason": "second"}) == first
-    assert diagnoses.count_subscriptions(records.conn).paused == 0
+    assert diagnoses.count_total_and_paused(records.conn).paused == 0
 
 
 def test_a_resume_by_the_release_before_turns_it_on(api, records):
@@ -156,7 +156,7 @@ def paused(api, records):
 @pytest.fixture
 def _worker_discards(records, monkeypatch):
     """Run a worker's batch whenever a request looks how far a discard has come."""
-    find = operations.bulk.find_action
+    find = operations.bulk.get_merged_action
 
     def work_and_find(*args):
         with records.conn.transaction():
@@ -164,7 +164,7 @@ def _worker_discards(records, monkeypatch):
                 bulk.run_discard_batch(records.conn, running)
         return find(*args)
 
-    monkeypatch.setattr(operations.bulk, "find_action", work_and_find)
+    monkeypatch.setattr(operations.bulk, "get_merged_action", work_and_find)
 
 
 @pytest.mark.usefixtures("_worker_discards")

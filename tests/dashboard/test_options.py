@@ -87,7 +87,7 @@ def sub(records):
 def stored(records, endpoint_keyring):
     return lambda sub: (
         subscriptions.get_subscription(records.conn, sub.id),
-        subscriptions.read_secrets(records.conn, endpoint_keyring, sub.id),
+        subscriptions.read_subscription_secrets(records.conn, endpoint_keyring, sub.id),
     )
 
 
@@ -100,7 +100,9 @@ def test_a_new_form_is_short_and_sets_every_option(user, records, sub, stored):
     typed |= {"headers": "X-Api-Key: header-secret", "success_statuses": "200, 409"}
     typed |= {"transform_kind": "expression", "parameters": "region = eu\r\n\r\norganization=org=7"}
     page = user.submit(status=201, name="typed", url=URL, **typed)
-    added, added_secrets = stored(subscriptions.find_subscription(records.conn, "typed"))
+    added, added_secrets = stored(
+        subscriptions.get_subscription_by_id_or_name(records.conn, "typed")
+    )
     assert replace(added, id=sub.id, name=sub.name, created_at=sub.created_at) == wanted
     assert replace(added_secrets, secret=secrets.secret) == secrets
     assert signing.derive_public_key(added_secrets.secret) in page

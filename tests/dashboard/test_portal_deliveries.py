@@ -156,7 +156,7 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
 
 def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
     trail = trails.fenced_out()
-    told = customer_wording.explain_delivery(
+    told = customer_wording.explain_delivery_to_customer(
         trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0)
     )
     assert "our side" in customer_wording.describe_trail_row(trail.rows[4])

@@ -10,7 +10,7 @@ from werkzeug.serving import make_server
 from werkzeug.test import Client
 
 from fencepost.client import Fencepost
-from fencepost.dashboard.__main__ import GunicornApplication, StartupSettings
+from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.dashboard.ui.errors import safe_redirect_path
 from support.records import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
@@ -149,7 +149,7 @@ def test_nginx_drops_idle_connections_before_the_dashboard_does(settings, db_url
     seconds = re.search(r"upstream [^}]*keepalive_timeout (\d+)s;", example)[1]
     assert (
         int(seconds)
-        < GunicornApplication(StartupSettings.from_settings(settings(db_url))).cfg.keepalive
+        < GunicornApplication(GunicornMasterSettings.from_settings(settings(db_url))).cfg.keepalive
         == 75
     )
 

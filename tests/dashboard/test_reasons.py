@@ -31,7 +31,7 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import refused_rows
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
 from fencepost.worker.health import UpdateAlertsStep
@@ -53,7 +53,7 @@ def reasons_in_the_worker():
         tree = ast.parse(path.read_text(encoding="utf-8"))
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
             named = {each.arg: each.value for each in call.keywords}
-            if getattr(call.func, "id", None) == "release_settlement":
+            if getattr(call.func, "id", None) == "settlement_for_release":
                 given = named.get("reason") or call.args[1]
             elif "is_ours" in named and isinstance(named.get("reason"), ast.Constant):
                 given = named["reason"]
@@ -96,7 +96,7 @@ def slow_down(records, sub):
 
 def set_aside(records, sub):
     (id_,) = records.deliveries(sub.id, due="fencepost_now() + interval '1 day'")
-    refused_rows.record_refused_rows(
+    refused_rows.record_database_refusals(
         records.conn, "claim", {id_: psycopg.DataError("a trigger says no")}
     )
 
@@ -173,7 +173,7 @@ def fail_once(records, settle, in_flight, subs):
         blocker.execute(
             "SELECT FROM webhook_deliveries WHERE id <> ALL (%s) FOR UPDATE", ([*reasons],)
         )
-        room = FreeCapacity(slots=1000, share=1000)
+        room = FreeWorkerCapacity(slots=1000, share=1000)
         claims = claim_due_deliveries(
             records.conn, worker_id=WORKER, lease=LEASE, room=room, visits=200
         )

@@ -16,7 +16,7 @@ from support.dashboard import portal_client
 
 
 def stored(records, url):
-    return bulk.get_action(records.conn, Replay, UUID(url[-36:]))
+    return bulk.get_bulk_action(records.conn, Replay, UUID(url[-36:]))
 
 
 def batch(records, url, limit=100):

@@ -36,7 +36,7 @@ def send(conn, keyring, tenant, order=ORDER):
 def index(conn, keyring, *ids):
     with acting_as(conn, "worker"):
         fanout.fan_out(conn, [(row, None) for row in fanout.read_outbox(conn, 10)], worker_id="a")
-        events.index_refs(conn, keyring, ids)
+        events.index_refs_for_search(conn, keyring, ids)
 
 
 def found(conn, keyring, text, **more):
@@ -163,7 +163,7 @@ def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touc
             bulk.run_replay_batch(conn, replay, 1)
         while discard := bulk.lock_running_discard(conn):
             bulk.run_discard_batch(conn, discard, 1)
-    assert bulk.get_action(conn, kind, id_).state == "DONE"
+    assert bulk.get_bulk_action(conn, kind, id_).state == "DONE"
     assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"
         " WHERE dead_at IS NULL OR discarded_at IS NOT NULL"

@@ -11,7 +11,7 @@ import pytest
 from fencepost.dashboard.charts.rows import TICK_LABELS_BY_AXIS_SECONDS, RowTimeScale
 from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS
 from fencepost.models import ErrorClass
-from fencepost.store.history.events import index_refs
+from fencepost.store.history.events import index_refs_for_search
 from support.dashboard import portal_client
 
 
@@ -77,7 +77,7 @@ def test_a_row_leads_with_the_reference(viewer, records, keyring):
         (event,),
     )
     with records.conn.transaction():
-        index_refs(records.conn, keyring, [event])
+        index_refs_for_search(records.conn, keyring, [event])
     for path in ("/deliveries", f"/deliveries/{delivery}", f"/_f/deliveries/{delivery}/panel"):
         assert "&lt;INV-7&gt;" in viewer.get(path).text
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from fencepost.store.sending.refused_rows import record_refused_rows
+from fencepost.store.sending.refused_rows import record_database_refusals
 from support.factories import publish
 
 
@@ -16,7 +16,7 @@ from support.factories import publish
 def test_the_overview_and_its_page_say_why_a_row_is_set_aside(viewer, records, step, pages, region):
     sub = records.subscription().id
     bad, good = publish(records.conn, "a.b", 2) if pages == "events" else records.deliveries(sub, 2)
-    record_refused_rows(records.conn, step, {bad: psycopg.Error("not <this> one")})
+    record_database_refusals(records.conn, step, {bad: psycopg.Error("not <this> one")})
     assert f'href="/{pages}/{bad}"' in viewer.get("/overview").text
     for path in ("/overview", f"/{pages}/{bad}", f"/_f/{pages}/{bad}/{region}"):
         assert "not &lt;this&gt; one" in viewer.get(path).text
@@ -25,6 +25,6 @@ def test_the_overview_and_its_page_say_why_a_row_is_set_aside(viewer, records, s
 
 def test_a_delivery_that_has_moved_is_no_longer_shown_as_set_aside(viewer, records):
     (bad,) = records.deliveries(records.subscription().id)
-    record_refused_rows(records.conn, "replay", {bad: psycopg.Error("not this one")})
+    record_database_refusals(records.conn, "replay", {bad: psycopg.Error("not this one")})
     records.send(bad, 200)
     assert "Set aside" not in viewer.get(f"/deliveries/{bad}").text

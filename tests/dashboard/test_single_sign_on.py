@@ -178,7 +178,7 @@ def test_a_disabled_user_stays_out(log_in, records):
     log_in()
     with records.conn.transaction():
         accounts.disable_user(
-            records.conn, accounts.find_user(records.conn, "dana").id, actor="cli"
+            records.conn, accounts.get_user_by_name(records.conn, "dana").id, actor="cli"
         )
     client, answer = log_in()
     assert (answer.status_code, is_in(client)) == (403, False)
@@ -187,7 +187,7 @@ def test_a_disabled_user_stays_out(log_in, records):
 
 def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records, admin, post):
     client, _ = log_in()
-    conn, id_ = records.conn, accounts.find_user(records.conn, "dana").id
+    conn, id_ = records.conn, accounts.get_user_by_name(records.conn, "dana").id
     assert 'type="password"' not in client.get("/settings").text
     assert post(client, "/settings/password", current="!", password=PASSWORD).status_code == 422
     assert post(app.test_client(), "/login", name="dana", password="!").status_code == 422
@@ -195,7 +195,7 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records,
     assert post(admin, f"/settings/users/{id_}/reset-password").status_code == 409
     assert post(admin, f"/settings/users/{id_}/set-role", role="admin").status_code == 409
     with pytest.raises(ConflictError), conn.transaction():
-        accounts.issue_login_link(conn, id_, actor="cli")
+        accounts.issue_audited_login_link(conn, id_, actor="cli")
     with pytest.raises(ConflictError), conn.transaction():
         accounts.set_password(conn, id_, hash_password(PASSWORD), actor="cli")
     # What an older release would do.
@@ -204,7 +204,7 @@ def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records,
     )
     with pytest.raises(psycopg.errors.CheckViolation):
         conn.execute("UPDATE webhook_users SET password_hash = 'x' WHERE id = %s", (id_,))
-    link = logins.make_login_link(conn, id_)
+    link = logins.make_login_link_token(conn, id_)
     assert post(app.test_client(), f"/login/{link}").status_code == 422
 
 

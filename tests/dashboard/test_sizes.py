@@ -35,7 +35,7 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     )  # although "waiting" has stopped before them
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 100)
     assert scrape() == exact  # the sample is the whole table
-    monkeypatch.setattr(backlog, "BACKLOG_SAMPLE_PAGES", 150)
+    monkeypatch.setattr(backlog, "BACKLOG_SAMPLE_TABLE_PAGES", 150)
     estimated = scrape()
     assert estimated != exact
     assert estimated == pytest.approx(exact, rel=0.2)
@@ -47,7 +47,7 @@ def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatc
     settlements.record_missing_encryption_keys(records.conn, dict.fromkeys(ids, "no key"))
     assert [each.count for each in settlements.read_missing_encryption_keys(records.conn)] == [50]
     rows = [uuid4() for _ in range(10_500)]
-    refused_rows.record_refused_rows(
+    refused_rows.record_database_refusals(
         records.conn, "claim", dict.fromkeys(rows, psycopg.DataError("no"))
     )
     assert [each.count for each in refused_rows.read_refused_row_groups(records.conn)] == [10_500]

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from fencepost.errors import ConflictError
-from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from support.caller import Caller, furnish
 from support.dashboard import Api
 from support.leaks import STEM, find, mark
@@ -71,7 +71,7 @@ def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, records):
 def test_a_customers_name_does_not_hide_the_operators(records, own):
     theirs = [records.subscription("crm", tenant=tenant) for tenant in ("acme", "globex")]
     with pytest.raises(ConflictError):
-        find_subscription(records.conn, "crm")
+        get_subscription_by_id_or_name(records.conn, "crm")
     ours = records.subscription("crm", tenant=own)
-    assert find_subscription(records.conn, "crm") == ours
-    assert find_subscription(records.conn, "crm", "acme") == theirs[0]
+    assert get_subscription_by_id_or_name(records.conn, "crm") == ours
+    assert get_subscription_by_id_or_name(records.conn, "crm", "acme") == theirs[0]

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from support import factories
 
 
@@ -69,11 +69,11 @@ def test_lists_are_merged_item_by_item(admin, post, records):
     url, save, _ = a_subscription(records)
     post(admin, save, event_types="a.a a.b", warned="a.a a.b", headers="X-Kept: 1\nX-Gone: 2")
     opened = inputs(admin.get(url).text)
-    theirs = {"event_types": "a.a a.c", "headers": f"X-Kept: {MASKED_VALUE}\nX-Theirs: 3"}
+    theirs = {"event_types": "a.a a.c", "headers": f"X-Kept: {CREDENTIAL_MASK}\nX-Theirs: 3"}
     assert post(admin, save, **theirs, warned="a.c").status_code == 303
     ours = {
         "event_types": "a.b a.d",
-        "headers": f"X-Kept: {MASKED_VALUE}\nX-Gone: {MASKED_VALUE}\nX-Ours: 4",
+        "headers": f"X-Kept: {CREDENTIAL_MASK}\nX-Gone: {CREDENTIAL_MASK}\nX-Ours: 4",
     }
     refused = post(admin, save, **opened | ours).text
     headers = re.search(r'<textarea [^>]*name="headers"[^>]*>([^<]*)', refused)[1]

@@ -12,10 +12,10 @@ from fencepost.dashboard.charts.waterfall import (
     SegmentBar,
     StageRow,
     Waterfall,
+    build_displayed_trail_rows,
     lay_out_waterfall,
     split_into_stages,
     time_per_segment_kind,
-    trail_lines,
 )
 from fencepost.deliveries.timeline import SegmentKind, Timeline
 from support.trails import Trail, failed_once, fenced_out, late, taken_in
@@ -173,7 +173,7 @@ def test_an_axis_without_time_still_has_places() -> None:
     assert (axis.x_percent(5), axis.x_percent(9), axis.x_percent(0)) == (0, 100, 0)
     all_cut = WaterfallTimeAxis(0, 100, [(0, 100)])
     assert (all_cut.x_percent(0), all_cut.x_percent(100)) == (0, 100)
-    assert all_cut.percent_per_second(50) == 0
+    assert all_cut.bar_growth_percent_per_second(50) == 0
 
 
 def test_an_axis_is_continuous_and_rises() -> None:
@@ -193,11 +193,15 @@ def test_what_is_busy_is_not_idle() -> None:
 
 
 def test_lines_stand_in_order_with_refused_writes_where_they_arrived() -> None:
-    told = list(trail_lines(fenced_out().build(99_999, late(31_000, "a1", 41))))
+    told = list(build_displayed_trail_rows(fenced_out().build(99_999, late(31_000, "a1", 41))))
     assert [line.look.label for line in told][-3:] == ["attempted", "fenced out", "delivered"]
     backwards = taken_in().add(5, "LEASED", "a", 1).build(99)
-    assert [line.is_backwards for line in trail_lines(backwards)] == [False, False, True]
-    assert list(trail_lines(Timeline(None, (), (), (), 0))) == []
+    assert [line.is_backwards for line in build_displayed_trail_rows(backwards)] == [
+        False,
+        False,
+        True,
+    ]
+    assert list(build_displayed_trail_rows(Timeline(None, (), (), (), 0))) == []
 
 
 def test_shares_fill_the_bar() -> None:

@@ -19,7 +19,7 @@ from fencepost.dashboard.server.admission import (
     TenantQuotaKey,
     credential_cache_key,
 )
-from fencepost.dashboard.server.waiting_room import WaitingRoom
+from fencepost.dashboard.server.waiting_room import RequestWaitingRoom
 from support.dashboard import start, stop
 from support.ports import free_port
 
@@ -87,7 +87,9 @@ class Room:
 
     def __init__(self, places):
         self.served, self.refused = [], []
-        self.room = WaitingRoom({False: 1, True: 2}, places=places, turn_away=self.refused.append)
+        self.room = RequestWaitingRoom(
+            {False: 1, True: 2}, places=places, turn_away=self.refused.append
+        )
 
     def enter(self, party, *names, size=100):
         for name in names:
@@ -141,5 +143,6 @@ def test_a_party_is_read_from_the_head_of_a_request(head, party):
         credential_cache_key("g", in_portal=True): ("globex", False),
     }
     assert (
-        ProcessAdmissionState(known=known).classify_raw_request(f"{head}\r\n\r\n".encode()) == party
+        ProcessAdmissionState(known=known).quota_key_for_raw_request(f"{head}\r\n\r\n".encode())
+        == party
     )

@@ -19,7 +19,7 @@ from fencepost.store.configuration.tenants import get_tenant, read_health_and_er
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
-from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
@@ -81,7 +81,9 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
 
             def row():
                 text = words(part(viewer.get("/subscriptions").text, f"row-{sub}"))
-                return re.search("Failing began ", text) and read_slowdowns(records.conn, [sub])
+                return re.search("Failing began ", text) and read_endpoint_slowdowns(
+                    records.conn, [sub]
+                )
 
             eventually(row)
             page = viewer.get(f"/subscriptions/{sub}").text
@@ -206,7 +208,7 @@ def test_a_bound_operator_sees_only_its_own_causes(records):
     with records.conn.transaction():
         confine_to_tenant(records.conn, "acme")
         everything = DeliveryFilter(is_bound=True)
-        (cause,) = backlog.read_failure_causes(records.conn, everything, DeadGroups([])).rows
+        (cause,) = backlog.read_ranked_failure_causes(records.conn, everything, DeadGroups([])).rows
     assert (cause.subscription_count, cause.retrying) == (1, 1)
 
 

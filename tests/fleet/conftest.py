@@ -19,7 +19,7 @@ def new_app(settings):
 
     yield make
     for app in apps:
-        app.extensions["fencepost"].hub.close()
+        app.extensions["fencepost"].hub.stop_and_wait()
         app.extensions["fencepost_pools"].dispose()
         with app.app_context():
             db.engine.dispose()

@@ -161,7 +161,7 @@ def test_one_replay_sends_exactly_what_was_counted_on_all_nodes(fleet, api, oper
         (sub, 8),
         (other, 7),
     ]
-    one, two = (bulk.get_action(node.records.conn, Replay, drafted["id"]) for node in fleet)
+    one, two = (bulk.get_bulk_action(node.records.conn, Replay, drafted["id"]) for node in fleet)
     assert one.filter == two.filter
     assert "First drafted" not in operator.get(url).text
     fleet.b.records.dead(sub, 1)

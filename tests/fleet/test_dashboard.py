@@ -15,7 +15,11 @@ from fencepost.dashboard.app import create_app
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet as nodes
 from fencepost.dashboard.db import pools
-from fencepost.dashboard.db.database import POOL_SIZE, bind_request_to_tenant, request_connection
+from fencepost.dashboard.db.database import (
+    POOL_SIZE,
+    bind_request_to_tenant,
+    current_request_connection,
+)
 from fencepost.dashboard.db.models import db
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError
 from fencepost.store.fleet import membership
@@ -43,9 +47,9 @@ def test_a_request_reaches_every_node_that_answers(fleet, new_app):
     with app.test_request_context():
         bind_request_to_tenant("acme")
         role = "SELECT current_user, current_setting('fencepost.tenant')"
-        assert nodes.run_on_each_node(lambda: request_connection().execute(role).fetchone()) == [
-            ("fencepost_tenant", "acme")
-        ]
+        assert nodes.run_on_each_node(
+            lambda: current_request_connection().execute(role).fetchone()
+        ) == [("fencepost_tenant", "acme")]
     with app.test_request_context():
         name()
         fleet.a.crash()
@@ -99,8 +103,8 @@ def test_liveness_and_static_files_need_no_database(settings):
 def test_a_full_pool_is_not_a_node_that_is_away(fleet, new_app):
     app = new_app(fleet.a)
     with app.test_request_context(), ExitStack() as held:
-        b = nodes.fleet().get_node("b")
-        engine = pools.pools().engine(b)
+        b = nodes.fleet_nodes().get_node("b")
+        engine = pools.connection_pools().engine_for_node(b)
         engine.pool._timeout = 0.01  # noqa: SLF001
         for _ in range(POOL_SIZE):
             held.enter_context(engine.connect())
@@ -113,7 +117,9 @@ def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
     host = conninfo_to_dict(fleet.b.url)["host"]
     fleet.b.url = fleet.b.url.replace("host=", "host=/.")  # another way there, as by a pooler
     with new_app(fleet.b).test_request_context():
-        assert nodes.run_on_each_node(lambda: request_connection().info.host)[1] == f"/.{host}"
+        assert (
+            nodes.run_on_each_node(lambda: current_request_connection().info.host)[1] == f"/.{host}"
+        )
 
 
 def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_app):

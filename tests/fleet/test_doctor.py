@@ -34,7 +34,7 @@ def faults(fleet, environ, monkeypatch):
 
 
 def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypatch):
-    def ahead_on_b(conn, read=checks.read_server_info):
+    def ahead_on_b(conn, read=checks.read_postgres_server_info):
         server = read(conn)
         return replace(
             server, clock=server.clock + 3600 * (conn.info.host == fleet.b.records.conn.info.host)
@@ -43,7 +43,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     fleet.tenant("acme", "b")
     fleet.a.records.subscription()
     assert list(faults()) == [("a", "replication")]
-    assert checks.read_replication_status(fleet.a.records.conn).standbys == 0
+    assert checks.read_standby_status(fleet.a.records.conn).standbys == 0
 
     fleet.a.rows("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'")
     fleet.a.rows("SELECT pg_reload_conf()")
@@ -64,7 +64,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     )
     assert found == {}
 
-    monkeypatch.setattr(checks, "read_server_info", ahead_on_b)
+    monkeypatch.setattr(checks, "read_postgres_server_info", ahead_on_b)
     fleet.a.rows("UPDATE fencepost_schema_version SET version_num = '9999'")
     found = faults()
     assert "node a at 9999: copies may stall" in found["b", "schema"]

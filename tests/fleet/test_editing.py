@@ -7,7 +7,7 @@ import pytest
 
 from fencepost.dashboard.__main__ import try_load_encryption_keys
 from fencepost.shapes import NODES_AWAY
-from fencepost.store.configuration.tenants import ERASE_BATCH_SIZE, erase_batch
+from fencepost.store.configuration.tenants import ERASE_BATCH_SIZE, erase_tenant_data_batch
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
 from support.kms import AwsKms
 from support.records import PASSWORD
@@ -131,7 +131,7 @@ def test_a_removed_tenant_returns_only_when_its_node_has_found_all_its_events(fl
     assert api.get("/tenants/acme")["dead_letters"] == ERASE_BATCH_SIZE + 1
     assert api.call("DELETE", "/tenants/acme", status=202).json["state"] == "removing"
     api.post("/tenants", json={"tenant": "acme"}, status=409)
-    while erase_batch(fleet.b.records.conn, "acme"):
+    while erase_tenant_data_batch(fleet.b.records.conn, "acme"):
         pass
     assert api.get("/tenants/acme")["state"] == "removed"
     api.post("/tenants", json={"tenant": "acme"}, status=201)
@@ -149,5 +149,5 @@ def test_kms_keys_are_created_on_the_owner_and_load_without_it(fleet, new_app, m
         pools = app.extensions["fencepost_pools"]
         owner = pools.fleet().owner
         fleet.a.crash()
-        eventually(lambda: pools.is_unreachable(owner))
+        eventually(lambda: pools.is_node_unreachable(owner))
         assert try_load_encryption_keys(app)

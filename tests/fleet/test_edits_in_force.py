@@ -191,13 +191,13 @@ def prepare(records, keyring, edit, receiver):
         elif edit.before == "tenant paused":
             tenants.pause_tenant(conn, tenant, actor="test")
         elif edit.before == "rotated":
-            subscriptions.rotate_secret(conn, keyring, id_, actor="test")
+            subscriptions.rotate_signing_secret(conn, keyring, id_, actor="test")
         if edit.action.startswith("event_type."):
             fields = {"name": values["event_type"], "schema": {}, "validation": "note"}
             event_types.add_event_type(conn, fields, actor="test")
         elif edit.action.startswith("user."):
             records.user(tenant)
-            values["user_id"] = accounts.find_user(conn, tenant).id
+            values["user_id"] = accounts.get_user_by_name(conn, tenant).id
         elif edit.action.startswith("token."):
             token, _ = accounts.create_token(
                 conn, tenant, role="customer", tenant=tenant, actor="a"
@@ -345,7 +345,9 @@ def test_what_is_published_after_an_edit_obeys_it(
         if edit.action.endswith("_secret"):
             with (conn := shared.a.records.conn).transaction():
                 id_ = values["subscription_id"]
-                _, secret = subscriptions.reveal_secret(conn, endpoint_keyring, id_, actor="test")
+                _, secret = subscriptions.reveal_verification_key(
+                    conn, endpoint_keyring, id_, actor="test"
+                )
             (request,) = [one for one in receiver.requests if values["tenant"] in one.target]
             assert " " not in request.header("webhook-signature")
             verify_standard(request, secret)

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.views.probes import NODE_GAUGE_HELP_TEXTS
 from fencepost.deliveries.states import State
-from fencepost.operations.tenants import read as read_tenant
+from fencepost.operations.tenants import read_tenant
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind, TimeWindow
 from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.configuration import event_types
@@ -324,7 +324,7 @@ def test_history_counts_once_when_its_rollups_are_on_another_node(fleet):
         both, TimeWindow(now - timedelta(hours=12), now), None, None
     )
     assert (stats.received, stats.states[State.DELIVERED]) == (3, 2)
-    assert outages.find_outage_start(fleet.b.records.conn, sub, both) == hour
+    assert outages.find_endpoint_outage_start(fleet.b.records.conn, sub, both) == hour
 
 
 def test_a_success_on_one_node_ends_only_the_failures_before_it():

@@ -16,7 +16,7 @@ from fencepost.store.connections import connect, force_index_scans
 from fencepost.store.fleet import missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.worker.fleet import ReportToOwnerStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
@@ -53,7 +53,7 @@ def free_to_fan_out(node):
 def claimable(node):
     with connect(node.url, role="worker") as conn, conn.transaction(force_rollback=True):
         claims = claim_due_deliveries(
-            conn, worker_id="w", lease=LEASE, room=FreeCapacity(slots=100, share=100)
+            conn, worker_id="w", lease=LEASE, room=FreeWorkerCapacity(slots=100, share=100)
         )
     return {str(one.subscription_id) for one in claims.claimed}
 
@@ -326,8 +326,10 @@ def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_the_release_before(
         migrate(urls[name])
     with psycopg.connect(urls["a"]) as owner, psycopg.connect(urls["b"]) as copy:
         for conn in (owner, copy):
-            assert not nodes.missing_triggers(conn, store_fleet.read_fleet(conn).this_node)
+            assert not nodes.list_missing_fleet_triggers(
+                conn, store_fleet.read_fleet(conn).connected_node
+            )
         run_as(PREVIOUS, "subscription", "add", "shop", "http://127.0.0.1/")
         noted = owner.execute("SELECT kind FROM webhook_edits ORDER BY kind").fetchall()
         assert noted == [("events",), ("subscription",)]
-        assert subscriptions.find_subscription(copy, "shop")
+        assert subscriptions.get_subscription_by_id_or_name(copy, "shop")

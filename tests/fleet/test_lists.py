@@ -15,7 +15,7 @@ from fencepost.errors import NodeUnreachableError
 from fencepost.publish import Producer, publish
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history import deliveries, events
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.sending import fanout
 from support.dashboard import Api, form_token, portal_client
 from support.records import add_minute
@@ -40,7 +40,7 @@ def send(node, tenant, key):
             refs={"order": key[-1]}, producer=Producer(keyring=keyring),
         )  # fmt: skip
         fanout.fan_out(conn, [(row, None) for row in fanout.read_outbox(conn, 9)], worker_id="w")
-        events.index_refs(conn, keyring, [id_])
+        events.index_refs_for_search(conn, keyring, [id_])
     return node.value("SELECT id FROM webhook_deliveries WHERE event_id = %s", id_)
 
 
@@ -71,7 +71,9 @@ def simulation(new_servers):
             tenant = chance.choice(list(HOMES))
             node = servers.nodes[HOMES[tenant]]
             ids[tenant].append(send(node, tenant, f"invoice-{n:02}"))
-            log_action(node.records.conn, actor="user test", action="test.note", target=str(n))
+            write_audit_entry(
+                node.records.conn, actor="user test", action="test.note", target=str(n)
+            )
         for tenant, id_ in chance.sample([(t, id_) for t in ids for id_ in ids[t]], 24):
             records = servers.nodes[HOMES[tenant]].records
             records.attempt(lease := records.claim(id_))

@@ -14,7 +14,7 @@ def hub(fleet, new_app):
     with app.app_context():
         hub = StreamHub(FleetPoller(db.engine, app.extensions["fencepost_pools"]), interval=0.02)
     yield hub
-    hub.close()
+    hub.stop_and_wait()
 
 
 def hear(viewer, name):

@@ -175,11 +175,11 @@ def test_each_node_erases_its_part_of_a_removed_tenant(fleet):
         bulk.draft_replay(fleet.b.records.conn, DeliveryFilter(tenant=("acme",)), actor="test")
     with fleet.a.records.conn.transaction():
         tenants.remove_tenant(fleet.a.records.conn, "acme", actor="test")
-    tenants.erase_batch(fleet.a.records.conn, "acme")
+    tenants.erase_tenant_data_batch(fleet.a.records.conn, "acme")
     fleet.catch_up()
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants") is None
     assert fleet.b.value("SELECT state FROM webhook_replays") == "CANCELLED"
-    while tenants.erase_batch(fleet.b.records.conn, "acme"):
+    while tenants.erase_tenant_data_batch(fleet.b.records.conn, "acme"):
         pass
     assert fleet.b.value("SELECT erased_at FROM webhook_tenants")
     assert not fleet.b.rows("SELECT FROM webhook_payloads")
@@ -341,7 +341,7 @@ def test_a_node_that_leaves_keeps_nothing_for_a_removal_to_erase(fleet, admin):
         tenants.remove_tenant(fleet.a.records.conn, "acme", actor="test")
     assert "has not reached it" in admin("node", "leave", "b", status=1).stderr
     admin("node", "join", "b", fleet.b.superuser_url)
-    tenants.erase_batch(fleet.b.records.conn, "acme")
+    tenants.erase_tenant_data_batch(fleet.b.records.conn, "acme")
     admin("node", "leave", "b")
     assert fleet.b.value("SELECT endpoint_origin FROM webhook_subscriptions") == "(erased)"
     admin("node", "join", "b", fleet.b.superuser_url)

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fencepost.deliveries.filters import KeysetPosition, Page
-from fencepost.deliveries.merging import merge_pages
+from fencepost.deliveries.merging import merge_node_pages
 
 
 def read(rows, matching, key, *, limit, reach, is_backwards, is_oldest_first):
@@ -35,7 +35,7 @@ def test_cursors_pass_no_row_and_repeat_none(is_backwards, is_oldest_first):
         reach, key, seen = chance.randint(1, 30), None, []
         while True:
             pages = [read(rows, matching, key, reach=reach, **how) for rows in nodes]
-            page = merge_pages(pages, KeysetPosition, **how)
+            page = merge_node_pages(pages, KeysetPosition, **how)
             assert len(page.rows) <= how["limit"]
             back = page.next if is_backwards else page.prev
             assert back == (KeysetPosition(page.rows[-is_backwards]) if key and page.rows else None)

@@ -54,7 +54,7 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
     )
 
     def count_together(ctx, scope):  # for the navigation, with a connection in hand
-        database.request_connection()
+        database.current_request_connection()
         on_b.release()
         with suppress(threading.BrokenBarrierError):
             together.wait(2)

@@ -206,7 +206,7 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
             producer=Producer(keyring=keyring),
         )  # fmt: skip
     fan_out(a)
-    events.index_refs(a.records.conn, keyring, [event])
+    events.index_refs_for_search(a.records.conn, keyring, [event])
     a.publish(tenant=tenant)
     _, dead, _, new, *_ = ids(a, tenant)
     a.records.answer(dead, 1, b"no")
@@ -470,7 +470,7 @@ def test_edits_reach_the_rows_that_were_in_a_parcel(shared, tenant, environ):
         list(steps)
     assert command.json("tenant", "show", tenant)["state"] == "removing"
     assert "still erasing" in command.run("tenant", "create", tenant, status=1).stderr
-    while tenants.erase_batch(b.records.conn, tenant):
+    while tenants.erase_tenant_data_batch(b.records.conn, tenant):
         pass
     assert not contents(b, tenant)["webhook_payloads"]
     assert command.json("tenant", "show", tenant)["state"] == "removed"

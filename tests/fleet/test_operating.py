@@ -143,14 +143,14 @@ def test_a_bulk_command_fails_if_a_node_goes_away_half_way(fleet, on, monkeypatc
     fleet.catch_up()
     fleet.b.records.dead(sub.id, 1)
     fleet.a.records.dead(sub.id, 1)
-    start = operations.bulk.start_action
+    start = operations.bulk.start_drafted_action
 
     def then_crash(*args, **kwargs):
         started = start(*args, **kwargs)
         fleet.b.crash()
         return started
 
-    monkeypatch.setattr(operations.bulk, "start_action", then_crash)
+    monkeypatch.setattr(operations.bulk, "start_drafted_action", then_crash)
     ended = on(fleet.a).run_quietly("dlq", verb, "--all-nodes", "--yes", status=1)
     assert "is not finished on node b; it continues when that is back." in ended.stderr
 

@@ -17,7 +17,7 @@ def remove(fleet, tenant):
     """Remove a tenant, and erase it on the owner only."""
     with fleet.a.records.conn.transaction():
         tenants.remove_tenant(fleet.a.records.conn, tenant, actor="test")
-    tenants.erase_batch(fleet.a.records.conn, tenant)
+    tenants.erase_tenant_data_batch(fleet.a.records.conn, tenant)
 
 
 def test_a_tenant_returns_only_when_its_node_has_had_the_removal(shared, tenant, environ):
@@ -27,7 +27,7 @@ def test_a_tenant_returns_only_when_its_node_has_had_the_removal(shared, tenant,
         remove(shared, tenant)
         assert "has not reached" in run("tenant", "create", tenant, status=1).stderr
     assert "still erasing" in run("tenant", "create", tenant, status=1).stderr
-    tenants.erase_batch(shared.b.records.conn, tenant)
+    tenants.erase_tenant_data_batch(shared.b.records.conn, tenant)
     run("tenant", "create", tenant)
 
 
@@ -38,7 +38,7 @@ def test_an_earlier_removal_does_not_erase_what_moves_to_a_node(shared, tenant, 
     run("tenant", "create", tenant)
     event = shared.a.publish(tenant=tenant)
     run("tenant", "move", tenant, "--to", "b")
-    tenants.erase_batch(shared.b.records.conn, tenant)  # the node's first worker
+    tenants.erase_tenant_data_batch(shared.b.records.conn, tenant)  # the node's first worker
     assert not shared.b.rows("SELECT FROM webhook_erasures WHERE event_id = %s", event)
 
 
@@ -50,7 +50,7 @@ def test_removals_that_arrive_at_once_erase_only_what_came_before(
     shared.tenant(tenant, "b")
     run("tenant", "remove", tenant, "--yes")
     shared.catch_up()
-    tenants.erase_batch(b.records.conn, tenant)
+    tenants.erase_tenant_data_batch(b.records.conn, tenant)
     with shared.stalled():
         assert "not in force" in run("tenant", "create", tenant).stderr
         run("tenant", "remove", tenant, "--yes")
@@ -68,7 +68,7 @@ def test_removals_that_arrive_at_once_erase_only_what_came_before(
             tenant,
         )
     event = b.publish(tenant=tenant, key="k")
-    while tenants.erase_batch(b.records.conn, tenant):
+    while tenants.erase_tenant_data_batch(b.records.conn, tenant):
         pass
     erased = "SELECT id FROM webhook_events WHERE tenant = %s AND erased_at IS NOT NULL"
     assert b.rows(erased, tenant) == [earlier]

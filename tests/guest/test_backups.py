@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from fencepost.local.postgres import choose_server_os_user, packaged_bin_dir
-from fencepost.local.postgres_watch import run_as_user
+from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
 from support.host import Application, as_login, run
 from support.postgres import data_folder, following, halt
@@ -33,7 +33,7 @@ def servers_folder(path):
 def as_server(folder, name, *arguments):
     user = choose_server_os_user(folder)
     command = shlex.join(map(str, [packaged_bin_dir() / name, *arguments]))
-    done = run_as_user(["sh", "-c", f"cd {folder} && {command}"], user.uid, user.gid)
+    done = run_as_os_user(["sh", "-c", f"cd {folder} && {command}"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
 
 

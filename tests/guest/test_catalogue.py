@@ -3,7 +3,7 @@
 import pytest
 
 from fencepost.store.installation import grants
-from fencepost.store.installation.objects import list_objects
+from fencepost.store.installation.objects import list_installed_objects
 from fencepost.store.schema import head_revision
 
 pytestmark = pytest.mark.quick
@@ -58,11 +58,16 @@ def test_no_table_is_open_to_public(conn):
 
 
 def test_the_declaration_names_only_what_exists(conn):
-    assert grants.list_missing_objects(list_objects(conn, "public", head_revision())) == []
+    assert (
+        grants.list_missing_schema_objects(list_installed_objects(conn, "public", head_revision()))
+        == []
+    )
 
 
 def test_every_object_is_recognised_under_another_owner(superuser):
-    before = {each.address for each in list_objects(superuser, "public", head_revision())}
+    before = {each.address for each in list_installed_objects(superuser, "public", head_revision())}
     superuser.execute("REASSIGN OWNED BY fencepost_owner TO postgres")
     superuser.execute("CREATE TABLE webhook_logs (id serial)")
-    assert {each.address for each in list_objects(superuser, "public", head_revision())} == before
+    assert {
+        each.address for each in list_installed_objects(superuser, "public", head_revision())
+    } == before

@@ -10,7 +10,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.store.health import mail
 from fencepost.store.installation import environment
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.fan_outs import fan_out_and_lease
 from support.host import as_login, pay, run
 from support.programs import PREVIOUS, migrate_as, of_release
@@ -30,7 +30,7 @@ def copy_of(fresh_database):
 
 def accepts(url, name):
     with psycopg.connect(url) as conn:
-        return name in environment.register_if_accepted(conn, name)
+        return name in environment.record_environment_if_accepted(conn, name)
 
 
 @pytest.mark.parametrize("has_own_keys", [False, True])
@@ -92,11 +92,11 @@ def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(ur
     asked = {
         "worker_id": "w",
         "lease": timedelta(seconds=30),
-        "room": FreeCapacity(slots=9, share=9),
+        "room": FreeWorkerCapacity(slots=9, share=9),
     }
     with psycopg.connect(url) as conn:
         conn.execute(QUEUE_MAIL)
-        publish(conn, "a.b", {}, tenant="acme", producer=Producer.of(settings(url)))
+        publish(conn, "a.b", {}, tenant="acme", producer=Producer.from_settings(settings(url)))
         made = fan_out_and_lease(conn, environment="staging")
         assert (made.deliveries, made.claimed) == (1, [])
         for name in ("staging", "", "production"):

@@ -9,7 +9,7 @@ import pytest
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.encryption import kms as wrapping
-from fencepost.encryption.kms import Kms
+from fencepost.encryption.kms import KmsClient
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.subscriptions.spec import parse_subscription_spec
@@ -25,7 +25,7 @@ class Site:
         self.settings, self.records, self.tenant, self.held = settings, records, tenant, []
         self.answering = threading.Event()
         self.answering.set()
-        app, call = create_app(settings), Kms._call  # noqa: SLF001
+        app, call = create_app(settings), KmsClient._call_api  # noqa: SLF001
         with app.app_context():
             self.engine = models.engine
         self.api = Api(app.test_client(), {"admin": records.token("admin", tenant=tenant)})
@@ -35,7 +35,7 @@ class Site:
             assert self.answering.wait(30)
             return call(*args, **options)
 
-        monkeypatch.setattr(Kms, "_call", noting)
+        monkeypatch.setattr(KmsClient, "_call", noting)
 
     def add_under_new_key(self):
         """Rotate the key and add a subscription as another process would. Return its path."""

@@ -17,7 +17,7 @@ from fencepost.store.configuration.keys import (
     rewrap_in_batches,
 )
 from fencepost.store.history.deliveries import search_exact_or_prefix
-from fencepost.store.history.events import index_refs, read_decrypted_refs
+from fencepost.store.history.events import index_refs_for_search, read_decrypted_refs
 from support.commands import Commands
 from support.factories import subscribe
 from support.kms import AwsKms
@@ -118,7 +118,10 @@ def test_one_kind_of_key_takes_the_place_of_another_and_back(
         assert open_payloads(db, keyring) == {keyring.sealing_key_id}
         row = db.execute("SELECT endpoint_sealed FROM webhook_subscriptions").fetchone()
         assert row is not None
-        assert endpoint_keyring.unseal(row[0], context=("endpoint", str(id_))).decode() == URL
+        assert (
+            endpoint_keyring.unseal_with_context(row[0], context=("endpoint", str(id_))).decode()
+            == URL
+        )
 
 
 def test_the_list_tells_what_kms_does_not_give(
@@ -147,7 +150,7 @@ def test_the_list_tells_what_kms_does_not_give(
 def test_references_are_found_after_the_old_key_is_retired(fencepost, db, start, old, new):
     ((event,),) = db.execute("""SELECT webhook_publish('a.b', '{}', refs => '{"order": "4711"}')""")
     db.execute("DELETE FROM webhook_tenant_outbox")  # so that only its hashes find it
-    index_refs(db, start(old)[0], [event])
+    index_refs_for_search(db, start(old)[0], [event])
     both = {name: f"{new[name]},{old[name]}" for name in new}
     done = json.loads(fencepost.run("keys", "rotate", "--json", **both).stdout)["wrapped_anew"]
     assert (done["references"], done["reference hash keys"]) == (1, 1)

@@ -10,7 +10,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.store.history import events
-from fencepost.store.relay.outbox import create_table_sql
+from fencepost.store.relay.outbox import outbox_table_ddl
 from support.manual import ROOT
 from support.relay import Application, Relaying
 from support.toolchains import rails_database
@@ -98,7 +98,7 @@ def test_django(url, run, tmp_path, check_relayed):
         "shop/models.py": model,
         "shop/migrations/__init__.py": "",
         "shop/migrations/0001_outbox.py": DJANGO_MIGRATION.format(migration),
-        "shop/migrations/outbox.sql": create_table_sql(),
+        "shop/migrations/outbox.sql": outbox_table_ddl(),
     }
     write(tmp_path, files)
     parts = conninfo_to_dict(url)
@@ -119,7 +119,7 @@ def test_rails(url, run, tmp_path, check_relayed, tasks):
         "config/database.yml": json.dumps({"development": rails_database(url)}),
         "app/models/outbox.rb": model,
         "db/migrate/1_add_outbox.rb": RAILS_MIGRATION.format(migration),
-        "db/outbox.sql": create_table_sql(),
+        "db/outbox.sql": outbox_table_ddl(),
     }
     write(app, files)
     run("bin/rails", "db:migrate", *tasks, cwd=app)

@@ -136,8 +136,8 @@ FAULTS: Final = [
     Fault(
         "outcomes are forgotten when the database is away",
         "worker/settle.py",
-        "self._write(self._batch)",
-        "batch, self._batch = self._batch, ()\n                self._write(batch)",
+        "self._write_outcome_batch(self._batch)",
+        "batch, self._batch = self._batch, ()\n                self._write_outcome_batch(batch)",
         ("tests/postgres/sending/test_lost_answers.py", MODEL),
     ),
     Fault(

@@ -12,9 +12,9 @@ from flask import Flask
 from fencepost.dashboard.auth import (
     NO_LOGIN_REQUIRED,
     Role,
-    declared_role,
     is_portal_only_view,
     is_view_in_portal,
+    role_required_by_view,
 )
 
 _IMPLICIT_METHODS: Final = frozenset({"HEAD", "OPTIONS"})
@@ -41,7 +41,13 @@ class Route:
 def routes(app: Flask) -> list[Route]:
     """List all routes, expanding each ``any(...)`` converter into its alternatives."""
     return sorted(
-        Route(path, method, declared_role(view), is_view_in_portal(view), is_portal_only_view(view))
+        Route(
+            path,
+            method,
+            role_required_by_view(view),
+            is_view_in_portal(view),
+            is_portal_only_view(view),
+        )
         for rule in app.url_map.iter_rules()
         for view in [app.view_functions[rule.endpoint]]
         for path in _expand(rule.rule)

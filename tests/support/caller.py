@@ -144,7 +144,7 @@ def furnish(app, records, word, tenant):
             tenant=bound, producer=state.producer(),
         )  # fmt: skip
         fanout.fan_out(conn, [(*fanout.read_outbox(conn, 1), None)], worker_id=word)
-        events.index_refs(conn, state.keyring, [event])
+        events.index_refs_for_search(conn, state.keyring, [event])
     delivery = records.value("SELECT id FROM webhook_deliveries WHERE subscription_id = %s", sub)
     stale = records.claim(delivery, word)
     records.attempt(stale)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flask import Flask, Response, request
 
-from fencepost.dashboard.__main__ import GunicornApplication, StartupSettings
+from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.settings import Settings
 
 
@@ -17,7 +17,7 @@ class DyingServer(GunicornApplication):
 
     def __init__(self, settings: Settings, grave: Path) -> None:
         self._grave = grave
-        super().__init__(StartupSettings.from_settings(settings))
+        super().__init__(GunicornMasterSettings.from_settings(settings))
 
     def load(self) -> Flask:
         app = super().load()

@@ -15,7 +15,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import User
 from fencepost.store.access import accounts as people
 from fencepost.store.access import logins
-from fencepost.store.access.logins import ClientInfo
+from fencepost.store.access.logins import HttpClientInfo
 from fencepost.store.sending import fanout
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
 from fencepost.subscriptions.signing import generate_secret
@@ -157,7 +157,7 @@ def subscribe(
     id_, secret_id, secret = uuid4(), uuid4(), generate_secret()
     values = {
         "name": "orders",
-        "endpoint_sealed": keyring.seal(url.encode(), context=("endpoint", str(id_))),
+        "endpoint_sealed": keyring.seal_with_context(url.encode(), context=("endpoint", str(id_))),
         "endpoint_origin": url,
         "endpoint_masked": url,
         "backoff_base_seconds": 0.05,
@@ -165,7 +165,9 @@ def subscribe(
         **columns,
     }
     if headers is not None:
-        sealed = keyring.seal(json.dumps(headers).encode(), context=("headers", str(id_)))
+        sealed = keyring.seal_with_context(
+            json.dumps(headers).encode(), context=("headers", str(id_))
+        )
         values |= {"headers_sealed": sealed, "header_names": list(headers)}
     names = ", ".join(values)
     places = ", ".join(f"%({name})s" for name in values)
@@ -178,7 +180,9 @@ def subscribe(
         (
             secret_id,
             id_,
-            keyring.seal(secret.encode(), context=("signing-secret", str(id_), str(secret_id))),
+            keyring.seal_with_context(
+                secret.encode(), context=("signing-secret", str(id_), str(secret_id))
+            ),
         ),
     )
     return id_, secret
@@ -233,7 +237,9 @@ def log_in(
     def transactions() -> AbstractContextManager[Connection[Any]]:
         return nullcontext(db)
 
-    return logins.log_in(transactions, name, password, client=ClientInfo(address), device=device)
+    return logins.log_in(
+        transactions, name, password, client=HttpClientInfo(address), device=device
+    )
 
 
 def describe(

@@ -1,10 +1,10 @@
 """The statements of a worker's fan-out, for events that their producers have encrypted."""
 
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import FreeCapacity
+from fencepost.store.sending.leases import FreeWorkerCapacity
 from support.moves import LEASE
 
-ROOM = FreeCapacity(slots=100, share=100)
+ROOM = FreeWorkerCapacity(slots=100, share=100)
 
 
 def fan_out_and_lease(conn, room=ROOM, environment=None):

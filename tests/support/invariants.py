@@ -19,7 +19,7 @@ from psycopg_pool import ConnectionPool
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer, publish
 from fencepost.receiver import Inbox
-from fencepost.store.history.verify import RULES, verify_database
+from fencepost.store.history.verify import INVARIANT_RULES, verify_database
 from support.factories import subscribe
 from support.receiver import Answer, Received, Receiver, Script
 
@@ -64,7 +64,7 @@ def broken(
     unknown.
     """
     found: dict[str, list[Any]] = {
-        f"{name}: {RULES[name].says}": rows
+        f"{name}: {INVARIANT_RULES[name].says}": rows
         for name, rows in verify_database(conn, grace=timedelta()).rows.items()
     }
     return found if requests is None else found | broken_on_the_wire(conn, requests)

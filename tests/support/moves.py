@@ -24,13 +24,13 @@ from fencepost.store.history.deliveries import get_delivery
 from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.statistics.rollups import (
-    RollupResult,
+    RollupBatchResult,
     roll_up_new_trail_rows,
     try_lock_rollups,
 )
@@ -55,7 +55,7 @@ def acting_as(conn: Connection[Any], role: str) -> Iterator[None]:
 
 def lease(conn: Connection[Any], ids: Sequence[UUID]) -> list[Lease]:
     """Claim these deliveries, which must be the only ones due."""
-    room = FreeCapacity(slots=1000, share=1000)
+    room = FreeWorkerCapacity(slots=1000, share=1000)
     claimed = claim_due_deliveries(conn, worker_id=WORKER, lease=LEASE, room=room).claimed
     assert {one.lease.delivery_id for one in claimed} == set(ids)
     return [one.lease for one in claimed]
@@ -108,7 +108,7 @@ def _settle(conn: Connection[Any], leases: Sequence[Lease], cause: Cause, **more
 def claim(
     db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100, **more: Any
 ) -> tuple[ClaimedDelivery, ...]:
-    room = FreeCapacity(slots=slots, share=share, **more)
+    room = FreeWorkerCapacity(slots=slots, share=share, **more)
     return claim_due_deliveries(db, worker_id=worker, lease=LEASE, room=room).claimed
 
 
@@ -189,7 +189,7 @@ def finish(db: Connection[Any], step: BulkReplayStep, found: Replay) -> Replay:
     now = found
     for _ in range(50):
         step()
-        now = bulk.get_action(db, Replay, found.id)
+        now = bulk.get_bulk_action(db, Replay, found.id)
         if now.state == "DONE":
             return now
     raise AssertionError(now)
@@ -262,7 +262,7 @@ def open_incident(conn: Connection[Any], sub: UUID | str) -> UUID:
     return id_
 
 
-def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupResult:
+def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupBatchResult:
     """Bring incidents and rollups up to date, on an autocommit connection of a superuser."""
     track(conn)
     with conn.transaction():

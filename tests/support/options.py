@@ -64,7 +64,7 @@ def play(records: Records, sub: UUID) -> dict[str, UUID]:
     ends = [
         prepare.unsendable_settlement(failed, ErrorClass.FILTER_FAILED, "there is no field total"),
         prepare.filtered_out_settlement(filtered, CONDITION),
-        prepare.release_settlement(
+        prepare.settlement_for_release(
             tokenless, "token_unavailable", "it answered 503", timedelta(hours=1)
         ),
     ]

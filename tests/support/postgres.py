@@ -26,12 +26,12 @@ from psycopg import Connection
 from fencepost.local.postgres import (
     OWNER_ROLE_NAME,
     EmbeddedServer,
-    PostgresInstance,
+    PostgresCluster,
     SocketFolder,
     choose_server_os_user,
     make_parents_traversable,
 )
-from fencepost.local.postgres_watch import run_as_user
+from fencepost.local.postgres_watch import run_as_os_user
 from support.waiting import eventually
 
 
@@ -96,7 +96,7 @@ NAME: Final = "second"
 class Standby:
     """A standby that follows its primary until it is promoted."""
 
-    def __init__(self, cluster: PostgresInstance, primary: EmbeddedServer) -> None:
+    def __init__(self, cluster: PostgresCluster, primary: EmbeddedServer) -> None:
         self._cluster = cluster
         self._primary = primary
 
@@ -137,7 +137,7 @@ class Standby:
 
     def stop(self) -> None:
         """Stop the server if it is running."""
-        run_as_user(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
+        run_as_os_user(self._cluster.stop_command, self._cluster.user.uid, self._cluster.user.gid)
 
     def promote(self) -> None:
         """Promote the standby. The old primary must be stopped."""
@@ -157,10 +157,10 @@ def following(primary: EmbeddedServer, folder: Path) -> Iterator[Standby]:
     os.chown(folder, user.uid, user.gid)
     make_parents_traversable(copy, user)
     command = [str(programs / "pg_basebackup"), "-D", str(copy), "-h", host, "-U", "postgres"]
-    done = run_as_user([*command, "--checkpoint=fast"], user.uid, user.gid)
+    done = run_as_os_user([*command, "--checkpoint=fast"], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
     (copy / "standby.signal").touch()
-    cluster = PostgresInstance(
+    cluster = PostgresCluster(
         data=copy,
         socket=SocketFolder(folder / "run", user),
         bin_dir=programs,
@@ -198,7 +198,7 @@ def restore_dump(url: str, server: EmbeddedServer) -> None:
     user = choose_server_os_user(data)
     # Creating the two roles that every embedded server already has will fail.
     command = f"set -o pipefail; {roles} | {into}; {dump} | {into} -v ON_ERROR_STOP=1"
-    done = run_as_user(["bash", "-c", command], user.uid, user.gid)
+    done = run_as_os_user(["bash", "-c", command], user.uid, user.gid)
     assert done.returncode == 0, done.stdout
 
 

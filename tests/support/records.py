@@ -31,21 +31,21 @@ from fencepost.store.history import deliveries
 from fencepost.store.schema import head_revision
 from fencepost.store.sending import bulk
 from fencepost.store.sending.leases import (
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
     record_attempt_starts,
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support import factories
 
 PASSWORD = "correct horse battery staple"
 _PASSWORD_HASH = hash_password(PASSWORD)
 _LOOPBACK = (ip_network("127.0.0.0/8"),)
-RULES = EndpointRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
+RULES = EndpointEgressRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
 _OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT, 301: Cause.REJECT}
 
@@ -81,7 +81,7 @@ class Records:
             added = accounts.add_user(
                 self.conn, name, password_hash=_PASSWORD_HASH, role=role, actor="test"
             )
-            return logins.make_login_link(self.conn, added.id)
+            return logins.make_login_link_token(self.conn, added.id)
 
     def token(self, role: str = "viewer", *, scopes: Collection[str] = (), **more: Any) -> str:
         """Create an API token, optionally for one ``tenant``."""
@@ -147,7 +147,7 @@ class Records:
             "body": base64.b64encode(body).decode(),
             "is_truncated": True,
         }
-        sealed = self._endpoint_keyring.seal(
+        sealed = self._endpoint_keyring.seal_with_context(
             json.dumps(kept).encode(), context=("response", str(delivery_id), str(attempt))
         )
         self.conn.execute(
@@ -170,7 +170,7 @@ class Records:
         others = "SELECT id FROM webhook_deliveries WHERE id <> ALL(%s) FOR UPDATE"
         with psycopg.connect(self.url) as blocker:  # claims skip locked rows
             blocker.execute(others, (ids,))
-            room = FreeCapacity(
+            room = FreeWorkerCapacity(
                 slots=5 * len(ids), share=5 * len(ids)
             )  # of which replays get a fifth
             claims = claim_due_deliveries(

@@ -16,8 +16,8 @@ from fencepost.relay.sources import SourceSettings
 from fencepost.store.connections import connect
 from fencepost.store.history import events
 from fencepost.store.relay import refusals, sources
-from fencepost.store.relay.outbox import create_table_sql
-from fencepost.worker.fanout import FanOut, OutboxPollScheduler
+from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
@@ -35,7 +35,7 @@ class Application:
         self.url = url
         self.conn = psycopg.connect(url, autocommit=True, client_encoding="utf8")
         if create:
-            self.conn.execute(create_table_sql())
+            self.conn.execute(outbox_table_ddl())
 
     def add_relay_login(self):
         """Create a login with rights on the table alone, and return its URL."""
@@ -140,7 +140,7 @@ class Relaying:
 
     def take_lease(self, worker_id="a", *, environment=None):
         with self.db.borrow() as conn:
-            return sources.take_lease(
+            return sources.take_source_lease(
                 conn, worker_id=worker_id, lease=LEASE, environment=environment
             )
 
@@ -162,7 +162,9 @@ class Relaying:
     def report(self, relay, *, lease=LEASE):
         """Renew a relay's lease, and return whether it still had it."""
         with self.db.borrow() as conn:
-            return sources.renew_lease(conn, relay.lease, relay.current_status(), lease=lease)
+            return sources.renew_source_lease(
+                conn, relay.lease, relay.current_status(), lease=lease
+            )
 
     def take_over(self, relay, **options):
         """Let a relay's lease expire, and return another worker's."""
@@ -182,7 +184,7 @@ class Relaying:
 
     def fan_out(self):
         idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=self.clock)
-        FanOut(self.db, keyring=self.keyring, worker_id="w", on_new=list, idle_wait=idle_wait)()
+        FanOutStep(self.db, keyring=self.keyring, worker_id="w", on_new=list, idle_wait=idle_wait)()
 
     def source(self, name="billing"):
         return sources.get_source(self.conn, name)

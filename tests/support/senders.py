@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fencepost.models import AttemptResult
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 from support.transports import RULES, TRANSPORTS, Client
 from support.waiting import eventually
 
@@ -36,7 +36,7 @@ class Sender:
         self._reports = reports
         self._client = None
         if name != "curl":
-            resolver = Resolver(RULES, look_up=lambda _: ["127.0.0.1"])
+            resolver = DnsResolver(RULES, look_up=lambda _: ["127.0.0.1"])
             self._client = Client(TRANSPORTS[name](resolver, RULES, 15, 15, 1, trusted, **options))
 
     def __enter__(self):

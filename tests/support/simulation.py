@@ -28,7 +28,7 @@ from fencepost.models import AttemptResult, Discard, OutgoingRequest, Replay
 from fencepost.receiver import verify
 from fencepost.settings import Settings
 from fencepost.store.configuration import keys, subscriptions
-from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
@@ -363,7 +363,9 @@ def remove(simulation: Simulation, which: int) -> None:
 
 def rotate(simulation: Simulation, which: int) -> None:
     id_ = _subscription(simulation, which)
-    _, secret = rotate_secret(simulation.people, simulation.endpoint_keyring, id_, actor="dana")
+    _, secret = rotate_signing_secret(
+        simulation.people, simulation.endpoint_keyring, id_, actor="dana"
+    )
     simulation.witness.secrets[id_].append(secret)
 
 

@@ -89,7 +89,7 @@ def tour(records: Records) -> Tour:
     going_on, settled = play_incidents(records, TENANT)
     test_mail = mail.queue_test_message(records.conn, "ops@example.com")
     item = {"title": "billing is failing", "about": "", "text": "", "is_good": False}
-    mail.queue_for_operators(records.conn, ["oncall@example.com"], [item])
+    mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
     play_sources(records)
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"

@@ -16,13 +16,13 @@ from typing import Protocol, Self
 import trustme
 
 from fencepost.models import AttemptResult, Lease, OutgoingRequest
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.requests import RequestsTransport
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 
-RULES = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
+RULES = EndpointEgressRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
 PATIENCE = 20.0
 """Seconds after which an answer that should have come long ago fails its test."""
 
@@ -105,8 +105,8 @@ class MakeClient(Protocol):
         self,
         *,
         names: Names | None = None,
-        resolver: Resolver | None = None,
-        rules: EndpointRules = RULES,
+        resolver: DnsResolver | None = None,
+        rules: EndpointEgressRules = RULES,
         **options: object,
     ) -> Client: ...
 
@@ -124,7 +124,7 @@ class Serve(Protocol):
     ) -> PeerServer: ...
 
 
-def resolving(names: Names, rules: EndpointRules = RULES, **options: float) -> Resolver:
+def resolving(names: Names, rules: EndpointEgressRules = RULES, **options: float) -> DnsResolver:
     """Make a resolver that knows these names and no other."""
 
     def answer(host: str) -> Sequence[str]:
@@ -133,7 +133,7 @@ def resolving(names: Names, rules: EndpointRules = RULES, **options: float) -> R
         found = names[host]
         return found() if callable(found) else found
 
-    return Resolver(rules, look_up=answer, **options)  # type: ignore[arg-type]
+    return DnsResolver(rules, look_up=answer, **options)  # type: ignore[arg-type]
 
 
 def server_context(certificate: trustme.LeafCert) -> ssl.SSLContext:

@@ -13,9 +13,9 @@ from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
 from fencepost.settings import Settings
 from fencepost.store.installation import environment
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING
-from fencepost.store.sending.leases import read_endpoints, read_payloads
+from fencepost.store.sending.leases import read_endpoints_by_subscription, read_sealed_payloads
 from fencepost.store.sending.workers import record_heartbeat
-from fencepost.worker.loop import Loop, ReconnectingDbConnection, Step
+from fencepost.worker.loop import ReconnectingDbConnection, StepFunction, StepLoopThread
 from fencepost.worker.transport.call import ResultCallback
 from fencepost.worker.worker import Worker
 
@@ -112,7 +112,7 @@ class SteppedWorker(Worker):
         rng: random.Random,
         on_request: Callable[[OutgoingRequest], None],
     ) -> None:
-        self.steps: dict[str, Step] = {}
+        self.steps: dict[str, StepFunction] = {}
         self.desk = Desk(on_request)
         self.link = link
         with (
@@ -121,7 +121,7 @@ class SteppedWorker(Worker):
         ):
             super().__init__(settings, name=name, transport=self.desk)
         with link.borrow() as conn:
-            environment.register_if_accepted(conn, settings.environment)
+            environment.record_environment_if_accepted(conn, settings.environment)
 
     @property
     def is_waiting_for_capacity(self) -> bool:
@@ -147,15 +147,15 @@ class SteppedWorker(Worker):
     def begin_to_drain(self) -> None:
         """Claim nothing more, and give back what has not left."""
         self.stop_claiming()
-        self._claim_step.drain_claimed_deliveries()
+        self._claim_step.drain_for_shutdown()
 
     def say_goodbye(self) -> None:
         """Tell the registry that it holds nothing any more."""
         self._state = "stopped"
         with self.link.borrow() as conn:
-            record_heartbeat(conn, self._build_heartbeat())
+            record_heartbeat(conn, self._build_heartbeat_report())
 
-    def _make_step_thread(self, name: str, step: Step) -> Loop:
+    def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
         self.steps[name] = step
         return super()._make_step_thread(name, step)
 
@@ -168,6 +168,8 @@ class SteppedWorker(Worker):
 
 def prepare_claimed(preparer, conn, claims):
     """Read what claimed deliveries need, and return those that can be sent and the others."""
-    payloads = read_payloads(conn, {claimed.event_id for claimed in claims})
-    endpoints = read_endpoints(conn, {claimed.subscription_id for claimed in claims})
+    payloads = read_sealed_payloads(conn, {claimed.event_id for claimed in claims})
+    endpoints = read_endpoints_by_subscription(
+        conn, {claimed.subscription_id for claimed in claims}
+    )
     return preparer.prepare_deliveries(conn, claims, payloads, endpoints)

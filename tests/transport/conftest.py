@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.worker.transport.resolver import DnsResolver
 from support.transports import (
     RULES,
     TRANSPORTS,
@@ -42,8 +42,8 @@ def make_client(request: pytest.FixtureRequest) -> Iterator[MakeClient]:
         def make(
             *,
             names: Names | None = None,
-            resolver: Resolver | None = None,
-            rules: EndpointRules = RULES,
+            resolver: DnsResolver | None = None,
+            rules: EndpointEgressRules = RULES,
             **options: object,
         ) -> Client:
             chosen: dict[str, object] = {

@@ -100,7 +100,7 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate, key)
     own = serve(naming(), tls=context)
-    assert "is self-signed" in customer_wording.suggest_fix(
+    assert "is self-signed" in customer_wording.suggest_fix_for_failure(
         None, ErrorClass.TLS, post(client, own.url).message
     )
     assert post(client, own.url, authority=certificate.read_text()).status == 200
@@ -110,7 +110,9 @@ def test_a_self_signed_certificate_and_a_port_without_tls_are_told_apart(client,
         peer.read_request()
 
     reply = post(client, serve(plain_http).url.replace("http:", "https:"))
-    assert "plain HTTP" in customer_wording.suggest_fix(None, reply.error, reply.detail["summary"])
+    assert "plain HTTP" in customer_wording.suggest_fix_for_failure(
+        None, reply.error, reply.detail["summary"]
+    )
 
 
 @pytest.fixture
@@ -174,7 +176,7 @@ def test_a_client_certificate_changes_nothing_about_whom_we_trust(
     ]
     assert [post(client, each.url, certificate).status for each in servers] == [200, 200, 200, None]
     parsed = tls.create_tls_context(
-        None, tls.ContextSettings(certificate), legacy_ciphers=False
+        None, tls.TlsContextSettings(certificate), legacy_ciphers=False
     ).get_ca_certs()
     assert len(parsed) == 2  # the directory's is read only when it is needed
 
@@ -185,7 +187,7 @@ def test_a_silent_hang_up_may_be_about_the_certificate(
     client = make_client(trust=trusted)
     url = serve(lambda peer: peer.close(), tls=valid).url
     reply = post(client, url, pem(authority.issue_cert("a.test")))
-    assert "client certificate" in customer_wording.suggest_fix(
+    assert "client certificate" in customer_wording.suggest_fix_for_failure(
         None, reply.error, reply.detail["summary"]
     )
     assert "certificate" not in post(client, url).message

@@ -110,16 +110,16 @@ def test_no_request_arrives_twice_however_its_connection_dies(
 THOUSAND = """
     import resource, socket, threading, uuid
     from ipaddress import ip_network
-    from fencepost.subscriptions.urls import EndpointRules
+    from fencepost.subscriptions.urls import EndpointEgressRules
     from fencepost.models import Lease, OutgoingRequest
-    from fencepost.worker.transport.resolver import Resolver
+    from fencepost.worker.transport.resolver import DnsResolver
     from fencepost.worker.transport.native import NativeTransport
 
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    rules = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
+    rules = EndpointEgressRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
     transport = NativeTransport(
-        Resolver(rules), rules, deadline=60, connect=30, concurrency=1000
+        DnsResolver(rules), rules, deadline=60, connect=30, concurrency=1000
     )
     replies, accepted, all_there = [], [], threading.Event()
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)

@@ -95,7 +95,9 @@ def test_a_success_without_reading_or_hanging_up_is_a_timeout(client, receiver, 
     assert (reply.status, reply.error) == (None, ErrorClass.TIMEOUT)
     if body is QUEUED or client.transport.name == "native":  # requests reads only after writing
         assert "answered 200 but had not read the whole request" in reply.message
-        assert "to its end" in customer_wording.suggest_fix(None, reply.error, reply.message)
+        assert "to its end" in customer_wording.suggest_fix_for_failure(
+            None, reply.error, reply.message
+        )
 
 
 @pytest.mark.parametrize("why", ["lease lost", "the worker stopped"])

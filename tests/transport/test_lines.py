@@ -98,7 +98,7 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
 
 def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
     monkeypatch.setattr(connection_queues, "MAX_EXPECTED_QUEUE_WAIT_SECONDS", 0.25)
-    waiting = connection_queues.ConnectionQueues()
+    waiting = connection_queues.PerHostRequestQueues()
     for _ in range(4):
         waiting.record_request_start("host")
     waiting.record_request_end("host", 0.1)

@@ -15,11 +15,11 @@ from types import SimpleNamespace
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass, Lease, OutgoingRequest
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.worker.transport import base, tls
 from fencepost.worker.transport.handshake_limit import HandshakeRateLimiter
 from fencepost.worker.transport.native import NativeTransport
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 from support.transports import (
     OK,
     RULES,
@@ -36,7 +36,7 @@ from support.transports import (
 from support.waiting import eventually
 
 
-def made(resolver: Resolver, rules: EndpointRules = RULES, **options: object) -> Client:
+def made(resolver: DnsResolver, rules: EndpointEgressRules = RULES, **options: object) -> Client:
     chosen: dict[str, object] = {
         "deadline": 10.0,
         "connect": 5.0,
@@ -258,7 +258,7 @@ def test_handshakes_are_timed_for_their_pace(serve, valid, trusted, monkeypatch)
     client = made(resolving({}), trust=trusted)
     noted = []
     monkeypatch.setattr(
-        HandshakeRateLimiter, "record_handshake_time", lambda _, seconds: noted.append(seconds)
+        HandshakeRateLimiter, "record_handshake_duration", lambda _, seconds: noted.append(seconds)
     )
     server = serve(answering(OK), tls=valid)
     replies = [client.post(server.url) for _ in range(2)]

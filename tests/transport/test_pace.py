@@ -36,7 +36,7 @@ def client(make_client, trusted, monkeypatch):
     monkeypatch.setattr(connection_queues, "MAX_QUEUE_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(handshake_limit, "MAX_WAIT_FOR_HANDSHAKE_SECONDS", 600)
     client = make_client(trust=trusted)
-    client.transport.pace.record_handshake_time(600)
+    client.transport.pace.record_handshake_duration(600)
     assert client.transport.pace.try_start_handshake(time.monotonic())
     return client
 
@@ -82,7 +82,7 @@ def test_plain_http_never_waits(client, host):
 def test_handshakes_get_their_share_of_the_time(cost):
     bucket = handshake_limit.HandshakeRateLimiter()
     for _ in range(200):
-        bucket.record_handshake_time(cost)
+        bucket.record_handshake_duration(cost)
     admitted = sum(bucket.try_start_handshake(1 + tick / 10_000) for tick in range(100_000))
     assert admitted * cost == pytest.approx(
         10 * handshake_limit.MAX_THREAD_TIME_FRACTION + handshake_limit.BURST_BUDGET_THREAD_SECONDS,

@@ -8,7 +8,7 @@ from ipaddress import ip_network
 import pytest
 
 from fencepost.models import ErrorClass
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.worker.transport.proxy import Proxy
 from support.ports import free_port
 from support.proxy import tinyproxy
@@ -52,7 +52,7 @@ def test_the_proxy_gets_the_checked_address_and_its_tunnel_is_reused(
 
 @pytest.mark.programs
 def test_only_the_proxy_may_have_a_forbidden_address(make_client, serve, tmp_path):
-    rules = EndpointRules(allow_http=True, allow_networks=(ip_network("127.0.0.2/32"),))
+    rules = EndpointEgressRules(allow_http=True, allow_networks=(ip_network("127.0.0.2/32"),))
     inside, outside = serve(answering(OK)), serve(answering(OK), address="127.0.0.2")
     with tinyproxy(tmp_path, inside.port, outside.port) as proxy:
         client = make_client(names=NAMES, rules=rules, proxy=Proxy.parse(proxy.url))
@@ -65,7 +65,7 @@ def test_a_proxy_that_resolves_gets_names_but_no_forbidden_address(make_client, 
     heard = []
     server = serve(scripted(heard, OPEN[:9], OPEN[9:], then=answering(OK)))
     proxy = Proxy.parse(f"http://a%40b:c%2Fd@127.0.0.1:{server.port}", resolves=True)
-    client = make_client(proxy=proxy, rules=EndpointRules(allow_http=True))
+    client = make_client(proxy=proxy, rules=EndpointEgressRules(allow_http=True))
     assert client.post("http://unknown.test/").status == 200
     for url in (server.url, f"http://localhost:{server.port}", "http://unknown.test:5432/"):
         assert client.post(url).error is ErrorClass.INVALID_URL

@@ -252,5 +252,7 @@ def test_rsa_key_exchange_takes_a_setting_which_the_failure_names(
     assert "FENCEPOST_LEGACY_CIPHERS=1" in refused(reply)
     assert "certificate" not in reply.message
     assert "FENCEPOST" not in reply.detail["summary"]
-    assert "ECDHE" in customer_wording.suggest_fix(None, reply.error, reply.detail["summary"])
+    assert "ECDHE" in customer_wording.suggest_fix_for_failure(
+        None, reply.error, reply.detail["summary"]
+    )
     assert make_client(trust=trusted, legacy_ciphers=True).post(server.url).status == 200

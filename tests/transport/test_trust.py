@@ -21,7 +21,7 @@ from fencepost.errors import FencepostError
 from fencepost.worker import smtp
 from fencepost.worker.transport import tls
 from fencepost.worker.transport.forwarding import send_once_to_any_address
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 from support.transports import RULES, TRANSPORTS, Client
 from support.waiting import eventually
 
@@ -74,14 +74,14 @@ def accepts(serve, settings, tmp_path, monkeypatch):
             case "listen":
                 send_once_to_any_address(url, {}, b"", deadline=10)
             case "mail":
-                smtp.send(url.replace("https", "smtps"), EmailMessage(), domain="shop.test")
+                smtp.send_email(url.replace("https", "smtps"), EmailMessage(), domain="shop.test")
             case "api":
                 with Fencepost(url, "fp_a", retries=0) as client:
                     client.listen()
             case "single sign-on":
                 oidc.begin_login(replace(settings(), oidc_issuer=url), "https://a.test/")
             case _:
-                client = Client(TRANSPORTS[kind](Resolver(RULES), RULES, 10, 10, 1))
+                client = Client(TRANSPORTS[kind](DnsResolver(RULES), RULES, 10, 10, 1))
                 client.post(url)
                 client.close()
 

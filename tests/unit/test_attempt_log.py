@@ -12,12 +12,12 @@ from uuid import uuid4
 import pytest
 
 from fencepost.deliveries.states import Cause, State
-from fencepost.logs import LineFormatter
+from fencepost.logs import SingleLineFormatter
 from fencepost.models import ErrorClass, Lease
 from fencepost.store.sending.leases import AttemptStartResult, ClaimedDelivery
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker.prepare import PreparedDelivery
-from fencepost.worker.send import AttemptLog, SentAttemptContext
+from fencepost.worker.send import AttemptLogBuffer, SentAttemptContext
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def written() -> Iterator[io.StringIO]:
     """What the log of a worker has by now."""
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(LineFormatter())
+    handler.setFormatter(SingleLineFormatter())
     log = logging.getLogger("fencepost.worker.send")
     log.addHandler(handler)
     log.setLevel(logging.INFO)
@@ -51,7 +51,7 @@ def ended(
 
 
 def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO) -> None:
-    log = AttemptLog()
+    log = AttemptLogBuffer()
     log.buffer_attempt(*ended(7, Cause.SUCCEED))
     log.buffer_attempt(*ended(8, Cause.RETRY, ErrorClass.TIMEOUT))
     log.flush_to_log()
@@ -65,7 +65,7 @@ def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO
 
 
 def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringIO) -> None:
-    log = AttemptLog()
+    log = AttemptLogBuffer()
     log.buffer_attempt(*ended(1, Cause.SUCCEED))
     assert not written.getvalue()
     log.flush_to_log()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.bench.results import ProgressAndCpuSample, SampleSeries
+from fencepost.bench.results import ProgressAndCpuSample, ProgressSampleSeries
 
 
 def samples(*points: tuple[float, int, float]) -> list[ProgressAndCpuSample]:
@@ -15,7 +15,7 @@ def samples(*points: tuple[float, int, float]) -> list[ProgressAndCpuSample]:
     ]
 
 
-RUN = SampleSeries(
+RUN = ProgressSampleSeries(
     samples(
         (0.0, 0, 0.0),
         (2.0, 100, 5.0),  # a slow and dear start
@@ -39,12 +39,12 @@ def test_all_of_it_has_both() -> None:
 
 
 def test_a_run_of_one_leap_counts_as_a_whole() -> None:
-    leap = SampleSeries(samples((0.0, 0, 0.0), (0.5, 1000, 0.1)), 1000)
+    leap = ProgressSampleSeries(samples((0.0, 0, 0.0), (0.5, 1000, 0.1)), 1000)
     assert leap.without_warm_up_and_cool_down().requests_per_second == pytest.approx(2000)
 
 
 def test_a_stretch_too_short_to_time_counts_as_a_whole() -> None:
-    short = SampleSeries(samples((0.0, 0, 0.0), (0.5, 200, 0.1), (0.55, 1000, 0.1)), 1000)
+    short = ProgressSampleSeries(samples((0.0, 0, 0.0), (0.5, 200, 0.1), (0.55, 1000, 0.1)), 1000)
     assert short.without_warm_up_and_cool_down().cpu_us_per_request("worker") == pytest.approx(100)
 
 
@@ -55,6 +55,6 @@ def test_a_share_is_the_first_sample_that_reaches_it() -> None:
 
 def test_what_nobody_measured_or_did_has_no_figure() -> None:
     assert RUN.cpu_us_per_request("store") is None
-    nothing = SampleSeries(samples((0.0, 0, 0.0), (1.0, 0, 0.1)), 1000)
+    nothing = ProgressSampleSeries(samples((0.0, 0, 0.0), (1.0, 0, 0.1)), 1000)
     assert nothing.requests_per_second is None
     assert nothing.cpu_us_per_request("worker") is None

@@ -9,7 +9,7 @@ import pytest
 
 from fencepost.models import Lease
 from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
-from fencepost.store.sending.workers import SlowdownCause
+from fencepost.store.sending.workers import EndpointSlowdownCause
 from fencepost.worker.in_flight import (
     BOOST_IDLE_EXPIRY_SECONDS,
     MAX_BOOSTED_CONCURRENCY,
@@ -56,7 +56,7 @@ class Backlog:
             leases = self.claim(sub, due)
             self.in_flight.remove_leases(leases)
             for _ in leases:
-                self.in_flight.adapt_concurrency(sub, None, latency_ms=latency(len(leases)))
+                self.in_flight.adapt_subscription_share(sub, None, latency_ms=latency(len(leases)))
             sizes.append(len(leases))
         return sizes
 
@@ -115,7 +115,9 @@ def test_a_boost_lapses_without_traffic():
 def test_a_failure_ends_a_boost_and_the_slowdown_ends_at_the_usual_share():
     backlog = Backlog()
     backlog.rounds()
-    backlog.in_flight.adapt_concurrency(SUB, SlowdownCause("http_4xx", 429, has_retry_after=False))
+    backlog.in_flight.adapt_subscription_share(
+        SUB, EndpointSlowdownCause("http_4xx", 429, has_retry_after=False)
+    )
     assert backlog.in_flight.slowed_down_subscriptions()[SUB].share == 16
     assert backlog.rounds(3) == [16, 32, 32]
     assert backlog.in_flight.slowed_down_subscriptions() == {}

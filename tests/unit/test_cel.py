@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.expressions.functions import CEL_FUNCTIONS
+from fencepost.expressions.functions import REGISTERED_CEL_FUNCTIONS
 from fencepost.expressions.sandbox import EvaluationFailed, EvaluationJob, FilterMatched, InputEvent
 from fencepost.expressions.signatures import SIGNATURES_BY_FUNCTION
 from fencepost.subscriptions.spec import parse_expression
@@ -181,4 +181,6 @@ def test_a_body_that_can_never_be_made_is_refused_on_saving(text):
 
 
 def test_every_function_has_a_signature():
-    assert {name for name in CEL_FUNCTIONS if name[0] != "_"} <= SIGNATURES_BY_FUNCTION.keys()
+    assert {
+        name for name in REGISTERED_CEL_FUNCTIONS if name[0] != "_"
+    } <= SIGNATURES_BY_FUNCTION.keys()

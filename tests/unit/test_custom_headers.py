@@ -5,12 +5,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.headers import check_headers, check_name
+from fencepost.subscriptions.headers import check_custom_headers, check_name
 
 
 def refused(headers: object, **options: str) -> str:
     with pytest.raises(InvalidInputError) as caught:
-        check_headers(headers, **options)  # type: ignore[arg-type]
+        check_custom_headers(headers, **options)  # type: ignore[arg-type]
     assert caught.value.field == "headers"
     return str(caught.value)
 
@@ -27,7 +27,7 @@ def refused(headers: object, **options: str) -> str:
     ],
 )
 def test_ordinary_headers_are_accepted(headers: dict[str, str]) -> None:
-    check_headers(headers)
+    check_custom_headers(headers)
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ def test_reserved_headers_are_refused_in_any_case(name: str) -> None:
 
 
 def test_the_chosen_signature_header_is_reserved() -> None:
-    check_headers({"Stripe-Signature": "v"})
+    check_custom_headers({"Stripe-Signature": "v"})
     refused({"sTRIPE-sIGNATURE": "v"}, reserved_names=["Stripe-Signature"])
-    check_headers({"X-Other": "v"}, reserved_names=["Stripe-Signature"])
+    check_custom_headers({"X-Other": "v"}, reserved_names=["Stripe-Signature"])
 
 
 def test_a_name_twice_in_another_case_is_refused() -> None:
@@ -109,12 +109,12 @@ def test_a_name_twice_in_another_case_is_refused() -> None:
 
 
 def test_twenty_headers_are_the_most() -> None:
-    check_headers({f"x-{number}": "v" for number in range(20)})
+    check_custom_headers({f"x-{number}": "v" for number in range(20)})
     refused({f"x-{number}": "v" for number in range(21)})
 
 
 def test_four_kilobytes_together_are_the_most() -> None:
-    check_headers({"x": "v" * (4096 - 5)})
+    check_custom_headers({"x": "v" * (4096 - 5)})
     refused({"x": "v" * (4096 - 4)})
 
 
@@ -132,7 +132,7 @@ def test_what_is_no_object_is_refused(headers: object) -> None:
 @example({"x": "\ud800"})
 def test_nothing_but_invalid_input_is_raised(headers: dict[str, str]) -> None:
     try:
-        check_headers(headers)
+        check_custom_headers(headers)
     except InvalidInputError:
         return
     for name, value in headers.items():

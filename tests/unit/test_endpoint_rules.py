@@ -7,7 +7,7 @@ from ipaddress import ip_network
 import pytest
 
 from fencepost.settings import Settings
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 
 LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1/128"))
 HERE = "127.0.0.1"
@@ -15,7 +15,7 @@ HERE = "127.0.0.1"
 
 @pytest.mark.parametrize("host", [HERE, "localhost", "0.0.0.0", "::"])  # noqa: S104 - compared
 def test_an_allowed_network_does_not_open_what_is_ours(host: str) -> None:
-    rules = EndpointRules(allow_networks=LOOPBACK, own=frozenset({(host, 8080)}))
+    rules = EndpointEgressRules(allow_networks=LOOPBACK, own=frozenset({(host, 8080)}))
     assert rules.reason_ip_and_port_blocked(HERE, 8080) == "Fencepost's own"
     assert rules.reason_ip_and_port_blocked("::ffff:127.0.0.1", 8080) == "Fencepost's own"
     assert rules.reason_ip_and_port_blocked(HERE, 8081) is None
@@ -25,12 +25,12 @@ def test_an_allowed_network_does_not_open_what_is_ours(host: str) -> None:
 
 def test_an_address_that_is_named_alone_is_meant() -> None:
     own = frozenset({(HERE, 8080)})
-    rules = EndpointRules(allow_networks=(ip_network("127.0.0.1/32"),), own=own)
+    rules = EndpointEgressRules(allow_networks=(ip_network("127.0.0.1/32"),), own=own)
     assert rules.reason_ip_and_port_blocked(HERE, 8080) is None
 
 
 def test_a_host_that_nobody_knows_is_reached_by_nobody() -> None:
-    rules = EndpointRules(own=frozenset({("no-such-host.invalid", 443)}))
+    rules = EndpointEgressRules(own=frozenset({("no-such-host.invalid", 443)}))
     assert rules.reason_ip_and_port_blocked("1.1.1.1", 443) is None
 
 

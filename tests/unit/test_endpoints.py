@@ -8,15 +8,15 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import Endpoint, check_url, resolve_ip_or_loopback_name
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.subscriptions.urls import ValidatedUrl, check_url, resolve_ip_or_loopback_name
 from fencepost.text import mask_url, mask_url_path
 
 LOOPBACK = (ip_network("127.0.0.0/8"),)
 
 
-def check(url: object, **options: object) -> Endpoint:
-    return check_url(url, EndpointRules(**{"allow_http": True, **options}))  # type: ignore[arg-type]
+def check(url: object, **options: object) -> ValidatedUrl:
+    return check_url(url, EndpointEgressRules(**{"allow_http": True, **options}))  # type: ignore[arg-type]
 
 
 def refused(url: object, **options: object) -> str:
@@ -28,7 +28,7 @@ def refused(url: object, **options: object) -> str:
 
 def test_a_plain_endpoint_is_taken_apart() -> None:
     endpoint = check("https://hooks.example.com/in/orders")
-    assert endpoint == Endpoint(
+    assert endpoint == ValidatedUrl(
         url="https://hooks.example.com/in/orders",
         scheme="https",
         host="hooks.example.com",
@@ -222,7 +222,7 @@ def test_no_port_that_a_system_hands_out_is_forbidden() -> None:
 
 
 def test_plain_http_needs_the_setting() -> None:
-    assert check_url("https://example.com/", EndpointRules()).scheme == "https"
+    assert check_url("https://example.com/", EndpointEgressRules()).scheme == "https"
     assert "FENCEPOST_ALLOW_HTTP" in refused("http://example.com/", allow_http=False)
     assert "FENCEPOST_ALLOW_HTTP" in refused("HTTP://example.com/", allow_http=False)
 
@@ -337,12 +337,12 @@ def test_what_is_accepted_stays_accepted_as_it_is_sent(text: str) -> None:
     ],
 )
 def test_hosts_that_need_no_lookup_are_known(host: str, addresses: list[str]) -> None:
-    assert list(resolve_ip_or_loopback_name(host, EndpointRules())) == addresses
+    assert list(resolve_ip_or_loopback_name(host, EndpointEgressRules())) == addresses
 
 
 def test_a_name_of_this_machine_has_the_addresses_that_are_allowed() -> None:
     for network, address in (("127.0.0.0/8", "127.0.0.1"), ("::1/128", "::1")):
-        rules = EndpointRules(allow_http=True, allow_networks=(ip_network(network),))
+        rules = EndpointEgressRules(allow_http=True, allow_networks=(ip_network(network),))
         assert resolve_ip_or_loopback_name("localhost", rules) == (address,)
         assert check_url("http://localhost:9000/", rules).host == "localhost"
 

@@ -34,7 +34,7 @@ def explained(
 ) -> Explanation:
     about = circumstances(now, **more)
     found = delivery(trail.rows, **(of or {}))
-    return explain_delivery(found, trail.build(now, is_paused=about.is_paused), about)
+    return explain_delivery(found, trail.build(now, is_paused=about.is_sending_paused), about)
 
 
 def dead(reason: str, **more: Any) -> dict[str, Any]:

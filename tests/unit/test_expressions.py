@@ -15,7 +15,7 @@ import pytest
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import sandbox as sandboxes
 from fencepost.expressions.sandbox import (
-    TOO_SLOW_RESULT,
+    CPU_LIMIT_EXCEEDED_RESULT,
     EvaluationFailed,
     EvaluationJob,
     EvaluationPostponed,
@@ -25,7 +25,7 @@ from fencepost.expressions.sandbox import (
     Sandbox,
     TransformedBody,
 )
-from fencepost.expressions.source import find_fields_used
+from fencepost.expressions.source import find_fields_read
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.spec import parse_expression
 from support.waiting import eventually
@@ -84,7 +84,7 @@ def test_a_filter_names_the_condition_that_decided(run, text, result):
     ],
 )
 def test_only_the_fields_that_an_expression_names_are_read(text, fields):
-    assert find_fields_used(text).payload_fields == fields
+    assert find_fields_read(text).payload_fields == fields
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbo
         EvaluationJob("filter", "true", subject()),
     ]
     assert sandbox.run_within_time_budget(jobs, limit=0.002, spare=0.002) == [
-        (TOO_SLOW_RESULT, 0.002)
+        (CPU_LIMIT_EXCEEDED_RESULT, 0.002)
     ]
     assert sandbox.run_jobs(jobs[1:]) == [FilterMatched()]
 
@@ -276,7 +276,7 @@ def test_without_its_process_nothing_fails_for_good(monkeypatch):
 @pytest.mark.parametrize("payload", [{"a": "``` <!channel> @everyone &"}, "x" * 50_000, b"\xff"])
 def test_chat_messages_keep_a_payload_as_text_within_each_service_s_limit(run, payload):
     slack, teams, discord = (
-        json.loads(run("transform", chat.expand_transform_template(name), payload).data)
+        json.loads(run("transform", chat.resolve_transform_expression(name), payload).data)
         for name in chat.BODY_TEMPLATES
     )
     assert "<" not in slack["text"]

@@ -8,7 +8,7 @@ import pytest
 from fencepost.cli.session import require_embedded_db_exists
 from fencepost.errors import FencepostError
 from fencepost.settings import Settings
-from fencepost.settings.producing import load_for_producer
+from fencepost.settings.producing import load_producer_settings
 from fencepost.subscriptions.urls import check_url
 
 
@@ -59,7 +59,7 @@ def project(tmp_path):
 
 
 def find_keys(environ):
-    load_for_producer(environ).keyring()
+    load_producer_settings(environ).keyring()
 
 
 def find_database(environ):

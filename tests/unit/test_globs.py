@@ -5,12 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_globs, glob_to_sql_like
+from fencepost.events import check_event_type_globs, glob_to_sql_like
 
 
 @pytest.mark.parametrize("glob", ["*", "invoice.paid", "invoice.*", "*.paid", "a_b.*c", "A9"])
 def test_an_event_type_with_wildcards_is_a_glob(glob: str) -> None:
-    assert check_globs([glob], field="event_types", maximum=10) == (glob,)
+    assert check_event_type_globs([glob], field="event_types", maximum=10) == (glob,)
 
 
 @pytest.mark.parametrize(
@@ -35,17 +35,17 @@ def test_an_event_type_with_wildcards_is_a_glob(glob: str) -> None:
 )
 def test_anything_else_is_refused_by_the_name_of_its_field(glob: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        check_globs([glob], field="event_types", maximum=10)
+        check_event_type_globs([glob], field="event_types", maximum=10)
     assert caught.value.field == "event_types"
 
 
 def test_too_many_are_refused() -> None:
     with pytest.raises(InvalidInputError, match="at most 2"):
-        check_globs(["a", "b", "c"], field="type", maximum=2)
+        check_event_type_globs(["a", "b", "c"], field="type", maximum=2)
 
 
 def test_repetitions_are_dropped() -> None:
-    assert check_globs(["a", "b", "a"], field="type", maximum=9) == ("a", "b")
+    assert check_event_type_globs(["a", "b", "a"], field="type", maximum=9) == ("a", "b")
 
 
 @pytest.mark.parametrize(

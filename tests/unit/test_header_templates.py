@@ -10,19 +10,19 @@ from hypothesis import strategies as st
 from fencepost.errors import InvalidInputError
 from fencepost.settings import values
 from fencepost.subscriptions import templates
-from fencepost.subscriptions.conventions import Conventions
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.conventions import InstallationConventions
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import is_valid_value
 from fencepost.subscriptions.options import required_worker_revision
 from fencepost.subscriptions.spec import parse_subscription_spec
 
 ID = UUID(int=1)
-SIGNER = templates.SigningInputs(["new", "old"], b"BODY")
+SIGNER = templates.SigningSecretsAndBody(["new", "old"], b"BODY")
 
 
 def value_of(text, *, signer=SIGNER, label=None, tenant=None, refs=None):
     lines = templates.check_templates([f"X-A: {text}"])
-    known = templates.placeholder_values(
+    known = templates.used_placeholder_values(
         lines, event_id=ID, event_type="a.b", label=label, tenant=tenant, refs=refs or {},
         delivery_id=ID,
     )  # fmt: skip
@@ -35,7 +35,9 @@ def mac(secret, content):
 
 def spec_of(conventions=None, **fields):
     given = {"name": "a", "url": "https://a.example/", **fields}
-    return parse_subscription_spec(given, EndpointRules(), conventions or Conventions())
+    return parse_subscription_spec(
+        given, EndpointEgressRules(), conventions or InstallationConventions()
+    )
 
 
 @pytest.mark.parametrize(
@@ -63,7 +65,7 @@ def test_a_request_that_is_shown_has_nothing_made_from_the_secret():
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1))
 def test_no_part_leaves_its_header(text):
     parts = "{event.label}{event.tenant}{event.refs.a}{secret}"
-    signer = templates.SigningInputs([text], b"")
+    signer = templates.SigningSecretsAndBody([text], b"")
     assert is_valid_value(
         value_of(parts, signer=signer, label=text, tenant=text, refs={"a": text}) or ""
     )
@@ -113,7 +115,7 @@ def test_a_subscription_must_fit_its_templates(fields, said):
 
 
 def test_a_new_subscription_gets_the_installations_unless_it_names_its_own():
-    ours = Conventions(header_templates=("X-A: {event.id}",))
+    ours = InstallationConventions(header_templates=("X-A: {event.id}",))
     assert spec_of(ours).terms.header_templates == ours.header_templates
     assert spec_of(ours, header_templates=[]).terms.header_templates == ()
 

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from fencepost.health.incidents import (
-    GONE_PAUSE_REASON,
+    HTTP_GONE_PAUSE_REASON,
     MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
     SubscriptionSnapshot,
@@ -98,7 +98,7 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
 
 
 def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
-    paused = SubscriptionSnapshot(SUB, paused_reason=GONE_PAUSE_REASON, paused_at=at(1))
+    paused = SubscriptionSnapshot(SUB, paused_reason=HTTP_GONE_PAUSE_REASON, paused_at=at(1))
     (incident,) = play(failures(0, is_dead=True), 2, paused)
     assert (incident.stage, incident.pause_cause) == ("paused", "gone")
     resumed = SubscriptionSnapshot(SUB, paused_at=at(1), resumed_at=at(9 * DAY))

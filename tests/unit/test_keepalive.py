@@ -74,7 +74,7 @@ def test_a_connection_ends_as_announced_or_at_its_age():
 
 
 def survives(pool, pause, *, announced=None, at=100):
-    pool.take_host_connections("host")
+    pool.pop_all_for_host("host")
     pool.add("next", "host", at, announced=announced, until=at + 120)
     return pool.find_reusable_connection("host", at + pause) is not None
 

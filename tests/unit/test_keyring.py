@@ -17,22 +17,28 @@ OTHER_KEY = base64.b64encode(bytes(range(32, 64))).decode()
 def test_the_first_key_seals_and_all_open() -> None:
     old, both = Keyring.parse(f"old:{KEY}"), Keyring.parse(f"new:{OTHER_KEY}, old:{KEY}\n")
     assert both.key_ids == ("new", "old")
-    assert both.unseal(old.seal(b"x", context=("a",)), context=("a",)) == b"x"
+    assert (
+        both.unseal_with_context(old.seal_with_context(b"x", context=("a",)), context=("a",))
+        == b"x"
+    )
     with pytest.raises(KeyUnavailableError, match="new"):
-        old.unseal(both.seal(b"x", context=("a",)), context=("a",))
+        old.unseal_with_context(both.seal_with_context(b"x", context=("a",)), context=("a",))
 
 
 def test_two_keys_of_one_id_open_what_either_sealed() -> None:
     one, other = Keyring.parse(f"key1:{KEY}"), Keyring.parse(f"key1:{OTHER_KEY}")
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
     for ring in (one, other):
-        assert both.unseal(ring.seal(b"x", context=("a",)), context=("a",)) == b"x"
-        assert both.verify_mac(ring.mac("x"), "x")
-        assert not both.verify_mac(ring.mac("x"), "y")
-    anew = both.rewrap(one.seal(b"x", context=("a",)), context=("a",))
-    assert other.unseal(anew, context=("a",)) == b"x"
+        assert (
+            both.unseal_with_context(ring.seal_with_context(b"x", context=("a",)), context=("a",))
+            == b"x"
+        )
+        assert both.verify_mac(ring.compute_mac("x"), "x")
+        assert not both.verify_mac(ring.compute_mac("x"), "y")
+    anew = both.rewrap_with_context(one.seal_with_context(b"x", context=("a",)), context=("a",))
+    assert other.unseal_with_context(anew, context=("a",)) == b"x"
     with pytest.raises(KeyUnavailableError, match="another key that is also called key1"):
-        one.unseal(anew, context=("a",))
+        one.unseal_with_context(anew, context=("a",))
 
 
 def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
@@ -42,10 +48,10 @@ def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
     one = Keyring.parse(f"key1:{KEY}")
     with monkeypatch.context() as earlier:
         earlier.setattr(sealing, "key_check_value", lambda _: bytes.fromhex("00112233"))
-        sealed = one.seal(b"x", context=("a",))
-    assert one.unseal(sealed, context=("a",)) == b"x"
+        sealed = one.seal_with_context(b"x", context=("a",))
+    assert one.unseal_with_context(sealed, context=("a",)) == b"x"
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
-    assert both.unseal(sealed, context=("a",)) == b"x"
+    assert both.unseal_with_context(sealed, context=("a",)) == b"x"
 
 
 def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
@@ -105,16 +111,16 @@ def test_a_keyring_shows_ids_alone() -> None:
 
 
 def test_a_fingerprint_verifies_after_rotation() -> None:
-    mac = Keyring.parse(f"old:{KEY}").mac("invoice.paid", b"{}")
+    mac = Keyring.parse(f"old:{KEY}").compute_mac("invoice.paid", b"{}")
     both = Keyring.parse(f"new:{OTHER_KEY},old:{KEY}")
     assert both.verify_mac(mac, "invoice.paid", b"{}")
-    assert both.mac("invoice.paid", b"{}") != mac
+    assert both.compute_mac("invoice.paid", b"{}") != mac
     assert not both.verify_mac(mac, "invoice.paid", b"{ }")
     assert not both.verify_mac(mac, "invoice.paid{", b"}")
 
 
 def test_a_fingerprint_of_a_missing_key_is_not_judged() -> None:
-    mac = Keyring.parse(f"old:{KEY}").mac("x")
+    mac = Keyring.parse(f"old:{KEY}").compute_mac("x")
     with pytest.raises(KeyUnavailableError, match="old"):
         Keyring.parse(f"new:{OTHER_KEY}").verify_mac(mac, "x")
 
@@ -127,7 +133,7 @@ def test_what_is_no_fingerprint_is_refused(mac: bytes) -> None:
 
 def test_a_cut_fingerprint_does_not_verify() -> None:
     keyring = Keyring.parse(f"old:{KEY}")
-    mac = keyring.mac("x")
+    mac = keyring.compute_mac("x")
     for end in range(4, len(mac)):
         assert not keyring.verify_mac(mac[:end], "x")
 
@@ -135,10 +141,12 @@ def test_a_cut_fingerprint_does_not_verify() -> None:
 @pytest.mark.parametrize("lengths", [(1, 32), (32, 1), (32, 32)])
 def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
-    sealed = Keyring.parse(f"{old}:{KEY}").seal(b"x" * 100, context=("a",))
+    sealed = Keyring.parse(f"{old}:{KEY}").seal_with_context(b"x" * 100, context=("a",))
     assert sealing.MAX_BLOB_HEADER_BYTES == 98, "as in keys.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
-    anew = both.rewrap(sealed[:98], context=("a",)) + sealed[98:]
-    assert Keyring.parse(f"{new}:{OTHER_KEY}").unseal(anew, context=("a",)) == b"x" * 100
+    anew = both.rewrap_with_context(sealed[:98], context=("a",)) + sealed[98:]
+    assert (
+        Keyring.parse(f"{new}:{OTHER_KEY}").unseal_with_context(anew, context=("a",)) == b"x" * 100
+    )
     with pytest.raises(UndecryptableError):
-        both.rewrap(sealed[:98], context=("b",))
+        both.rewrap_with_context(sealed[:98], context=("b",))

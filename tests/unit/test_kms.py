@@ -15,7 +15,7 @@ from botocore.config import Config
 from botocore.exceptions import ConnectTimeoutError, NoRegionError, ReadTimeoutError
 from botocore.stub import Stubber
 
-from fencepost.encryption.kms import Kms, KmsRefusedError, KmsUnavailableError
+from fencepost.encryption.kms import KmsClient, KmsRefusedError, KmsUnavailableError
 from support.waiting import eventually
 
 ALIAS = "alias/fencepost"
@@ -44,10 +44,10 @@ def test_it_asks_for_the_named_key_and_purpose_alone(client: Any, answers: Stubb
         "generate_data_key", {**made, "CiphertextBlob": b"wrapped"}, {**asked, "KeySpec": "AES_256"}
     )
     answers.add_response("decrypt", made, {**asked, "CiphertextBlob": b"wrapped"})
-    kms = Kms(lambda _: client)
+    kms = KmsClient(lambda _: client)
     found = kms.generate_data_key(ALIAS, CONTEXT)
     assert (found.key, found.wrapped, found.kms_key) == (bytes(32), b"wrapped", ARN)
-    assert kms.unwrap(ALIAS, b"wrapped", CONTEXT) == bytes(32)
+    assert kms.unwrap_key(ALIAS, b"wrapped", CONTEXT) == bytes(32)
     assert "\\x00" not in repr(found)
 
 
@@ -58,10 +58,10 @@ def test_an_arn_brings_its_region(client: Any, answers: Stubber) -> None:
         regions.append(region)
         return client
 
-    kms = Kms(make_client)
+    kms = KmsClient(make_client)
     for key in (ALIAS, ARN, ARN):
         answers.add_response("decrypt", {"Plaintext": b"k", "KeyId": ARN})
-        kms.unwrap(key, b"wrapped", CONTEXT)
+        kms.unwrap_key(key, b"wrapped", CONTEXT)
     assert regions == [None, "eu-west-1"]
 
 
@@ -82,7 +82,7 @@ def test_what_it_refuses_of_a_key_says_what_to_do(
 ) -> None:
     answers.add_client_error("decrypt", code, "User arn:aws:iam::1:user/x may not")
     with pytest.raises(KmsRefusedError, match=f"refuses Decrypt with {ALIAS} .{code}.") as told:
-        Kms(lambda _: client).unwrap(ALIAS, b"wrapped", CONTEXT)
+        KmsClient(lambda _: client).unwrap_key(ALIAS, b"wrapped", CONTEXT)
     assert mend in str(told.value)
 
 
@@ -101,7 +101,7 @@ def test_what_is_no_fault_of_a_key_is_waited_for(
 ) -> None:
     answers.add_client_error("generate_data_key", code)
     with pytest.raises(KmsUnavailableError, match=f"is unavailable .{code}.: .*{mend}"):
-        Kms(lambda _: client).generate_data_key(ALIAS, CONTEXT)
+        KmsClient(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 
 @pytest.mark.parametrize("fault", [ConnectTimeoutError, ReadTimeoutError])
@@ -111,7 +111,7 @@ def test_a_timeout_is_waited_for(client: Any, fault: type[Exception]) -> None:
 
     client.meta.events.register("before-send.kms", fail)
     with pytest.raises(KmsUnavailableError, match=f"{fault.__name__}.: .*timeout on endpoint URL"):
-        Kms(lambda _: client).generate_data_key(ALIAS, CONTEXT)
+        KmsClient(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 
 def test_a_missing_region_is_told_as_a_setting() -> None:
@@ -121,7 +121,7 @@ def test_a_missing_region_is_told_as_a_setting() -> None:
     with pytest.raises(
         KmsUnavailableError, match="set AWS_DEFAULT_REGION, or name the key by its ARN"
     ):
-        Kms(make_client).generate_data_key(ALIAS, CONTEXT)
+        KmsClient(make_client).generate_data_key(ALIAS, CONTEXT)
 
 
 @pytest.fixture
@@ -146,7 +146,7 @@ def test_credentials_that_do_not_come_hold_nobody_up(
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", f"{tmp_path}/token")
     monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/fencepost")
     with pytest.raises(KmsUnavailableError, match="it took longer than"):
-        Kms(limit=0.5).unwrap(ALIAS, b"wrapped", CONTEXT)
+        KmsClient(limit=0.5).unwrap_key(ALIAS, b"wrapped", CONTEXT)
 
 
 @pytest.mark.usefixtures("silent_aws")
@@ -155,5 +155,5 @@ def test_a_token_with_a_line_end_is_not_quoted(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "s3cret")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "s3cret\ntoken")
     with pytest.raises(KmsUnavailableError, match="newlines in the AWS credentials") as told:
-        Kms().unwrap(ALIAS, b"wrapped", CONTEXT)
+        KmsClient().unwrap_key(ALIAS, b"wrapped", CONTEXT)
     assert "s3cret" not in "".join(traceback.format_exception(told.value))

@@ -14,8 +14,8 @@ from fencepost.expressions.lanes import (
     QueuedJob,
 )
 from fencepost.expressions.sandbox import (
+    CPU_LIMIT_EXCEEDED_RESULT,
     MAX_CPU_SECONDS_PER_JOB,
-    TOO_SLOW_RESULT,
     EvaluationJob,
     FilterMatched,
     InputEvent,
@@ -50,7 +50,9 @@ class Meter:
             result = (
                 TransformedBody("", bytes(2**20)) if one.purpose == "transform" else FilterMatched()
             )
-            done.append((TOO_SLOW_RESULT, limit) if seconds > limit else (result, seconds))
+            done.append(
+                (CPU_LIMIT_EXCEEDED_RESULT, limit) if seconds > limit else (result, seconds)
+            )
             if seconds > limit or self.spent - began > budget:
                 break
         return done
@@ -142,7 +144,7 @@ def test_the_fan_out_spends_little_on_heavy_filters_and_still_gets_the_light(
             <= 500 * LIGHT + QUICK_BATCH_BUDGET_SECONDS + 2 * QUICK_JOB_MAX_SECONDS
         )
     assert results[-500:] == [FilterMatched()] * 500
-    assert TOO_SLOW_RESULT not in results
+    assert CPU_LIMIT_EXCEEDED_RESULT not in results
     assert meters[True].spent == 0
 
 
@@ -163,4 +165,4 @@ def test_a_request_of_the_dashboard_does_not_wait_for_another_s_slow_expression(
     meters[True].is_open.set()
     for thread in threads:
         thread.join()
-    assert results == [TOO_SLOW_RESULT] * 5
+    assert results == [CPU_LIMIT_EXCEEDED_RESULT] * 5

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.worker.loop import MAX_BACKOFF_SECONDS, Loop, backoff_seconds
+from fencepost.worker.loop import MAX_BACKOFF_SECONDS, StepLoopThread, jittered_backoff_seconds
 
 LIMIT = 10.0
 
@@ -22,7 +22,7 @@ def test_it_calls_again_at_once_while_there_is_more() -> None:
             done.set()
         return 0 if len(calls) < 100 else 60
 
-    loop = Loop("test", step, rng=random.Random(1))
+    loop = StepLoopThread("test", step, rng=random.Random(1))
     loop.start()
     assert done.wait(LIMIT)
     loop.stop()
@@ -41,7 +41,7 @@ def test_a_wake_up_ends_a_wait_even_when_it_came_during_the_step() -> None:
             second.set()
         return 3600
 
-    loop = Loop("test", step, rng=random.Random(1))
+    loop = StepLoopThread("test", step, rng=random.Random(1))
     loop.start()
     assert second.wait(LIMIT)
     loop.stop()
@@ -59,7 +59,7 @@ def test_it_outlives_an_outage_and_a_defect() -> None:
         recovered.set()
         return 3600
 
-    loop = Loop("test", step, rng=random.Random(1))
+    loop = StepLoopThread("test", step, rng=random.Random(1))
     loop.start()
     assert recovered.wait(LIMIT)
     loop.stop()
@@ -74,7 +74,7 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
         failed.set()
         raise DatabaseUnavailableError("away")
 
-    loop = Loop("test", step, rng=random.Random(1))
+    loop = StepLoopThread("test", step, rng=random.Random(1))
     loop.start()
     assert failed.wait(LIMIT)
     for _ in range(1000):
@@ -85,7 +85,7 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
 
 
 def test_pauses_grow_up_to_the_longest() -> None:
-    pauses = [backoff_seconds(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
+    pauses = [jittered_backoff_seconds(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
     assert pauses == sorted(pauses)
     assert MAX_BACKOFF_SECONDS / 2 <= pauses[-1] <= MAX_BACKOFF_SECONDS
-    assert backoff_seconds(60, random.Random(1), max_seconds=0.5) <= 0.5
+    assert jittered_backoff_seconds(60, random.Random(1), max_seconds=0.5) <= 0.5

@@ -7,24 +7,24 @@ import pytest
 from fencepost import shapes
 from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.deliveries.retry import RETRY_PRESETS
-from fencepost.subscriptions.options import OPTIONS
-from fencepost.subscriptions.signing import SCHEMES
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.signing import SIGNATURE_SCHEMES
 
 
 @pytest.mark.parametrize(
     "shape", [shapes.Subscription, shapes.NewSubscription, shapes.SubscriptionChange]
 )
 def test_the_api_has_every_option(shape):
-    assert OPTIONS.keys() <= get_type_hints(shape).keys()
+    assert OPTIONS_BY_NAME.keys() <= get_type_hints(shape).keys()
 
 
 def test_the_choices_are_those_that_workers_know():
-    assert OPTIONS["signature_scheme"].kind.values == SCHEMES
-    assert OPTIONS["retry_preset"].kind.values == tuple(RETRY_PRESETS)
+    assert OPTIONS_BY_NAME["signature_scheme"].kind.values == SIGNATURE_SCHEMES
+    assert OPTIONS_BY_NAME["retry_preset"].kind.values == tuple(RETRY_PRESETS)
 
 
 def test_every_default_passes_its_own_check():
-    for option in OPTIONS.values():
+    for option in OPTIONS_BY_NAME.values():
         assert option.validate_or_default_if_none(option.default) == option.default
 
 

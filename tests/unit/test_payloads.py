@@ -269,7 +269,7 @@ def test_a_fingerprint_tells_events_apart() -> None:
 
 
 def _matches(keyring: Keyring, mac: bytes, **event: object) -> bool:
-    return events.matches_fingerprint(
+    return events.matches_idempotency_fingerprint(
         keyring,
         mac,
         event_type=str(event["event_type"]),

@@ -53,7 +53,7 @@ class Source:
 
 @pytest.fixture(autouse=True)
 def _without_sweeps(monkeypatch):
-    monkeypatch.setattr(module, "SWEEP_INTERVAL_SECONDS", float("inf"))
+    monkeypatch.setattr(module, "FULL_SWEEP_INTERVAL_SECONDS", float("inf"))
 
 
 @pytest.mark.parametrize("seed", range(40))

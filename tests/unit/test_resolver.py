@@ -11,16 +11,16 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from fencepost.errors import FencepostError
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.worker.transport.errors import (
     AddressForbiddenError,
     DnsLookupError,
     WorkerSideError,
 )
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 from support.waiting import eventually
 
-RULES = EndpointRules()
+RULES = EndpointEgressRules()
 PUBLIC = ["1.1.1.1", "2606:4700::1111"]
 
 
@@ -46,7 +46,7 @@ class Names:
         return PUBLIC
 
 
-def resolve(resolver: Resolver, host: str, port: int, *, within: float) -> tuple[str, ...]:
+def resolve(resolver: DnsResolver, host: str, port: int, *, within: float) -> tuple[str, ...]:
     """Wait for a lookup as a transport does."""
     lookup, now = resolver.start_lookup(host), time.monotonic()
     lookup.is_answered.wait(min(within, (lookup.started_at or now) + resolver.budget - now))
@@ -61,25 +61,25 @@ def names() -> Iterator[Names]:
 
 
 def test_all_addresses_come_back_each_once(names: Names) -> None:
-    assert resolve(Resolver(RULES, look_up=names), "a.test", 443, within=1) == tuple(PUBLIC)
-    twice = Resolver(RULES, look_up=lambda _: PUBLIC * 2)
+    assert resolve(DnsResolver(RULES, look_up=names), "a.test", 443, within=1) == tuple(PUBLIC)
+    twice = DnsResolver(RULES, look_up=lambda _: PUBLIC * 2)
     assert resolve(twice, "a.test", 443, within=1) == tuple(PUBLIC)
 
 
 def test_a_success_is_not_remembered(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names)
+    resolver = DnsResolver(RULES, look_up=names)
     for _ in range(3):
         resolve(resolver, "a.test", 443, within=1)
     assert names.asked == ["a.test"] * 3
 
 
 def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, remember=60)
+    resolver = DnsResolver(RULES, look_up=names, remember=60)
     for _ in range(3):
         with pytest.raises(DnsLookupError, match="Name or service not known"):
             resolve(resolver, "none.test", 443, within=1)
     assert names.asked == ["none.test"]
-    forgetful = Resolver(RULES, look_up=names, remember=0)
+    forgetful = DnsResolver(RULES, look_up=names, remember=0)
     for _ in range(3):
         with pytest.raises(DnsLookupError):
             resolve(forgetful, "none.test", 443, within=1)
@@ -100,22 +100,22 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
 )
 def test_every_failure_has_its_class(names: Names, host: str, error: type[FencepostError]) -> None:
     with pytest.raises(error):
-        resolve(Resolver(RULES, look_up=names), host, 443, within=1)
+        resolve(DnsResolver(RULES, look_up=names), host, 443, within=1)
 
 
 def test_numbers_are_not_looked_up(names: Names) -> None:
-    assert resolve(Resolver(RULES, look_up=names), "1.1.1.1", 443, within=1) == ("1.1.1.1",)
+    assert resolve(DnsResolver(RULES, look_up=names), "1.1.1.1", 443, within=1) == ("1.1.1.1",)
     assert names.asked == []
 
 
 def test_a_forbidden_answer_names_the_address() -> None:
-    resolver = Resolver(RULES, look_up=lambda _: ["1.1.1.1", "10.0.0.1"])
+    resolver = DnsResolver(RULES, look_up=lambda _: ["1.1.1.1", "10.0.0.1"])
     with pytest.raises(AddressForbiddenError, match=r"a\.test leads to 10\.0\.0\.1, a private"):
         resolve(resolver, "a.test", 443, within=1)
 
 
 def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names)
+    resolver = DnsResolver(RULES, look_up=names)
     with ThreadPoolExecutor(8) as pool:
         asking = [pool.submit(resolve, resolver, "hang.test", 443, within=10) for _ in range(8)]
         eventually(lambda: names.asked == ["hang.test"])
@@ -126,7 +126,7 @@ def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
 
 
 def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, budget=0.1)
+    resolver = DnsResolver(RULES, look_up=names, budget=0.1)
     for _ in range(50):  # 50 times the budget would be 5 s
         with pytest.raises(DnsLookupError, match="in time"):
             resolve(resolver, "hang.test", 443, within=5)
@@ -134,7 +134,7 @@ def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
 
 
 def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, max_lookups=2, budget=10)
+    resolver = DnsResolver(RULES, look_up=names, max_lookups=2, budget=10)
     with ThreadPoolExecutor(3) as pool:
         hanging = [
             pool.submit(resolve, resolver, f"hang{n}.test", 443, within=10) for n in range(2)
@@ -150,7 +150,7 @@ def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names
 
 
 def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, max_lookups=8)
+    resolver = DnsResolver(RULES, look_up=names, max_lookups=8)
     lookups = [resolver.start_lookup(f"hang{number}.test", tenant="acme") for number in range(8)]
     assert len(resolver.running) == 2
     assert resolver.start_lookup("a.test", tenant="globex").is_answered.wait(10)
@@ -162,7 +162,7 @@ def test_one_tenants_names_leave_threads_to_other_tenants(names: Names) -> None:
 
 @pytest.mark.slow
 def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, max_lookups=4, budget=0.05, keep=0)
+    resolver = DnsResolver(RULES, look_up=names, max_lookups=4, budget=0.05, keep=0)
     hosts = [f"hang{number}.test" for number in range(4)]
     for host in hosts:
         with pytest.raises(DnsLookupError):
@@ -178,7 +178,7 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
 
 
 def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> None:
-    resolver, told = Resolver(RULES, look_up=names), threading.Event()
+    resolver, told = DnsResolver(RULES, look_up=names), threading.Event()
     lookup = resolver.start_lookup("a.test", told.set)
     assert told.wait(10)
     assert resolver.collect_addresses_if_allowed(lookup, 443) == tuple(PUBLIC)
@@ -188,7 +188,7 @@ def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> 
 
 
 def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -> None:
-    resolver = Resolver(RULES, look_up=names, max_lookups=1)
+    resolver = DnsResolver(RULES, look_up=names, max_lookups=1)
     hanging = resolver.start_lookup("hang.test")
     eventually(lambda: names.asked == ["hang.test"])
     left = resolver.start_lookup("left.test")
@@ -205,7 +205,7 @@ def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -
 def test_a_question_that_waits_hears_that_no_thread_is_to_be_had(
     names: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    resolver, told = Resolver(RULES, look_up=names, max_lookups=1), threading.Event()
+    resolver, told = DnsResolver(RULES, look_up=names, max_lookups=1), threading.Event()
     resolver.start_lookup("hang.test")
     eventually(lambda: names.asked == ["hang.test"])
     waiting = resolver.start_lookup("late.test", told.set)

@@ -11,7 +11,7 @@ from fencepost.worker.transport.head import (
     MAX_HEAD_LINE_BYTES,
     MAX_HEADER_NAME_LENGTH,
     MAX_HEADER_VALUE_LENGTH,
-    MAX_HEADERS,
+    MAX_RESPONSE_HEADERS,
     ResponseHead,
 )
 from support.responses import SAMPLES, check, parse
@@ -71,7 +71,7 @@ def test_a_split_at_a_limit_does_too(before, limit, after):
 @pytest.mark.parametrize(
     "headers",
     [
-        responder.RESPONSE_HEADERS.encode(),
+        responder.REALISTIC_RESPONSE_HEADERS.encode(),
         b"Content-Length: 0\r\nSet-Cookie: a\r\nVary: b\r\nset-cookie: c\r\n\r\n",
         b"A: b: c\r\nCONNECTION: Close\r\n\r\n",
         b"A:  b \r\nB:\r\nC:c\r\n\r\n",
@@ -85,7 +85,7 @@ def test_a_split_at_a_limit_does_too(before, limit, after):
         ),
         *(
             b"".join(b"A%d: x\r\n" % n for n in range(count)) + b"\r\n"
-            for count in (MAX_HEADERS, MAX_HEADERS + 1)
+            for count in (MAX_RESPONSE_HEADERS, MAX_RESPONSE_HEADERS + 1)
         ),
     ],
     ids=range(10),

@@ -155,7 +155,7 @@ def test_no_subscription_may_hold_all_slots(concurrency: int, share: int, at_mos
     board = HeldLeaseRegistry(concurrency=concurrency, share=share, backlog=9, clock=lambda: 0.0)
     sub = uuid4()
     for _ in range(100):
-        board.adapt_concurrency(sub, None)
+        board.adapt_subscription_share(sub, None)
     room = board.available_capacity(200)
     assert room.shares.get(sub, room.share) == at_most
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import jsonschema_rs
 import pytest
 
-from fencepost.catalogue.examples import make_example
+from fencepost.catalogue.examples import make_example_payload
 
 NODE = {"type": "object", "properties": {"next": {"$ref": "#"}, "n": {"type": "integer"}}}
 
@@ -30,15 +30,15 @@ NODE = {"type": "object", "properties": {"next": {"$ref": "#"}, "n": {"type": "i
 )
 def test_it_is_valid(field):
     schema = {"properties": {"x": field}, "required": ["x"], "$defs": {"a/b": {"const": 7}}}
-    example = make_example(schema)
+    example = make_example_payload(schema)
     assert "x" in example
     jsonschema_rs.validate(schema, example, validate_formats=True)
 
 
 def test_it_has_optional_fields_and_the_authors_values():
     fields = {"id": {"type": "string", "examples": ["in_7"]}, "paid": {"type": "boolean"}}
-    assert make_example({"properties": fields}) == {"id": "in_7", "paid": True}
-    assert "next" in make_example(NODE)
+    assert make_example_payload({"properties": fields}) == {"id": "in_7", "paid": True}
+    assert "next" in make_example_payload(NODE)
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_it_has_optional_fields_and_the_authors_values():
     ],
 )
 def test_there_is_none_if_the_schema_is_impossible_or_huge(schema):
-    assert make_example(schema) is None
+    assert make_example_payload(schema) is None

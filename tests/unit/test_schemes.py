@@ -13,7 +13,7 @@ from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.receiver import Custom, NoMatchError, RefusedError, TooOldError, verify
 from fencepost.settings import Settings
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support.signatures import CUSTOM, custom_fields
 
@@ -38,7 +38,7 @@ def conventions(**settings):
 
 def terms(house, **fields):
     given = {"name": "a", "url": "https://a.example", **fields}
-    return parse_subscription_spec(given, EndpointRules(), conventions(**house)).terms
+    return parse_subscription_spec(given, EndpointEgressRules(), conventions(**house)).terms
 
 
 def test_github_s_published_example():

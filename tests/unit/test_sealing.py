@@ -132,23 +132,30 @@ def test_rewrapping_leaves_nonce_and_data_as_they_are() -> None:
 
 
 def test_a_secret_opens_in_its_own_context_alone(keyring: Keyring) -> None:
-    blob = keyring.seal(b"https://example.com/t0ken", context=("endpoint", "1"))
-    assert keyring.unseal(blob, context=("endpoint", "1")) == b"https://example.com/t0ken"
+    blob = keyring.seal_with_context(b"https://example.com/t0ken", context=("endpoint", "1"))
+    assert (
+        keyring.unseal_with_context(blob, context=("endpoint", "1")) == b"https://example.com/t0ken"
+    )
     for context in (("endpoint", "2"), ("headers", "1"), ("endpoint1",), ("endpoint", "1", "")):
         with pytest.raises(UndecryptableError):
-            keyring.unseal(blob, context=context)
+            keyring.unseal_with_context(blob, context=context)
 
 
 def test_a_secret_is_no_payload(keyring: Keyring) -> None:
     with pytest.raises(UndecryptableError):
-        open_(keyring, keyring.seal(b"x", context=(str(EVENT), "application/json", "invoice.paid")))
+        open_(
+            keyring,
+            keyring.seal_with_context(
+                b"x", context=(str(EVENT), "application/json", "invoice.paid")
+            ),
+        )
 
 
 def test_the_form_is_the_documented_one() -> None:
     """Opens by hand, from the module's docstring, what ``seal`` made."""
     key = bytes(range(32))
     place, aad = sealing.join_length_prefixed("place"), sealing.join_length_prefixed("aad")
-    blob = sealing.seal(b"data", key=key, key_id="k1", place=place, aad=aad)
+    blob = sealing.seal_blob(b"data", key=key, key_id="k1", place=place, aad=aad)
     assert blob[0] == 1
     assert blob[1:5] == zlib.crc32(b"\x01\x02k1").to_bytes(4, "big")
     assert blob[5:8] == b"\x02k1"

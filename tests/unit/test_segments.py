@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from fencepost.deliveries.states import WAITING, State
 from fencepost.deliveries.timeline import (
-    SEGMENT_RULES,
+    SEGMENT_KIND_RULES,
     PartOfTimeBetweenRows,
     SegmentKind,
     SegmentKindRule,
@@ -24,13 +24,13 @@ MOMENTS = st.integers(0, 10**9).map(lambda us: BEGIN + timedelta(microseconds=us
 
 
 def test_every_state_has_its_rules() -> None:
-    assert {rule.state for rule in SEGMENT_RULES} == set(State)
-    assert set(SegmentKind) - {rule.kind for rule in SEGMENT_RULES} == {
+    assert {rule.state for rule in SEGMENT_KIND_RULES} == set(State)
+    assert set(SegmentKind) - {rule.kind for rule in SEGMENT_KIND_RULES} == {
         SegmentKind.HELD,  # what a wait becomes when the subscription was paused
         SegmentKind.FENCED,  # a worker's time, not the delivery's
     }
     for state in State:
-        parts = [rule.part for rule in SEGMENT_RULES if rule.state is state]
+        parts = [rule.part for rule in SEGMENT_KIND_RULES if rule.state is state]
         assert parts == (
             [PartOfTimeBetweenRows.UNTIL_DUE, PartOfTimeBetweenRows.SINCE_DUE]
             if state in WAITING
@@ -90,5 +90,5 @@ def test_a_clock_that_went_backwards_leaves_one_stretch() -> None:
     assert found == ((SegmentKind.PREPARING, BEGIN, end),)
     assert (
         SegmentKindRule(State.LEASED, PartOfTimeBetweenRows.WHOLE, SegmentKind.PREPARING)
-        in SEGMENT_RULES
+        in SEGMENT_KIND_RULES
     )

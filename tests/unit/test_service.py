@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.worker.loop import Loop
-from fencepost.worker.worker import ServiceNotifier, SystemdWatchdogStep
+from fencepost.worker.loop import StepLoopThread
+from fencepost.worker.worker import SystemdNotifier, SystemdWatchdogStep
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def environ(manager: socket.socket, **more: str) -> dict[str, str]:
 
 
 def test_lines_arrive_together(manager: socket.socket) -> None:
-    ServiceNotifier(environ(manager)).notify("READY=1", "STATUS=Delivering")
+    SystemdNotifier(environ(manager)).notify("READY=1", "STATUS=Delivering")
     assert heard(manager) == ["READY=1\nSTATUS=Delivering"]
 
 
@@ -47,28 +47,28 @@ def test_an_abstract_address_works() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{name}")
         manager.setblocking(False)
-        ServiceNotifier({"NOTIFY_SOCKET": f"@{name}"}).notify("READY=1")
+        SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"}).notify("READY=1")
         assert heard(manager) == ["READY=1"]
 
 
 @pytest.mark.parametrize("told", [{}, {"NOTIFY_SOCKET": "/nowhere/at/all"}])
 def test_nobody_has_to_listen(told: dict[str, str]) -> None:
-    service = ServiceNotifier(told)
+    service = SystemdNotifier(told)
     service.notify("READY=1")
     assert service.watchdog_seconds == 0
 
 
 def test_a_watchdog_of_another_process_is_not_ours() -> None:
     told = {"WATCHDOG_USEC": "60000000"}
-    assert ServiceNotifier(told).watchdog_seconds == 60
-    assert ServiceNotifier({**told, "WATCHDOG_PID": str(os.getpid())}).watchdog_seconds == 60
-    assert ServiceNotifier({**told, "WATCHDOG_PID": "1"}).watchdog_seconds == 0
+    assert SystemdNotifier(told).watchdog_seconds == 60
+    assert SystemdNotifier({**told, "WATCHDOG_PID": str(os.getpid())}).watchdog_seconds == 60
+    assert SystemdNotifier({**told, "WATCHDOG_PID": "1"}).watchdog_seconds == 0
 
 
 def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
     now = [1_000.0]
-    first, second = (Loop(name, lambda: 0.0, rng=random.Random(1)) for name in ("a", "b"))
-    service = ServiceNotifier(environ(manager, WATCHDOG_USEC="60000000"))
+    first, second = (StepLoopThread(name, lambda: 0.0, rng=random.Random(1)) for name in ("a", "b"))
+    service = SystemdNotifier(environ(manager, WATCHDOG_USEC="60000000"))
     watchdog = SystemdWatchdogStep(service, [first, second], clock=lambda: now[0])
     for _ in range(5):
         first.turns += 1
@@ -86,8 +86,8 @@ def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
 
 def test_a_loop_that_was_told_to_stop_does_not_hang(manager: socket.socket) -> None:
     now = [1_000.0]
-    loop = Loop("a", lambda: 0.0, rng=random.Random(1))
-    service = ServiceNotifier(environ(manager, WATCHDOG_USEC="60000000"))
+    loop = StepLoopThread("a", lambda: 0.0, rng=random.Random(1))
+    service = SystemdNotifier(environ(manager, WATCHDOG_USEC="60000000"))
     watchdog = SystemdWatchdogStep(service, [loop], clock=lambda: now[0])
     loop.stop()
     now[0] += 3600

@@ -15,7 +15,7 @@ from fencepost.access.accounts import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SettingsError
 from fencepost.settings import SETTING_DEFINITIONS, Settings, settings_as_markdown
-from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create
+from fencepost.settings.secrets import POSTGRES_DATA_FOLDER, read_or_create_secret
 from fencepost.settings.values import ListenAddress
 
 URL = "postgresql://fencepost:s3cret-word@db.example/fencepost"
@@ -421,7 +421,7 @@ def test_processes_that_make_a_secret_at_once_agree(tmp_path: Path) -> None:
         return os.urandom(8).hex()
 
     threads = [
-        threading.Thread(target=lambda: seen.append(read_or_create(tmp_path / "key", make)))
+        threading.Thread(target=lambda: seen.append(read_or_create_secret(tmp_path / "key", make)))
         for _ in range(count)
     ]
     for thread in threads:
@@ -435,10 +435,10 @@ def test_processes_that_make_a_secret_at_once_agree(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", [0o640, 0o604])
 def test_a_kept_secret_that_others_can_read_is_refused(tmp_path: Path, mode: int) -> None:
-    read_or_create(tmp_path / "key", lambda: "x")
+    read_or_create_secret(tmp_path / "key", lambda: "x")
     (tmp_path / "key").chmod(mode)
     with pytest.raises(SettingsError, match="others can read this secret"):
-        read_or_create(tmp_path / "key", lambda: "y")
+        read_or_create_secret(tmp_path / "key", lambda: "y")
 
 
 # the table

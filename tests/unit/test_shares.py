@@ -11,7 +11,7 @@ from fencepost.worker.in_flight import AdaptiveConcurrencyLimits
 def test_a_stranger_begins_with_two() -> None:
     board = AdaptiveConcurrencyLimits(maximum=32, concurrency=64)
     assert board.first == 2
-    assert board.share_of(uuid4()) == 2
+    assert board.share_of_subscription(uuid4()) == 2
     assert board.non_default_shares({}) == {}
 
 
@@ -30,7 +30,7 @@ def test_each_success_adds_one_up_to_the_most() -> None:
     seen = []
     for _ in range(5):
         board.record_success(sub)
-        seen.append(board.share_of(sub))
+        seen.append(board.share_of_subscription(sub))
     assert seen == [3, 4, 5, 5, 5]
 
 
@@ -41,7 +41,7 @@ def test_each_failure_halves_but_leaves_one() -> None:
     seen = []
     for _ in range(6):
         board.record_failure(sub, timed_out=False)
-        seen.append(board.share_of(sub))
+        seen.append(board.share_of_subscription(sub))
     assert seen == [8, 4, 2, 1, 1, 1]
 
 
@@ -75,7 +75,7 @@ def test_memory_is_bounded() -> None:
     others = [uuid4() for _ in range(in_flight.MAX_TRACKED_SUBSCRIPTIONS)]
     for sub in others:
         board.record_success(sub)
-    assert board.share_of(first) == 2
+    assert board.share_of_subscription(first) == 2
     assert (
         len(board.non_default_shares(dict.fromkeys(others, 1)))
         == in_flight.MAX_TRACKED_SUBSCRIPTIONS

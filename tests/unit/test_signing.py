@@ -135,15 +135,15 @@ def test_a_generated_secret_serves_every_hmac_scheme() -> None:
     secret = signing.generate_secret()
     assert secret != signing.generate_secret()
     assert len(base64.b64decode(secret.removeprefix("whsec_"))) == 32
-    for scheme in set(signing.SCHEMES) - {"ed25519"}:
-        signing.check_secret(secret, scheme)
+    for scheme in set(signing.SIGNATURE_SCHEMES) - {"ed25519"}:
+        signing.parse_signing_secret(secret, scheme)
 
 
 @pytest.mark.parametrize("size", [1, 8, 24, 64, 75])
 def test_standard_accepts_a_key_as_its_libraries_do(size: int) -> None:
     whole = "whsec_" + base64.b64encode(bytes(size)).decode()
     for secret in (whole, whole.rstrip("="), whole.removeprefix("whsec_")):
-        assert signing.check_secret(secret) == whole
+        assert signing.parse_signing_secret(secret) == whole
 
 
 @pytest.mark.bad_input(70)
@@ -160,7 +160,7 @@ def test_standard_accepts_a_key_as_its_libraries_do(size: int) -> None:
 )
 def test_standard_refuses_other_secrets_without_quoting_them(secret: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        signing.check_secret(secret)
+        signing.parse_signing_secret(secret)
     assert caught.value.field == "secret"
     assert not secret.removeprefix("whsec_") or secret not in str(caught.value)
 
@@ -168,7 +168,7 @@ def test_standard_refuses_other_secrets_without_quoting_them(secret: str) -> Non
 @pytest.mark.parametrize("scheme", ["stripe", "prefixed", "github", "shopify", "custom"])
 def test_the_others_take_a_line_of_text_as_it_is(scheme: str) -> None:
     for secret in ("x", "~" * 256, "It's a Secret to Everybody", "é", " x "):
-        assert signing.check_secret(secret, scheme) == secret
+        assert signing.parse_signing_secret(secret, scheme) == secret
     for secret in ("", "x" * 257, " ", "x\n", "••••", signing.generate_secret("ed25519")):
         with pytest.raises(InvalidInputError):
-            signing.check_secret(secret, scheme)
+            signing.parse_signing_secret(secret, scheme)

@@ -16,7 +16,7 @@ from fencepost.stats.figures import (
     WEEK,
     RollupPeriodRange,
     round_down_to_period,
-    split_into_periods,
+    split_into_rollup_periods,
 )
 
 HOURS = st.integers(0, 20 * 365 * 24).map(
@@ -27,7 +27,7 @@ HOURS = st.integers(0, 20 * 365 * 24).map(
 @given(HOURS, HOURS)
 def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: datetime) -> None:
     since, until = sorted((one, other))
-    runs = list(split_into_periods(since, until))
+    runs = list(split_into_rollup_periods(since, until))
     assert [since, *(run.until for run in runs)] == [*(run.since for run in runs), until]
     assert all(round_down_to_period(at, run.length) == at for run in runs for at in run[1:])
     for shorter, longer in pairwise(ROLLUP_PERIOD_LENGTHS):
@@ -37,7 +37,7 @@ def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: d
 
 def test_weeks_begin_on_mondays() -> None:
     monday = datetime(2026, 11, 30, tzinfo=UTC)
-    assert list(split_into_periods(monday - DAY, monday + 9 * DAY)) == [
+    assert list(split_into_rollup_periods(monday - DAY, monday + 9 * DAY)) == [
         RollupPeriodRange(DAY, monday - DAY, monday),
         RollupPeriodRange(WEEK, monday, monday + WEEK),
         RollupPeriodRange(DAY, monday + WEEK, monday + 9 * DAY),

@@ -13,10 +13,10 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
 from fencepost.shapes.convert import subscription_json
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import (
-    MASKED_VALUE,
+    CREDENTIAL_MASK,
     WRITABLE_FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
@@ -52,11 +52,11 @@ CURRENT = Subscription(
 
 
 def spec(**fields: object) -> SubscriptionSpec:
-    return parse_subscription_spec({**REQUIRED, **fields}, EndpointRules())
+    return parse_subscription_spec({**REQUIRED, **fields}, EndpointEgressRules())
 
 
 def change(**fields: object) -> SubscriptionChange:
-    return parse_subscription_change(fields, CURRENT, EndpointRules())
+    return parse_subscription_change(fields, CURRENT, EndpointEgressRules())
 
 
 def terms(**fields: Any) -> SubscriptionOptions:
@@ -110,7 +110,7 @@ def test_changing_the_back_off_ends_a_preset() -> None:
         ({"max_attempts": 24, "backoff_base_seconds": 2.0}, ("three-days", 24)),
         ({"name": "crm"}, ("three-days", 24)),
     ):
-        changed = parse_subscription_change(fields, was, EndpointRules()).terms
+        changed = parse_subscription_change(fields, was, EndpointEgressRules()).terms
         assert (changed.retry_preset, changed.max_attempts) == found
 
 
@@ -118,7 +118,7 @@ def test_changing_the_back_off_ends_a_preset() -> None:
 def test_each_of_them_is_required(missing: str) -> None:
     fields = {name: value for name, value in REQUIRED.items() if name != missing}
     with pytest.raises(InvalidInputError) as caught:
-        parse_subscription_spec(fields, EndpointRules())
+        parse_subscription_spec(fields, EndpointEgressRules())
     assert caught.value.field == missing
 
 
@@ -171,7 +171,7 @@ def test_everything_can_be_chosen() -> None:
         ("signature_header", "X-Signature"),
         ("headers", {"Host": "evil"}),
         ("headers", {"X-A": "é"}),
-        ("headers", {"X-A": MASKED_VALUE}),
+        ("headers", {"X-A": CREDENTIAL_MASK}),
         ("headers", {"X-A": 1}),
         ("headers", ["X-A"]),
         ("max_attempts", 0),
@@ -239,7 +239,7 @@ def test_a_preset_sets_the_attempts_too(preset: str, attempts: int) -> None:
 @pytest.mark.parametrize("body", [None, [], "x", 1])
 def test_the_body_is_an_object(body: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        parse_subscription_spec(body, EndpointRules())
+        parse_subscription_spec(body, EndpointEgressRules())
     assert caught.value.field == "body"
 
 
@@ -269,10 +269,10 @@ def test_null_gives_the_default_back() -> None:
 
 
 def test_a_mask_stands_for_a_stored_header_alone() -> None:
-    kept = change(headers={"x-team": MASKED_VALUE, "X-New": "1"})
-    assert kept.headers == {"x-team": MASKED_VALUE, "X-New": "1"}
+    kept = change(headers={"x-team": CREDENTIAL_MASK, "X-New": "1"})
+    assert kept.headers == {"x-team": CREDENTIAL_MASK, "X-New": "1"}
     with pytest.raises(InvalidInputError, match="X-New has no saved value to keep"):
-        change(headers={"X-Team": MASKED_VALUE, "X-New": MASKED_VALUE})
+        change(headers={"X-Team": CREDENTIAL_MASK, "X-New": CREDENTIAL_MASK})
 
 
 @pytest.mark.parametrize("rest", ["/hook/***", "/***/v2", "/hook?***", "/hook?***&v=2"])
@@ -283,7 +283,7 @@ def test_a_masked_url_is_not_saved_as_the_url(rest):
         with pytest.raises(InvalidInputError, match="enter the whole URL"):
             change(**fields)
         with pytest.raises(InvalidInputError, match="enter the whole URL"):
-            parse_subscription_spec(REQUIRED | fields, EndpointRules())
+            parse_subscription_spec(REQUIRED | fields, EndpointEgressRules())
 
 
 def test_leaving_a_preset_leaves_its_attempts() -> None:

@@ -9,7 +9,7 @@ from fencepost.subscriptions.credentials import OAuth2Client
 from fencepost.worker.oauth import (
     DEFAULT_TOKEN_LIFETIME_SECONDS,
     MAX_TOKEN_LIFETIME_SECONDS,
-    NoTokenError,
+    TokenNotIssuedError,
     parse_token_response,
 )
 
@@ -54,7 +54,7 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
     ids=lambda value: str(value)[:30],
 )
 def test_a_bad_answer_gets_a_reason(status, body, why):
-    with pytest.raises(NoTokenError, match=why) as raised:
+    with pytest.raises(TokenNotIssuedError, match=why) as raised:
         parse_token_response(AttemptResult(status, body=body), CLIENT)
     assert "hush" not in str(raised.value)
 

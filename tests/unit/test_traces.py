@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.events import check_traceparent, child_traceparent, trace_id
+from fencepost.events import check_traceparent, child_traceparent, extract_trace_id
 from support.samples import INVALID, TRACE, VALID
 
 DELIVERY = UUID("01936b2c-7a10-7000-8000-5f0c1f2a9b3d")
@@ -16,7 +16,7 @@ DELIVERY = UUID("01936b2c-7a10-7000-8000-5f0c1f2a9b3d")
 @pytest.mark.parametrize("value", VALID)
 def test_a_valid_one_is_accepted(value: str) -> None:
     check_traceparent(value)
-    assert trace_id(value) == TRACE
+    assert extract_trace_id(value) == TRACE
 
 
 @pytest.mark.parametrize("value", INVALID)

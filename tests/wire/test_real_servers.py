@@ -186,7 +186,7 @@ def test_a_response_with_150_headers(web_server, sender, name):
         reply = client.post(server).reply
     if differs(name, "takes 100 headers at most"):
         assert (
-            customer_wording.suggest_fix(None, reply.error, reply.message)
+            customer_wording.suggest_fix_for_failure(None, reply.error, reply.message)
             == "Answer with fewer headers."
         )
     else:

@@ -21,8 +21,8 @@ from fencepost.relay.rows import RefusalCode, Row, RowRefusedError
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
 from fencepost.store.relay import intake, refusals
-from fencepost.store.relay.intake import AcceptedRow, OwnerFactsForBatch
-from fencepost.store.relay.sources import Lease
+from fencepost.store.relay.intake import OwnerFactsForBatch, ValidatedOutboxRow
+from fencepost.store.relay.sources import SourceLease
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.link import NodeConnections
@@ -61,7 +61,7 @@ class NodeLostEventsError(Exception):
 
 
 @dataclass(slots=True)
-class BatchOutcome:
+class BatchWriteResult:
     """The result of writing a batch. A row that is not in ``done`` waits for its tenant's node.
 
     Attributes:
@@ -94,7 +94,7 @@ class SourceEventWriter:
     def __init__(
         self,
         context: SharedRelayResources,
-        lease: Lease,
+        lease: SourceLease,
         *,
         unmark: Callable[[datetime | None], bool],
     ) -> None:
@@ -109,9 +109,9 @@ class SourceEventWriter:
     def check_lease_and_node_data_loss(self) -> datetime:
         """Check the lease, and whether a node has lost events. Return our database's time.
 
-        Raises LeaseLostError and NodeLostEventsError.
+        Raises SourceLeaseLostError and NodeLostEventsError.
         """
-        prepared = self._read_batch_context(())
+        prepared = self._read_facts_from_owner_node(())
         self._refresh_fleet_nodes(prepared)
         others = [node.name for node in self._fleet if not node.is_here]
         self.nodes.forget_nodes_except(set(others))
@@ -135,14 +135,14 @@ class SourceEventWriter:
             del self.held[tenant]
         return bool(reachable_tenants)
 
-    def write_rows_as_events(self, rows: Sequence[Row]) -> BatchOutcome:
+    def write_rows_as_events(self, rows: Sequence[Row]) -> BatchWriteResult:
         """Write each row as an event or a refusal, in order.
 
-        Raises LeaseLostError and NodeLostEventsError.
+        Raises SourceLeaseLostError and NodeLostEventsError.
         """
-        prepared = self._read_batch_context(rows)
-        outcome = BatchOutcome()
-        by_node: dict[str | None, list[AcceptedRow]] = defaultdict(list)
+        prepared = self._read_facts_from_owner_node(rows)
+        outcome = BatchWriteResult()
+        by_node: dict[str | None, list[ValidatedOutboxRow]] = defaultdict(list)
         seen_event_ids = set(prepared.done)
         # Rows that have the same event id as an earlier row of the batch.
         duplicates: list[Row] = []
@@ -167,9 +167,9 @@ class SourceEventWriter:
         """Close the connections to other nodes."""
         self.nodes.close()
 
-    def _read_batch_context(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
+    def _read_facts_from_owner_node(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
         with self._context.db.borrow() as conn:
-            prepared = intake.read_owner_facts(
+            prepared = intake.read_facts_from_owner_node(
                 conn, self._lease, rows, environment=self._context.environment
             )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
@@ -183,8 +183,8 @@ class SourceEventWriter:
                 self._fleet = read_fleet(conn)
 
     def _validate_and_seal_row(
-        self, row: Row, prepared: OwnerFactsForBatch, outcome: BatchOutcome
-    ) -> AcceptedRow | None:
+        self, row: Row, prepared: OwnerFactsForBatch, outcome: BatchWriteResult
+    ) -> ValidatedOutboxRow | None:
         """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
         producer = self._context.producer
         try:
@@ -203,7 +203,7 @@ class SourceEventWriter:
             content.refs,
             row.subscription,
         )
-        return AcceptedRow(row, producer.seal(event, row.event_id), content.traceparent)
+        return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.traceparent)
 
     def _check_tenant_not_removed(self, row: Row, prepared: OwnerFactsForBatch) -> None:
         """Refuse a row whose tenant is removed, or was created again after the row was published.
@@ -216,7 +216,7 @@ class SourceEventWriter:
                 raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
     def _publish_to_node(
-        self, name: str | None, batch: Sequence[AcceptedRow], outcome: BatchOutcome
+        self, name: str | None, batch: Sequence[ValidatedOutboxRow], outcome: BatchWriteResult
     ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
         batch = [accepted for accepted in batch if accepted.row.tenant not in self.held]
@@ -238,9 +238,9 @@ class SourceEventWriter:
     def _bisect_rejected_batch(
         self,
         name: str | None,
-        batch: Sequence[AcceptedRow],
+        batch: Sequence[ValidatedOutboxRow],
         error: psycopg.Error,
-        outcome: BatchOutcome,
+        outcome: BatchWriteResult,
     ) -> None:
         """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
         if len(batch) > 1:
@@ -253,7 +253,9 @@ class SourceEventWriter:
                 (batch[0].row, RowRefusedError(RefusalCode.INVALID, first_line_of_error(error)))
             )
 
-    def _write_batch(self, name: str | None, batch: Sequence[AcceptedRow]) -> intake.CommittedBatch:
+    def _write_batch(
+        self, name: str | None, batch: Sequence[ValidatedOutboxRow]
+    ) -> intake.NodeCommitResult:
         while True:
             with self._use_node_connection(name) as conn:
                 written = intake.publish_rows(
@@ -273,17 +275,17 @@ class SourceEventWriter:
         If the node has restarted or failed over, requeue the rows whose events it may have lost.
         """
         with self._use_node_connection(name) as conn:
-            mark = intake.store_fencing_token(conn, self._lease)
+            mark = intake.store_fencing_token_on_node(conn, self._lease)
         if mark.is_intact:
             return
         has_requeued = self._requeue_relayed_rows(mark.relayed_at)
         with self._use_node_connection(name) as conn:
-            intake.resume_accepting_events(conn, self._lease, mark)
+            intake.let_node_accept_events(conn, self._lease, mark)
         if has_requeued:
             log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
             raise NodeLostEventsError
 
-    def _store_refused_rows(self, prepared: OwnerFactsForBatch, outcome: BatchOutcome) -> None:
+    def _store_refused_rows(self, prepared: OwnerFactsForBatch, outcome: BatchWriteResult) -> None:
         if not outcome.refused:
             return
         with self._context.db.borrow() as conn:

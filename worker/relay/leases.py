@@ -11,8 +11,8 @@ from uuid import UUID
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.relay import sources
-from fencepost.store.relay.sources import Lease
-from fencepost.worker.loop import Loop, ReconnectingDbConnection, Step
+from fencepost.store.relay.sources import SourceLease
+from fencepost.worker.loop import ReconnectingDbConnection, StepFunction, StepLoopThread
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.relay import Relay
 
@@ -27,7 +27,7 @@ _PAUSE_AFTER_NEW_LEASE_SECONDS: Final = 0.2
 _RELAY_STOP_TIMEOUT_SECONDS: Final = 2.0
 
 
-class SourceLeases:
+class SourceLeasesStep:
     """The step that takes and renews the leases of sources, and starts and stops their relays.
 
     ``db`` must not be the relays' connection, so that no relay can delay a renewal.
@@ -44,7 +44,7 @@ class SourceLeases:
         worker_id: str,
         lease: timedelta,
         endpoint_keyring: Keyring,
-        make_loop: Callable[[str, Step], Loop],
+        make_loop: Callable[[str, StepFunction], StepLoopThread],
     ) -> None:
         self.has_sources = False
         self.wake: Callable[[], None] = lambda: None
@@ -55,8 +55,8 @@ class SourceLeases:
         self._endpoint_keyring = endpoint_keyring
         self._make_loop = make_loop
         self._interval = min(RENEW_INTERVAL_SECONDS, lease.total_seconds() / 3)
-        self._running_relays: dict[Relay, Loop] = {}
-        self._stopping_relays: dict[Relay, Loop] = {}
+        self._running_relays: dict[Relay, StepLoopThread] = {}
+        self._stopping_relays: dict[Relay, StepLoopThread] = {}
         self._given_up_at: dict[UUID, float] = {}  # when this worker gave up each source's lease
         self._lock = threading.Lock()
 
@@ -101,7 +101,7 @@ class SourceLeases:
             return
         if not relay.is_lost:
             with self._db.borrow() as conn:
-                if sources.renew_lease(
+                if sources.renew_source_lease(
                     conn, relay.lease, relay.current_status(), lease=self._lease
                 ):
                     relay.valid_until = began + self._lease.total_seconds()
@@ -115,7 +115,7 @@ class SourceLeases:
             id_: at for id_, at in self._given_up_at.items() if began < at + 2 * self._interval
         }
         with self._db.borrow() as conn:
-            lease = sources.take_lease(
+            lease = sources.take_source_lease(
                 conn,
                 worker_id=self._worker_id,
                 lease=self._lease,
@@ -126,7 +126,7 @@ class SourceLeases:
             self._start_relay(lease, valid_until=began + self._lease.total_seconds())
         return lease is not None
 
-    def _start_relay(self, lease: Lease, *, valid_until: float) -> None:
+    def _start_relay(self, lease: SourceLease, *, valid_until: float) -> None:
         relay = Relay(self._context, lease, self._endpoint_keyring, valid_until=valid_until)
         relay.on_change = self.wake
         self._running_relays[relay] = self._make_loop(f"relay {lease.name}", relay)
@@ -139,7 +139,7 @@ class SourceLeases:
 
     def _release_lease(self, relay: Relay) -> None:
         with self._db.borrow() as conn:
-            sources.renew_lease(conn, relay.lease, relay.current_status(), lease=timedelta())
+            sources.renew_source_lease(conn, relay.lease, relay.current_status(), lease=timedelta())
 
     def _close_stopped_relays(self) -> None:
         for relay, loop in list(self._stopping_relays.items()):

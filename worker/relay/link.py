@@ -129,7 +129,7 @@ class NodeConnections:
         """Close all connections to nodes, including those that are still being opened."""
         self.forget_nodes_except(set())
         while self._pending_connections:
-            self._pending_connections.popitem()[1].add_done_callback(_close_future_connection)
+            self._pending_connections.popitem()[1].add_done_callback(_close_connection_from_future)
 
     def _connect_in_background(self, node: Node) -> Future[Connection[Any]]:
         future: Future[Connection[Any]] = Future()
@@ -148,6 +148,6 @@ class NodeConnections:
         return future
 
 
-def _close_future_connection(future: Future[Connection[Any]]) -> None:
+def _close_connection_from_future(future: Future[Connection[Any]]) -> None:
     if future.exception() is None:
         future.result().close()

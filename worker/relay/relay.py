@@ -17,15 +17,20 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.relay.cursor import BEFORE_FIRST_ID, OutboxCursor
+from fencepost.relay.cursor import ID_BELOW_ALL_ROWS, OutboxCursor
 from fencepost.relay.rows import Row
 from fencepost.relay.times import LocalAndSourceTime
 from fencepost.store.relay import refusals
 from fencepost.store.relay.outbox import OutboxReadParams, OutboxReadResult
-from fencepost.store.relay.sources import Lease, LeaseLostError, RelayStatus, decrypt_url
+from fencepost.store.relay.sources import (
+    RelayStatus,
+    SourceLease,
+    SourceLeaseLostError,
+    decrypt_url,
+)
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.relay.intake import (
-    BatchOutcome,
+    BatchWriteResult,
     NodeLostEventsError,
     SharedRelayResources,
     SourceEventWriter,
@@ -61,7 +66,7 @@ class Relay:
     def __init__(
         self,
         context: SharedRelayResources,
-        lease: Lease,
+        lease: SourceLease,
         endpoint_keyring: Keyring,
         *,
         valid_until: float,
@@ -93,7 +98,7 @@ class Relay:
         self._first_held_row_id: int | None = None
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None once the source keeps no relayed rows.
-        self._expiry_scan_cursor: int | None = BEFORE_FIRST_ID
+        self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS
         self._expiry_began_at = context.clock()
         self._is_first_maintenance = True
         self._last_row_at = -math.inf
@@ -107,7 +112,7 @@ class Relay:
             return IDLE_POLL_SECONDS
         try:
             pause = self._maintain_and_relay_batch()
-        except LeaseLostError:
+        except SourceLeaseLostError:
             self.is_lost = True
             self.on_change()
             return 0
@@ -130,9 +135,9 @@ class Relay:
             f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
         ]
         if away and self._event_writer.held:
-            self._set_status_problem(f"some tenants' rows wait, because {away[0]}")
+            self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
         else:
-            self._set_status_problem(None)
+            self._report_problem_if_changed(None)
         return pause
 
     def current_status(self) -> RelayStatus:
@@ -164,7 +169,7 @@ class Relay:
     def _maintain_and_relay_batch(self) -> float:
         has_more = False
         if self._clock() >= self._maintained_at + _MAINTENANCE_INTERVAL_SECONDS:
-            has_more = self._run_maintenance()
+            has_more = self._run_checks_retries_and_cleanup()
             self._maintained_at = -math.inf if has_more else self._clock()
         self._resume_reachable_tenants()
         read = self._relay_next_batch()
@@ -179,7 +184,7 @@ class Relay:
 
     def _relay_next_batch(self) -> OutboxReadResult:
         with self._source.borrow_outbox() as outbox:
-            read = outbox.read_waiting_rows(self._cursor, self._outbox_read_options())
+            read = outbox.read_waiting_rows(self._cursor, self._outbox_read_params())
         if read.rows:
             outcome = self._event_writer.write_rows_as_events(read.rows)
             self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
@@ -195,13 +200,13 @@ class Relay:
         self._measure_backlog(read)
         return read
 
-    def _outbox_read_options(self) -> OutboxReadParams:
+    def _outbox_read_params(self) -> OutboxReadParams:
         limit = self._event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
         return OutboxReadParams(
             list(self._event_writer.held), max(limit, MAX_SOURCE_ROW_READ_BYTES), self._caught_up
         )
 
-    def _remove_relayed_rows(self, outcome: BatchOutcome, *, is_kept: bool) -> None:
+    def _remove_relayed_rows(self, outcome: BatchWriteResult, *, is_kept: bool) -> None:
         """Delete the finished rows, or mark them as relayed if the source keeps rows.
 
         A row that was too large to copy is always marked and never deleted here.
@@ -222,7 +227,7 @@ class Relay:
 
     # Tenants whose rows must wait, because their node is unreachable or they are changing nodes
 
-    def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchOutcome) -> None:
+    def _record_first_unrelayed_row(self, rows: Sequence[Row], outcome: BatchWriteResult) -> None:
         finished_ids = {row.id for row in outcome.relayed_or_refused_rows}
         waiting = [row.id for row in rows if row.id not in finished_ids]
         if self._first_held_row_id is not None:
@@ -259,7 +264,7 @@ class Relay:
                 start_ids.append(self._first_held_row_id)
             with self._source.borrow_outbox() as outbox:
                 count, lag = outbox.measure_backlog(
-                    min(start_ids, default=BEFORE_FIRST_ID), self._caught_up
+                    min(start_ids, default=ID_BELOW_ALL_ROWS), self._caught_up
                 )
             self._backlog = (count, lag, self._clock())
         if is_first:
@@ -268,9 +273,9 @@ class Relay:
     def _record_failure(self, problem: str) -> None:
         if self.failing_since is None:
             self.failing_since = self._clock()
-        self._set_status_problem(problem)
+        self._report_problem_if_changed(problem)
 
-    def _set_status_problem(self, problem: str | None) -> None:
+    def _report_problem_if_changed(self, problem: str | None) -> None:
         if problem == self._problem:
             return
         if problem:
@@ -282,7 +287,7 @@ class Relay:
 
     # Maintenance that runs every few seconds
 
-    def _run_maintenance(self) -> bool:
+    def _run_checks_retries_and_cleanup(self) -> bool:
         """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
         now = self._event_writer.check_lease_and_node_data_loss()
         if self._is_first_maintenance:
@@ -317,13 +322,13 @@ class Relay:
             with self._source.borrow_outbox() as outbox:
                 outbox.delete_oversized_rows([row.row_id for row in discarded])
             with self._context.db.borrow() as conn:
-                refusals.mark_oversized_deleted(conn, [row.id for row in discarded])
+                refusals.mark_oversized_rows_deleted(conn, [row.id for row in discarded])
         return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
 
     def _retry_oversized_row(self, refusal: refusals.OversizedSourceRow) -> bool:
         """Relay a row with its first publish time. Return False if it must wait for its node."""
         with self._source.borrow_outbox() as outbox:
-            read = outbox.read_oversized_row(self._outbox_read_options(), refusal.row_id)
+            read = outbox.read_oversized_row(self._outbox_read_params(), refusal.row_id)
         # After a restore of the source, the row may be gone, or its id may be another row's.
         if read.rows and read.rows[0].event_id == refusal.id:
             outcome = self._event_writer.write_rows_as_events(
@@ -351,14 +356,14 @@ class Relay:
                 return True
         with self._source.borrow_outbox() as outbox:
             read = outbox.read_rows_relayed_before(
-                self._outbox_read_options(), after=after, before=now - keep
+                self._outbox_read_params(), after=after, before=now - keep
             )
         if read.rows:
             self._remove_relayed_rows(
                 self._event_writer.write_rows_as_events(read.rows), is_kept=False
             )
             self._expiry_scan_cursor = read.rows[-1].id
-        elif not keep and after == BEFORE_FIRST_ID and not self._event_writer.held:
+        elif not keep and after == ID_BELOW_ALL_ROWS and not self._event_writer.held:
             self._expiry_scan_cursor = None
         if self._expiry_scan_cursor is not None and not read.is_full:
             self._restart_retention_scan_if_due()
@@ -367,11 +372,11 @@ class Relay:
     def _restart_retention_scan_if_due(self) -> None:
         """Periodically restart the scan for expired rows, to find rows relayed out of id order."""
         if self._clock() >= self._expiry_began_at + _RETENTION_RESCAN_EVERY_SECONDS:
-            self._expiry_scan_cursor = BEFORE_FIRST_ID
+            self._expiry_scan_cursor = ID_BELOW_ALL_ROWS
             self._expiry_began_at = self._clock()
 
     def _requeue_relayed_rows(self, since: datetime | None) -> bool:
-        after: int | None = BEFORE_FIRST_ID
+        after: int | None = ID_BELOW_ALL_ROWS
         total = 0
         while after is not None:
             with self._source.borrow_outbox() as outbox:

@@ -11,8 +11,8 @@ import psycopg
 from fencepost.store.connections import connect_to_source
 from fencepost.store.relay.outbox import (
     STATEMENT_TIMEOUT_SECONDS,
-    Outbox,
     SourceError,
+    SourceOutboxTable,
     to_source_error,
 )
 from fencepost.worker.relay.link import AbortableConnection
@@ -41,11 +41,11 @@ class SourceConnection:
         self._schema = schema
         self._on_connect = on_connect
         self._clock = clock
-        self._outbox: Outbox | None = None
+        self._outbox: SourceOutboxTable | None = None
         self._timeout = STATEMENT_TIMEOUT_SECONDS
 
     @contextmanager
-    def borrow_outbox(self) -> Iterator[Outbox]:
+    def borrow_outbox(self) -> Iterator[SourceOutboxTable]:
         """Yield the outbox table for one statement. On error, disconnect and raise SourceError."""
         try:
             if self.link is None:
@@ -56,7 +56,7 @@ class SourceConnection:
                 self._timeout + _CLIENT_TIMEOUT_MARGIN_SECONDS
             ) as conn:
                 if self._outbox is None:
-                    self._outbox = Outbox(conn, self._schema, clock=self._clock)
+                    self._outbox = SourceOutboxTable(conn, self._schema, clock=self._clock)
                     self._outbox.check_usable()
                     self._on_connect()
                 self._outbox.timeout = self._timeout

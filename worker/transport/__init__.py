@@ -8,7 +8,7 @@ from fencepost.settings import Settings
 from fencepost.worker.transport.base import Transport
 from fencepost.worker.transport.native import NativeTransport
 from fencepost.worker.transport.proxy import Proxy
-from fencepost.worker.transport.resolver import Resolver
+from fencepost.worker.transport.resolver import DnsResolver
 
 
 def make_transport(settings: Settings) -> Transport:
@@ -34,7 +34,7 @@ def make_transport(settings: Settings) -> Transport:
     connect = settings.connect_seconds
     concurrency = settings.concurrency
     return transport_class(
-        Resolver(rules),
+        DnsResolver(rules),
         rules,
         deadline,
         connect,

@@ -25,15 +25,15 @@ from typing import ClassVar, Final, cast
 
 from fencepost.errors import InvalidInputError
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import is_valid_name, is_valid_value
-from fencepost.subscriptions.urls import Endpoint, resolve_ip_or_loopback_name
+from fencepost.subscriptions.urls import ValidatedUrl, resolve_ip_or_loopback_name
 from fencepost.worker.transport import connection_queues, errors, handshake_limit, proxy
 from fencepost.worker.transport.call import (
-    Connection,
     ConnectionPoolKey,
-    EgressPolicy,
+    EgressRulesAndResolver,
     HttpExchange,
+    OutgoingConnection,
     RequestPhase,
     ResultCallback,
     SingleConnectionHttpClient,
@@ -44,8 +44,12 @@ from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
 from fencepost.worker.transport.pool import IdleConnectionPool, max_seconds_in_pool
 from fencepost.worker.transport.proxy import Proxy
-from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import ContextCache, ContextSettings, ContextWithSessions
+from fencepost.worker.transport.resolver import DnsResolver
+from fencepost.worker.transport.tls import (
+    TlsContextCache,
+    TlsContextSettings,
+    TlsContextWithSessions,
+)
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +74,7 @@ def _count_valid_header_names(*names: str) -> int:
     return len({name.lower() for name in names if is_valid_name(name)})
 
 
-def _check_headers(headers: tuple[tuple[str, str], ...]) -> None:
+def _check_request_headers(headers: tuple[tuple[str, str], ...]) -> None:
     by_name = dict(headers)
     text = "".join(by_name.values())
     is_plain = text.isascii() and text.isprintable() and " " not in text
@@ -84,8 +88,8 @@ class Transport(ABC):
     """Sends each request at most once. Other threads may call send, abort, close and post."""
 
     name: ClassVar[str]
-    resolver: Resolver
-    rules: EndpointRules
+    resolver: DnsResolver
+    rules: EndpointEgressRules
     deadline: float  # a request's total time limit in seconds, from DNS lookup to the last byte
     connect: float  # how many seconds of the deadline the TCP and TLS handshakes may use
     concurrency: InitVar[int]
@@ -96,17 +100,19 @@ class Transport(ABC):
     def __post_init__(self, concurrency: int) -> None:
         self.capacity = concurrency  # the most requests in flight; further requests are queued
         tenant_rules = self.rules.with_customer_safe_errors()
-        self._operator_policy = EgressPolicy(self.rules, self.resolver)
-        self._tenant_policy = EgressPolicy(tenant_rules, replace(self.resolver, rules=tenant_rules))
+        self._operator_policy = EgressRulesAndResolver(self.rules, self.resolver)
+        self._tenant_policy = EgressRulesAndResolver(
+            tenant_rules, replace(self.resolver, rules=tenant_rules)
+        )
         self._proxy_classifier = proxy.ProxyResponseClassifier(self.proxy)
         self._queued: deque[HttpExchange] = deque()
         self._running: set[HttpExchange] = set()
         self._dialers: dict[HttpExchange, HappyEyeballsDialer] = {}
         self._lost_leases: deque[Lease] = deque()
         self._tasks: deque[Callable[[], None]] = deque()
-        self._pool: IdleConnectionPool[Connection] = IdleConnectionPool()
-        self._host_queues: connection_queues.ConnectionQueues[HttpExchange] = (
-            connection_queues.ConnectionQueues()
+        self._pool: IdleConnectionPool[OutgoingConnection] = IdleConnectionPool()
+        self._host_queues: connection_queues.PerHostRequestQueues[HttpExchange] = (
+            connection_queues.PerHostRequestQueues()
         )
         self.pace = handshake_limit.HandshakeRateLimiter()
         # The host of each finished request that other requests are queued behind.
@@ -121,18 +127,18 @@ class Transport(ABC):
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._selector.register(self._wake_reader, EVENT_READ)
         self._make_client = self._make_http_client_factory()
-        self._contexts = ContextCache(self.trust, legacy_ciphers=self.legacy_ciphers)
+        self._contexts = TlsContextCache(self.trust, legacy_ciphers=self.legacy_ciphers)
 
     @abstractmethod
     def _make_http_client_factory(
         self,
-    ) -> Callable[[Connection, Endpoint], SingleConnectionHttpClient]:
+    ) -> Callable[[OutgoingConnection, ValidatedUrl], SingleConnectionHttpClient]:
         """Initialize the HTTP library, and return a function that makes a connection's client."""
 
-    def _tear_down(self) -> None:
+    def _clean_up_after_event_loop(self) -> None:
         self._contexts.close()
 
-    def _handle_ready_sockets(self, _ready: list[Connection], /) -> float:
+    def _handle_ready_sockets(self, _ready: list[OutgoingConnection], /) -> float:
         """Let the HTTP client handle the ready sockets. Return the seconds until its next run."""
         return inf
 
@@ -141,7 +147,9 @@ class Transport(ABC):
         call = HttpExchange(outgoing, done)
         with self._lock:
             if not self._is_closed:
-                self._thread = self._thread or start_thread(self.name, self._run_event_loop)
+                self._thread = self._thread or try_start_daemon_thread(
+                    self.name, self._run_event_loop
+                )
                 if self._thread:
                     self._queued.append(call)
                     self._wake_event_loop()
@@ -150,7 +158,7 @@ class Transport(ABC):
         refuse = partial(
             _call_result_callback, call, AttemptResult(None, ErrorClass.LOCAL_ERROR, reason)
         )
-        if not start_thread(self.name, refuse):
+        if not try_start_daemon_thread(self.name, refuse):
             refuse()
 
     def abort_request(self, lease: Lease) -> None:
@@ -166,7 +174,7 @@ class Transport(ABC):
         if self._thread:
             self._wake_event_loop()
             self._thread.join()
-        self._tear_down()
+        self._clean_up_after_event_loop()
         for resource in (self._selector, self._wake_writer, self._wake_reader):
             resource.close()
 
@@ -203,7 +211,7 @@ class Transport(ABC):
             self._abort_requests_of_lost_leases()
         while self._freed_hosts:
             if first := self._host_queues.oldest_queued_request(self._freed_hosts.popleft()):
-                self._run_step_or_fail_request(self._leave_host_queue, first)
+                self._run_step_or_fail_request(self._dequeue_and_connect, first)
         free_slots = self.capacity - len(self._running)
         for _ in range(min(_MAX_NEW_REQUESTS_PER_ITERATION, len(self._queued), free_slots)):
             self._run_step_or_fail_request(self._begin_request, self._queued.popleft())
@@ -220,7 +228,7 @@ class Transport(ABC):
         if monotonic() >= self._next_timeout_scan_at:
             self._handle_timeouts()
 
-    def _wait_for_ready_sockets(self, wait: float) -> list[Connection]:
+    def _wait_for_ready_sockets(self, wait: float) -> list[OutgoingConnection]:
         ready = []
         for key, _ in self._selector.select(wait):
             if (connection := key.data) is None:
@@ -271,16 +279,16 @@ class Transport(ABC):
         elif call.phase is RequestPhase.LOAD:
             raise errors.WorkerSideError("this worker was still loading endpoints' certificates")
         elif now >= call.ends_at and call.phase is RequestPhase.PROXY:
-            raise proxy.proxy_fault_error("could not be reached: no answer")
+            raise proxy.broken_proxy_error("could not be reached: no answer")
         elif now >= call.ends_at:
-            raise errors.timeout_error(f"the total deadline passed while {call.phase}")
+            raise errors.deadline_exceeded_error(f"the total deadline passed while {call.phase}")
         elif dial := self._dialers.get(call):
             dial.on_timer()
             self._set_phase_timer(call, dial.wakes_at)
         elif call.phase is RequestPhase.FLUSH:
             self.finish_when_upload_acked(call)
         else:
-            raise errors.timeout_error(f"the time to connect passed while {call.phase}")
+            raise errors.deadline_exceeded_error(f"the time to connect passed while {call.phase}")
 
     def _set_phase_timer(self, call: HttpExchange, ends_at: float) -> None:
         call.phase_ends_at = ends_at
@@ -297,7 +305,7 @@ class Transport(ABC):
     def _begin_request(self, call: HttpExchange) -> None:
         self._running.add(call)
         call.phase = RequestPhase.SEND
-        _check_headers(call.outgoing.headers)
+        _check_request_headers(call.outgoing.headers)
         call.zone = self._tenant_policy if call.outgoing.is_to_tenant else self._operator_policy
         call.endpoint, call.target = call.zone.parse_url(call.outgoing.url)
         endpoint = call.endpoint
@@ -332,11 +340,11 @@ class Transport(ABC):
             self._try_reserve_tls_handshake(call, now)
             or now - call.phase_at >= handshake_limit.MAX_WAIT_FOR_HANDSHAKE_SECONDS
         ):
-            self._leave_host_queue(call)
+            self._dequeue_and_connect(call)
         else:
             self._set_phase_timer(call, now + connection_queues.MAX_QUEUE_WAIT_SECONDS)
 
-    def _leave_host_queue(self, call: HttpExchange) -> None:
+    def _dequeue_and_connect(self, call: HttpExchange) -> None:
         self._host_queues.remove_queued_request(call.key, call)
         self._reuse_or_open_connection(call)
 
@@ -365,7 +373,7 @@ class Transport(ABC):
     def _open_connection(self, call: HttpExchange) -> None:
         call.detail = {"reused": False}
         if call.endpoint.scheme == "https":
-            context = self._tls_context(call)
+            context = self._tls_context_for_request(call)
             if isinstance(context, Future):
                 call.enter_phase(RequestPhase.LOAD)
                 self._set_phase_timer(call, call.phase_at + _TLS_LOAD_TIMEOUT_SECONDS)
@@ -377,15 +385,17 @@ class Transport(ABC):
             call.tls = context
         self._choose_proxy_and_look_up_host(call)
 
-    def _tls_context(self, call: HttpExchange) -> ContextWithSessions | Future[ContextWithSessions]:
+    def _tls_context_for_request(
+        self, call: HttpExchange
+    ) -> TlsContextWithSessions | Future[TlsContextWithSessions]:
         request = call.outgoing
         has_underscore = "_" in call.endpoint.host
         return self._contexts.get(
-            ContextSettings(request.certificate, request.authority, has_underscore)
+            TlsContextSettings(request.certificate, request.authority, has_underscore)
         )
 
     def _on_tls_context_loaded(
-        self, call: HttpExchange, context: Future[ContextWithSessions]
+        self, call: HttpExchange, context: Future[TlsContextWithSessions]
     ) -> None:
         if call in self._running:
             call.tls = context.result()
@@ -439,10 +449,10 @@ class Transport(ABC):
             return
         try:
             call.proxy_addresses = interleave_ip_families(
-                resolver.collect_addresses_unchecked(lookup)
+                resolver.addresses_without_egress_check(lookup)
             )
         except TransportError as error:
-            raise proxy.proxy_fault_error(f"could not be reached: {error}") from None
+            raise proxy.broken_proxy_error(f"could not be reached: {error}") from None
         self._start_dialer(call)
 
     def _connect_directly_or_by_proxy(self, call: HttpExchange, addresses: list[str]) -> None:
@@ -464,7 +474,7 @@ class Transport(ABC):
         dial.start()
         self._set_phase_timer(call, dial.wakes_at)
 
-    def _on_dialer_socket_ready(self, call: HttpExchange, connection: Connection) -> None:
+    def _on_dialer_socket_ready(self, call: HttpExchange, connection: OutgoingConnection) -> None:
         dial = self._dialers[call]
         if not dial.on_socket_ready(connection):
             self._set_phase_timer(call, dial.wakes_at)
@@ -497,7 +507,7 @@ class Transport(ABC):
             self.set_socket_events(connection, EVENT_READ)
         self._set_phase_timer(call, monotonic() + _SOCKET_SEND_QUEUE_POLL_SECONDS)
 
-    def discard_bytes_after_response(self, connection: Connection) -> None:
+    def discard_bytes_after_response(self, connection: OutgoingConnection) -> None:
         """Discard bytes that follow a response: a receiver blocked on writing may stop reading."""
         try:
             data = connection.socket.recv(MAX_HEAD_LINE_BYTES, socket.MSG_DONTWAIT)
@@ -550,7 +560,7 @@ class Transport(ABC):
             dial.close()
         return None
 
-    def _evict_host_pool_on_failure(self, failed: Connection, reply: AttemptResult) -> None:
+    def _evict_host_pool_on_failure(self, failed: OutgoingConnection, reply: AttemptResult) -> None:
         """Close a host's idle connections after a timeout or reset: a failover kills them all."""
         if reply.error is ErrorClass.TIMEOUT:
             self._pool.record_timeout_after_reuse(failed.key, failed.idle_seconds, monotonic())
@@ -561,10 +571,10 @@ class Transport(ABC):
             self._pool.record_closed_by_host(failed.key, failed.idle_seconds)
         else:
             return
-        for connection in self._pool.take_host_connections(failed.key):
+        for connection in self._pool.pop_all_for_host(failed.key):
             self._close_connection(connection)
 
-    def set_socket_events(self, connection: Connection, events: int) -> None:
+    def set_socket_events(self, connection: OutgoingConnection, events: int) -> None:
         """Set the selector events to wait for on a connection."""
         if connection.events == events:
             return
@@ -575,7 +585,7 @@ class Transport(ABC):
         connection.events = events
 
     def _return_connection_to_pool(
-        self, connection: Connection, keep_alive_seconds: float | None
+        self, connection: OutgoingConnection, keep_alive_seconds: float | None
     ) -> None:
         connection.call = None
         connection.idle_since = now = monotonic()
@@ -594,7 +604,7 @@ class Transport(ABC):
         if surplus:
             self._close_connection(surplus)
 
-    def _close_connection(self, connection: Connection) -> None:
+    def _close_connection(self, connection: OutgoingConnection) -> None:
         self._pool.remove(connection, monotonic())
         self.set_socket_events(connection, 0)
         with connection.socket, suppress(OSError):  # shutdown() fails if never connected
@@ -606,7 +616,7 @@ class Transport(ABC):
         connection.call = connection.client = None
 
 
-def start_thread(name: str, target: Callable[[], None]) -> threading.Thread | None:
+def try_start_daemon_thread(name: str, target: Callable[[], None]) -> threading.Thread | None:
     """Start a daemon thread. Return None if the process cannot have another."""
     thread = threading.Thread(target=target, name=name, daemon=True)
     with suppress(RuntimeError):

@@ -24,14 +24,14 @@ from fencepost.models import (
     ErrorClass,
     OutgoingRequest,
 )
-from fencepost.subscriptions.egress import EndpointRules
-from fencepost.subscriptions.urls import Endpoint, check_url
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.subscriptions.urls import ValidatedUrl, check_url
 from fencepost.worker.transport import errors, tcp
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import ResponseHead
 from fencepost.worker.transport.proxy import Proxy
-from fencepost.worker.transport.resolver import DnsLookup, Resolver
-from fencepost.worker.transport.tls import ContextWithSessions
+from fencepost.worker.transport.resolver import DnsLookup, DnsResolver
+from fencepost.worker.transport.tls import TlsContextWithSessions
 
 MAX_RESPONSE_BODY_READ_BYTES: Final = 64 * 1024
 # How long a connection is reused, so that DNS changes take effect.
@@ -74,21 +74,21 @@ class UploadProgress(Enum):
     CLOSED_BY_RECEIVER = auto()
 
 
-class EgressPolicy:
+class EgressRulesAndResolver:
     """The address rules and resolver for either the operator's endpoints or the tenants'.
 
     The operator's and the tenants' endpoints share no cached URL check, DNS lookup or connection.
     """
 
-    def __init__(self, rules: EndpointRules, resolver: Resolver) -> None:
+    def __init__(self, rules: EndpointEgressRules, resolver: DnsResolver) -> None:
         self.rules = rules
         self.resolver = resolver
-        self.parse_url: Callable[[str], tuple[Endpoint, str]] = lru_cache(maxsize=4096)(
+        self.parse_url: Callable[[str], tuple[ValidatedUrl, str]] = lru_cache(maxsize=4096)(
             lambda url: endpoint_and_request_target(check_url(url, rules))
         )
 
 
-ConnectionPoolKey = tuple[EgressPolicy, str, str, tuple[str, str] | None, str | None]
+ConnectionPoolKey = tuple[EgressRulesAndResolver, str, str, tuple[str, str] | None, str | None]
 """Requests share a connection only if egress policy, origin, host, certificate and CA all match."""
 
 
@@ -98,15 +98,15 @@ _EMPTY_RESPONSE_HEAD: Final = ResponseHead()
 class HttpExchange:
     """One request in flight, and what has arrived of its response."""
 
-    zone: EgressPolicy
-    endpoint: Endpoint
+    zone: EgressRulesAndResolver
+    endpoint: ValidatedUrl
     target: str  # the path and query for the HTTP request line
     addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
     key: ConnectionPoolKey
     ends_at = inf  # the deadline, which is set when the call starts looking for a connection
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the proxy's addresses not tried yet
-    tls: ContextWithSessions  # the TLS context, set only if the request opens a new connection
+    tls: TlsContextWithSessions  # the TLS context, set only if the request opens a new connection
     upload = UploadProgress.PARTIAL
     error: BaseException | None = None  # an error that occurred after the status had arrived
 
@@ -117,7 +117,7 @@ class HttpExchange:
         self.started_at = self.phase_at = monotonic()
         self.phase_ends_at = inf
         self.lookup: DnsLookup | None = None
-        self.connection: Connection | None = None
+        self.connection: OutgoingConnection | None = None
         self.detail: dict[str, object] = {}
         self.status: int | None = None  # set once the final (not 1xx) response head is complete
         self.head = _EMPTY_RESPONSE_HEAD
@@ -142,7 +142,7 @@ class HttpExchange:
         """Whether a line of the response has arrived."""
         return self.head is not _EMPTY_RESPONSE_HEAD
 
-    def begin_response(self, head: ResponseHead) -> None:
+    def record_response_head(self, head: ResponseHead) -> None:
         """Record the response's head, which may be complete already."""
         self.enter_phase(RequestPhase.HEAD, "first_byte_ms")
         self.head = head
@@ -151,7 +151,7 @@ class HttpExchange:
     def add_response_head_lines(self, lines: list[bytes]) -> None:
         """Record lines of the response head."""
         if not self.has_response_started:
-            self.begin_response(ResponseHead())
+            self.record_response_head(ResponseHead())
         self.head.parse_lines(lines)
         self._set_status_if_head_complete()
 
@@ -160,7 +160,7 @@ class HttpExchange:
             self.status = self.head.status
             self.phase = RequestPhase.BODY
 
-    def add_response_body(self, data: bytes) -> bool:
+    def add_response_body_chunk(self, data: bytes) -> bool:
         """Record part of the response body. Return whether to read on."""
         self.body += data[: self._max_kept_body_bytes - len(self.body)]
         self.body_size += len(data)
@@ -254,7 +254,7 @@ class HttpExchange:
         )
 
 
-def endpoint_and_request_target(endpoint: Endpoint) -> tuple[Endpoint, str]:
+def endpoint_and_request_target(endpoint: ValidatedUrl) -> tuple[ValidatedUrl, str]:
     """Return an endpoint with the path and query of its request line."""
     parts = urlsplit(endpoint.url)
     target = parts.path or "/"
@@ -273,7 +273,7 @@ class SingleConnectionHttpClient(Protocol):
         """Release the library's resources, even during an exchange."""
 
 
-class Connection:
+class OutgoingConnection:
     """A socket to a checked address, or to the proxy. The loop can shut it down at any time."""
 
     def __init__(self, call: HttpExchange, ip: str) -> None:

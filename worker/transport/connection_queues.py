@@ -25,7 +25,7 @@ _RequestT = TypeVar("_RequestT")
 
 
 @dataclass(slots=True)
-class ConnectionQueues(Generic[_RequestT]):
+class PerHostRequestQueues(Generic[_RequestT]):
     """Counts each host's running requests, and queues further requests behind them."""
 
     _running: dict[Hashable, int] = field(default_factory=dict)

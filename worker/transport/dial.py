@@ -18,15 +18,15 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.models import ErrorClass
 from fencepost.subscriptions.egress import parse_ip_address
 from fencepost.worker.transport import errors, proxy
-from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase
+from fencepost.worker.transport.call import HttpExchange, OutgoingConnection, RequestPhase
 from fencepost.worker.transport.errors import TransportError
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES, ResponseHead
-from fencepost.worker.transport.proxy import Proxy, UnreachableAddressReason
+from fencepost.worker.transport.proxy import AddressConnectFailure, Proxy
 
 MAX_ADDRESSES_TRIED: Final = 4  # how many of a host's IP addresses a request tries to connect to
 # How long to wait for a connection to one address before also trying the host's next address.
 NEXT_ADDRESS_DELAY_SECONDS: Final = 0.25
-_CONNECT_TIMEOUT_FAILURE: Final = UnreachableAddressReason("no answer", ErrorClass.TIMEOUT)
+_CONNECT_TIMEOUT_FAILURE: Final = AddressConnectFailure("no answer", ErrorClass.TIMEOUT)
 
 
 def interleave_ip_families(ips: tuple[str, ...]) -> list[str]:
@@ -47,19 +47,19 @@ class HappyEyeballsDialer:
 
     call: HttpExchange
     seconds: float  # the time limit for the TCP and TLS handshakes together
-    watch: Callable[[Connection, int], None]
-    discard: Callable[[Connection], None]
+    watch: Callable[[OutgoingConnection, int], None]
+    discard: Callable[[OutgoingConnection], None]
     proxy_answers: proxy.ProxyResponseClassifier
     ends_at: float = inf
     wakes_at: float = inf  # when to call ``on_timer``
     # The address that each connection is trying.
-    _racing: dict[Connection, str] = field(default_factory=dict)
+    _racing: dict[OutgoingConnection, str] = field(default_factory=dict)
     # The proxy's response to CONNECT, as read so far.
-    _tunnels: dict[Connection, bytes] = field(default_factory=dict)
+    _tunnels: dict[OutgoingConnection, bytes] = field(default_factory=dict)
     _proxy_ip: str | None = None
     # The last address that refused the connection, and why. If all addresses fail, this failure is
     # reported rather than another address's timeout.
-    _refused: tuple[str, UnreachableAddressReason] | None = None
+    _refused: tuple[str, AddressConnectFailure] | None = None
 
     def start(self) -> None:
         """Connect to the first address."""
@@ -74,7 +74,7 @@ class HappyEyeballsDialer:
             )
         self._try_next_address()
 
-    def on_socket_ready(self, connection: Connection) -> bool:
+    def on_socket_ready(self, connection: OutgoingConnection) -> bool:
         """Handle a socket event. Return whether this connection won and reaches the endpoint."""
         if connection in self._tunnels:
             has_won = self._read_tunnel_response(connection)
@@ -120,7 +120,7 @@ class HappyEyeballsDialer:
         ip = self._proxy_ip or address
         port = call.proxy.port if call.proxy else call.endpoint.port
         try:
-            connection = Connection(call, ip)
+            connection = OutgoingConnection(call, ip)
             self._racing[connection] = address
             with suppress(BlockingIOError):
                 connection.socket.connect((ip, port))
@@ -130,7 +130,7 @@ class HappyEyeballsDialer:
                 raise
             self._on_connect_failed(address, error.errno or errno.EIO)
 
-    def _handle_tcp_connect_result(self, connection: Connection) -> bool:
+    def _handle_tcp_connect_result(self, connection: OutgoingConnection) -> bool:
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             self._on_connect_failed(self._racing[connection], code)
             return False
@@ -139,7 +139,7 @@ class HappyEyeballsDialer:
             return False
         return True
 
-    def _request_tunnel(self, connection: Connection, proxy_server: Proxy) -> None:
+    def _request_tunnel(self, connection: OutgoingConnection, proxy_server: Proxy) -> None:
         if self.call.phase is RequestPhase.PROXY:
             self._adopt_winning_proxy_connection(connection)
         address = self._racing[connection]
@@ -154,7 +154,7 @@ class HappyEyeballsDialer:
         self._tunnels[connection] = b""
         self.watch(connection, EVENT_READ)
 
-    def _adopt_winning_proxy_connection(self, winner: Connection) -> None:
+    def _adopt_winning_proxy_connection(self, winner: OutgoingConnection) -> None:
         self._proxy_ip = winner.ip
         self._refused = None
         self.call.phase = RequestPhase.TUNNEL
@@ -163,7 +163,7 @@ class HappyEyeballsDialer:
         self.close()
         self._racing[winner] = address
 
-    def _read_tunnel_response(self, connection: Connection) -> bool:
+    def _read_tunnel_response(self, connection: OutgoingConnection) -> bool:
         data = b""
         with suppress(ConnectionError):
             data = connection.socket.recv(MAX_HEAD_LINE_BYTES)
@@ -192,14 +192,14 @@ class HappyEyeballsDialer:
         if code == errno.ETIMEDOUT:
             failure = _CONNECT_TIMEOUT_FAILURE
         else:
-            failure = UnreachableAddressReason(os.strerror(code))
+            failure = AddressConnectFailure(os.strerror(code))
         if self._proxy_ip:
-            raise proxy.proxy_fault_error(f"could not be reached: {failure.reason}")
+            raise proxy.broken_proxy_error(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
         self._abandon_address(address, failure)
 
-    def _abandon_address(self, address: str, failure: UnreachableAddressReason) -> None:
+    def _abandon_address(self, address: str, failure: AddressConnectFailure) -> None:
         abandoned = [connection for connection, tried in self._racing.items() if tried == address]
         for connection in abandoned:
             del self._racing[connection]
@@ -209,14 +209,12 @@ class HappyEyeballsDialer:
         elif not self._racing:
             raise self._build_connect_error(address, failure)
 
-    def _build_connect_error(
-        self, address: str, failure: UnreachableAddressReason
-    ) -> TransportError:
+    def _build_connect_error(self, address: str, failure: AddressConnectFailure) -> TransportError:
         call = self.call
         address, failure = self._refused or (address, failure)
         reason = failure.reason
         if call.phase is RequestPhase.PROXY:
-            return proxy.proxy_fault_error(f"could not be reached: {reason}")
+            return proxy.broken_proxy_error(f"could not be reached: {reason}")
         self._record_ip_in_attempt_detail(address)
         if failure.says and not call.zone.rules.is_discreet:
             reason += f": {failure.says}"

@@ -11,12 +11,12 @@ from typing import Final
 
 from fencepost.deliveries.customer_wording import (
     NO_SHARED_CIPHER_MESSAGE,
-    NO_TLS_MESSAGE,
-    OLD_TLS_MESSAGE,
+    PORT_WITHOUT_TLS_MESSAGE,
+    TLS_VERSION_TOO_OLD_MESSAGE,
 )
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.models import ErrorClass, FailureSubcategory
-from fencepost.subscriptions.egress import HOST_NOT_PUBLIC_MESSAGE, EndpointRules
+from fencepost.subscriptions.egress import HOST_NOT_PUBLIC_MESSAGE, EndpointEgressRules
 
 log = logging.getLogger(__name__)
 
@@ -67,14 +67,14 @@ class WorkerSideError(TransportError):
     error_class = ErrorClass.LOCAL_ERROR
 
 
-timeout_error = partial(
+deadline_exceeded_error = partial(
     TransportError, error_class=ErrorClass.TIMEOUT, code=FailureSubcategory.DEADLINE
 )
 aborted_by_worker_error = partial(TransportError, code=FailureSubcategory.ABORTED)
 
 
 def forbidden_address_error(
-    rules: EndpointRules, host: str, detailed_message: str
+    rules: EndpointEgressRules, host: str, detailed_message: str
 ) -> AddressForbiddenError:
     """Create the error for a blocked address. A tenant is not told what the name resolves to."""
     if rules.is_discreet:
@@ -119,11 +119,15 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
         return TransportError(message, ErrorClass.TLS, code=FailureSubcategory.CLIENT_CERTIFICATE)
     if _SERVER_LACKS_TLS_PATTERN.search(message):
         return TransportError(
-            f"{message}; {NO_TLS_MESSAGE}", ErrorClass.TLS, summary=NO_TLS_MESSAGE
+            f"{message}; {PORT_WITHOUT_TLS_MESSAGE}",
+            ErrorClass.TLS,
+            summary=PORT_WITHOUT_TLS_MESSAGE,
         )
     if _OLD_TLS_VERSION_PATTERN.search(message):
         return TransportError(
-            f"{message}; {OLD_TLS_MESSAGE}", ErrorClass.TLS, summary=OLD_TLS_MESSAGE
+            f"{message}; {TLS_VERSION_TOO_OLD_MESSAGE}",
+            ErrorClass.TLS,
+            summary=TLS_VERSION_TOO_OLD_MESSAGE,
         )
     # In TLS 1.2, a missing client certificate causes only a vague "handshake failure" alert.
     if _GENERIC_HANDSHAKE_ALERT_PATTERN.search(message):
@@ -132,7 +136,9 @@ def tls_error_with_advice(message: str, *, has_certificate: bool) -> TransportEr
     return TransportError(message, ErrorClass.TLS)
 
 
-def handshake_error(error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool) -> Exception:
+def tls_handshake_error(
+    error: OSError, socket: ssl.SSLSocket, *, legacy_ciphers: bool
+) -> Exception:
     """Return the error for a failed handshake, with advice if no cipher was agreed.
 
     A server asks for a client certificate only after choosing a cipher, so the certificate cannot

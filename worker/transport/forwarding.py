@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 from uuid import uuid4
 
 from fencepost.models import AttemptResult, Lease
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.urls import parse_url_allowing_any_host
 from fencepost.worker.transport.call import (
     HttpExchange,
@@ -20,11 +20,15 @@ from fencepost.worker.transport.call import (
     endpoint_and_request_target,
 )
 from fencepost.worker.transport.native import NativeTransport
-from fencepost.worker.transport.resolver import Resolver
-from fencepost.worker.transport.tls import ContextSettings, ContextWithSessions, create_tls_context
+from fencepost.worker.transport.resolver import DnsResolver
+from fencepost.worker.transport.tls import (
+    TlsContextSettings,
+    TlsContextWithSessions,
+    create_tls_context,
+)
 
 
-class _AllowAnyAddress(EndpointRules):
+class _AllowAnyAddress(EndpointEgressRules):
     """Allows every address: the developer chose it, and nobody else sees the response."""
 
     def reason_ip_and_port_blocked(self, address: str, port: int) -> None:  # noqa: ARG002
@@ -32,7 +36,7 @@ class _AllowAnyAddress(EndpointRules):
 
 
 @dataclass(eq=False)
-class _ForwardingTransport(NativeTransport):
+class _ListenCommandTransport(NativeTransport):
     verifies: bool = True
 
     def __post_init__(self, concurrency: int) -> None:
@@ -41,13 +45,13 @@ class _ForwardingTransport(NativeTransport):
             parse_url_allowing_any_host(url)
         )
 
-    def _tls_context(self, call: HttpExchange) -> ContextWithSessions:
-        settings = ContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
+    def _tls_context_for_request(self, call: HttpExchange) -> TlsContextWithSessions:
+        settings = TlsContextSettings(has_underscore=self.verifies and "_" in call.endpoint.host)
         context = create_tls_context(self.trust, settings, legacy_ciphers=self.legacy_ciphers)
         if not self.verifies:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
-        return ContextWithSessions(context)
+        return TlsContextWithSessions(context)
 
 
 def send_once_to_any_address(
@@ -63,11 +67,12 @@ def send_once_to_any_address(
     """Send once, on a new connection, without a proxy and without blocking private addresses."""
     loopback = ip_network("127.0.0.0/8"), ip_network("::1")
     rules = _AllowAnyAddress(allow_http=True, allow_networks=loopback)
-    transport = _ForwardingTransport(
-        Resolver(rules), rules, deadline, deadline, 1, legacy_ciphers=True, verifies=verify
+    transport = _ListenCommandTransport(
+        DnsResolver(rules), rules, deadline, deadline, 1, legacy_ciphers=True, verifies=verify
     )
     by_name = {
-        name.lower(): (name, value) for name, value in (*_basic_auth_headers(url), *headers.items())
+        name.lower(): (name, value)
+        for name, value in (*_basic_auth_headers_from_url(url), *headers.items())
     }
     request = RequestKeepingLongResponse(Lease(uuid4(), "", 0), url, tuple(by_name.values()), body)
     request.success_statuses = success_statuses
@@ -80,7 +85,7 @@ def send_once_to_any_address(
         transport.close(wait=0)
 
 
-def _basic_auth_headers(url: str) -> list[tuple[str, str]]:
+def _basic_auth_headers_from_url(url: str) -> list[tuple[str, str]]:
     parts = urlsplit(url)
     if parts.username is None:
         return []

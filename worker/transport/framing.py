@@ -61,7 +61,7 @@ class ResponseReader:
             head = ResponseHead.parse_if_well_formed(self.unread)
             if head:
                 self.unread = self.unread[head.size :]
-                call.begin_response(head)
+                call.record_response_head(head)
         while call.status is None:
             end = self.unread.rfind(b"\n") + 1
             if not end:
@@ -101,7 +101,7 @@ class ResponseReader:
         self.unread = self.unread[len(data) :]
         if self._body_bytes_left:
             self._body_bytes_left -= len(data)
-        return not data or self._call.add_response_body(data)
+        return not data or self._call.add_response_body_chunk(data)
 
     def _take_line(self) -> bytes | None:
         end = self.unread.find(b"\n") + 1

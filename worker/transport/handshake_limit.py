@@ -30,7 +30,7 @@ class HandshakeRateLimiter:
     _cost: float = 0.0  # moving average of a handshake's duration, in seconds
     _empty_at: float = 0.0
 
-    def record_handshake_time(self, seconds: float) -> None:
+    def record_handshake_duration(self, seconds: float) -> None:
         """Record how long a handshake has occupied the thread."""
         self._cost += (seconds - self._cost) * _MOVING_AVERAGE_WEIGHT
 

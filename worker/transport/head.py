@@ -12,7 +12,7 @@ from fencepost.worker.transport.pool import idle_seconds_safe_for_reuse
 
 MAX_HEAD_BYTES: Final = 256 * 1024  # limit on all status lines and headers, 1xx responses included
 MAX_HEAD_LINE_BYTES: Final = 64 * 1024
-MAX_HEADERS: Final = 100
+MAX_RESPONSE_HEADERS: Final = 100
 MAX_HEADER_NAME_LENGTH: Final = 100
 MAX_HEADER_VALUE_LENGTH: Final = 1000
 # 101 Switching Protocols counts as a final response, because no request asks for an upgrade.
@@ -23,7 +23,7 @@ _HEADER_NAME_PATTERN: Final = re.compile(rb"([!-9;-~]+)[ \t]*:")
 _WELL_FORMED_HEAD_PATTERN: Final = re.compile(
     rb"HTTP/1\.1 ([2-5][0-9]{2})(?: [ -~]{0,200})?\r\n"
     rb"((?:[!-9;-~]{1,%d}: [!-~][ -~]{0,%d}(?<! )\r\n){0,%d})\r\n"
-    % (MAX_HEADER_NAME_LENGTH, MAX_HEADER_VALUE_LENGTH - 1, MAX_HEADERS)
+    % (MAX_HEADER_NAME_LENGTH, MAX_HEADER_VALUE_LENGTH - 1, MAX_RESPONSE_HEADERS)
 )
 _WELL_FORMED_HEADER_PATTERN: Final = re.compile(r"([^:]+): ([^\r]+)\r\n")
 _KEEP_ALIVE_TIMEOUT_PATTERN: Final = re.compile(r"\btimeout\s*=\s*\"?([0-9]{1,9})", re.IGNORECASE)
@@ -82,8 +82,10 @@ class ResponseHead:
                 self._line_count = 0
             else:
                 self._line_count += 1
-                if self._line_count > MAX_HEADERS:
-                    raise errors.bad_response_error(f"it has more than {MAX_HEADERS} headers")
+                if self._line_count > MAX_RESPONSE_HEADERS:
+                    raise errors.bad_response_error(
+                        f"it has more than {MAX_RESPONSE_HEADERS} headers"
+                    )
                 key, name, value = _split_header_line(line)
                 if key:
                     self._last_header = self._headers.setdefault(key, [])

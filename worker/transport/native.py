@@ -11,10 +11,15 @@ from selectors import EVENT_READ, EVENT_WRITE
 from time import monotonic
 from typing import Final, cast
 
-from fencepost.subscriptions.urls import Endpoint
+from fencepost.subscriptions.urls import ValidatedUrl
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.base import Transport
-from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase, UploadProgress
+from fencepost.worker.transport.call import (
+    HttpExchange,
+    OutgoingConnection,
+    RequestPhase,
+    UploadProgress,
+)
 from fencepost.worker.transport.framing import ResponseReader
 
 _RECV_BUFFER_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
@@ -37,7 +42,7 @@ class NativeTransport(Transport):
     def _make_http_client_factory(self) -> partial[_NativeHttpClient]:
         return partial(_NativeHttpClient, self)
 
-    def _handle_ready_sockets(self, ready: list[Connection], /) -> float:
+    def _handle_ready_sockets(self, ready: list[OutgoingConnection], /) -> float:
         for connection in ready:
             if connection.call:
                 self._run_step_or_fail_request(
@@ -50,7 +55,7 @@ class _NativeHttpClient:
     """A non-blocking HTTP/1.1 client for one connection, which sends one request at a time."""
 
     def __init__(
-        self, transport: NativeTransport, connection: Connection, endpoint: Endpoint
+        self, transport: NativeTransport, connection: OutgoingConnection, endpoint: ValidatedUrl
     ) -> None:
         self._transport = transport
         self._connection = connection
@@ -136,8 +141,10 @@ class _NativeHttpClient:
                 call.tls.suspend_session_resumption(call.key)
                 raise errors.NothingSentError("the TLS session was refused") from None
             legacy = self._transport.legacy_ciphers
-            raise errors.handshake_error(error, tls, legacy_ciphers=legacy) from None
-        self._transport.pace.record_handshake_time(self._handshake_seconds + monotonic() - began)
+            raise errors.tls_handshake_error(error, tls, legacy_ciphers=legacy) from None
+        self._transport.pace.record_handshake_duration(
+            self._handshake_seconds + monotonic() - began
+        )
         call.enter_phase(RequestPhase.SEND, "tls_ms")
         return True
 
@@ -206,7 +213,7 @@ class _NativeHttpClient:
             call.tls.forget_session(call.key)
         elif not tls.session_reused:
             with suppress(OSError, ValueError):  # raised if the connection has already failed
-                call.tls.keep_session(call.key, tls)
+                call.tls.remember_socket_session(call.key, tls)
 
     def close(self) -> None:
         if self._is_session_unproven and self._connection.call:

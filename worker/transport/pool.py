@@ -125,7 +125,7 @@ class IdleConnectionPool(Generic[_ConnectionT]):
         if by_host or safe_seconds > self._safe_pause.get(idle.host, idle.assumed_pause):
             put_with_eviction(self._safe_pause, idle.host, safe_seconds, limit=_MAX_TRACKED_HOSTS)
 
-    def take_host_connections(self, host: Hashable) -> list[_ConnectionT]:
+    def pop_all_for_host(self, host: Hashable) -> list[_ConnectionT]:
         """Remove and return a host's connections, without updating its safe idle time."""
         connections = list(self._by_host.pop(host, ()))
         for connection in connections:

@@ -62,13 +62,13 @@ class Proxy:
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def proxy_fault_error(problem: str) -> WorkerSideError:
+def broken_proxy_error(problem: str) -> WorkerSideError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
     return WorkerSideError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
 
 
 @dataclass(frozen=True, slots=True)
-class UnreachableAddressReason:
+class AddressConnectFailure:
     """Why one address could not be reached, directly or by the proxy."""
 
     reason: str
@@ -91,7 +91,7 @@ class ProxyResponseClassifier:
 
     def classify_connect_response(
         self, target: str, status: int | None, header: Callable[[str], str], raw: bytes
-    ) -> UnreachableAddressReason | None:
+    ) -> AddressConnectFailure | None:
         """Return None if the tunnel is open, or else why the target could not be reached.
 
         ``status`` is None if the proxy's response was not HTTP.
@@ -109,24 +109,24 @@ class ProxyResponseClassifier:
             return None
         error_text = next(filter(None, map(header, _PROXY_ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
-            raise proxy_fault_error(f"is overloaded ({status})")
+            raise broken_proxy_error(f"is overloaded ({status})")
         is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in error_text or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         )
         if is_worker_denied:
-            raise proxy_fault_error(f"does not serve this worker ({status})")
-        if self._requires_authentication(status, header):
+            raise broken_proxy_error(f"does not serve this worker ({status})")
+        if self._is_proxy_auth_failure(status, header):
             return self._classify_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
             )
         if _DNS_FAILURE_PATTERN.search(error_text):
-            return UnreachableAddressReason(
+            return AddressConnectFailure(
                 f"the proxy could not resolve it ({status})", ErrorClass.DNS, error_text
             )
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
-        return UnreachableAddressReason(f"the proxy {verb} it ({status})", says=error_text)
+        return AddressConnectFailure(f"the proxy {verb} it ({status})", says=error_text)
 
-    def _requires_authentication(self, status: int, header: Callable[[str], str]) -> bool:
+    def _is_proxy_auth_failure(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
             return status == HTTPStatus.UNAUTHORIZED  # tinyproxy's response to a wrong password
         if header("x-smokescreen-error"):  # Smokescreen's 407 denies the target, not the login
@@ -135,7 +135,7 @@ class ProxyResponseClassifier:
 
     def _classify_ambiguous_response(
         self, target: str, proxy_problem: str, symptom: object
-    ) -> UnreachableAddressReason:
+    ) -> AddressConnectFailure:
         """Handle a response that may be the proxy's fault or a denial of this target.
 
         Squid can deny a target by asking for a password again, or by hanging up. The proxy is
@@ -149,5 +149,5 @@ class ProxyResponseClassifier:
             limit=_MAX_TRACKED_TUNNEL_TARGETS,
         )
         if previous_count == self._tunnel_count:
-            raise proxy_fault_error(proxy_problem)
-        return UnreachableAddressReason(f"the proxy refuses it ({symptom})")
+            raise broken_proxy_error(proxy_problem)
+        return AddressConnectFailure(f"the proxy refuses it ({symptom})")

@@ -16,9 +16,14 @@ import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
-from fencepost.subscriptions.urls import Endpoint
+from fencepost.subscriptions.urls import ValidatedUrl
 from fencepost.worker.transport import base, errors
-from fencepost.worker.transport.call import Connection, HttpExchange, RequestPhase, UploadProgress
+from fencepost.worker.transport.call import (
+    HttpExchange,
+    OutgoingConnection,
+    RequestPhase,
+    UploadProgress,
+)
 from fencepost.worker.transport.head import MAX_HEAD_LINE_BYTES
 
 
@@ -35,8 +40,8 @@ class RequestsTransport(base.Transport):
         self.busy: set[_SingleSocketAdapter] = set()
         return partial(_SingleSocketAdapter, self)
 
-    def _tear_down(self) -> None:
-        super()._tear_down()
+    def _clean_up_after_event_loop(self) -> None:
+        super()._clean_up_after_event_loop()
         self._jobs.put(None)
         for thread in self._threads:
             thread.join()
@@ -46,7 +51,9 @@ class RequestsTransport(base.Transport):
     def submit_to_thread_pool(self, adapter: _SingleSocketAdapter) -> None:
         """Send an adapter's request in a free thread, starting another thread if necessary."""
         if len(self._threads) < min(len(self.busy) + 1, self.capacity):
-            thread = base.start_thread(f"send {len(self._threads)}", self._send_queued_requests)
+            thread = base.try_start_daemon_thread(
+                f"send {len(self._threads)}", self._send_queued_requests
+            )
             if not thread:
                 raise errors.WorkerSideError("no thread could be started")
             self._threads.append(thread)
@@ -60,7 +67,7 @@ class RequestsTransport(base.Transport):
                 self.call_soon_threadsafe(partial(self._on_request_finished, adapter, None))
             except Exception as error:  # noqa: BLE001 - becomes the reply
                 self.call_soon_threadsafe(
-                    partial(self._on_request_finished, adapter, _unwrap_error(error))
+                    partial(self._on_request_finished, adapter, _unwrap_requests_error(error))
                 )
         self._jobs.put(None)  # pass the stop signal (None) on to the next thread
 
@@ -88,7 +95,7 @@ class _SingleSocketAdapter(HTTPAdapter):
     call: HttpExchange
 
     def __init__(
-        self, transport: RequestsTransport, connection: Connection, endpoint: Endpoint
+        self, transport: RequestsTransport, connection: OutgoingConnection, endpoint: ValidatedUrl
     ) -> None:
         super().__init__()
         self.socket = connection.socket.dup()
@@ -121,7 +128,7 @@ class _SingleSocketAdapter(HTTPAdapter):
         request.headers["Content-Length"] = str(len(call.outgoing.body))
         with self.send(request, stream=True) as response:
             while data := response.raw.read1(16 * 1024):
-                if not call.add_response_body(data):
+                if not call.add_response_body_chunk(data):
                     break
 
     def _do_tls_handshake(self, call: HttpExchange) -> None:
@@ -132,7 +139,7 @@ class _SingleSocketAdapter(HTTPAdapter):
             tls.do_handshake()
         except OSError as error:
             legacy = self._transport.legacy_ciphers
-            raise errors.handshake_error(error, tls, legacy_ciphers=legacy) from None
+            raise errors.tls_handshake_error(error, tls, legacy_ciphers=legacy) from None
         call.enter_phase(RequestPhase.SEND, "tls_ms")
 
     def close(self) -> None:
@@ -200,7 +207,7 @@ class _ResponseWithCustomHeadParser(http.client.HTTPResponse):
         self.fp = stream
 
 
-def _unwrap_error(error: BaseException) -> BaseException:
+def _unwrap_requests_error(error: BaseException) -> BaseException:
     """Return the error inside the wrappers of requests and urllib3, which quote the URL."""
     wrappers = requests.RequestException, urllib3.exceptions.HTTPError
     while isinstance(error, wrappers):

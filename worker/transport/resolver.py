@@ -12,7 +12,7 @@ from typing import Final
 
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.retry import escape_and_truncate
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.urls import resolve_ip_or_loopback_name
 from fencepost.worker.transport import errors
 from fencepost.worker.transport.errors import DnsLookupError, TransportError, WorkerSideError
@@ -44,12 +44,12 @@ class DnsLookup:
         return not self.is_answered.is_set() or (self.is_slow and self.failure is not None)
 
 
-def _getaddrinfo(host: str) -> Sequence[str]:
+def _look_up_ip_addresses(host: str) -> Sequence[str]:
     return [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
 
 
 @dataclass(eq=False)
-class Resolver:
+class DnsResolver:
     """Runs one query per host, each in a daemon thread: ``getaddrinfo`` cannot be cancelled.
 
     The system decides when to give up: by default glibc waits 5 seconds for each of up to three
@@ -57,13 +57,13 @@ class Resolver:
     after the request's deadline.
     """
 
-    rules: EndpointRules
+    rules: EndpointEgressRules
     budget: float = 60.0  # seconds until a DNS query is abandoned, if no deadline comes first
     # The most concurrent DNS lookups. Slow hosts may use half of them, and one tenant a quarter.
     max_lookups: int = 512
     remember: float = 2.0  # seconds for which a failed lookup is cached
     keep: float = 60.0  # seconds for which a slow lookup's result is cached
-    look_up: Callable[[str], Sequence[str]] = _getaddrinfo
+    look_up: Callable[[str], Sequence[str]] = _look_up_ip_addresses
 
     def __post_init__(self) -> None:
         self.running: dict[str, DnsLookup] = {}  # by host, including lookups that nobody waits for
@@ -99,13 +99,13 @@ class Resolver:
     def collect_addresses_if_allowed(self, lookup: DnsLookup, port: int) -> tuple[str, ...]:
         """Stop waiting for a lookup. Return its addresses if allowed, or raise a TransportError."""
         # Reject the host if any of its addresses is forbidden: a mix is an attack or a mistake.
-        for ip in self.collect_addresses_unchecked(lookup):
+        for ip in self.addresses_without_egress_check(lookup):
             if reason := self.rules.reason_ip_and_port_blocked(ip, port):
                 detailed_message = f"{lookup.host} leads to {escape_and_truncate(ip)}, {reason}"
                 raise errors.forbidden_address_error(self.rules, lookup.host, detailed_message)
         return lookup.addresses
 
-    def collect_addresses_unchecked(self, lookup: DnsLookup) -> tuple[str, ...]:
+    def addresses_without_egress_check(self, lookup: DnsLookup) -> tuple[str, ...]:
         """Return a lookup's addresses without the egress check, for a trusted host like a proxy."""
         host = lookup.host
         if not lookup.is_answered.is_set():
@@ -160,7 +160,7 @@ class Resolver:
             if not lookup.addresses:
                 lookup.failure = DnsLookupError(f"{lookup.host} has no address")
         except Exception as error:  # noqa: BLE001 - passed on to the waiters
-            lookup.failure = _to_transport_error(lookup.host, error)
+            lookup.failure = _dns_error_to_transport_error(lookup.host, error)
         seconds = time.monotonic() - (lookup.started_at or 0)
         lookup.is_slow = seconds >= min(SLOW_LOOKUP_SECONDS, self.budget)
         with self._lock:
@@ -192,7 +192,7 @@ def _cache_lookup(
     )
 
 
-def _to_transport_error(host: str, error: Exception) -> TransportError:
+def _dns_error_to_transport_error(host: str, error: Exception) -> TransportError:
     is_local = (
         errors.is_out_of_local_resources(error) or getattr(error, "errno", 0) == socket.EAI_MEMORY
     )

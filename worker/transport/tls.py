@@ -30,7 +30,7 @@ _MAX_CACHED_SESSIONS: Final = 1000
 _SESSION_CACHE_SECONDS: Final = 3600
 
 
-class ContextSettings(NamedTuple):
+class TlsContextSettings(NamedTuple):
     """The settings for which an endpoint needs its own TLS context."""
 
     certificate: tuple[str, str] | None = None
@@ -38,7 +38,7 @@ class ContextSettings(NamedTuple):
     has_underscore: bool = False
 
 
-class ContextWithSessions:
+class TlsContextWithSessions:
     """An ``SSLContext``, and for each host the session that it can resume."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
@@ -50,14 +50,16 @@ class ContextWithSessions:
         session, until = self._sessions.get(host, (None, 0))
         return session if time.time() < until else None
 
-    def keep_session(self, host: Hashable, socket: ssl.SSLSocket) -> None:
+    def remember_socket_session(self, host: Hashable, socket: ssl.SSLSocket) -> None:
         """Remember a connection's session, unless the host has recently failed to resume one."""
         previous, until = self._sessions.get(host, (None, 0))
         if previous is None and time.time() < until:
             return
         if (session := socket.session) and (certificate := socket.getpeercert()):
             expires = ssl.cert_time_to_seconds(cast("str", certificate["notAfter"]))
-            self._store_session(host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS))
+            self._set_session_cache_entry(
+                host, session, min(expires, time.time() + _SESSION_CACHE_SECONDS)
+            )
 
     def forget_session(self, host: Hashable) -> None:
         """Forget a host's TLS session, so that the next connection does a full handshake."""
@@ -66,26 +68,30 @@ class ContextWithSessions:
 
     def suspend_session_resumption(self, host: Hashable) -> None:
         """Do not resume TLS sessions with a host for an hour."""
-        self._store_session(host, None, time.time() + _SESSION_CACHE_SECONDS)
+        self._set_session_cache_entry(host, None, time.time() + _SESSION_CACHE_SECONDS)
 
-    def _store_session(self, host: Hashable, session: ssl.SSLSession | None, until: float) -> None:
+    def _set_session_cache_entry(
+        self, host: Hashable, session: ssl.SSLSession | None, until: float
+    ) -> None:
         put_with_eviction(self._sessions, host, (session, until), limit=_MAX_CACHED_SESSIONS)
 
 
-class ContextCache:
+class TlsContextCache:
     """Caches TLS contexts. Custom ones are loaded in a thread, because that can take 100 ms."""
 
     def __init__(self, ca_file: Path | None, *, legacy_ciphers: bool) -> None:
         self._ca_file = ca_file
         self._legacy_ciphers = legacy_ciphers
-        self._default_context = ContextWithSessions(
-            _cached_tls_context(ca_file, ContextSettings(), legacy_ciphers=legacy_ciphers)
+        self._default_context = TlsContextWithSessions(
+            _cached_tls_context(ca_file, TlsContextSettings(), legacy_ciphers=legacy_ciphers)
         )
         # Least recently used first.
-        self._custom_contexts: dict[ContextSettings, Future[ContextWithSessions]] = {}
+        self._custom_contexts: dict[TlsContextSettings, Future[TlsContextWithSessions]] = {}
         self._loader = ThreadPoolExecutor(1, "certificates")
 
-    def get(self, settings: ContextSettings) -> ContextWithSessions | Future[ContextWithSessions]:
+    def get(
+        self, settings: TlsContextSettings
+    ) -> TlsContextWithSessions | Future[TlsContextWithSessions]:
         """Return the TLS context for these settings, or a future while it is being loaded."""
         if not any(settings):
             return self._default_context
@@ -104,20 +110,22 @@ class ContextCache:
         """Stop the thread that loads contexts."""
         self._loader.shutdown(cancel_futures=True)
 
-    def _start_loading_context(self, settings: ContextSettings) -> Future[ContextWithSessions]:
+    def _start_loading_context(
+        self, settings: TlsContextSettings
+    ) -> Future[TlsContextWithSessions]:
         try:
             return self._loader.submit(self._load_context, settings)
         except RuntimeError:
             raise errors.WorkerSideError("no thread could be started") from None
 
-    def _load_context(self, settings: ContextSettings) -> ContextWithSessions:
-        return ContextWithSessions(
+    def _load_context(self, settings: TlsContextSettings) -> TlsContextWithSessions:
+        return TlsContextWithSessions(
             create_tls_context(self._ca_file, settings, legacy_ciphers=self._legacy_ciphers)
         )
 
 
 def create_tls_context(
-    ca_file: Path | None, settings: ContextSettings, *, legacy_ciphers: bool
+    ca_file: Path | None, settings: TlsContextSettings, *, legacy_ciphers: bool
 ) -> ssl.SSLContext:
     """Create a context that trusts the endpoint's CA, or else ``ca_file``, or else the defaults."""
     context = trust.tls_context_without_cas(
@@ -130,7 +138,7 @@ def create_tls_context(
     elif settings.certificate:
         _load_default_authorities_lazily(context)
     else:
-        trust.load_default_authorities(context)
+        trust.load_default_ca_certs(context)
     if settings.certificate:
         load_client_certificate(context, *settings.certificate)
     # Let TLS 1.3 servers request a client certificate after the handshake, for certain paths only.

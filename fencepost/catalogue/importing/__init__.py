@@ -19,7 +19,7 @@ from fencepost.catalogue.importing.files import MAX_FILE_BYTES, ReferencedFileLo
 from fencepost.catalogue.importing.payloads import (
     build_example_payload,
     const_value_of_property,
-    declared_example,
+    given_or_schema_example,
 )
 from fencepost.catalogue.importing.references import DocumentNode, bundle_schema
 from fencepost.catalogue.schema_repairs import repair_schema
@@ -31,7 +31,7 @@ FILE_TOO_LARGE_MESSAGE: Final = (
     "The file is larger than 16 MB; nothing was imported. Keep only its webhooks and the components"
     " they use (start with: yq 'del(.paths)' FILE), or split it."
 )
-_MAX_IMPORTED_TYPES: Final = 5000
+_MAX_IMPORTED_EVENT_TYPES: Final = 5000
 # The total for all imported types. It can exceed the file's size: shared schemas are copied.
 _MAX_BUNDLED_SCHEMA_BYTES: Final = 30_000_000
 _EVENT_TYPE_FIELD_DEFAULTS: Final = {
@@ -44,7 +44,7 @@ _NO_TYPE_NAME_MESSAGE: Final = "has no name that an event type can have, such as
 _JSON_SCHEMA_DRAFT_7_URI: Final = "http://json-schema.org/draft-07/schema#"
 _SUPPORTED_SCHEMA_FORMAT_REGEX: Final = re.compile(r"^$|asyncapi|openapi|application/schema\+")
 
-FoundEventTypes: TypeAlias = Iterator[tuple[DocumentNode, dict[str, Any]]]
+EventTypeNodesAndFields: TypeAlias = Iterator[tuple[DocumentNode, dict[str, Any]]]
 """For each event type, its node in the document and its unvalidated fields."""
 
 
@@ -74,7 +74,7 @@ def parse_event_types_file(
         raise InvalidInputError("file", str(error)) from None
     contents = ImportFileContents({}, [], removes_schemas=False)
     size = 0
-    names = _TypeNameChooser(name_from, contents.warnings)
+    names = _EventTypeNameChooser(name_from, contents.warnings)
     for node, raw_fields in _find_event_types(
         DocumentNode(document.value, document), names, contents.warnings
     ):
@@ -87,9 +87,9 @@ def parse_event_types_file(
             raise node.make_error(f"{name} is described twice")
         contents.types[name] = fields if fields["schema"] is None else fields | validation_fields
         size += len(json.dumps(fields))
-        if len(contents.types) > _MAX_IMPORTED_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
+        if len(contents.types) > _MAX_IMPORTED_EVENT_TYPES or size > _MAX_BUNDLED_SCHEMA_BYTES:
             raise node.make_error(
-                f"over {_MAX_IMPORTED_TYPES} types or 30 MB of schemas; split the file"
+                f"over {_MAX_IMPORTED_EVENT_TYPES} types or 30 MB of schemas; split the file"
             )
     if not contents.types:
         raise InvalidInputError(
@@ -117,7 +117,7 @@ def _repair_schema_and_validate(raw_fields: dict[str, Any], warnings: list[str])
     return fields
 
 
-class _TypeNameChooser:
+class _EventTypeNameChooser:
     """Chooses event type names, from the file's keys or from a field of the payload."""
 
     def __init__(self, field: str | None, warnings: list[str]) -> None:
@@ -168,8 +168,8 @@ class _TypeNameChooser:
 
 
 def _find_event_types(
-    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
-) -> FoundEventTypes:
+    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+) -> EventTypeNodesAndFields:
     if isinstance(root.value, list):
         yield from _read_native_format_types(root)
     elif isinstance(root.value, dict):
@@ -179,7 +179,7 @@ def _find_event_types(
             yield from _read_asyncapi_types(root, names, warnings)
 
 
-def _read_native_format_types(types: DocumentNode) -> FoundEventTypes:
+def _read_native_format_types(types: DocumentNode) -> EventTypeNodesAndFields:
     for node in types.children():
         name = node.path[-1] if isinstance(types.value, dict) else None
         fields = {key: value for key, value in node.as_mapping().items() if value is not None}
@@ -189,14 +189,14 @@ def _read_native_format_types(types: DocumentNode) -> FoundEventTypes:
                 "name": name,
                 **fields,
                 "schema": bundle_schema(node["schema"]),
-                **_read_deprecated_field(node),
+                **_read_deprecation_flag(node),
             },
         )
 
 
 def _read_openapi_types(
-    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
-) -> FoundEventTypes:
+    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+) -> EventTypeNodesAndFields:
     fields_by_name = {}
     for link in (root["webhooks"] or root["x-webhooks"]).follow_refs().children():
         for fields in _openapi_webhook_to_types(link, names, warnings):
@@ -232,7 +232,7 @@ def _openapi_operations(item: DocumentNode) -> list[DocumentNode]:
 
 
 def _openapi_webhook_to_types(
-    link: DocumentNode, names: _TypeNameChooser, warnings: list[str]
+    link: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
     items = _openapi_path_items(link)
@@ -260,7 +260,7 @@ def _openapi_webhook_to_types(
             "group": operation["tags"].first_child().as_string_or_empty(),
             "example": _given_or_built_example(example, schema),
             "schema": schema,
-            **_read_deprecated_field(operation),
+            **_read_deprecation_flag(operation),
             **operation["x-fencepost"].as_mapping(),
         }
 
@@ -291,8 +291,8 @@ class _AsyncApiOperation:
 
 
 def _read_asyncapi_types(
-    root: DocumentNode, names: _TypeNameChooser, warnings: list[str]
-) -> FoundEventTypes:
+    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+) -> EventTypeNodesAndFields:
     read_operations = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
         str(root["asyncapi"].value).split(".")[0]
     )
@@ -313,8 +313,8 @@ def _read_asyncapi_types(
 
 
 def _asyncapi_operation_to_types(
-    operation: _AsyncApiOperation, names: _TypeNameChooser, warnings: list[str]
-) -> FoundEventTypes:
+    operation: _AsyncApiOperation, names: _EventTypeNameChooser, warnings: list[str]
+) -> EventTypeNodesAndFields:
     """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
     for link in operation.messages:
@@ -369,7 +369,7 @@ def _asyncapi_v3_operations(root: DocumentNode) -> Iterator[_AsyncApiOperation]:
         address = channel["address"].as_string_or_empty() if len(messages) == 1 else ""
         if operations and node["messages"]:
             links = node["messages"].children()
-            messages = [link.ref_target() if link["$ref"] else link for link in links]
+            messages = [link.resolve_ref() if link["$ref"] else link for link in links]
         yield _AsyncApiOperation(
             node,
             channel,
@@ -426,7 +426,7 @@ def _asyncapi_message_to_fields(
             message["examples"].first_child().follow_refs()["payload"], schema
         ),
         "schema": schema,
-        **_read_deprecated_field(message),
+        **_read_deprecation_flag(message),
         **message["x-fencepost"].as_mapping(),
     }
 
@@ -441,14 +441,14 @@ def _first_available_description(*nodes: DocumentNode) -> str:
     return ""
 
 
-def _read_deprecated_field(node: DocumentNode) -> dict[str, object]:
+def _read_deprecation_flag(node: DocumentNode) -> dict[str, object]:
     flag = node["deprecated"]
     return {"deprecated": _BOOLEAN_BY_WORD.get(str(flag.value).lower(), flag.value)} if flag else {}
 
 
 def _given_or_built_example(example_node: DocumentNode, schema: object) -> object:
     """Return the file's example, or else a valid one built from the properties' examples."""
-    if (example := declared_example(example_node.value, schema)) is not None:
+    if (example := given_or_schema_example(example_node.value, schema)) is not None:
         return example
     # An invalid schema is reported later, by check_event_type_fields.
     with suppress(InvalidInputError):

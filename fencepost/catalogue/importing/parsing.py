@@ -105,7 +105,7 @@ def _raise_as_parse_errors(text: str) -> Iterator[None]:
         yield
     except yaml.MarkedYAMLError as error:
         problem = f"invalid YAML: {error.problem} {error.context or ''}".strip()
-        raise _parse_error_at(error.problem_mark, problem) from None
+        raise _parse_error_at_yaml_mark(error.problem_mark, problem) from None
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, max(0, text.find(chr(max(0, error.character))))) + 1
         raise ParseError(line, f"invalid YAML: {error.reason}") from None
@@ -134,7 +134,7 @@ def _dict_with_unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]
     return members
 
 
-def _parse_error_at(mark: Any, problem: str) -> ParseError:  # noqa: ANN401 - each parser has its own class
+def _parse_error_at_yaml_mark(mark: Any, problem: str) -> ParseError:  # noqa: ANN401 - each parser has its own class
     return ParseError(mark.line + 1, problem, mark.column + 1)
 
 
@@ -159,7 +159,9 @@ class _YamlValueBuilder:
             if value in (None, ""):
                 continue
             if document is not None:
-                raise _parse_error_at(event.start_mark, "a second document; keep one in each file")
+                raise _parse_error_at_yaml_mark(
+                    event.start_mark, "a second document; keep one in each file"
+                )
             document = value
         return document
 
@@ -169,13 +171,17 @@ class _YamlValueBuilder:
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event)
         if depth > _MAX_NESTING_DEPTH:
-            raise _parse_error_at(event.start_mark, _TOO_DEEP_MESSAGE)
+            raise _parse_error_at_yaml_mark(event.start_mark, _TOO_DEEP_MESSAGE)
         tag = (event.tag or "").removeprefix(_YAML_CORE_TAG_PREFIX)
         if tag not in {"", "!", "str", "timestamp", "int", "float", "bool", "null", "seq", "map"}:
-            raise _parse_error_at(event.start_mark, f"the tag {tag[:60]!r} is not supported")
+            raise _parse_error_at_yaml_mark(
+                event.start_mark, f"the tag {tag[:60]!r} is not supported"
+            )
         # YAML reads the leading ! of an unquoted filter expression as a tag, and drops the !.
         if tag == "!" and self._report:
-            raise _parse_error_at(event.start_mark, "put quotes around a value that begins with !")
+            raise _parse_error_at_yaml_mark(
+                event.start_mark, "put quotes around a value that begins with !"
+            )
         self._expanded_chars += _EXPANSION_CHARS_PER_NODE
         value: object
         if isinstance(event, yaml.ScalarEvent):
@@ -202,13 +208,15 @@ class _YamlValueBuilder:
 
     def _resolve_alias(self, event: yaml.AliasEvent) -> object:
         if event.anchor not in self._anchors:
-            raise _parse_error_at(event.start_mark, "this alias has no complete anchor before it")
+            raise _parse_error_at_yaml_mark(
+                event.start_mark, "this alias has no complete anchor before it"
+            )
         value, size = self._anchors[event.anchor]
         self._expanded_chars += size
         self._alias_chars += size
         if self._alias_chars > _MAX_ALIAS_EXPANSION_CHARS:
             fix = "use fewer or smaller ones" if self._report else "use $ref instead"
-            raise _parse_error_at(event.start_mark, f"aliases repeat too much; {fix}")
+            raise _parse_error_at_yaml_mark(event.start_mark, f"aliases repeat too much; {fix}")
         return value
 
     def _read_mapping(self, depth: int) -> dict[str, object]:
@@ -219,10 +227,10 @@ class _YamlValueBuilder:
             key = self._read_value(depth, is_key=True)
             value = self._read_value(depth)
             if not isinstance(key, str):
-                raise _parse_error_at(event.start_mark, "a key must be text")
+                raise _parse_error_at_yaml_mark(event.start_mark, "a key must be text")
             if key in members:
                 problem = f"the key {key[:60]!r} appears twice"
-                error = _parse_error_at(event.start_mark, problem)
+                error = _parse_error_at_yaml_mark(event.start_mark, problem)
                 if not self._report:
                     raise error
                 self._report(error.line, f"{problem}; remove one")
@@ -233,7 +241,7 @@ class _YamlValueBuilder:
             mappings = value if isinstance(value, list) else [value]
             for mapping in reversed(mappings):
                 if not isinstance(mapping, dict):
-                    raise _parse_error_at(event.start_mark, "<< merges only mappings")
+                    raise _parse_error_at_yaml_mark(event.start_mark, "<< merges only mappings")
                 merged |= mapping
         if self._report:
             for name in members.keys() & merged.keys():

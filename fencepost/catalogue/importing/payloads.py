@@ -24,11 +24,11 @@ def const_value_of_property(schema: object, field: str) -> str | None:
     return None
 
 
-def declared_example(example: object, schema: object) -> object:
+def given_or_schema_example(example: object, schema: object) -> object:
     """Return ``example`` or else the schema's example, parsing an object written as a string."""
     keywords = schema if isinstance(schema, dict) else {}
     if example is None:
-        example = _first_declared_example(keywords)
+        example = _first_example_in_schema(keywords)
     if isinstance(example, str) and example.startswith("{") and keywords.get("type") != "string":
         with suppress(ValueError):
             return parse_json_or_yaml(example)
@@ -42,7 +42,7 @@ def build_example_payload(schema: object) -> object:
     return example if reader.has_examples else None
 
 
-def _first_declared_example(keywords: dict[str, Any]) -> object:
+def _first_example_in_schema(keywords: dict[str, Any]) -> object:
     examples = keywords.get("examples")
     return examples[0] if examples and isinstance(examples, list) else keywords.get("example")
 
@@ -76,7 +76,7 @@ class _SchemaWalker:
 
     def compose_example(self, schema: object, depth: int) -> object:
         for part in self.iter_subschemas(schema):
-            if (example := _first_declared_example(part)) is not None:
+            if (example := _first_example_in_schema(part)) is not None:
                 self.has_examples = True
                 return example
             match part:

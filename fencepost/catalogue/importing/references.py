@@ -87,7 +87,7 @@ class DocumentNode:
                 return None
         return node if start == "#" else None
 
-    def ref_target(self) -> DocumentNode:
+    def resolve_ref(self) -> DocumentNode:
         """Return what this node's ``$ref`` names, in its own file or another."""
         ref = self["$ref"].as_string_or_empty()
         address, _, fragment = ref.partition("#")
@@ -116,7 +116,7 @@ class DocumentNode:
             keys = set(node.value) if isinstance(node.value, dict) else set()
             if "$ref" not in keys or (is_schema and keys - _REF_AND_DOC_KEYWORDS):
                 return node
-            node = node.ref_target()
+            node = node.resolve_ref()
         raise self.make_error("its $refs form a loop")
 
 
@@ -124,7 +124,11 @@ def bundle_schema(schema: DocumentNode) -> object:
     """Copy a schema, with all that it uses from elsewhere in the document under ``$defs``."""
     root = schema.follow_refs(is_schema=True)
     try:
-        return _SchemaBundler(root).run() if isinstance(root.value, dict) else root.value
+        return (
+            _SchemaBundler(root).build_bundled_schema()
+            if isinstance(root.value, dict)
+            else root.value
+        )
     except RecursionError:
         raise root.make_error("nested too deeply") from None
 
@@ -143,7 +147,7 @@ class _SchemaBundler:
         self._pending: deque[tuple[str, DocumentNode, DocumentNode]] = deque()
         self._nodes_by_schema_id: dict[str, DocumentNode] = {}
 
-    def run(self) -> object:
+    def build_bundled_schema(self) -> object:
         schema = self._copy_schema(self._root, self._root)
         while self._pending:
             name, node, scope = self._pending.popleft()
@@ -190,8 +194,10 @@ class _SchemaBundler:
             rule.as_string_or_empty() if is_name_only else rule["propertyName"].as_string_or_empty()
         )
         keyword = "oneOf" if node["oneOf"] else "anyOf"
-        mapped = {} if is_name_only else self._discriminator_mapping(rule["mapping"], scope)
-        options = zip(node[keyword].children(), _list_under_keyword(schema, keyword), strict=False)
+        mapped = {} if is_name_only else self._resolve_discriminator_mapping(rule["mapping"], scope)
+        options = zip(
+            node[keyword].children(), _keyword_list_or_empty(schema, keyword), strict=False
+        )
         choices, are_all_known = self._schemas_by_discriminator(options, field, mapped, scope)
         if not (field and choices):
             return schema
@@ -213,7 +219,7 @@ class _SchemaBundler:
             )
         if node[keyword] and are_all_known:
             rules.append({"properties": {field: {"enum": [*choices]}}})
-        schema["allOf"] = [*_list_under_keyword(schema, "allOf"), *rules]
+        schema["allOf"] = [*_keyword_list_or_empty(schema, "allOf"), *rules]
         del schema["discriminator"]
         return schema
 
@@ -242,7 +248,9 @@ class _SchemaBundler:
                     choices.setdefault(value, []).append(copy)
         return choices, are_all_known
 
-    def _discriminator_mapping(self, links: DocumentNode, scope: DocumentNode) -> dict[str, object]:
+    def _resolve_discriminator_mapping(
+        self, links: DocumentNode, scope: DocumentNode
+    ) -> dict[str, object]:
         """Resolve a discriminator's ``mapping``, whose entries are ``$ref``s or schema names."""
         mapped = {}
         for link in links.children():
@@ -280,7 +288,7 @@ class _SchemaBundler:
         if re.match(r"#[^/]", ref) or (target and scope is self._root):
             return ref  # an anchor, or a pointer into the root schema, is still valid in the copy
         if not target:
-            target = scope = node.ref_target()
+            target = scope = node.resolve_ref()
         # A schema that extends a base through allOf inherits its rules, but not its discriminator.
         is_base = node.path[-2:-1] == ("allOf",) and _is_polymorphic_base(target)
         if is_base:
@@ -305,7 +313,7 @@ def _is_polymorphic_base(node: DocumentNode) -> bool:
     return "discriminator" in keys and not keys & {"oneOf", "anyOf"}
 
 
-def _list_under_keyword(schema: dict[str, Any], keyword: str) -> list[Any]:
+def _keyword_list_or_empty(schema: dict[str, Any], keyword: str) -> list[Any]:
     return schema[keyword] if isinstance(schema.get(keyword), list) else []
 
 
@@ -335,11 +343,11 @@ def _openapi_to_json_schema(schema: dict[str, Any]) -> dict[str, Any]:
         if isinstance(schema.get(flag), bool) and schema.pop(flag) and bound in schema:
             schema[flag] = schema.pop(bound)
     if schema.get("nullable") is True:
-        _allow_null(schema)
+        _rewrite_nullable_keyword(schema)
     return schema
 
 
-def _allow_null(schema: dict[str, Any]) -> None:
+def _rewrite_nullable_keyword(schema: dict[str, Any]) -> None:
     del schema["nullable"]
     for key, null in (("type", "null"), ("enum", None)):
         if key in schema:

@@ -12,19 +12,19 @@ from typing import Any, Final, TypeVar
 
 from fencepost.catalogue.entries import EventType, ImportFileContents, check_event_type_fields
 from fencepost.errors import FencepostError, InvalidInputError
-from fencepost.events import TENANT_WILDCARD, check_tenant
+from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import (
     FIELD_TYPES_BY_SECTION,
     ConfigFile,
     SectionEntry,
 )
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import (
-    add_in_transaction,
+    add_validated_subscription,
+    apply_validated_change,
     rotate_to_given_secret,
-    update_in_transaction,
 )
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
@@ -33,11 +33,11 @@ from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
-    Conventions,
-    check_signature_fields,
+    InstallationConventions,
+    check_signature_and_templates,
 )
-from fencepost.subscriptions.credentials import MASKED_VALUE, ClientCertificate
-from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
@@ -49,9 +49,9 @@ from fencepost.text import mask_url
 _T = TypeVar("_T")
 
 ALERT_EVENT_TYPE_GLOB: Final = "fencepost.*"
-_NO_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
+_UNSET_TENANT_LIMITS: Final = dict.fromkeys(("max_in_flight", "rate_limit_per_second"))
 DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
-    **_NO_TENANT_LIMITS,
+    **_UNSET_TENANT_LIMITS,
     "contacts": [],
     "features": [],
 }
@@ -100,7 +100,7 @@ class _SecretWithMask:
     """A secret that is compared by ``value``, but appears in the plan as ``shown``."""
 
     value: object = field(repr=False)
-    shown: str = field(default=MASKED_VALUE, compare=False)
+    shown: str = field(default=CREDENTIAL_MASK, compare=False)
 
 
 def section_for_subscription(patterns: Iterable[str]) -> str:
@@ -126,7 +126,9 @@ class Plan:
     tenant's subscriptions. Raises SettingsError with all of the file's problems.
     """
 
-    def __init__(self, ctx: Context, file: ConfigFile, *, prune: bool, tenant: str | None) -> None:
+    def __init__(
+        self, ctx: OperationContext, file: ConfigFile, *, prune: bool, tenant: str | None
+    ) -> None:
         self.changes: list[PlannedChange] = []
         self.unchanged_count = 0
         # The options of each subscription that the plan adds or updates.
@@ -145,8 +147,8 @@ class Plan:
         self._line_by_entry_key: dict[tuple[str | None, ...], int] = {}
         entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
         self._ids_in_file = {entry.fields.get("id") for entry in entries}
-        snapshot.take_apply_lock(ctx.conn)
-        self._removed_tenants = snapshot.removed_tenants(ctx.conn)
+        snapshot.take_config_apply_lock(ctx.conn)
+        self._removed_tenants = snapshot.read_removed_tenant_ids(ctx.conn)
         if "event_types" in file.sections:
             self._plan_event_types(prune=prune and tenant is None)
         if "tenants" in file.sections:
@@ -235,7 +237,7 @@ class Plan:
 
         conn = self._conn
         actor = self._actor
-        stored = {each.name: each for each in snapshot.all_event_types(conn)}
+        stored = {each.name: each for each in snapshot.read_all_event_types(conn)}
         for entry in self._file.sections["event_types"]:
             if (new := self._validate_entry(entry, ["name"], parse_event_type)) is None:
                 continue
@@ -269,15 +271,15 @@ class Plan:
     def _plan_tenants(self, *, prune: bool) -> None:
         def parse_tenant(fields: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
             try:
-                tenant = check_tenant(fields["id"])
+                tenant = check_tenant_id(fields["id"])
             except InvalidInputError as error:
                 raise InvalidInputError("id", str(error)) from None
             tenant_settings = {
                 name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields
             }
-            return tenant, tenants.validate_settings(_NO_TENANT_LIMITS | tenant_settings)
+            return tenant, tenants.validate_tenant_settings(_UNSET_TENANT_LIMITS | tenant_settings)
 
-        stored = snapshot.all_tenant_settings(self._conn)
+        stored = snapshot.read_all_tenant_settings(self._conn)
         wanted = []
         for entry in self._file.sections["tenants"]:
             if parsed_tenant := self._validate_entry(entry, ["id"], parse_tenant):
@@ -291,7 +293,7 @@ class Plan:
             )
             unlisted = (each for each in unlisted if (each, None) not in self._file.not_imported)
             wanted += [
-                (each, _NO_TENANT_LIMITS, 1)
+                (each, _UNSET_TENANT_LIMITS, 1)
                 for each in unlisted
                 if _has_tenant_limits(stored[each])
             ]
@@ -347,7 +349,7 @@ class Plan:
 
     def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
         stored = defaultdict(list)
-        for sub in snapshot.all_subscriptions(self._conn):
+        for sub in snapshot.read_all_subscriptions(self._conn):
             stored[sub.name, sub.tenant].append(sub)
         owners: set[str | None] = {None, TENANT_WILDCARD}
         for section in ("subscriptions", "alerts"):
@@ -414,7 +416,11 @@ class Plan:
         self, section: str, entry: SectionEntry, old: Subscription | None, *, has_namesake: bool
     ) -> None:
         try:
-            secrets = subscriptions.read_secrets(self._conn, self._keyring, old.id) if old else None
+            secrets = (
+                subscriptions.read_subscription_secrets(self._conn, self._keyring, old.id)
+                if old
+                else None
+            )
         except FencepostError as error:
             self._file.record_problem(entry.line, f"its stored secrets cannot be compared: {error}")
             return
@@ -442,12 +448,12 @@ class Plan:
             self._added_names[terms.tenant, spec.endpoint.url] = terms.name
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
-            details = _describe_changes(old, secrets, spec, new_fields)
+            details = _describe_subscription_diff(old, secrets, spec, new_fields)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
             self.generated_secret_count += spec.secret is None and changes_key_type
-        details += _describe_state_changes(old_state, state)
+        details += _format_state_flag_diffs(old_state, state)
         if details:
             self.changed_options.append(terms)
         action = "update" if old else "add"
@@ -479,7 +485,7 @@ class Plan:
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
         stored_certificate = _pop_unchanged_certificate(fields, secrets)
         spec = parse_subscription_spec(
-            fields, self._endpoint_rules, self._defaults_for_subscription(old, fields)
+            fields, self._endpoint_rules, self._conventions_for_entry(old, fields)
         )
         if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
@@ -488,9 +494,9 @@ class Plan:
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=stored_certificate or spec.client_certificate)
 
-    def _defaults_for_subscription(
+    def _conventions_for_entry(
         self, old: Subscription | None, fields: Mapping[str, Any]
-    ) -> Conventions:
+    ) -> InstallationConventions:
         """Return the defaults for the fields that a subscription's entry omits.
 
         The installation's defaults are left out where they would change an existing endpoint's
@@ -508,12 +514,12 @@ class Plan:
             )
             with suppress(InvalidInputError):
                 signature_fields = {
-                    name: OPTIONS[name].validate_or_default_if_none(fields[name])
-                    for name in signing.SIGNATURE_FIELDS
+                    name: OPTIONS_BY_NAME[name].validate_or_default_if_none(fields[name])
+                    for name in signing.SIGNATURE_OPTION_NAMES
                     if fields.get(name) is not None
                 }
                 if (
-                    check_signature_fields(signature_fields, old.header_templates)
+                    check_signature_and_templates(signature_fields, old.header_templates)
                     == old.signature_format
                 ):
                     inherited_fields = (
@@ -529,7 +535,7 @@ class Plan:
         return conventions
 
     def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
-        added, _ = add_in_transaction(self._ctx, spec)
+        added, _ = add_validated_subscription(self._ctx, spec)
         self._set_subscription_state(added, state, is_new=True)
 
     def _set_subscription_state(
@@ -558,7 +564,7 @@ class Plan:
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
         if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
-            update_in_transaction(self._ctx, old, change)
+            apply_validated_change(self._ctx, old, change)
         if spec.secret is not None and spec.secret != secrets.secret:
             rotate_to_given_secret(self._ctx, old.id, spec.secret)
         self._set_subscription_state(old, state)
@@ -582,7 +588,7 @@ def _parse_source_entry(stored: SourceSettings | None, fields: Mapping[str, Any]
     url = fields["url"]
     if url is _PLACEHOLDER_BY_INVALID_FIELD["url"]:
         url = "postgresql://placeholder"
-    stored_url = stored.url if stored and url == MASKED_VALUE else None
+    stored_url = stored.url if stored and url == CREDENTIAL_MASK else None
     url = _restore_masked_value("url", url, stored_url)
     return read_source({**fields, "url": url})
 
@@ -595,7 +601,7 @@ def _source_fields_to_diff(spec: SourceSettings | None) -> dict[str, Any]:
 
 
 def _has_tenant_limits(settings: Mapping[str, object]) -> bool:
-    return any(settings[name] for name in _NO_TENANT_LIMITS)
+    return any(settings[name] for name in _UNSET_TENANT_LIMITS)
 
 
 def _restore_masked_value(name: str, text: str | None, stored: str | None) -> str | None:
@@ -603,7 +609,7 @@ def _restore_masked_value(name: str, text: str | None, stored: str | None) -> st
     if (
         stored is None
         and text
-        and (text == MASKED_VALUE or "/***" in text or text.endswith("?***"))
+        and (text == CREDENTIAL_MASK or "/***" in text or text.endswith("?***"))
     ):
         raise InvalidInputError(
             name,
@@ -627,7 +633,7 @@ def _unmask_headers(
     stored = {name.lower(): value for name, value in secrets.headers.items()} if secrets else {}
     unmasked: dict[str, str | None] = dict(headers)
     for name, text in headers.items():
-        if text == MASKED_VALUE:
+        if text == CREDENTIAL_MASK:
             unmasked[name] = _restore_masked_value("headers", text, stored.get(name.lower()))
     return unmasked
 
@@ -639,7 +645,7 @@ def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) 
     secret = oauth2.get("client_secret")
     if client and url in (client.token_url, client.as_masked_json["token_url"]):
         url = client.token_url
-        if secret == MASKED_VALUE:
+        if secret == CREDENTIAL_MASK:
             secret = client.client_secret
     return oauth2 | {
         "token_url": _restore_masked_value("oauth2", url, None),
@@ -654,7 +660,7 @@ def _pop_unchanged_certificate(
 
     The stored certificate thus skips validation, which would refuse it once it has expired.
     """
-    if fields.get("client_certificate") != MASKED_VALUE:
+    if fields.get("client_certificate") != CREDENTIAL_MASK:
         return None
     certificate = secrets.client_certificate if secrets else None
     mask = fields.pop("client_certificate")
@@ -668,10 +674,10 @@ def _default_subscription_options(terms: SubscriptionOptions) -> dict[str, Any]:
     blank = SubscriptionOptions(name=terms.name, tenant=terms.tenant, event_types=())
     if terms.retry_preset:
         blank = replace(blank, max_attempts=terms.max_attempts)
-    return {name: getattr(blank, name) for name in OPTIONS}
+    return {name: getattr(blank, name) for name in OPTIONS_BY_NAME}
 
 
-def _describe_changes(
+def _describe_subscription_diff(
     old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, new: Mapping[str, Any]
 ) -> list[str]:
     """Return the plan's lines that describe the changes to an existing subscription."""
@@ -684,7 +690,7 @@ def _describe_changes(
     return details
 
 
-def _describe_state_changes(old_state: str, new_state: str) -> list[str]:
+def _format_state_flag_diffs(old_state: str, new_state: str) -> list[str]:
     return [
         f"{flag}: {json.dumps(new_state == state)}"
         for flag, state in _STATE_BY_BOOLEAN_FIELD.items()
@@ -696,7 +702,7 @@ def _subscription_fields_to_diff(
     terms: SubscriptionOptions, url: str, secrets: SubscriptionSecrets | SubscriptionSpec
 ) -> dict[str, Any]:
     fields: dict[str, Any] = {"url": _SecretWithMask(url, mask_url(url))}
-    fields |= {name: getattr(terms, name) for name in OPTIONS}
+    fields |= {name: getattr(terms, name) for name in OPTIONS_BY_NAME}
     fields |= {f"headers.{name}": _SecretWithMask(text) for name, text in secrets.headers.items()}
     if secrets.secret:
         fields["secret"] = _SecretWithMask(secrets.secret)

@@ -19,29 +19,32 @@ from fencepost.operations.configuration.applying import (
     section_for_subscription,
 )
 from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
-from fencepost.operations.context import Context
+from fencepost.operations.context import OperationContext
 from fencepost.relay.sources import Source
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import SubscriptionSecrets, read_secrets
+from fencepost.store.configuration.subscriptions import (
+    SubscriptionSecrets,
+    read_subscription_secrets,
+)
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.relay import sources
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
-from fencepost.subscriptions.credentials import MASKED_VALUE
-from fencepost.subscriptions.options import OPTIONS, SubscriptionOptions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 
 
 def export_sections(
-    ctx: Context, tenant: str | None, recipient: RecipientPublicKey | None
+    ctx: OperationContext, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> dict[str, list[dict[str, Any]]]:
     """Return the file's sections, without default values. Only a ``recipient`` gets secrets."""
     sections: dict[str, list[dict[str, Any]]] = {name: [] for name in FIELD_TYPES_BY_SECTION}
     for section, fields in _export_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
-    for id_, limits in snapshot.all_tenant_settings(ctx.conn).items():
+    for id_, limits in snapshot.read_all_tenant_settings(ctx.conn).items():
         if tenant in (None, id_):
             sections["tenants"].append(
-                _without_defaults({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
+                _drop_defaults_and_escape({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
             )
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
@@ -50,26 +53,26 @@ def export_sections(
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]
     type_defaults = asdict(EventType(""))
-    for event_type in snapshot.all_event_types(ctx.conn):
+    for event_type in snapshot.read_all_event_types(ctx.conn):
         sections["event_types"].append(
-            _without_defaults(asdict(event_type) | {"updated_at": None}, type_defaults)
+            _drop_defaults_and_escape(asdict(event_type) | {"updated_at": None}, type_defaults)
         )
     return sections
 
 
 def _export_subscriptions(
-    ctx: Context, tenant: str | None, recipient: RecipientPublicKey | None
+    ctx: OperationContext, tenant: str | None, recipient: RecipientPublicKey | None
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each subscription's section and fields, with an id only if its name is not unique."""
     keyring = ctx.endpoint_keyring if recipient else None
-    subs = snapshot.all_subscriptions(ctx.conn, tenant=tenant)
+    subs = snapshot.read_all_subscriptions(ctx.conn, tenant=tenant)
     name_counts = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _export_subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
         if name_counts[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
         if recipient and keyring:
-            secrets = read_secrets(ctx.conn, keyring, sub.id).formatted_for_scheme(
+            secrets = read_subscription_secrets(ctx.conn, keyring, sub.id).formatted_for_scheme(
                 sub.signature_scheme
             )
             _seal_secret_fields(fields, secrets, recipient.seal)
@@ -80,11 +83,11 @@ def _export_subscriptions(
 
 
 def _export_source(
-    ctx: Context, source: Source, recipient: RecipientPublicKey | None
+    ctx: OperationContext, source: Source, recipient: RecipientPublicKey | None
 ) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "name": source.name,
-        "url": MASKED_VALUE,
+        "url": CREDENTIAL_MASK,
         "schema": source.schema,
         "keep_seconds": source.keep_seconds,
     }
@@ -94,20 +97,20 @@ def _export_source(
         fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
         params = {"for": str(recipient)}
         sources.audit_source_action(ctx.conn, ctx.caller.name, "export", source, params=params)
-    return _without_defaults(fields, {"schema": "public", "keep_seconds": 0})
+    return _drop_defaults_and_escape(fields, {"schema": "public", "keep_seconds": 0})
 
 
 def _export_subscription(
-    sub: Subscription, conventions: Conventions, *, is_moving: bool
+    sub: Subscription, conventions: InstallationConventions, *, is_moving: bool
 ) -> dict[str, Any]:
     defaults = asdict(SubscriptionOptions(name=""))
     if section_for_subscription(sub.event_types) == "alerts":
         defaults["event_types"] = (ALERT_EVENT_TYPE_GLOB,)
     if sub.retry_preset:
         defaults["max_attempts"] = sub.max_attempts
-    terms = {name: getattr(sub, name) for name in OPTIONS} | {"retry_preset": None}
+    terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME} | {"retry_preset": None}
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
-    fields = _without_defaults(leading_fields | terms, defaults)
+    fields = _drop_defaults_and_escape(leading_fields | terms, defaults)
     # parse_subscription_spec applies the default retry preset unless one of these fields is given.
     own_retry_fields = fields.keys() & {
         "max_attempts",
@@ -127,24 +130,30 @@ def _export_subscription(
         flag = "turned_off" if sub.off_at else "paused"
         fields[flag] = True
     if sub.header_names:
-        fields["headers"] = dict.fromkeys(sub.header_names, MASKED_VALUE)
+        fields["headers"] = dict.fromkeys(sub.header_names, CREDENTIAL_MASK)
     if sub.oauth2:
         client = {
             name: sub.oauth2.get(name) for name in FIELD_TYPES_BY_SECTION["subscriptions"]["oauth2"]
         }
-        client["parameters"] = _without_defaults(client["parameters"] or {}, {}) or None
-        fields["oauth2"] = _without_defaults(client, {"client_auth": "basic"})
+        client["parameters"] = _drop_defaults_and_escape(client["parameters"] or {}, {}) or None
+        fields["oauth2"] = _drop_defaults_and_escape(client, {"client_auth": "basic"})
     if sub.certificate_expires_at:
-        fields["client_certificate"] = MASKED_VALUE
+        fields["client_certificate"] = CREDENTIAL_MASK
     return fields
 
 
 def _fields_overriding_defaults(
-    sub: Subscription, fields: Mapping[str, Any], conventions: Conventions, *, is_moving: bool
+    sub: Subscription,
+    fields: Mapping[str, Any],
+    conventions: InstallationConventions,
+    *,
+    is_moving: bool,
 ) -> dict[str, Any]:
     """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
     overrides: dict[str, Any] = {}
-    signature_fields = {name: fields[name] for name in signing.SIGNATURE_FIELDS if name in fields}
+    signature_fields = {
+        name: fields[name] for name in signing.SIGNATURE_OPTION_NAMES if name in fields
+    }
     if (
         signing.signature_format_from_fields(conventions.fill_signature_defaults(signature_fields))
         != sub.signature_format
@@ -186,7 +195,9 @@ def _seal_secret_fields(
         }
 
 
-def _without_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+def _drop_defaults_and_escape(
+    fields: dict[str, Any], defaults: Mapping[str, Any]
+) -> dict[str, Any]:
     """Drop default values, and escape ``${``, which would be read as an environment variable."""
     result = {name: value for name, value in fields.items() if value != defaults.get(name)}
     for name, value in result.items():
@@ -206,7 +217,7 @@ class _YamlDumper(yaml.SafeDumper):
         del data
         return True
 
-    def represent_text(self, text: str) -> yaml.Node:
+    def represent_styled_string(self, text: str) -> yaml.Node:
         style = None
         if not text.replace("\n", "").isprintable():
             style = '"'
@@ -220,7 +231,7 @@ class _YamlDumper(yaml.SafeDumper):
         return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
 
 
-_YamlDumper.add_representer(str, _YamlDumper.represent_text)
+_YamlDumper.add_representer(str, _YamlDumper.represent_styled_string)
 _YamlDumper.add_representer(tuple, _YamlDumper.represent_inline_list)
 
 

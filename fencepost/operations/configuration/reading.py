@@ -18,10 +18,10 @@ from fencepost.catalogue.importing.parsing import (
     strip_line_numbers,
 )
 from fencepost.errors import FencepostError, SettingsError
-from fencepost.files import read_at_most
+from fencepost.files import read_all_within_limit
 from fencepost.settings import table
-from fencepost.subscriptions.credentials import MASKED_VALUE, MAX_CREDENTIAL_FILE_BYTES
-from fencepost.subscriptions.options import OPTIONS
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK, MAX_CREDENTIAL_FILE_BYTES
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.text import escape_to_one_line
 
@@ -34,7 +34,7 @@ _SUBSCRIPTION_FIELD_TYPES: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIE
     "paused": "flag",
     "turned_off": "flag",
     **dict.fromkeys(("url", "secret"), "secret"),
-    **{name: option.kind.written_as for name, option in OPTIONS.items()},
+    **{name: option.kind.written_as for name, option in OPTIONS_BY_NAME.items()},
     "header_templates": "texts",
     "headers": "headers",
     "oauth2": dict.fromkeys(("token_url", "client_secret"), "secret")
@@ -74,7 +74,7 @@ _ADVICE_BY_YAML_MISTAKE: Final = {
     r"^[ -]*(\w+:)?\xa0": "this line has a no-break space; type an ordinary one",
     r"^```": "remove this line, which belongs to Markdown",
 }
-_MAX_YAML_REPAIRS: Final = 20
+_MAX_YAML_QUOTING_FIXES: Final = 20
 _MAX_PROBLEMS_SHOWN: Final = 100
 
 NOT_IMPORTED_SECTION: Final = "x-left-out"
@@ -150,7 +150,7 @@ class ConfigFile:
                 document = parse_with_line_numbers("\n".join(self._lines), self.record_problem)
             except ParseError as error:
                 line = min(error.line, len(self._lines))
-                is_hopeless = line in repairs or len(repairs) == _MAX_YAML_REPAIRS
+                is_hopeless = line in repairs or len(repairs) == _MAX_YAML_QUOTING_FIXES
                 advice = None if is_hopeless else self._add_missing_quotes(line)
                 if not advice:
                     repairs.pop(line, None)  # repairing this line did not help
@@ -242,7 +242,7 @@ class ConfigFile:
                         key.line, f"{key} is blank; give it a value, or remove the field"
                     )
                 else:
-                    fields[str(key)] = self._parse_value(key, value, kinds[key])
+                    fields[str(key)] = self._parse_field_value(key, value, kinds[key])
             except _AlreadyReportedError:
                 continue
         return fields
@@ -254,7 +254,7 @@ class ConfigFile:
             self._expand_env_variables(value), value.line, is_plain=value.is_plain
         )
 
-    def _parse_value(
+    def _parse_field_value(
         self, key: ScalarWithLine, value: object, kind: str | Mapping[str, str]
     ) -> object:
         if kind == "json" or (
@@ -262,10 +262,10 @@ class ConfigFile:
         ):
             return strip_line_numbers(value)
         if kind == "headers" or not isinstance(kind, str):
-            return self._parse_mapping(key, value, kind)
+            return self._parse_mapping_field(key, value, kind)
         if kind in {"texts", "numbers"}:
             items = value if isinstance(value, list) else [value]
-            return [self._parse_value(key, item, kind.removesuffix("s")) for item in items]
+            return [self._parse_field_value(key, item, kind.removesuffix("s")) for item in items]
         if reference := _parse_secret_or_file_ref(value, kind):
             return self._read_from_env_or_file(*reference)
         if not isinstance(value, ScalarWithLine):
@@ -275,11 +275,11 @@ class ConfigFile:
             return strip_line_numbers(ScalarWithLine(text, value.line, is_plain=True))
         return _BOOLEAN_BY_WORD.get(text.lower(), text or None) if kind == "flag" else text
 
-    def _parse_mapping(
+    def _parse_mapping_field(
         self, key: ScalarWithLine, value: object, kind: str | Mapping[str, str]
     ) -> object:
-        if key == "client_certificate" and value == MASKED_VALUE:
-            return MASKED_VALUE
+        if key == "client_certificate" and value == CREDENTIAL_MASK:
+            return CREDENTIAL_MASK
         if not isinstance(value, dict):
             names = "names and values" if isinstance(kind, str) else ", ".join(kind)
             raise self._report_invalid_value(key.line, f"{key} must be a mapping of {names}")
@@ -356,7 +356,7 @@ def read_referenced_file(path: Path) -> str:
     """Read a secret or an expression from a file in any supported encoding, or raise ValueError."""
     try:
         with path.open("rb") as file:
-            data = read_at_most(file, MAX_CREDENTIAL_FILE_BYTES)
+            data = read_all_within_limit(file, MAX_CREDENTIAL_FILE_BYTES)
         if not (text := table.decode_text_file(data).strip()):
             raise ValueError("it is empty")  # noqa: TRY301
     except (OSError, ValueError) as error:

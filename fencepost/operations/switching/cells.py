@@ -14,7 +14,7 @@ _BOOLEAN_BY_WORD: Final = {
     **dict.fromkeys(("0", "f", "false", "n", "no"), False),
 }
 _LIST_ITEM_PATTERN: Final = r""" *(:?"[^"\\]*"|'[^'\\]*'|[^][{}"',\s]+) *"""
-_LIST_PATTERN: Final = re.compile(
+_BRACKETED_LIST_PATTERN: Final = re.compile(
     rf"\[(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\]|\{{(?:{_LIST_ITEM_PATTERN},)*{_LIST_ITEM_PATTERN}\}}"
 )
 _KEY_VALUE_PATTERN: Final = r' *"([^"\\]*)" *=> *("[^"\\]*"|true|false) *'
@@ -23,7 +23,7 @@ _KEY_VALUE_LIST_PATTERN: Final = re.compile(
     rf"\{{?(?:{_KEY_VALUE_PATTERN},)*{_KEY_VALUE_PATTERN}\}}?"
 )
 _LIST_OR_MAP_SYNTAX_PATTERN: Final = re.compile(r"""[][{}"'=]|^---""")
-_NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
+_SERIALIZED_NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
 _MAX_YAML_CELL_LENGTH: Final = 100_000
 
 
@@ -35,7 +35,7 @@ class _StringOnlyYamlLoader(yaml.BaseLoader):
     """A YAML loader that reads every scalar as a string, except null."""
 
     def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
-        is_null = not node.style and node.value in _NULL_SPELLINGS
+        is_null = not node.style and node.value in _SERIALIZED_NULL_SPELLINGS
         return None if is_null else super().construct_scalar(node)
 
 
@@ -98,7 +98,7 @@ def _event_types_set_to_true(switches: dict[str, object]) -> list[str]:
 
 
 def _parse_list_item(text: str) -> str | None:
-    return None if text in _NULL_SPELLINGS else text.removeprefix(":").strip("\"'")
+    return None if text in _SERIALIZED_NULL_SPELLINGS else text.removeprefix(":").strip("\"'")
 
 
 def _parse_structured_cell(text: str) -> object:
@@ -107,7 +107,7 @@ def _parse_structured_cell(text: str) -> object:
         return json.loads(text)
     if _KEY_VALUE_LIST_PATTERN.fullmatch(text):
         return {name: value.strip('"') for name, value in re.findall(_KEY_VALUE_PATTERN, text)}
-    if _LIST_PATTERN.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
+    if _BRACKETED_LIST_PATTERN.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
         return list(map(_parse_list_item, re.findall(_LIST_ITEM_PATTERN, text[1:-1])))
     if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_CELL_LENGTH:
         with suppress(yaml.YAMLError, RecursionError):

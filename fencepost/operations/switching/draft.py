@@ -13,12 +13,12 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 from fencepost.catalogue.entries import check_event_type_fields
 from fencepost.errors import InvalidInputError
-from fencepost.events import JSON_CONTENT_TYPE, check_tenant
+from fencepost.events import JSON_CONTENT_TYPE, check_tenant_id
 from fencepost.operations.configuration.exporting import dump_yaml
 from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
 from fencepost.operations.subscriptions import host_of_url
 from fencepost.settings import Settings
-from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.signing import SignatureFormat
 from fencepost.subscriptions.spec import parse_subscription_spec
@@ -83,7 +83,7 @@ class ConfigFileDraft:
 
         def validate_entry() -> None:
             if "tenant" in entry:
-                check_tenant(entry["tenant"])  # refuses "*", which would get all tenants' events
+                check_tenant_id(entry["tenant"])  # refuses "*", which would get all tenants' events
             spec_fields = {
                 name: value for name, value in entry.items() if name not in _PAUSED_AND_OFF_FIELDS
             }
@@ -130,7 +130,7 @@ class ConfigFileDraft:
         self._name_counts[tenant, name] = 1
         return name
 
-    def yaml_chunks(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
+    def iter_yaml_chunks(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
         """Yield the configuration file in chunks. With ``seal``, its secrets are encrypted."""
         yield _FILE_HEADER_COMMENT.encode()
         for name, entries in self.sections.items():
@@ -168,7 +168,7 @@ def _relocate_auth_and_headers(fields: ConfigEntry) -> ConfigEntry:
 
 def _format_entry_for_file(entry: ConfigEntry, seal: Callable[[str], str] | None) -> ConfigEntry:
     def format_value(value: object, *, is_secret: bool = False) -> object:
-        if isinstance(value, str) and is_secret and seal and value != MASKED_VALUE:
+        if isinstance(value, str) and is_secret and seal and value != CREDENTIAL_MASK:
             return {"sealed": seal(value)}
         if isinstance(value, list):
             return tuple(map(format_value, value))

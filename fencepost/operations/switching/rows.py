@@ -12,7 +12,7 @@ from typing import Final
 from fencepost.catalogue.importing.parsing import ParseError, decode_utf_8_16_or_32
 from fencepost.errors import SettingsError
 
-_NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
+_SQL_NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
 _HEADER_DIVIDER_PATTERN: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
 _QUOTED_CELL_PATTERN: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
 _NEEDLESSLY_QUOTED_CELL_PATTERN: Final = re.compile(r'(^|\t)"[^\s",;]+"(\t|\r?$)', re.MULTILINE)
@@ -59,14 +59,16 @@ def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
         continues = [cell.endswith("+") for cell in cells]
         # psql does not pad the last cell, so a final + may be data: check the next line too.
         continues[-1] &= next_line.lstrip().startswith("|")
-        rows.append([_without_padding(*each) for each in zip(cells, continues, strict=True)])
+        rows.append(
+            [_strip_psql_cell_padding(*each) for each in zip(cells, continues, strict=True)]
+        )
         if not any(continues):
             columns = zip_longest(*rows, fillvalue="")
             yield number - len(rows) + 1, ["".join(parts) for parts in columns]
             rows = []
 
 
-def _without_padding(cell: str, continues: bool) -> str:  # noqa: FBT001
+def _strip_psql_cell_padding(cell: str, continues: bool) -> str:  # noqa: FBT001
     text = cell.removeprefix(" ")
     return text[:-1].rstrip() + "\n" if continues else text.rstrip()
 
@@ -82,7 +84,7 @@ def cell_value_or_empty(cell: str) -> str:
     # Spreadsheets write ="007" to keep leading zeros.
     if cell.startswith('="') and cell.endswith('"'):
         return cell[2:-1]
-    return "" if cell in _NULL_SPELLINGS else cell
+    return "" if cell in _SQL_NULL_SPELLINGS else cell
 
 
 def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
@@ -125,9 +127,9 @@ def quotes_are_part_of_values(text: str) -> bool:
 def escape_literal_quotes(text: str) -> str:
     """Quote the tab-separated cells that contain a quote, so that a CSV reader keeps it."""
 
-    def quote(cell: re.Match[str]) -> str:
+    def escape_cell_quotes(cell: re.Match[str]) -> str:
         if '"' not in cell[0]:
             return cell[0]
         return '"' + cell[0].replace('"', '""') + '"'
 
-    return re.sub(r"[^\t\r\n]+", quote, text)
+    return re.sub(r"[^\t\r\n]+", escape_cell_quotes, text)

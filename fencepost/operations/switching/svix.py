@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from fencepost.client.svix import MAX_HTTP_CONNECTIONS, SvixClient, SvixError
 from fencepost.operations.switching.draft import ConfigFileDraft
-from fencepost.subscriptions.credentials import MASKED_VALUE
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 
 _JsonObject = dict[str, Any]
 
@@ -57,7 +57,7 @@ _SKIP_REASON_BY_AUTH_TYPE: Final = {
 }
 
 
-class ImportOptions(NamedTuple):
+class SvixImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
@@ -68,7 +68,7 @@ class ImportOptions(NamedTuple):
     ignored: Collection[str] = ()
 
 
-class _Endpoint(NamedTuple):
+class _SvixEndpoint(NamedTuple):
     """A Svix endpoint, with the details that need separate API requests.
 
     Attributes:
@@ -86,7 +86,7 @@ class _Endpoint(NamedTuple):
 def import_from_svix(
     svix: SvixClient,
     draft: ConfigFileDraft,
-    options: ImportOptions,
+    options: SvixImportOptions,
     *,
     on_progress: Callable[[int], None],
 ) -> None:
@@ -117,7 +117,7 @@ def import_from_svix(
 
 def _read_endpoints(
     svix: SvixClient, pool: ThreadPoolExecutor, apps: list[_JsonObject]
-) -> Iterator[_Endpoint]:
+) -> Iterator[_SvixEndpoint]:
     def list_app_endpoints(app: _JsonObject) -> list[tuple[_JsonObject, _JsonObject]]:
         try:
             return [
@@ -129,21 +129,21 @@ def _read_endpoints(
             _raise_unless_not_found(error)
             return []
 
-    def read_endpoint_details(pair: tuple[_JsonObject, _JsonObject]) -> _Endpoint | None:
+    def read_endpoint_details(pair: tuple[_JsonObject, _JsonObject]) -> _SvixEndpoint | None:
         path = ("app", pair[0]["id"], "endpoint", pair[1]["id"])
         try:
             # Request the transformation first: its 404 may also mean that the endpoint was just
             # deleted, which the later requests then detect.
             has_code = _has_transformation(svix, path)
             credentials = {
-                kind: _has_credentials(svix, (*path, kind)) for kind in _SKIP_REASON_BY_AUTH_TYPE
+                kind: _has_oauth_or_mtls(svix, (*path, kind)) for kind in _SKIP_REASON_BY_AUTH_TYPE
             }
             secret = svix.get(*path, "secret")["key"]
             headers = svix.get(*path, "headers")
         except SvixError as error:
             _raise_unless_not_found(error)
             return None
-        return _Endpoint(*pair, secret, headers, has_code, credentials)
+        return _SvixEndpoint(*pair, secret, headers, has_code, credentials)
 
     return filter(
         None,
@@ -151,7 +151,7 @@ def _read_endpoints(
     )
 
 
-def _has_credentials(svix: SvixClient, path: tuple[str, ...]) -> bool | None:
+def _has_oauth_or_mtls(svix: SvixClient, path: tuple[str, ...]) -> bool | None:
     """Return whether an endpoint has OAuth or mTLS, or None if unknown. The API is undocumented."""
     try:
         response = svix.get(*path)
@@ -238,7 +238,7 @@ def _rate_limit_of(svix_object: _JsonObject) -> object:
     return svix_object.get("throttleRate") or svix_object.get("rateLimit")
 
 
-def _unknown_fields(endpoint: _Endpoint, ignored: Collection[str]) -> list[str]:
+def _unknown_field_names(endpoint: _SvixEndpoint, ignored: Collection[str]) -> list[str]:
     return [
         name
         for svix_object, known_fields in (
@@ -251,7 +251,7 @@ def _unknown_fields(endpoint: _Endpoint, ignored: Collection[str]) -> list[str]:
 
 
 def _add_endpoint_to_draft(
-    draft: ConfigFileDraft, endpoint: _Endpoint, options: ImportOptions
+    draft: ConfigFileDraft, endpoint: _SvixEndpoint, options: SvixImportOptions
 ) -> None:
     endpoint_fields = endpoint.listed
     hidden_headers = endpoint.headers["sensitive"]
@@ -268,7 +268,7 @@ def _add_endpoint_to_draft(
         "secret": endpoint.secret,
         "event_types": types if types is None else sorted(types),
         "filter": channel_filter,
-        "headers": endpoint.headers["headers"] | dict.fromkeys(hidden_headers, MASKED_VALUE),
+        "headers": endpoint.headers["headers"] | dict.fromkeys(hidden_headers, CREDENTIAL_MASK),
         "rate_limit_per_second": _rate_limit_of(endpoint_fields)
         or _rate_limit_of(endpoint.app)
         or None,
@@ -285,7 +285,7 @@ def _add_endpoint_to_draft(
         **{why: endpoint.credentials[kind] for kind, why in _SKIP_REASON_BY_AUTH_TYPE.items()},
         **{
             f"the field {name[:60]!r} may affect what it gets; if not, pass --ignore-field": True
-            for name in _unknown_fields(endpoint, options.ignored)
+            for name in _unknown_field_names(endpoint, options.ignored)
         },
     }
     why = "; and ".join(text for text, applies in obstacles.items() if applies)

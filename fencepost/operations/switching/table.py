@@ -52,7 +52,7 @@ _ACTIVATED_AT_HEADING_PATTERN: Final = re.compile(
     r"(verified|confirmed|activated|approved|enabled)(at|on)"
 )
 
-_DELIMITERS: Final = ",;\t|"
+_COLUMN_DELIMITERS: Final = ",;\t|"
 _MAX_ROWS_SEARCHED_FOR_HEADINGS: Final = 20
 # Matches psql's line of dashes under the headings, and its footer such as "(3 rows)".
 _DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")
@@ -67,7 +67,7 @@ _ADVICE_BY_MANGLED_VALUE: Final = {
 }
 
 
-class ImportOptions(NamedTuple):
+class TableImportOptions(NamedTuple):
     """The user's options for the import.
 
     Attributes:
@@ -91,7 +91,7 @@ class _EscapePatternWithWarning(NamedTuple):
 
 
 @dataclass
-class _Endpoint:
+class _TableEndpoint:
     """An endpoint, read from one row or from several that differ only in their event types."""
 
     line: int
@@ -101,7 +101,7 @@ class _Endpoint:
     unread: dict[str, None] = field(default_factory=dict)
 
 
-def import_from_table(data: bytes, draft: ConfigFileDraft, options: ImportOptions) -> None:
+def import_from_table(data: bytes, draft: ConfigFileDraft, options: TableImportOptions) -> None:
     """Add each row to the draft, or raise SettingsError if the file cannot be understood."""
     text = decode_table_file(data)
     delimiter, start, headings = _find_heading_row(text, options)
@@ -125,14 +125,14 @@ def _merge_rows_into_endpoints(
     rows: Iterable[tuple[int, list[str]]],
     column_by_field: Mapping[str, int],
     unknown: Mapping[int, str],
-) -> list[_Endpoint]:
+) -> list[_TableEndpoint]:
     """Turn rows into endpoints, merging the rows that differ only in their event types."""
-    endpoints: dict[tuple[str, ...], _Endpoint] = {}
+    endpoints: dict[tuple[str, ...], _TableEndpoint] = {}
     for line, cells in rows:
         row = {name: cells[column] for name, column in column_by_field.items()}
         types = row.pop("event_types", "*")
         key = (*row.values(), types and "some")
-        endpoint = endpoints.setdefault(key, _Endpoint(line, row))
+        endpoint = endpoints.setdefault(key, _TableEndpoint(line, row))
         endpoint.type_cells.append(types)
         endpoint.unread |= {
             heading or f"number {column + 1}": None
@@ -217,7 +217,9 @@ def _normalize_heading(heading: str) -> str:
     return re.sub(r"[\W_]", "", heading.lower())
 
 
-def _find_columns_for_field(field: str, headings: list[str], options: ImportOptions) -> list[int]:
+def _find_columns_for_field(
+    field: str, headings: list[str], options: TableImportOptions
+) -> list[int]:
     chosen_heading = options.columns.get(field)
     if chosen_heading == "":
         return []
@@ -233,7 +235,7 @@ def _find_columns_for_field(field: str, headings: list[str], options: ImportOpti
     ]
 
 
-def _find_heading_row(text: str, options: ImportOptions) -> tuple[str, int, list[str]]:
+def _find_heading_row(text: str, options: TableImportOptions) -> tuple[str, int, list[str]]:
     """Find the row with the most known headings. Return its delimiter, line number and cells."""
     candidates = [
         (
@@ -245,7 +247,7 @@ def _find_heading_row(text: str, options: ImportOptions) -> tuple[str, int, list
             delimiter,
             cells,
         )
-        for delimiter in _DELIMITERS
+        for delimiter in _COLUMN_DELIMITERS
         for line, cells in islice(
             read_delimited_rows(text[:100_000], delimiter), _MAX_ROWS_SEARCHED_FOR_HEADINGS
         )
@@ -261,7 +263,7 @@ def _find_heading_row(text: str, options: ImportOptions) -> tuple[str, int, list
     return delimiter, -line, list(map(cell_value_or_empty, cells))
 
 
-def _column_index_by_field(headings: list[str], options: ImportOptions) -> dict[str, int]:
+def _column_index_by_field(headings: list[str], options: TableImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     column_by_field = {}
     for name in HEADING_PATTERN_BY_FIELD:
@@ -286,7 +288,7 @@ def _column_index_by_field(headings: list[str], options: ImportOptions) -> dict[
 
 
 def _find_unknown_columns(
-    other_columns: Mapping[int, str], options: ImportOptions
+    other_columns: Mapping[int, str], options: TableImportOptions
 ) -> dict[int, str]:
     """Return the unrecognized columns that are neither harmless nor ignored by the user."""
     present = set(map(_normalize_heading, other_columns.values()))
@@ -322,8 +324,8 @@ def _fields_for_signature_scheme(fields: Mapping[str, Any], scheme: str) -> Mapp
 
 def _add_endpoint_to_draft(
     draft: ConfigFileDraft,
-    endpoint: _Endpoint,
-    options: ImportOptions,
+    endpoint: _TableEndpoint,
+    options: TableImportOptions,
     *,
     escapes: Sequence[_EscapePatternWithWarning],
 ) -> None:
@@ -339,9 +341,9 @@ def _add_endpoint_to_draft(
     }
     obstacles = [*_reasons_to_distrust_row(endpoint, escapes)]
     readers: Mapping[str, Callable[[], object]] = {
-        "event_types": lambda: _read_event_types(endpoint.type_cells, options),
+        "event_types": lambda: _event_types_from_cells(endpoint.type_cells, options),
         "headers": lambda: structured.parse_headers(row.get("headers", "")),
-        "paused": lambda: _read_is_disabled(row),
+        "paused": lambda: _is_endpoint_disabled(row),
     }
     for name, read in readers.items():
         try:
@@ -353,7 +355,7 @@ def _add_endpoint_to_draft(
     draft.add_endpoint(f"line {endpoint.line}", fields, obstacle="; and ".join(obstacles) or None)
 
 
-def _read_event_types(cells: Sequence[str], options: ImportOptions) -> list[str] | None:
+def _event_types_from_cells(cells: Sequence[str], options: TableImportOptions) -> list[str] | None:
     """Return the event types in an endpoint's cells, or None for all types."""
     types = list(
         dict.fromkeys(name for cell in cells for name in structured.parse_event_types(cell))
@@ -365,7 +367,7 @@ def _read_event_types(cells: Sequence[str], options: ImportOptions) -> list[str]
     return None if types in ([], ["*"]) else types
 
 
-def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
+def _is_endpoint_disabled(row: Mapping[str, str]) -> bool | None:
     """Return whether a row's endpoint is disabled, or None if no column says."""
     flags = {
         name: structured.parse_boolean(row[name]) for name in ("active", "disabled") if name in row
@@ -379,7 +381,7 @@ def _read_is_disabled(row: Mapping[str, str]) -> bool | None:
 
 
 def _reasons_to_distrust_row(
-    endpoint: _Endpoint, escapes: Sequence[_EscapePatternWithWarning]
+    endpoint: _TableEndpoint, escapes: Sequence[_EscapePatternWithWarning]
 ) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
     for heading in endpoint.unread:

@@ -35,15 +35,19 @@ from fencepost.access.accounts import (
 )
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.models import ApiToken, User
 from fencepost.settings.values import is_url_in_origins
 from fencepost.store.access.logins import (
     delete_sessions_and_links,
     hash_session_token,
-    make_login_link,
+    make_login_link_token,
 )
-from fencepost.store.history.audit import log_action, log_single_object_action, require_transaction
+from fencepost.store.history.audit import (
+    log_single_object_action,
+    require_transaction,
+    write_audit_entry,
+)
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.text import check_single_line_text
@@ -83,7 +87,7 @@ def add_user(
     added = _fetch_user(conn, _SQL.add_user, params | {"role": role})
     if added is None:
         raise ConflictError(f"There is a user named {name!r} already.")
-    _log_user_change(conn, added, actor, "user.add", role=role)
+    _audit_user_change(conn, added, actor, "user.add", role=role)
     return added
 
 
@@ -93,12 +97,12 @@ def list_users(conn: Connection[Any]) -> list[User]:
     return fetch_all(conn, User, query)
 
 
-def get_user(conn: Connection[Any], user_id: UUID) -> User:
+def get_user_by_id(conn: Connection[Any], user_id: UUID) -> User:
     """Return the user with this id."""
     return _user_or_not_found(_fetch_user(conn, _SQL.get_user, {"id": user_id}), user_id)
 
 
-def find_user(conn: Connection[Any], name: str) -> User:
+def get_user_by_name(conn: Connection[Any], name: str) -> User:
     """Return the user with this name, or raise NotFoundError."""
     user = _fetch_user(conn, _SQL.find_user, {"name_key": normalize_user_name(name)})
     if user is None:
@@ -123,7 +127,7 @@ def set_password(conn: Connection[Any], user_id: UUID, password_hash: str, *, ac
     return _update_user(conn, user_id, actor, "user.set_password", {"password_hash": password_hash})
 
 
-def issue_login_link(
+def issue_audited_login_link(
     conn: Connection[Any], user_id: UUID, *, actor: str, life: timedelta = INVITATION_LIFETIME
 ) -> str:
     """Return the token for a single-use login link. Raise ConflictError for a disabled user."""
@@ -131,8 +135,8 @@ def issue_login_link(
     _refuse_if_sso_user(user)
     if user.disabled_at is not None:
         raise ConflictError(f"{user.name} is disabled; enable them first.")
-    _log_user_change(conn, user, actor, "user.make_link")
-    return make_login_link(conn, user_id, life=life)
+    _audit_user_change(conn, user, actor, "user.make_link")
+    return make_login_link_token(conn, user_id, life=life)
 
 
 def reset_password(
@@ -143,7 +147,7 @@ def reset_password(
     changed = _update_user(
         conn, user_id, actor, "user.reset_password", {"password_hash": password_hash}
     )
-    return changed, issue_login_link(conn, user_id, actor=actor)
+    return changed, issue_audited_login_link(conn, user_id, actor=actor)
 
 
 def disable_user(conn: Connection[Any], user_id: UUID, *, actor: str) -> User:
@@ -175,7 +179,9 @@ def sync_sso_user(
         name = next(names)
         params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
         if added := _fetch_user(conn, _SQL.add_identity, params):
-            _log_user_change(conn, added, _SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity)
+            _audit_user_change(
+                conn, added, _SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity
+            )
     if role is None:
         delete_sessions_and_links(conn, user.id)
     elif role != user.role and user.disabled_at is None:
@@ -221,7 +227,7 @@ def _update_user(
     params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
     changed = _user_or_not_found(_fetch_user(conn, _SQL.change_user, params), user_id)
     delete_sessions_and_links(conn, user_id)
-    _log_user_change(conn, changed, actor, action, **details)
+    _audit_user_change(conn, changed, actor, action, **details)
     return changed
 
 
@@ -235,7 +241,7 @@ def _user_or_not_found(user: User | None, user_id: UUID) -> User:
     return user
 
 
-def _log_user_change(
+def _audit_user_change(
     conn: Connection[Any], user: User, actor: str, action: str, **details: str
 ) -> None:
     log_single_object_action(conn, actor, action, user.id, {"name": user.name, **details})
@@ -267,7 +273,7 @@ def create_token(
         raise InvalidInputError("tenant", f"the role {CUSTOMER_ROLE} needs a tenant")
     scopes = _resolve_new_token_scopes(scopes, parent)
     if role == CUSTOMER_ROLE and scopes is not None:
-        _check_customer_scopes(scopes)
+        _require_any_customer_scope(scopes)
     if life and parent and parent.expires_at:
         _check_lifetime_within_parent(life, parent.expires_at - read_database_time(conn))
     secret = secrets.token_urlsafe(32)
@@ -277,23 +283,23 @@ def create_token(
         "scopes": scopes,
         "secret_hash": _hash_api_token_secret(secret, role),
         "life": life,
-        "tenant": None if tenant is None else check_tenant(tenant),
+        "tenant": None if tenant is None else check_tenant_id(tenant),
         "actor": actor,
         "parent_id": parent and parent.id,
         "ends_by": parent and parent.expires_at,
     }
-    if parent and not _find_token(conn, _SQL.lock_token, {"id": parent.id}):
+    if parent and not _fetch_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
     table = _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE
     query = _compose_token_query(table, _SQL.add_token)
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _tenant_removed_error(tenant)
-    _log_token_change(conn, token, actor, "token.create", {})
+    _audit_token_change(conn, token, actor, "token.create", {})
     return token, f"fp_{token.id.hex}_{secret}"
 
 
-def _check_customer_scopes(scopes: Collection[str]) -> None:
+def _require_any_customer_scope(scopes: Collection[str]) -> None:
     if set(scopes).isdisjoint(CUSTOMER_SCOPES):
         needed = ", ".join(CUSTOMER_SCOPES)
         message = (
@@ -328,7 +334,7 @@ def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
         "secret_hash": hash_session_token(match[2]),
         "customer_hash": token_hash_of(text, CUSTOMER_ROLE),
     }
-    return _find_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
+    return _fetch_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
 
 
 def token_hash_of(text: str, role: str) -> bytes:
@@ -347,7 +353,7 @@ def list_tokens(
     conn: Connection[Any], *, tenant: str | None = None, max_bound: int | None = None
 ) -> list[ApiToken]:
     """List all tokens or one tenant's, newest first, including revoked and expired ones."""
-    params = {"tenant": None if tenant is None else check_tenant(tenant), "maximum": max_bound}
+    params = {"tenant": None if tenant is None else check_tenant_id(tenant), "maximum": max_bound}
     bound = fetch_all(
         conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, _SQL.list_tokens), params
     )
@@ -363,12 +369,12 @@ def list_tokens(
 def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiToken:
     """Revoke a token. Raise NotFoundError if it is unknown or already revoked."""
     require_transaction(conn)
-    token = _find_token(conn, _SQL.revoke_token, {"id": token_id})
+    token = _fetch_token(conn, _SQL.revoke_token, {"id": token_id})
     if token is None:
         raise NotFoundError(f"There is no token {token_id} to revoke.")
     children = [str(child.id) for child in list_descendant_tokens(conn, token_id)]
     details = {"children": children} if children else {}
-    _log_token_change(conn, token, actor, "token.revoke", details)
+    _audit_token_change(conn, token, actor, "token.revoke", details)
     return token
 
 
@@ -382,7 +388,7 @@ def _compose_token_query(table: str, query: str) -> sql.Composed:
     return sql.SQL(query).format(tokens=sql.Identifier(table), columns=sql.SQL(_SQL.token_columns))
 
 
-def _find_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
+def _fetch_token(conn: Connection[Any], query: str, params: dict[str, Any]) -> ApiToken | None:
     unbound = fetch_one(conn, ApiToken, _compose_token_query(_UNBOUND_TOKENS_TABLE, query), params)
     return unbound or fetch_one(
         conn, ApiToken, _compose_token_query(_BOUND_TOKENS_TABLE, query), params
@@ -404,7 +410,7 @@ def _resolve_new_token_scopes(
     return [each for each in TOKEN_SCOPES if each in scopes]
 
 
-def _log_token_change(
+def _audit_token_change(
     conn: Connection[Any], token: ApiToken, actor: str, action: str, details: Mapping[str, object]
 ) -> None:
     params: dict[str, object] = {"name": token.name, "role": token.role, **details}
@@ -462,7 +468,7 @@ def make_portal_link(
         **names,
         "return_url": return_url,
         "token_hash": hash_session_token(token),
-        "tenant": check_tenant(tenant),
+        "tenant": check_tenant_id(tenant),
         "role": "viewer" if read_only else "admin",
         "life": timedelta(seconds=expires_in),
         "session_life": timedelta(seconds=session_expires_in),
@@ -475,7 +481,7 @@ def make_portal_link(
     details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
     if user is not None:
         details["user"] = names["user"]
-    log_action(
+    write_audit_entry(
         conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
     )
     return PortalLink(f"{base_url}/portal/login/{token}", expires_at)
@@ -488,10 +494,10 @@ def end_portal_sessions(
     require_transaction(conn)
     user_params = _validate_user_and_tenant_names(user=user)
     ended_count = conn.execute(
-        _SQL.end_portal_sessions, {"tenant": check_tenant(tenant), **user_params}
+        _SQL.end_portal_sessions, {"tenant": check_tenant_id(tenant), **user_params}
     ).rowcount
     params = None if user is None else user_params
-    log_action(
+    write_audit_entry(
         conn, actor=actor, action="tenant.end_sessions", target=tenant, params=params,
         affected=ended_count,
     )  # fmt: skip

@@ -51,11 +51,12 @@ def save_response(conn: Connection[Any], keyring: Keyring, key: Key, response: b
     """Store the response to the request that claimed a key."""
     conn.execute(
         _SQL.save,
-        key.sql_params | {"answer": keyring.seal(response, context=key.encryption_context)},
+        key.sql_params
+        | {"answer": keyring.seal_with_context(response, context=key.encryption_context)},
     )
 
 
-def read_response(
+def read_saved_response(
     conn: Connection[Any], keyring: Keyring, key: Key
 ) -> tuple[bytes | None, timedelta]:
     """Return a key's stored response (None if there is none yet), and the time since its first use.
@@ -63,7 +64,7 @@ def read_response(
     Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
     """
     sealed, age = conn.execute(_SQL.read, key.sql_params).fetchone() or (None, timedelta(0))
-    response = sealed and keyring.unseal(sealed, context=key.encryption_context)
+    response = sealed and keyring.unseal_with_context(sealed, context=key.encryption_context)
     return response, age
 
 

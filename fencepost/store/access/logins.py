@@ -29,7 +29,7 @@ from fencepost.access.accounts import (
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.errors import NotFoundError
 from fencepost.models import Session, User
-from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
 
@@ -55,14 +55,14 @@ TransactionFactory = Callable[[], AbstractContextManager[Connection[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
-class ClientInfo:
+class HttpClientInfo:
     """The IP address (resolved through trusted proxies) and user agent of a request, if known."""
 
     address: str | None = None
     agent: str | None = None
 
 
-UNKNOWN_CLIENT: Final = ClientInfo()
+UNKNOWN_CLIENT: Final = HttpClientInfo()
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ def open_session(
     conn: Connection[Any],
     user_id: UUID,
     *,
-    client: ClientInfo = UNKNOWN_CLIENT,
+    client: HttpClientInfo = UNKNOWN_CLIENT,
     by_link: bool = False,
 ) -> str:
     """Open a session and return its cookie token, of which only a hash is stored.
@@ -159,7 +159,7 @@ def log_out(conn: Connection[Any], token: str) -> None:
     params = {"token_hash": hash_session_token(token)}
     row = conn.execute(_SQL.end_own_session, params).fetchone()
     if row is not None:
-        log_action(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
+        write_audit_entry(conn, actor=f"user {row[1]}", action="user.logout", target=str(row[0]))
     elif guest := fetch_one(
         conn, PortalGuest, _compose_guest_query(_SQL.end_guest_session), params
     ):
@@ -172,16 +172,18 @@ def end_session(conn: Connection[Any], user_id: UUID, session_id: UUID, *, actor
     row = conn.execute(_SQL.end_session, {"id": session_id, "user_id": user_id}).fetchone()
     if row is None:
         raise NotFoundError(f"There is no session {session_id}.")
-    log_action(conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=1)
+    write_audit_entry(
+        conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=1
+    )
 
 
-def end_sessions(
+def end_user_sessions(
     conn: Connection[Any], user_id: UUID, *, actor: str, but: bytes | None = None
 ) -> int:
     """End a user's sessions and login links, and audit that. Return the number of sessions."""
     require_transaction(conn)
     ended_count = delete_sessions_and_links(conn, user_id, keep_token_hash=but)
-    log_action(
+    write_audit_entry(
         conn, actor=actor, action="user.end_sessions", target=str(user_id), affected=ended_count
     )
     return ended_count
@@ -239,7 +241,7 @@ def log_in(
     name: str,
     password: str,
     *,
-    client: ClientInfo = UNKNOWN_CLIENT,
+    client: HttpClientInfo = UNKNOWN_CLIENT,
     device: RememberedDevice | None = None,
 ) -> LoginResult:
     """Check credentials with ``check_name_and_password`` and open a session."""
@@ -260,7 +262,7 @@ def check_name_and_password(
     name: str,
     password: str,
     *,
-    client: ClientInfo = UNKNOWN_CLIENT,
+    client: HttpClientInfo = UNKNOWN_CLIENT,
     device: RememberedDevice | None = None,
 ) -> PasswordCheckResult:
     """Check a name and password. No transaction is open during the slow password hash.
@@ -305,7 +307,7 @@ def check_name_and_password(
     return PasswordCheckResult(user, password_hash)
 
 
-def make_login_link(
+def make_login_link_token(
     conn: Connection[Any], user_id: UUID, *, life: timedelta = LOGIN_LINK_LIFETIME
 ) -> str:
     """Return the token for a single-use login link, replacing the user's previous link."""
@@ -316,7 +318,7 @@ def make_login_link(
 
 
 def redeem_login_link(
-    conn: Connection[Any], token: str, *, client: ClientInfo = UNKNOWN_CLIENT
+    conn: Connection[Any], token: str, *, client: HttpClientInfo = UNKNOWN_CLIENT
 ) -> LoginResult:
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
     require_transaction(conn)
@@ -349,16 +351,20 @@ def _compose_guest_query(query: str) -> sql.Composed:
 
 
 def _log_portal_guest_action(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
-    log_action(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
+    write_audit_entry(conn, actor=f"guest {guest.name}", action=action, target=str(guest.id))
 
 
 def open_audited_session(
-    conn: Connection[Any], user: User, client: ClientInfo, *, by: Literal["password", "link", "sso"]
+    conn: Connection[Any],
+    user: User,
+    client: HttpClientInfo,
+    *,
+    by: Literal["password", "link", "sso"],
 ) -> LoginResult:
     """Open a session for an authenticated user, and record the login in the audit log."""
     conn.execute(_SQL.drop_failures, {"memory": _FAILED_LOGIN_RETENTION})
     params = {"by": by}
-    log_action(
+    write_audit_entry(
         conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=params
     )
     return LoginResult(user, open_session(conn, user.id, client=client, by_link=by == "link"))

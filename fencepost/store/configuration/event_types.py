@@ -27,33 +27,35 @@ from fencepost.events import EVENT_TYPE_PATTERN, MAX_EVENT_TYPE_LENGTH
 from fencepost.store.each_node import (
     EachNodeReader,
     latest_time,
-    merge_by_key,
+    merge_node_mappings,
     sequential_node_reader,
     sum_capped_counts,
 )
-from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.events import list_payload_check_failures
-from fencepost.store.queries import load_named_statements, text_array
+from fencepost.store.queries import encode_text_array, load_named_statements
 
 _SQL = load_named_statements("configuration/event_types.sql")
 _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
 
 
-def list_event_types(conn: Connection[Any]) -> list[EventType]:
+def list_event_type_summaries(conn: Connection[Any]) -> list[EventType]:
     """List the catalogue's types by group, without schemas and examples. Ungrouped come last."""
     return conn.cursor(row_factory=class_row(EventType)).execute(_SQL.list_event_types).fetchall()
 
 
-def get_event_types(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
+def get_event_types_by_name(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
     """Return the named types that are in the catalogue, with all fields, sorted by name."""
-    params = {"names": text_array(name for name in names if re.fullmatch(EVENT_TYPE_PATTERN, name))}
+    params = {
+        "names": encode_text_array(name for name in names if re.fullmatch(EVENT_TYPE_PATTERN, name))
+    }
     cursor = conn.cursor(row_factory=class_row(EventType))
     return cursor.execute(_SQL.get_event_types, params).fetchall()
 
 
 def get_event_type(conn: Connection[Any], name: str) -> EventType:
     """Return a type from the catalogue, or raise NotFoundError."""
-    matches = get_event_types(conn, [name])
+    matches = get_event_types_by_name(conn, [name])
     if not matches:
         raise _unknown_type_error(name)
     return matches[0]
@@ -61,7 +63,7 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
 
 def read_display_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
     """Return the labels of the named types that are in the catalogue."""
-    return dict(conn.execute(_SQL.read_labels, {"names": text_array(names)}).fetchall())
+    return dict(conn.execute(_SQL.read_labels, {"names": encode_text_array(names)}).fetchall())
 
 
 def list_catalogue_entries(
@@ -77,12 +79,12 @@ def list_catalogue_entries(
     ).fetchall()
 
 
-def merge_catalogue_entries(
+def merge_node_catalogues(
     parts: Sequence[Sequence[EventTypeWithUsage]],
 ) -> list[EventTypeWithUsage]:
     """Merge the nodes' ``list_catalogue_entries``. Descriptions come from the first node."""
     described = {entry.name for entry in parts[0] if entry.described}
-    entries = merge_by_key(
+    entries = merge_node_mappings(
         _merge_usage_across_nodes, ({entry.name: entry for entry in part} for part in parts)
     )
     uncatalogued = [
@@ -122,12 +124,12 @@ def get_catalogue_entry(
             list_payload_check_failures(node, name, limit=_MAX_SCHEMA_MISMATCHES_LISTED),
         )
     )
-    if not (merged := merge_catalogue_entries([entries for entries, _ in parts])):
+    if not (merged := merge_node_catalogues([entries for entries, _ in parts])):
         raise _unknown_type_error(name)
     findings = {
         finding.event_id: finding for _, node_findings in parts for finding in node_findings
     }
-    (event_type,) = get_event_types(conn, [name]) or [EventType(name)]
+    (event_type,) = get_event_types_by_name(conn, [name]) or [EventType(name)]
     newest = [findings[id_] for id_ in nlargest(_MAX_SCHEMA_MISMATCHES_LISTED, findings)]
     return replace(merged[0], example=event_type.example, schema=event_type.schema, findings=newest)
 
@@ -138,7 +140,7 @@ def add_event_type(
     """Add a type to the catalogue, or raise ConflictError if it is there already."""
     new = EventType(**check_event_type_fields(fields))
     _lock_catalogue(conn)
-    if get_event_types(conn, [new.name]):
+    if get_event_types_by_name(conn, [new.name]):
         raise ConflictError(f"{new.name} is already in the catalogue; edit it instead.")
     _save_type_if_changed(conn, None, new, "event_type.add", actor)
     return get_catalogue_entry(conn, new.name)
@@ -157,7 +159,7 @@ def update_event_type(
     return get_catalogue_entry(conn, name)
 
 
-def check_removable(event_type: EventType) -> None:
+def refuse_removal_if_private(event_type: EventType) -> None:
     """Raise ConflictError for a private type: removing it would open its events to all tenants."""
     if event_type.is_hidden_from_some_tenants:
         raise ConflictError(
@@ -169,9 +171,9 @@ def check_removable(event_type: EventType) -> None:
 def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
     """Remove a type from the catalogue, unless it is private. Its events are still accepted."""
     _lock_catalogue(conn)
-    check_removable(get_event_type(conn, name))
+    refuse_removal_if_private(get_event_type(conn, name))
     conn.execute(_SQL.remove, {"name": name})
-    log_action(conn, actor=actor, action="event_type.remove", target=name, affected=1)
+    write_audit_entry(conn, actor=actor, action="event_type.remove", target=name, affected=1)
 
 
 def import_event_types(
@@ -179,7 +181,7 @@ def import_event_types(
 ) -> ImportResult:
     """Add or update all of a file's types, or none. Other types stay as they are."""
     _lock_catalogue(conn)
-    stored_types = {each.name: each for each in get_event_types(conn, contents.types)}
+    stored_types = {each.name: each for each in get_event_types_by_name(conn, contents.types)}
     result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
         for name, fields in contents.types.items():
@@ -234,7 +236,7 @@ def _save_type_if_changed(
         ) from None
     params = {"changed": ", ".join(changed) if old else None, "validation": new.validation}
     params |= {name: str(row[name]) for name in ("internal", "feature") if name in changed}
-    log_action(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
+    write_audit_entry(conn, actor=actor, action=action, target=new.name, params=params, affected=1)
     return True
 
 

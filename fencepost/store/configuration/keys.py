@@ -16,7 +16,7 @@ from psycopg.rows import class_row
 
 from fencepost.encryption import sealing
 from fencepost.encryption.keyring import Keyring, key_id_of_mac
-from fencepost.encryption.kms import KeyPurpose, WrappedKey
+from fencepost.encryption.kms import KeyPurpose, StoredWrappedKey
 from fencepost.errors import DatabaseUnavailableError, KeyUnavailableError, UndecryptableError
 from fencepost.relay.rows import refused_row_seal_context
 from fencepost.settings import Settings
@@ -61,12 +61,15 @@ class DatabaseKeyStore:
         self._role: DatabaseRole = role
         self._is_read_only = is_read_only
 
-    def read(self, purpose: KeyPurpose) -> Sequence[WrappedKey]:
+    def read(self, purpose: KeyPurpose) -> Sequence[StoredWrappedKey]:
         """Return the keys for a purpose, newest first, or raise DatabaseUnavailableError."""
-        with self._open_connection() as conn, conn.cursor(row_factory=class_row(WrappedKey)) as cur:
+        with (
+            self._open_connection() as conn,
+            conn.cursor(row_factory=class_row(StoredWrappedKey)) as cur,
+        ):
             return cur.execute(_SQL.read_wrapped_keys, {"purpose": purpose}).fetchall()
 
-    def add(self, purpose: KeyPurpose, key: WrappedKey) -> bool:
+    def add(self, purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
         """Add a key. Return False if another process has added a key with the same number.
 
         In a fleet the key is stored on the owner, and this waits until it is replicated here.
@@ -79,7 +82,7 @@ class DatabaseKeyStore:
             raise KeyUnavailableError("no key was made yet: start a worker, which makes one")
         with self._open_connection() as conn:
             fleet = read_fleet(conn)
-            if not fleet or fleet.this_node.is_owner:
+            if not fleet or fleet.connected_node.is_owner:
                 return _add_wrapped_key(conn, purpose, key)
             with self._open_connection(fleet.owner) as owner:
                 is_added = _add_wrapped_key(owner, purpose, key)
@@ -105,7 +108,7 @@ class DatabaseKeyStore:
                 raise DatabaseUnavailableError("the database is read-only right now") from error
 
 
-def _add_wrapped_key(conn: Connection[Any], purpose: KeyPurpose, key: WrappedKey) -> bool:
+def _add_wrapped_key(conn: Connection[Any], purpose: KeyPurpose, key: StoredWrappedKey) -> bool:
     with conn.transaction():
         # Other transactions will commit data sealed with this key, so the key must survive a crash.
         conn.execute("SET LOCAL synchronous_commit = on")
@@ -310,7 +313,7 @@ def rewrap_in_batches(
     if kind.write is None:
         raise ValueError(f"{kind.name} cannot be rewrapped")
     current_id = ring.sealing_key_id
-    write = partial(_write_rewrapped_headers, conn, kind.write)
+    write = partial(_write_rewrapped_blob_headers, conn, kind.write)
     for rows in _read_sealed_batches(conn, kind, batch):
         failures: Counter[str] = Counter()
         rewrapped: list[tuple[SealedHeaderWithRowId, bytes]] = []
@@ -328,7 +331,7 @@ def rewrap_in_batches(
         yield RewrapBatchResult(sum(row_counts), failures)
 
 
-def _write_rewrapped_headers(
+def _write_rewrapped_blob_headers(
     conn: Connection[Any],
     statement: LiteralString,
     rows: Sequence[tuple[SealedHeaderWithRowId, bytes]],
@@ -358,7 +361,7 @@ def _read_sealed_batches(
 
 def _rewrap_row(ring: Keyring, kind: SealedDataKind, row: SealedHeaderWithRowId) -> bytes:
     if kind.context is not None:
-        return ring.rewrap(row.head, context=kind.context(row))
+        return ring.rewrap_with_context(row.head, context=kind.context(row))
     return ring.rewrap_payload(row.head, event_id=UUID(str(row.id)))[1]
 
 

@@ -9,7 +9,10 @@ from psycopg.rows import dict_row
 
 from fencepost.catalogue.entries import EventType
 from fencepost.models import Subscription
-from fencepost.store.configuration.event_types import get_event_types, list_event_types
+from fencepost.store.configuration.event_types import (
+    get_event_types_by_name,
+    list_event_type_summaries,
+)
 from fencepost.store.configuration.subscriptions import list_subscriptions
 from fencepost.store.history.audit import require_transaction
 from fencepost.store.queries import load_named_statements
@@ -17,14 +20,14 @@ from fencepost.store.queries import load_named_statements
 _SQL = load_named_statements("configuration/snapshot.sql")
 
 
-def take_apply_lock(conn: Connection[Any]) -> None:
+def take_config_apply_lock(conn: Connection[Any]) -> None:
     """Take the lock that serializes ``fencepost apply``, until this transaction ends."""
     require_transaction(conn)
     conn.execute(_SQL.be_patient)
     conn.execute(_SQL.lock)
 
 
-def all_subscriptions(
+def read_all_subscriptions(
     conn: Connection[Any], *, tenant: str | None = None, with_removed: bool = False
 ) -> list[Subscription]:
     """Return all subscriptions, or all of one tenant's, newest first."""
@@ -39,17 +42,17 @@ def all_subscriptions(
             return subs
 
 
-def all_event_types(conn: Connection[Any]) -> list[EventType]:
+def read_all_event_types(conn: Connection[Any]) -> list[EventType]:
     """Return all types in the catalogue, with all fields, sorted by name."""
-    return get_event_types(conn, (each.name for each in list_event_types(conn)))
+    return get_event_types_by_name(conn, (each.name for each in list_event_type_summaries(conn)))
 
 
-def all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
+def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
     """Return the limits, contacts and features of the tenants that have any."""
     rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
     return {row.pop("id"): row for row in rows}
 
 
-def removed_tenants(conn: Connection[Any]) -> set[str]:
+def read_removed_tenant_ids(conn: Connection[Any]) -> set[str]:
     """Return the ids of removed tenants."""
     return {id_ for (id_,) in conn.execute(_SQL.list_removed)}

@@ -20,7 +20,7 @@ from psycopg.errors import CheckViolation
 from psycopg.rows import dict_row, kwargs_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import KeysetPosition, Page, parse_id
+from fencepost.deliveries.filters import KeysetPosition, Page, parse_uuid_or_none
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -37,8 +37,8 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.credentials import MASKED_VALUE, ClientCertificate, OAuth2Client
-from fencepost.subscriptions.headers import check_headers
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate, OAuth2Client
+from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.options import (
     MAX_SUBSCRIPTION_NAME_LENGTH,
     SubscriptionOptions,
@@ -47,9 +47,9 @@ from fencepost.subscriptions.options import (
 from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
-    parse_tenant,
+    parse_subscription_tenant,
 )
-from fencepost.subscriptions.urls import Endpoint
+from fencepost.subscriptions.urls import ValidatedUrl
 from fencepost.text import (
     MAX_AUDIT_REASON_LENGTH,
     check_single_line_text,
@@ -61,7 +61,7 @@ _SQL = load_named_statements("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
 _OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
-_COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
+_SUBSCRIPTION_COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
 _MAX_NAME_MATCHES_SHOWN = 5
 _CONSTRAINTS_RAISED_AS_CONFLICT = frozenset(
     {"tenant_is_not_removed", "earlier_deliveries_keep_url"}
@@ -93,10 +93,10 @@ def add_subscription(
         _fetch_subscription(conn, _SQL.add_subscription, params), ids["id"]
     )
     _audit_change(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
-    return added, signing.verification_key(secret, scheme)
+    return added, signing.derive_verification_key(secret, scheme)
 
 
-def find_duplicate(
+def find_duplicate_subscription(
     conn: Connection[Any], endpoint_keyring: Keyring, spec: SubscriptionSpec
 ) -> Subscription | None:
     """Return the oldest subscription with this tenant, name and URL, or None.
@@ -165,14 +165,16 @@ def get_subscription(
     return sub
 
 
-def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) -> Subscription:
+def get_subscription_by_id_or_name(
+    conn: Connection[Any], text: str, *tenants: str | None
+) -> Subscription:
     """Return a subscription by id or name, among those of ``tenants`` if any is given.
 
     Raises:
         ConflictError: the name is ambiguous.
     """
-    tenant_ids = [parse_tenant(tenant) for tenant in tenants if tenant is not None]
-    subscription_id = parse_id(text)
+    tenant_ids = [parse_subscription_tenant(tenant) for tenant in tenants if tenant is not None]
+    subscription_id = parse_uuid_or_none(text)
     if subscription_id is not None:
         sub = get_subscription(conn, subscription_id)
         if tenant_ids and sub.tenant not in tenant_ids:
@@ -184,7 +186,7 @@ def find_subscription(conn: Connection[Any], text: str, *tenants: str | None) ->
         )
     except InvalidInputError as error:
         raise NotFoundError(f"There is no subscription named {text!r}.") from error
-    query = sql.SQL(_SQL.find_by_name).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.find_by_name).format(columns=_SUBSCRIPTION_COLUMNS)
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         params = {
             "name": name,
@@ -228,13 +230,13 @@ def list_subscriptions(
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
-        {"with_removed": with_removed, "tenant": parse_tenant(tenant)},
+        {"with_removed": with_removed, "tenant": parse_subscription_tenant(tenant)},
         row_factory=kwargs_row(_subscription_from_row),
         position=lambda row: KeysetPosition(row.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS, "whose": sql.SQL(tenant_condition)},
+        parts={"columns": _SUBSCRIPTION_COLUMNS, "whose": sql.SQL(tenant_condition)},
     )
 
 
@@ -279,7 +281,7 @@ def update_subscription(
             _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
     _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
-    if headers and MASKED_VALUE in headers.values():
+    if headers and CREDENTIAL_MASK in headers.values():
         ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
         headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
     if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
@@ -290,7 +292,7 @@ def update_subscription(
     params = {
         "id": subscription_id,
         "revision": head_revision(),
-        "former_signatures": _updated_signature_history(previous, scheme),
+        "former_signatures": _updated_former_signatures(previous, scheme),
         "needs_revision": required_worker_revision(change.terms),
         **_options_as_sql_params(change.terms),
         **seal_url(endpoint_keyring, subscription_id, change.endpoint),
@@ -306,7 +308,7 @@ def update_subscription(
     )
     if needs_new_secret:
         overlap = signing.DEFAULT_ROTATION_OVERLAP if old_scheme == "standard" else timedelta(0)
-        rotate_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
+        rotate_signing_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
     return updated
 
 
@@ -323,15 +325,15 @@ def _changed_fields_for_audit(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and _without_client_secret(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and _without_oauth2_secret(updated.oauth2)
     return changed
 
 
-def _updated_signature_history(previous: Subscription, scheme: str) -> Jsonb | None:
+def _updated_former_signatures(previous: Subscription, scheme: str) -> Jsonb | None:
     former = dict(previous.former_signatures or {})
     if scheme != previous.signature_scheme:
         former[previous.signature_scheme] = {
-            name: getattr(previous, name) for name in signing.SIGNATURE_FIELDS
+            name: getattr(previous, name) for name in signing.SIGNATURE_OPTION_NAMES
         }
     return Jsonb(former) if former else None
 
@@ -419,12 +421,12 @@ def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
 
 def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a row
     if columns["oauth2"]:
-        columns["oauth2"] = columns["oauth2"] | {"client_secret": MASKED_VALUE}
+        columns["oauth2"] = columns["oauth2"] | {"client_secret": CREDENTIAL_MASK}
     columns |= {name: tuple(value) for name, value in columns.items() if isinstance(value, list)}
     return Subscription(**columns)
 
 
-def _without_client_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+def _without_oauth2_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the masked secret, because the database's encoding may lack the mask's characters."""
     return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
@@ -433,7 +435,7 @@ def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
     composed = sql.SQL(query).format(
-        columns=_COLUMNS, terms=_OPTION_COLUMNS_SQL, values=_OPTION_PLACEHOLDERS_SQL
+        columns=_SUBSCRIPTION_COLUMNS, terms=_OPTION_COLUMNS_SQL, values=_OPTION_PLACEHOLDERS_SQL
     )
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         try:
@@ -459,13 +461,15 @@ def _audit_change(
 # Sealed columns. The encryption context binds each value to its row.
 
 
-def seal_url(keyring: Keyring, subscription_id: UUID, endpoint: Endpoint | None) -> dict[str, Any]:
+def seal_url(
+    keyring: Keyring, subscription_id: UUID, endpoint: ValidatedUrl | None
+) -> dict[str, Any]:
     """Return the column values for a URL, all None if it is unchanged."""
     if endpoint is None:
         return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
     context = ("endpoint", str(subscription_id))
     return {
-        "endpoint_sealed": keyring.seal(endpoint.url.encode(), context=context),
+        "endpoint_sealed": keyring.seal_with_context(endpoint.url.encode(), context=context),
         "endpoint_origin": endpoint.origin,
         "endpoint_masked": endpoint.masked,
     }
@@ -480,7 +484,7 @@ def seal_headers(
     text = json.dumps(dict(headers), separators=(",", ":")).encode()
     context = ("headers", str(subscription_id))
     return {
-        "headers_sealed": keyring.seal(text, context=context) if headers else None,
+        "headers_sealed": keyring.seal_with_context(text, context=context) if headers else None,
         "header_names": list(headers),
     }
 
@@ -494,9 +498,9 @@ def restore_masked_headers(
     }
     headers = dict(new_headers)
     for name, value in new_headers.items():
-        if value == MASKED_VALUE:
+        if value == CREDENTIAL_MASK:
             headers[name] = stored_values[name.lower()]
-    check_headers(headers)
+    check_custom_headers(headers)
     return headers
 
 
@@ -508,8 +512,8 @@ def _seal_oauth2(
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(_without_client_secret(client.as_masked_json)),
-        "oauth2_sealed": keyring.seal(text, context=("oauth2", str(subscription_id))),
+        "oauth2": Jsonb(_without_oauth2_secret(client.as_masked_json)),
+        "oauth2_sealed": keyring.seal_with_context(text, context=("oauth2", str(subscription_id))),
     }
 
 
@@ -524,24 +528,30 @@ def _seal_client_certificate(
         "keeps_certificate": False,
         "certificate_subject": escape_to_one_line(certificate.subject),
         "certificate_expires_at": certificate.expires_at,
-        "certificate_sealed": keyring.seal(text, context=("certificate", str(subscription_id))),
+        "certificate_sealed": keyring.seal_with_context(
+            text, context=("certificate", str(subscription_id))
+        ),
     }
 
 
 def unseal_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
     """Decrypt custom headers."""
-    return dict(json.loads(keyring.unseal(sealed, context=("headers", str(subscription_id)))))
+    return dict(
+        json.loads(keyring.unseal_with_context(sealed, context=("headers", str(subscription_id))))
+    )
 
 
 def unseal_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
     """Decrypt an OAuth2 client."""
-    text = keyring.unseal(sealed, context=("oauth2", str(subscription_id)))
+    text = keyring.unseal_with_context(sealed, context=("oauth2", str(subscription_id)))
     return OAuth2Client.from_json(json.loads(text))
 
 
-def unseal_certificate(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> ClientCertificate:
+def unseal_client_certificate(
+    keyring: Keyring, subscription_id: UUID, sealed: bytes
+) -> ClientCertificate:
     """Decrypt a client certificate and its key."""
-    text = keyring.unseal(sealed, context=("certificate", str(subscription_id)))
+    text = keyring.unseal_with_context(sealed, context=("certificate", str(subscription_id)))
     return ClientCertificate(**json.loads(text))
 
 
@@ -568,19 +578,23 @@ def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> di
     return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
 
 
-def read_secrets(
+def read_subscription_secrets(
     conn: Connection[Any], keyring: Keyring, subscription_id: UUID
 ) -> SubscriptionSecrets:
-    """Decrypt a subscription's secrets, or raise like ``Keyring.unseal``. This audits nothing."""
+    """Decrypt a subscription's secrets without auditing. Raises like ``Keyring.unseal_payload``."""
     id_ = subscription_id
     ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
     return SubscriptionSecrets(
-        url=keyring.unseal(url, context=("endpoint", str(id_))).decode(),
+        url=keyring.unseal_with_context(url, context=("endpoint", str(id_))).decode(),
         headers=unseal_headers(keyring, id_, headers) if headers else {},
-        secret=keyring.unseal(secret, context=_secret_seal_context(id_, secret_id)).decode(),
+        secret=keyring.unseal_with_context(
+            secret, context=_signing_secret_context(id_, secret_id)
+        ).decode(),
         oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
-        client_certificate=unseal_certificate(keyring, id_, certificate) if certificate else None,
+        client_certificate=unseal_client_certificate(keyring, id_, certificate)
+        if certificate
+        else None,
     )
 
 
@@ -588,16 +602,20 @@ def seal_signing_secret(
     keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str
 ) -> bytes:
     """Seal a signing secret."""
-    return keyring.seal(text.encode(), context=_secret_seal_context(subscription_id, secret_id))
+    return keyring.seal_with_context(
+        text.encode(), context=_signing_secret_context(subscription_id, secret_id)
+    )
 
 
-def _secret_seal_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
+def _signing_secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
     return ("signing-secret", str(subscription_id), str(secret_id))
 
 
 def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
     return [
-        keyring.unseal(sealed, context=_secret_seal_context(id_, secret_id)).decode()
+        keyring.unseal_with_context(
+            sealed, context=_signing_secret_context(id_, secret_id)
+        ).decode()
         for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
     ]
 
@@ -620,7 +638,7 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
     if uses_text_key or receiver_has_key:
         return
     if all(
-        secret == signing.to_standard_secret(secret)
+        secret == signing.to_standard_webhooks_secret(secret)
         and not signing.has_nonstandard_key_size(secret, scheme)
         for secret in secrets
     ):
@@ -635,7 +653,7 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
 # Secret rotation
 
 
-def rotate_secret(
+def rotate_signing_secret(
     conn: Connection[Any],
     endpoint_keyring: Keyring,
     subscription_id: UUID,
@@ -659,7 +677,7 @@ def rotate_secret(
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
     secret = signing.generate_secret(scheme) if secret is None else secret
-    secret = signing.check_secret(secret, scheme)
+    secret = signing.parse_signing_secret(secret, scheme)
     templates.check_secret_fits_header(sub.header_templates, secret)
     params = {
         "id": subscription_id,
@@ -670,21 +688,23 @@ def rotate_secret(
     }
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
-    return sub, signing.verification_key(secret, scheme)
+    return sub, signing.derive_verification_key(secret, scheme)
 
 
-def reveal_secret(
+def reveal_verification_key(
     conn: Connection[Any], endpoint_keyring: Keyring, subscription_id: UUID, *, actor: str
 ) -> tuple[Subscription, str]:
     """Return a subscription and its current secret. Raise ConflictError if decryption fails."""
     sub = lock_subscription(conn, subscription_id)
     ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
     try:
-        secret = endpoint_keyring.unseal(sealed, context=_secret_seal_context(sub.id, secret_id))
+        secret = endpoint_keyring.unseal_with_context(
+            sealed, context=_signing_secret_context(sub.id, secret_id)
+        )
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
     log_single_object_action(conn, actor, "subscription.reveal_secret", sub.id, {})
-    return sub, signing.verification_key(secret.decode(), sub.signature_scheme)
+    return sub, signing.derive_verification_key(secret.decode(), sub.signature_scheme)
 
 
 def list_public_keys(
@@ -702,7 +722,7 @@ def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: s
     return revoked_count
 
 
-def has_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
+def has_valid_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
     """Return whether any secret other than the newest is still valid."""
     return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
 
@@ -719,7 +739,7 @@ def unseal_urls(
     urls = {}
     for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
         try:
-            url = endpoint_keyring.unseal(sealed, context=("endpoint", str(id_)))
+            url = endpoint_keyring.unseal_with_context(sealed, context=("endpoint", str(id_)))
         except (KeyUnavailableError, UndecryptableError):
             continue  # callers fall back to the masked URL
         urls[id_] = url.decode()

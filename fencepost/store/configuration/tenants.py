@@ -17,7 +17,7 @@ from psycopg.rows import class_row
 from fencepost.catalogue.entries import check_feature_flag_name
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
-from fencepost.events import check_tenant
+from fencepost.events import check_tenant_id
 from fencepost.models import (
     MAX_ROWS_COUNTED,
     MAX_TENANT_CONTACTS,
@@ -27,22 +27,26 @@ from fencepost.models import (
 )
 from fencepost.store.access import accounts
 from fencepost.store.fleet import read_fleet
-from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
+from fencepost.store.history.audit import (
+    require_transaction,
+    validate_action_reason,
+    write_audit_entry,
+)
 from fencepost.store.lists import fetch_all, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import refusals
 from fencepost.store.sending.refused_rows import is_transient_error
-from fencepost.store.statistics.backlog import Backlog, read_backlog
+from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.subscriptions.spec import parse_tenant_limits
 from fencepost.text import check_email_address
 
 _SQL = load_named_statements("configuration/tenants.sql")
-_COLUMNS = sql.SQL(_SQL.columns)
+_TENANT_COLUMNS_SQL = sql.SQL(_SQL.columns)
 
 ERASE_BATCH_SIZE: Final = 500
 
 
-def validate_settings(settings: Mapping[str, object]) -> dict[str, Any]:
+def validate_tenant_settings(settings: Mapping[str, object]) -> dict[str, Any]:
     """Validate those of a tenant's limits, contacts and features that are given."""
     list_rules = {
         "contacts": (check_email_address, MAX_TENANT_CONTACTS),
@@ -62,8 +66,8 @@ def validate_settings(settings: Mapping[str, object]) -> dict[str, Any]:
 
 def get_tenant(conn: Connection[Any], tenant: str) -> Tenant:
     """Return a tenant, even if it was removed."""
-    query = sql.SQL(_SQL.get_tenant).format(columns=_COLUMNS)
-    record = fetch_one(conn, Tenant, query, {"id": check_tenant(tenant)})
+    query = sql.SQL(_SQL.get_tenant).format(columns=_TENANT_COLUMNS_SQL)
+    record = fetch_one(conn, Tenant, query, {"id": check_tenant_id(tenant)})
     if record is None:
         raise NotFoundError(f"There is no tenant {tenant!r}.")
     return record
@@ -89,7 +93,11 @@ def list_tenants(
         after=after,
         before=before,
         is_oldest_first=True,
-        parts={"columns": _COLUMNS, "nearest": sql.SQL(nearest), "beyond": sql.SQL(beyond)},
+        parts={
+            "columns": _TENANT_COLUMNS_SQL,
+            "nearest": sql.SQL(nearest),
+            "beyond": sql.SQL(beyond),
+        },
     )
 
 
@@ -97,14 +105,14 @@ def search_tenants_by_id(
     conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
     """Return the tenants that match ``id_substring``: those in ``first``, then the rest by id."""
-    query = sql.SQL(_SQL.find_tenants).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.find_tenants).format(columns=_TENANT_COLUMNS_SQL)
     return fetch_all(
         conn, Tenant, query, {"part": id_substring, "first": list(first), "limit": limit}
     )
 
 
 def read_health_and_erasure(
-    conn: Connection[Any], tenant: Tenant, backlog: Backlog | None = None
+    conn: Connection[Any], tenant: Tenant, backlog: BacklogCounts | None = None
 ) -> TenantHealthStats:
     """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
     params = {"id": tenant.id, "maximum": MAX_ROWS_COUNTED + 1}
@@ -134,9 +142,9 @@ def create_tenant(
         ConflictError: it lives on another node, or its removal has not yet found all the events
             to erase.
     """
-    limits = validate_settings(limits)
+    limits = validate_tenant_settings(limits)
     if node is None:
-        current = _register_and_lock_tenant(conn, check_tenant(tenant))
+        current = _register_and_lock_tenant(conn, check_tenant_id(tenant))
     else:
         current = _place_tenant_on_node(conn, tenant, node)
     if current.removed_at is not None:
@@ -175,9 +183,9 @@ def update_tenant(
 
     A value of None clears that setting.
     """
-    limits = validate_settings(limits)
+    limits = validate_tenant_settings(limits)
     if limits:  # an empty change must not create the tenant
-        _register_and_lock_tenant(conn, check_tenant(tenant))
+        _register_and_lock_tenant(conn, check_tenant_id(tenant))
     _save_tenant_settings(conn, _lock_unremoved_tenant(conn, tenant), limits)
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
 
@@ -204,9 +212,9 @@ def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     return _audit_and_reload_tenant(conn, "resume", tenant, actor, {})
 
 
-def check_removable(conn: Connection[Any], tenant: str) -> str:
+def require_tenant_or_its_data(conn: Connection[Any], tenant: str) -> str:
     """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
-    id_ = check_tenant(tenant)
+    id_ = check_tenant_id(tenant)
     if fetch_value(conn, _SQL.has_data, {"id": id_}):
         return id_
     return get_tenant(conn, id_).id
@@ -215,9 +223,10 @@ def check_removable(conn: Connection[Any], tenant: str) -> str:
 def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     """End a tenant's access and bulk actions, erase its endpoints and refuse its later events.
 
-    After the commit, ``erase_batch`` erases its events and deliveries. This is idempotent.
+    After the commit, ``erase_tenant_data_batch`` erases its events and deliveries. This is
+    idempotent.
     """
-    current = _register_and_lock_tenant(conn, check_removable(conn, tenant))
+    current = _register_and_lock_tenant(conn, require_tenant_or_its_data(conn, tenant))
     if current.removed_at is not None:
         return current
     params = {"id": tenant}
@@ -236,7 +245,9 @@ def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
     return fetch_value(conn, _SQL.pick_to_erase)
 
 
-def erase_batch(conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATCH_SIZE) -> bool:
+def erase_tenant_data_batch(
+    conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATCH_SIZE
+) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
     An event is skipped for now while it is in the outbox, is being sent, or has an unfinished
@@ -256,7 +267,7 @@ def _place_tenant_on_node(conn: Connection[Any], tenant: str, node: str) -> Tena
     try:
         read_fleet(conn).get_node(node)
         with conn.transaction():
-            current = _register_and_lock_tenant(conn, check_tenant(tenant), node)
+            current = _register_and_lock_tenant(conn, check_tenant_id(tenant), node)
     except NotFoundError as error:
         raise InvalidInputError("node", str(error)) from None
     except psycopg.errors.CheckViolation as error:
@@ -303,5 +314,7 @@ def _audit_and_reload_tenant(
     # Log only the number of contacts, because e-mail addresses in the audit log cannot be erased.
     if isinstance(contacts, list):
         params = {**params, "contacts": len(contacts)}
-    log_action(conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1)
+    write_audit_entry(
+        conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1
+    )
     return get_tenant(conn, tenant)

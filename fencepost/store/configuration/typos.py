@@ -15,7 +15,7 @@ from fencepost.store.configuration.event_types import list_catalogue_entries
 _MAX_TYPOS_WITH_SUGGESTION: Final = 3
 
 
-def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
+def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dict[str, str]:
     """Return a warning for each valid pattern that matches no event type in the catalogue.
 
     There are no warnings if the catalogue has no described event type.
@@ -31,11 +31,11 @@ def unknown_type_warnings(conn: Connection[Any], patterns: Iterable[str]) -> dic
     unknown = [pattern for pattern in checked_patterns if not fnmatch.filter(names, pattern)]
     warnings = {pattern: f"{pattern} matches no known event type." for pattern in unknown}
     for pattern in unknown[:_MAX_TYPOS_WITH_SUGGESTION]:
-        warnings[pattern] += _suggest_nearest_type(pattern, names)
+        warnings[pattern] += _suggest_similar_event_type(pattern, names)
     return warnings
 
 
-def _suggest_nearest_type(pattern: str, names: list[str]) -> str:
+def _suggest_similar_event_type(pattern: str, names: list[str]) -> str:
     """Suggest the nearest type or family of types. For a wildcard, only a family."""
     families = list({f"{name.rpartition('.')[0]}.*" for name in names if "." in name})
     candidates = families if "*" in pattern else names + families

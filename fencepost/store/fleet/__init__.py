@@ -63,7 +63,7 @@ class Fleet:
         return self.nodes[0]
 
     @property
-    def this_node(self) -> Node:
+    def connected_node(self) -> Node:
         """The node that this fleet was read from."""
         return next(node for node in self if node.is_here)
 

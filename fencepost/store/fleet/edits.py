@@ -87,7 +87,9 @@ def replicate_edits_or_hold_work(
     Never raises.
     """
     other_nodes = fleet.nodes[1:]
-    send_edits = partial(_send_missing_edits, connect, fleet.owner, mark=mark, seconds=seconds)
+    send_edits = partial(
+        _tell_node_of_missing_edits, connect, fleet.owner, mark=mark, seconds=seconds
+    )
     with ThreadPoolExecutor(max(1, len(other_nodes))) as pool:
         lags = {
             node: lag
@@ -103,7 +105,7 @@ def replicate_edits_or_hold_work(
     return EditPropagationResult(behind, not_in_force)
 
 
-def _send_missing_edits(
+def _tell_node_of_missing_edits(
     connect: NodeConnector, owner: Node, node: Node, *, mark: int, seconds: float
 ) -> _LaggingNodeState | None:
     """Tell a node which edits it lacks. Return its lag, or None once it has durably caught up.

@@ -33,7 +33,7 @@ from fencepost.store.fleet import (
     write_replication_mark,
 )
 from fencepost.store.fleet.moves import TenantMover
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
@@ -118,7 +118,7 @@ def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
             raise ConflictError("both addresses lead to the same database")
         _check_can_join(new, owner, node)
         was_member = any(each.name == new.name for each in read_fleet(owner))
-        ddl.run_transaction_with_retries(owner, partial(_register_node, new, owner))
+        ddl.run_transaction_with_retries(owner, partial(_register_node_on_owner, new, owner))
         fleet = read_fleet(owner)
         try:
             _start_replication(new, owner, node, fleet, in_schema)
@@ -126,7 +126,7 @@ def join_fleet(new: JoiningNode, *, in_schema: str, actor: str) -> bool:
             if not was_member:
                 _undo_join(new, owner, node, in_schema)
             raise
-        log_action(owner, actor=actor, action="node.join", target=new.name, affected=1)
+        write_audit_entry(owner, actor=actor, action="node.join", target=new.name, affected=1)
         mark = write_replication_mark(owner) or 0
         if not wait_for_replication(node, mark, seconds=_REPLICATION_TIMEOUT_SECONDS):
             raise DatabaseUnavailableError(
@@ -140,17 +140,17 @@ def _undo_join(
     new: JoiningNode, owner: Connection[Any], node: Connection[Any], in_schema: str
 ) -> None:
     """Remove a node whose join did not complete, since its unused slot would retain WAL."""
-    with _reconnected_if_needed(node, new.url, in_schema, is_owner=False) as conn:
+    with _same_or_fresh_connection(node, new.url, in_schema, is_owner=False) as conn:
         if read_fleet(conn):
             return
-    with _reconnected_if_needed(owner, new.owner_url, in_schema, is_owner=True) as conn:
+    with _same_or_fresh_connection(owner, new.owner_url, in_schema, is_owner=True) as conn:
         _take_membership_lock(conn)
         _unregister_node(conn, read_fleet(conn).get_node(new.name))
         ddl.run_transaction_with_retries(conn, partial(_dissolve_single_node_fleet, conn))
 
 
 @contextmanager
-def _reconnected_if_needed(
+def _same_or_fresh_connection(
     conn: Connection[Any], url: str, in_schema: str, *, is_owner: bool
 ) -> Iterator[Connection[Any]]:
     """Yield the connection, or a new one if it was lost or interrupted by a signal."""
@@ -212,7 +212,7 @@ def leave_fleet(
                     )
             _unregister_node(owner, leaving)
             params = {"lost": is_lost}
-            log_action(owner, actor=actor, action="node.leave", target=name, params=params)
+            write_audit_entry(owner, actor=actor, action="node.leave", target=name, params=params)
         ddl.run_transaction_with_retries(owner, partial(_dissolve_single_node_fleet, owner))
     return tenants
 
@@ -293,9 +293,9 @@ def _take_membership_lock(owner: Connection[Any]) -> None:
 
 
 def _require_connected_to_owner(fleet: Fleet) -> None:
-    if fleet and not fleet.this_node.is_owner:
+    if fleet and not fleet.connected_node.is_owner:
         raise ConflictError(
-            f"FENCEPOST_DATABASE_URL is node {fleet.this_node.name}; set it to the owner,"
+            f"FENCEPOST_DATABASE_URL is node {fleet.connected_node.name}; set it to the owner,"
             f" node {fleet.owner.name} ({fleet.owner.address})"
         )
 
@@ -306,7 +306,7 @@ def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connec
         node.execute(_SQL.as_replica)
         node.execute("CREATE TEMPORARY TABLE trial ()")
     try:
-        _replication_connection(owner_url).close()
+        _open_replication_connection(owner_url).close()
     except psycopg.OperationalError as error:  # a refused connection has no SQLSTATE
         raise SettingsError(
             f"the owner refuses replication to the login {owner.info.user!r}"
@@ -333,9 +333,9 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
         raise ConflictError(f"{new.name} is the owner's name; choose another")
     listed_id = next((each.id for each in fleet if each.name == new.name), None)
     node_fleet = read_fleet(node)
-    if node_fleet and node_fleet.this_node.id != listed_id:
+    if node_fleet and node_fleet.connected_node.id != listed_id:
         raise ConflictError(
-            f"that database is node {node_fleet.this_node.name} of a fleet, or was given up as"
+            f"that database is node {node_fleet.connected_node.name} of a fleet, or was given up as"
             " lost; a new node must be empty"
         )
     if listed_id and not node_fleet:
@@ -352,7 +352,7 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
         )
 
 
-def _register_node(new: JoiningNode, owner: Connection[Any]) -> None:
+def _register_node_on_owner(new: JoiningNode, owner: Connection[Any]) -> None:
     """Register the node on the owner. For the first node, also turn the owner into a fleet."""
     if fleet := read_fleet(owner):
         statement: LiteralString = "ALTER PUBLICATION {} SET TABLE {}"
@@ -423,7 +423,7 @@ def _start_replication(
         # Commit the triggers now, so that their table locks do not block producers during the copy.
         ddl.run_transaction_with_retries(node, partial(_add_fleet_triggers, node))
     _stop_replication(node, fleet, _SQL.disable)
-    _drop_slot(owner, slot)
+    _drop_replication_slot(owner, slot)
     with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
         _stop_replication(node, fleet)
         if not is_member:
@@ -461,7 +461,7 @@ def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
     return None
 
 
-def _replication_connection(owner_url: str) -> Connection[Any]:
+def _open_replication_connection(owner_url: str) -> Connection[Any]:
     return psycopg.connect(
         owner_url, autocommit=True, replication="database", client_encoding="utf8"
     )
@@ -470,7 +470,7 @@ def _replication_connection(owner_url: str) -> Connection[Any]:
 @contextmanager
 def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
     """Create a slot, and yield a connection that reads the owner at the slot's snapshot."""
-    with _replication_connection(owner_url) as source:
+    with _open_replication_connection(owner_url) as source:
         source.execute(_SQL.prepare_source)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
         _format_and_execute_sql(source, _SQL.create_slot, _sql_identifier(slot))
@@ -522,7 +522,7 @@ def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> 
     node_fleet = read_fleet(node)
     if not node_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
         return  # the node has already left the fleet
-    if not node_fleet or node_fleet.this_node.id != leaving.id:
+    if not node_fleet or node_fleet.connected_node.id != leaving.id:
         raise ConflictError(
             f"that database is not node {leaving.name} of this fleet; if the node is gone, or"
             " never finished joining, add --lost"
@@ -547,7 +547,7 @@ def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> 
 
 
 def _unregister_node(owner: Connection[Any], node: Node) -> None:
-    _drop_slot(owner, replication_slot_name(node))
+    _drop_replication_slot(owner, replication_slot_name(node))
     with owner.transaction():
         for statement in (_SQL.take_over_tenants, _SQL.forget_former_node, _SQL.remove_node):
             owner.execute(statement, {"name": node.name})
@@ -575,7 +575,7 @@ def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str
     return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
 
 
-def _drop_slot(owner: Connection[Any], slot: str) -> None:
+def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
     """Drop a slot, terminating its WAL sender if that is still running."""
     deadline = time.monotonic() + _REPLICATION_TIMEOUT_SECONDS
     while True:

@@ -33,13 +33,17 @@ from psycopg.pq import TransactionStatus
 
 from fencepost.errors import ConflictError, DatabaseUnavailableError, FencepostError, SchemaError
 from fencepost.store import connections, schema
-from fencepost.store.configuration.tenants import erase_batch, get_tenant, is_erasure_scan_running
+from fencepost.store.configuration.tenants import (
+    erase_tenant_data_batch,
+    get_tenant,
+    is_erasure_scan_running,
+)
 from fencepost.store.fleet import missed, read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.health.tracking import unsettle_incidents_after_move
-from fencepost.store.history.audit import log_action
+from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.verify import CONFIG_EDIT_GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_named_statements, uuid_array
+from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.sending import bulk, leases
 from fencepost.store.statistics import rollups
 
@@ -189,7 +193,7 @@ class TenantMover:
         self._actor = actor
         self._connections: dict[tuple[str, str], Connection[Any]] = {}
         self._cleaned_source_nodes: set[str] = set()
-        with connections.translate_database_errors(), self._connect(url) as conn:
+        with connections.translate_database_errors(), self._connect_and_check_schema(url) as conn:
             self.fleet = read_fleet(conn)
         self.fleet.get_node(None)  # raises NotFoundError if the database is not in a fleet
 
@@ -201,9 +205,9 @@ class TenantMover:
     @property
     def owner_connection(self) -> Connection[Any]:
         """A connection to the owner."""
-        return self.connection_to(self.fleet.owner.name)
+        return self.connection_to_node(self.fleet.owner.name)
 
-    def connection_to(self, name: str, purpose: str = "") -> Connection[Any]:
+    def connection_to_node(self, name: str, purpose: str = "") -> Connection[Any]:
         """Return a cached connection to a node. Each ``purpose`` has a separate connection."""
         conn = self._connections.get((name, purpose))
         if conn is not None and conn.info.transaction_status == TransactionStatus.ACTIVE:
@@ -212,13 +216,13 @@ class TenantMover:
             node = self.fleet.get_node(name)
             try:
                 url = self._url if node.is_here else node.url(self._url)
-                conn = self._connect(url)
+                conn = self._connect_and_check_schema(url)
             except FencepostError as error:
                 raise type(error)(f"node {name}: {error}") from None
             self._connections[name, purpose] = conn
         return conn
 
-    def _connect(self, url: str) -> Connection[Any]:
+    def _connect_and_check_schema(self, url: str) -> Connection[Any]:
         with ExitStack() as stack:
             conn = stack.enter_context(
                 connections.connect(url, role="owner", schema=self._schema, name="fencepost move")
@@ -245,7 +249,7 @@ class TenantMover:
             if home != target:
                 transfer = SingleTenantMove(self, tenant, home, target)
                 transfer.check_can_move()
-                yield from self._run_transfer(transfer)
+                yield from self._record_and_run_move(transfer)
 
     def resolve_interrupted_move(self, tenant: str) -> Iterator[SingleTenantMove]:
         """Finish or undo the tenant's interrupted move, if any. Yields after each step."""
@@ -259,8 +263,8 @@ class TenantMover:
 
     @contextmanager
     def _hold_move_lock(self, tenant: str) -> Iterator[None]:
-        lock = self.connection_to(self.fleet.owner.name, "lock")
-        with _translate_database_errors(), lock.transaction():
+        lock = self.connection_to_node(self.fleet.owner.name, "lock")
+        with _translate_lock_and_db_errors(), lock.transaction():
             if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
                 raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
             lock.execute(_SQL.limit_lock)
@@ -271,7 +275,7 @@ class TenantMover:
         owner = self.fleet.owner.name
         for move in list_unfinished_moves(self.owner_connection):
             if {move.source, move.target} == {owner, lost_node}:
-                SingleTenantMove(self, move.tenant, owner, owner).reopen_source()
+                SingleTenantMove(self, move.tenant, owner, owner).reopen_source_node()
                 self.owner_connection.execute(_SQL.forget_move, {"tenant": move.tenant})
 
     def _home_node_name(self, tenant: str) -> str:
@@ -291,16 +295,16 @@ class TenantMover:
             # the tenant's home, and otherwise sends them there.
             survivor = move.source or move.target or home
             transfer = SingleTenantMove(self, move.tenant, survivor, home)
-            transfer.reopen_source()
+            transfer.reopen_source_node()
             if transfer.source == home:
                 self.owner_connection.execute(_SQL.forget_move, transfer.params)
                 return
         transfer.may_undo = home == transfer.source
-        yield from self._run_transfer(transfer)
+        yield from self._record_and_run_move(transfer)
 
-    def _run_transfer(self, transfer: SingleTenantMove) -> Iterator[SingleTenantMove]:
+    def _record_and_run_move(self, transfer: SingleTenantMove) -> Iterator[SingleTenantMove]:
         self.owner_connection.execute(_SQL.record_move, transfer.params)
-        for phase in transfer.run_steps(self.check_lock_still_held):
+        for phase in transfer.run_remaining_steps(self.check_lock_still_held):
             transfer.phase = phase
             yield transfer
             # Do not abort while switching nodes: neither node would accept the tenant's events.
@@ -308,7 +312,7 @@ class TenantMover:
                 self.check_lock_still_held()
         if transfer.source not in self._cleaned_source_nodes:
             self._cleaned_source_nodes.add(transfer.source)
-            with _move_step_transaction(self.connection_to(transfer.source)) as source:
+            with _move_step_transaction(self.connection_to_node(transfer.source)) as source:
                 source.execute(_SQL.forget_departures)
         with _move_step_transaction(self.owner_connection) as owner:
             owner.execute(_SQL.forget_move, transfer.params)
@@ -321,7 +325,7 @@ class TenantMover:
     ) -> None:
         action = "tenant.move"
         actor = self._actor
-        log_action(
+        write_audit_entry(
             owner, actor=actor, action=action, target=tenant, params=params, affected=affected
         )
 
@@ -349,11 +353,11 @@ class SingleTenantMove:
 
     @property
     def _source_connection(self) -> Connection[Any]:
-        return self._mover.connection_to(self.source)
+        return self._mover.connection_to_node(self.source)
 
     @property
     def _target_connection(self) -> Connection[Any]:
-        return self._mover.connection_to(self.target)
+        return self._mover.connection_to_node(self.target)
 
     def check_can_move(self) -> None:
         """Register the tenant on both nodes, and raise if it cannot move now."""
@@ -371,7 +375,7 @@ class SingleTenantMove:
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
         # If the tenant was removed once, let the target finish scanning for its events to erase.
         # Otherwise that scan would erase the events that this move brings.
-        erase_batch(self._target_connection, self.tenant)
+        erase_tenant_data_batch(self._target_connection, self.tenant)
         if is_erasure_scan_running(self._target_connection, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
@@ -390,7 +394,9 @@ class SingleTenantMove:
         mark = write_replication_mark(self._mover.owner_connection) or 0
         for name in (self.source, self.target):
             if not wait_for_replication(
-                self._mover.connection_to(name), mark, seconds=_NON_CUTOVER_WAIT_TIMEOUT.seconds
+                self._mover.connection_to_node(name),
+                mark,
+                seconds=_NON_CUTOVER_WAIT_TIMEOUT.seconds,
             ):
                 raise _replication_lag_error(name)
 
@@ -398,7 +404,7 @@ class SingleTenantMove:
         """Return whether the source has stopped taking events."""
         return self._read_residency_state(self._source_connection) != "here"
 
-    def run_steps(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
+    def run_remaining_steps(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
         """Run the remaining steps, yielding after each. Raise if the move's lock is lost."""
         if (
             not self.is_source_refusing_events()
@@ -425,7 +431,7 @@ class SingleTenantMove:
             self._set_residency_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
         # If the tenant was removed, let its erasure finish on the source.
-        erase_batch(self._source_connection, self.tenant)
+        erase_tenant_data_batch(self._source_connection, self.tenant)
         yield MovePhase.HISTORY
 
     def _switch_to_target(self, check_lock: Callable[[], object]) -> Iterator[MovePhase]:
@@ -475,13 +481,13 @@ class SingleTenantMove:
             if content is None:
                 return
             with _move_step_transaction(self._target_connection) as target:
-                self._insert_rows(target, _IDEMPOTENCY_KEYS_TABLE, content)
+                self._insert_moved_rows(target, _IDEMPOTENCY_KEYS_TABLE, content)
             yield MovePhase.PREPARING
 
     def _copy_new_idempotency_keys(self, horizon: object) -> None:
         with _move_step_transaction(self._source_connection) as source:
             content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
-        self._insert_rows(self._target_connection, _IDEMPOTENCY_KEYS_TABLE, content)
+        self._insert_moved_rows(self._target_connection, _IDEMPOTENCY_KEYS_TABLE, content)
 
     def _close_source_and_stage_events(self) -> None:
         """Make the source refuse new events, and pack the events that newer ones could overtake.
@@ -544,7 +550,7 @@ class SingleTenantMove:
         conn.execute(_SQL.renumber_outbox, self.params)
         return parcels
 
-    def reopen_source(self) -> None:
+    def reopen_source_node(self) -> None:
         """Make the source accept events and send again, and restore the rows that it packed."""
         with _move_step_transaction(self._source_connection) as source:
             parcels = self._open_node_for_events(source)
@@ -567,7 +573,7 @@ class SingleTenantMove:
                 if self.is_source_refusing_events():
                     if state == "here":
                         return
-                    self.reopen_source()
+                    self.reopen_source_node()
                 if state == "arriving":
                     self._set_residency_state(target, "gone")
                     target.execute(_SQL.start_sending, self.params)
@@ -575,7 +581,7 @@ class SingleTenantMove:
         except (psycopg.OperationalError, DatabaseUnavailableError):
             self._mover.check_lock_still_held()
             if self.is_source_refusing_events():
-                self.reopen_source()
+                self.reopen_source_node()
             raise
         self._mover.owner_connection.execute(_SQL.forget_move, self.params)
 
@@ -612,7 +618,7 @@ class SingleTenantMove:
 
     def _split_into_batches(self, events: Sequence[UUID]) -> list[list[UUID]]:
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
-            return fetch_column(source, _SQL.divide_events, {"events": uuid_array(events)})
+            return fetch_column(source, _SQL.divide_events, {"events": encode_uuid_array(events)})
 
     def _transfer_staged_events(self, phase: MovePhase) -> Iterator[MovePhase]:
         for parcel in fetch_column(self._source_connection, _SQL.list_parcels, self.params):
@@ -637,7 +643,9 @@ class SingleTenantMove:
                 query = _compose_table_sql(table, _SQL.pack_copies)
             else:
                 query = sql.SQL(_SQL.pack).format(rows=_compose_table_sql(table, _SQL.delete_rows))
-            source.execute(query, params | {"table": table, "columns": self._columns_of(table)})
+            source.execute(
+                query, params | {"table": table, "columns": self._column_names_of_table(table)}
+            )
         self.events += count
         return int(count)
 
@@ -648,7 +656,7 @@ class SingleTenantMove:
         locks are released and taken again. Otherwise it and the move would wait for each other.
         """
         source = self._source_connection
-        params = {"events": uuid_array(events)}
+        params = {"events": encode_uuid_array(events)}
         while True:
             with source.transaction():
                 ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
@@ -668,15 +676,15 @@ class SingleTenantMove:
             conn.execute(_SQL.hold_trail)
         for table in sorted(parts, key=list(EVENT_TABLE_MOVE_RULES).index):
             columns, content = parts[table]
-            self._insert_rows(conn, table, content, columns)
+            self._insert_moved_rows(conn, table, content, columns)
 
-    def _insert_rows(
+    def _insert_moved_rows(
         self, conn: Connection[Any], table: str, content: str | None, columns: Sequence[str] = ()
     ) -> None:
         if content is None:
             return
         rule = _MOVE_RULE_BY_TABLE[table]
-        columns = columns or self._columns_of(table)
+        columns = columns or self._column_names_of_table(table)
         values = [
             sql.SQL(rule.values[name]) if name in rule.values else sql.Identifier("r", name)
             for name in columns
@@ -689,7 +697,7 @@ class SingleTenantMove:
         )
         conn.execute(query, {"content": content})
 
-    def _columns_of(self, table: str) -> list[str]:
+    def _column_names_of_table(self, table: str) -> list[str]:
         if table not in self._columns_by_table:
             self._columns_by_table[table] = fetch_column(
                 self._source_connection, _SQL.list_columns, {"table": table}
@@ -701,7 +709,7 @@ class SingleTenantMove:
             content = fetch_value(
                 self._source_connection, _compose_table_sql(table, _SQL.read_rows), self.params
             )
-            self._insert_rows(self._target_connection, table, content)
+            self._insert_moved_rows(self._target_connection, table, content)
 
     def _delete_tenant_rows(
         self, conn: Connection[Any], tables: Mapping[str, _TableMoveRule]
@@ -724,7 +732,7 @@ class SingleTenantMove:
 
         A delivery can move only once it has no lease and is counted in the rollups.
         """
-        conn = self._mover.connection_to(self.source, "upkeep")
+        conn = self._mover.connection_to_node(self.source, "upkeep")
         leases.reclaim_expired_leases(
             conn, worker_id="tenant move", silence=_WORKER_HEARTBEAT_TIMEOUT
         )
@@ -743,7 +751,7 @@ class SingleTenantMove:
 
 
 @contextmanager
-def _translate_database_errors() -> Iterator[None]:
+def _translate_lock_and_db_errors() -> Iterator[None]:
     try:
         with connections.translate_database_errors():
             yield

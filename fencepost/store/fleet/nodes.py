@@ -174,7 +174,7 @@ def read_resident_tenants(conn: Connection[Any]) -> list[TenantResidency]:
     return fetch_all(conn, TenantResidency, _SQL.read_residents)
 
 
-def missing_triggers(conn: Connection[Any], node: Node) -> list[str]:
+def list_missing_fleet_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
     membership_sql = load_named_statements("fleet/membership.sql")
     script = membership_sql.on_every_node
@@ -196,7 +196,7 @@ class NodeConnections:
     conns: Mapping[str, Connection[Any]]
     away: Mapping[str, str]
 
-    def read_health(self) -> list[NodeHealth]:
+    def read_health_of_each_node(self) -> list[NodeHealth]:
         """Return every node's health. A node whose query fails counts as unreachable."""
         statuses = {}
         slots = {}
@@ -255,7 +255,7 @@ def open_node_connections(
             if is_producer:
                 return conn
             node_fleet = read_fleet(conn)
-            if not node_fleet or node_fleet.this_node.id != node.id:
+            if not node_fleet or node_fleet.connected_node.id != node.id:
                 raise ConflictError(f"the database at {node.address} is not this node")
             return conn
 

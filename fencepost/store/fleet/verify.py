@@ -11,7 +11,7 @@ from psycopg import Connection, sql
 from fencepost.store.fleet import write_replication_mark
 from fencepost.store.fleet.membership import REPLICATED_TABLES, list_column_names
 from fencepost.store.fleet.nodes import NodeConnections, TenantResidency, read_resident_tenants
-from fencepost.store.history.verify import Fault
+from fencepost.store.history.verify import RuleViolation
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
 
@@ -38,7 +38,7 @@ _COLUMNS_ALLOWED_TO_DIFFER: Final[Mapping[str, set[str]]] = {
 }
 
 
-def verify_fleet(nodes: NodeConnections) -> list[Fault]:
+def verify_fleet(nodes: NodeConnections) -> list[RuleViolation]:
     """Check the nodes that were reached against the owner, which must be among them.
 
     Nodes share no snapshot, so a fault counts only if it is found again after replication has
@@ -51,7 +51,7 @@ def verify_fleet(nodes: NodeConnections) -> list[Fault]:
     return [fault for fault in faults if repr(fault) in repeated_faults]
 
 
-def _find_fleet_violations(nodes: NodeConnections) -> list[Fault]:
+def _find_fleet_violations(nodes: NodeConnections) -> list[RuleViolation]:
     owner = nodes.conns[nodes.fleet.owner.name]
     hashers = {table: _make_row_hasher(owner, table) for table in REPLICATED_TABLES}
     owner_hashes = {table: hash_rows(owner) for table, hash_rows in hashers.items()}
@@ -61,11 +61,13 @@ def _find_fleet_violations(nodes: NodeConnections) -> list[Fault]:
     faults = list(_find_tenant_home_violations(nodes, behind))
     for name, conn in nodes.conns.items():
         if name in behind:
-            faults.append(Fault("copies", {"node": name, "copy": "gets no changes"}))
+            faults.append(RuleViolation("copies", {"node": name, "copy": "gets no changes"}))
         elif conn is not owner:
             for table, hash_rows in hashers.items():
                 faults += [
-                    Fault("copies", {"node": name, "table": table, "row": key, "copy": difference})
+                    RuleViolation(
+                        "copies", {"node": name, "table": table, "row": key, "copy": difference}
+                    )
                     for key, difference in _find_differing_rows(
                         owner_hashes[table], hash_rows, conn, owner
                     )
@@ -118,7 +120,9 @@ def _find_differing_rows(
                 yield key, "extra"
 
 
-def _find_tenant_home_violations(nodes: NodeConnections, behind: list[str]) -> Iterator[Fault]:
+def _find_tenant_home_violations(
+    nodes: NodeConnections, behind: list[str]
+) -> Iterator[RuleViolation]:
     owner = nodes.fleet.owner.name
     tenants_with_events = {
         name: fetch_column(conn, _SQL.list_tenants_with_events)
@@ -133,7 +137,7 @@ def _find_tenant_home_violations(nodes: NodeConnections, behind: list[str]) -> I
         if one.is_moving
     }
     for name, node_residents in residents.items():
-        misplaced = _misplaced_tenants(
+        misplaced = _tenants_with_disputed_home(
             name, node_residents, home_by_tenant, is_behind=name in behind
         )
         strays = {
@@ -141,7 +145,7 @@ def _find_tenant_home_violations(nodes: NodeConnections, behind: list[str]) -> I
         }
         for rule, tenants in (("residents", misplaced), ("strays", strays)):
             for tenant in sorted(tenants - moving):
-                yield Fault(
+                yield RuleViolation(
                     rule,
                     {
                         "node": name,
@@ -151,7 +155,7 @@ def _find_tenant_home_violations(nodes: NodeConnections, behind: list[str]) -> I
                 )
 
 
-def _misplaced_tenants(
+def _tenants_with_disputed_home(
     node: str,
     residents: Sequence[TenantResidency],
     home_by_tenant: Mapping[str, str],

@@ -67,9 +67,11 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
         for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
     readings += _read_failing_subscriptions(conn)
-    readings += alerts.measure_blocked_subscriptions(survey_subscription_health(conn, maximum=None))
+    readings += alerts.find_blocked_delivery_breaches(
+        survey_subscription_health(conn, maximum=None)
+    )
     for source in list_sources(conn):
-        readings += alerts.measure_source_problems(source)
+        readings += alerts.find_source_breaches(source)
     age = checks.oldest_transaction_age(conn)
     if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
         readings.append(ThresholdBreach(AlertKind.TRANSACTION_OLD, None, age))
@@ -96,7 +98,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
     An open alert stays with the node that opened it.
     """
-    nodes = node_connections.read_health()
+    nodes = node_connections.read_health_of_each_node()
     first_working_node = next(
         (health.node for health in nodes if health.status and health.status.workers), None
     )
@@ -114,7 +116,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
             # While the owner is unreachable, stale copies are expected and open no new alert.
             is_implied = problem is NodeProblemKind.STALE and nodes[0].status is None
             should_open = is_first and not holders and not is_implied
-            if node_connections.fleet.this_node.name in holders or should_open:
+            if node_connections.fleet.connected_node.name in holders or should_open:
                 readings.append(
                     ThresholdBreach(
                         kind,
@@ -157,21 +159,21 @@ def open_and_close_alerts(
         "notes": [reading.note for reading in breaches],
         "beginnings": [reading.since for reading in breaches],
     }
-    changed = _fetch_alerts(conn, _SQL.follow, params)
+    changed = _fetch_alerts_by_query(conn, _SQL.follow, params)
     if worker_gap is not None:
         params = {"kind": AlertKind.WORKERS_GONE, "since": worker_gap[0], "until": worker_gap[1]}
-        changed += _fetch_alerts(conn, _SQL.note_past, params)
+        changed += _fetch_alerts_by_query(conn, _SQL.note_past, params)
     return changed
 
 
 def read_open_alerts(conn: Connection[Any]) -> Sequence[Alert]:
     """Return the open alerts, oldest first."""
-    return _fetch_alerts(conn, _SQL.read_open, {"kinds": list(RULE_BY_ALERT_KIND)})
+    return _fetch_alerts_by_query(conn, _SQL.read_open, {"kinds": list(RULE_BY_ALERT_KIND)})
 
 
 def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
     """List open alerts, then closed ones, newest first."""
-    return _fetch_alerts(
+    return _fetch_alerts_by_query(
         conn, _SQL.list_alerts, {"kinds": list(RULE_BY_ALERT_KIND), "limit": limit}
     )
 
@@ -202,7 +204,7 @@ def _compose_rule_query(kind: AlertKind) -> sql.Composed:
     )
 
 
-def _fetch_alerts(
+def _fetch_alerts_by_query(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
     all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
@@ -214,10 +216,10 @@ def _fetch_alerts(
     if not rows or fetch_value(conn, _SQL.is_confined):
         return rows
     this_node = fetch_value(conn, _SQL.read_this_node)
-    return [_with_node_name(alert, this_node) for alert in rows]
+    return [_with_fleet_node_name(alert, this_node) for alert in rows]
 
 
-def _with_node_name(alert: Alert, this_node: str | None) -> Alert:
+def _with_fleet_node_name(alert: Alert, this_node: str | None) -> Alert:
     if alert.kind.is_about_fleet_node:
         return replace(alert, node=alert.note, subscription_id=None)
     return replace(alert, node=this_node)

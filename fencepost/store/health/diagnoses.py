@@ -20,16 +20,16 @@ from fencepost.deliveries.reasons import (
 )
 from fencepost.health import diagnosis
 from fencepost.health.diagnosis import (
-    Diagnosis,
+    HealthDiagnosis,
     IncidentSummary,
     Problem,
     SubscriptionHealthFacts,
     UnhealthySubscriptions,
 )
-from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, Health
-from fencepost.store.each_node import merge_by_key
+from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
+from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
-from fencepost.store.queries import load_named_statements, text_array, uuid_array
+from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
 _SQL = load_named_statements("health/diagnoses.sql")
@@ -54,7 +54,7 @@ _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
         for code, reason in REASON_BY_CODE.items()
         if reason.source is WhereDetected.FAILURE and reason.whose is not ResponsibleParty.RECEIVER
     ],
-    "late": diagnosis.MIN_REPORTED_WAIT,
+    "late": diagnosis.WAIT_PROBLEM_THRESHOLD,
     "fresh": 3 * RELEASE_REASON_WRITE_INTERVAL,
     "newest": 10,  # how many of a subscription's recent dead letters to examine
     "maximum": 1_000,  # how many rows of the outbox, and of webhook_set_aside, to examine
@@ -77,18 +77,18 @@ class SubscriptionPauseCounts(NamedTuple):
     tenant_paused: int
 
 
-def read_diagnoses(
+def diagnose_subscriptions(
     conn: Connection[Any], subs: Collection[UUID], *, may_wait: bool = True
-) -> Mapping[UUID, Diagnosis]:
+) -> Mapping[UUID, HealthDiagnosis]:
     """Return the health of each of these subscriptions, except removed ones.
 
     Pass ``may_wait=False`` to skip the slow search for waiting deliveries, if a survey has shown
     that these subscriptions have none.
     """
     ids = list(subs)
-    diagnoses = dict[UUID, Diagnosis]()
+    diagnoses = dict[UUID, HealthDiagnosis]()
     for first in range(0, len(ids), _SUBSCRIPTIONS_PER_BATCH):
-        diagnoses |= _diagnose_batch(
+        diagnoses |= _diagnose_subscription_batch(
             conn, ids[first : first + _SUBSCRIPTIONS_PER_BATCH], may_wait=may_wait
         )
     return diagnoses
@@ -96,14 +96,16 @@ def read_diagnoses(
 
 def read_diagnoses_of_tenants(
     conn: Connection[Any], tenants: Collection[str]
-) -> Mapping[UUID, Diagnosis]:
+) -> Mapping[UUID, HealthDiagnosis]:
     """Return the health of every subscription of these tenants."""
-    return read_diagnoses(conn, _subscription_ids_of_tenants(conn, tenants))
+    return diagnose_subscriptions(conn, _subscription_ids_of_tenants(conn, tenants))
 
 
-def merge_diagnoses(parts: Sequence[Mapping[UUID, Diagnosis]]) -> Mapping[UUID, Diagnosis]:
+def merge_diagnoses(
+    parts: Sequence[Mapping[UUID, HealthDiagnosis]],
+) -> Mapping[UUID, HealthDiagnosis]:
     """Merge several nodes' diagnoses into one per subscription."""
-    return merge_by_key(Diagnosis.merge, parts)
+    return merge_node_mappings(HealthDiagnosis.merge_across_nodes, parts)
 
 
 def survey_subscription_health(
@@ -119,17 +121,21 @@ def survey_subscription_health(
             id_ for id_ in _subscription_ids_of_tenants(conn, [tenant]) if sub in {None, id_}
         ]
         return UnhealthySubscriptions(
-            _only_unhealthy_diagnoses(read_diagnoses(conn, tenant_sub_ids))
+            _only_unhealthy_diagnoses(diagnose_subscriptions(conn, tenant_sub_ids))
         )
     if sub is not None:
-        return UnhealthySubscriptions(_only_unhealthy_diagnoses(read_diagnoses(conn, [sub])))
-    delayed_ids = fetch_column(conn, _compose_query(_SQL.list_suspects), _COMMON_QUERY_PARAMS)
+        return UnhealthySubscriptions(
+            _only_unhealthy_diagnoses(diagnose_subscriptions(conn, [sub]))
+        )
+    delayed_ids = fetch_column(
+        conn, _expand_sql_fragments(_SQL.list_suspects), _COMMON_QUERY_PARAMS
+    )
     examined = delayed_ids[:maximum]
     max_named = MAX_LISTED_PER_HEALTH_STATUS if maximum else maximum
     from_incidents = _diagnose_from_incidents(conn, delayed_ids, max_listed=max_named)
     diagnoses = {
         **from_incidents.found,
-        **_only_unhealthy_diagnoses(read_diagnoses(conn, examined)),
+        **_only_unhealthy_diagnoses(diagnose_subscriptions(conn, examined)),
     }
     estimates = from_incidents.estimates
     if unexamined_count := len(delayed_ids) - len(examined):
@@ -143,8 +149,10 @@ def survey_subscription_health(
     return UnhealthySubscriptions(diagnoses, estimates)
 
 
-def _only_unhealthy_diagnoses(diagnoses: Mapping[UUID, Diagnosis]) -> dict[UUID, Diagnosis]:
-    ok_statuses = {Health.HEALTHY, Health.PAUSED}
+def _only_unhealthy_diagnoses(
+    diagnoses: Mapping[UUID, HealthDiagnosis],
+) -> dict[UUID, HealthDiagnosis]:
+    ok_statuses = {HealthStatus.HEALTHY, HealthStatus.PAUSED}
     return {id_: each for id_, each in diagnoses.items() if each.health not in ok_statuses}
 
 
@@ -152,12 +160,12 @@ def _diagnose_from_incidents(
     conn: Connection[Any], delayed_ids: Sequence[UUID], *, max_listed: int | None
 ) -> UnhealthySubscriptions:
     """Diagnose subscriptions from their incidents alone, except those that may be delayed."""
-    params = {"suspects": uuid_array(delayed_ids), "named": max_listed}
+    params = {"suspects": encode_uuid_array(delayed_ids), "named": max_listed}
     diagnoses = {}
     unlisted_counts = Counter[str]()
-    rows = conn.execute(_compose_query(_SQL.read_troubled), params, binary=True)
+    rows = conn.execute(_expand_sql_fragments(_SQL.read_troubled), params, binary=True)
     for unlisted_count, id_, name, tenant, *incident_columns in rows:
-        result = diagnosis.diagnose(
+        result = diagnosis.diagnose_subscription(
             SubscriptionHealthFacts(
                 _PLACEHOLDER_NOW, name, tenant, trouble=IncidentSummary(*incident_columns)
             )
@@ -181,7 +189,9 @@ def refresh_survey_from_owner(
     owner: Connection[Any], survey: UnhealthySubscriptions
 ) -> UnhealthySubscriptions:
     """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
-    names = dict(owner.execute(_SQL.name_active, {"subs": uuid_array(survey.found)}).fetchall())
+    names = dict(
+        owner.execute(_SQL.name_active, {"subs": encode_uuid_array(survey.found)}).fetchall()
+    )
     diagnoses = {
         id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
     }
@@ -193,7 +203,7 @@ def is_holding_work_for_edits(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
 
-def count_subscriptions(conn: Connection[Any]) -> SubscriptionPauseCounts:
+def count_total_and_paused(conn: Connection[Any]) -> SubscriptionPauseCounts:
     """Count the subscriptions that were not removed."""
     return cast(
         "SubscriptionPauseCounts",
@@ -204,17 +214,17 @@ def count_subscriptions(conn: Connection[Any]) -> SubscriptionPauseCounts:
 def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDelivery]) -> None:
     """Record why deliveries were released. Pass at most one per subscription and reason."""
 
-    def write_batch(batch: Sequence[ReleasedDelivery]) -> Sequence[ReleasedDelivery]:
+    def write_reason_batch(batch: Sequence[ReleasedDelivery]) -> Sequence[ReleasedDelivery]:
         params = {
-            "ids": uuid_array(each.delivery_id for each in batch),
-            "reasons": text_array(each.reason for each in batch),
-            "messages": text_array(each.message for each in batch),
+            "ids": encode_uuid_array(each.delivery_id for each in batch),
+            "reasons": encode_text_array(each.reason for each in batch),
+            "messages": encode_text_array(each.message for each in batch),
         }
         conn.execute(_SQL.note_releases, _COMMON_QUERY_PARAMS | params)
         return batch
 
     # Ignore rows that the database refuses: the next release records the reason again.
-    write_batch_bisecting(conn, releases, write_batch)
+    write_batch_bisecting(conn, releases, write_reason_batch)
 
 
 def delete_old_release_reasons(conn: Connection[Any]) -> None:
@@ -230,20 +240,22 @@ def _read_delivery_delay_reasons(
     conn: Connection[Any], params: Mapping[str, Any]
 ) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
-    for id_, code, *details in conn.execute(_compose_query(_SQL.read_waits), params).fetchall():
+    for id_, code, *details in conn.execute(
+        _expand_sql_fragments(_SQL.read_waits), params
+    ).fetchall():
         waits[id_].append(Problem(reason_for_code(code), *details))
     return waits
 
 
-def _diagnose_batch(
+def _diagnose_subscription_batch(
     conn: Connection[Any], ids: Sequence[UUID], *, may_wait: bool
-) -> dict[UUID, Diagnosis]:
-    params = _COMMON_QUERY_PARAMS | {"subs": uuid_array(ids)}
+) -> dict[UUID, HealthDiagnosis]:
+    params = _COMMON_QUERY_PARAMS | {"subs": encode_uuid_array(ids)}
     waits = _read_delivery_delay_reasons(conn, params) if may_wait else {}
     ((now, is_confined),) = conn.execute(_SQL.read_context)
     facts_by_id = {}
     rows = conn.execute(
-        _compose_query(_SQL.read_signs), params | {"waiting": uuid_array(waits)}
+        _expand_sql_fragments(_SQL.read_signs), params | {"waiting": encode_uuid_array(waits)}
     ).fetchall()
     for id_, name, tenant, pause, paused_at, has_delivered, *incident_columns in rows:
         facts_by_id[id_] = SubscriptionHealthFacts(
@@ -256,17 +268,17 @@ def _diagnose_batch(
             has_delivered=has_delivered,
         )
     if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_absent):
-        for id_, tenant, since in conn.execute(_compose_query(_SQL.read_absent), params):
+        for id_, tenant, since in conn.execute(_expand_sql_fragments(_SQL.read_absent), params):
             behind = Problem(reason_for_code("node_behind"), since)
             facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
-    diagnoses = {id_: diagnosis.diagnose(each) for id_, each in facts_by_id.items()}
+    diagnoses = {id_: diagnosis.diagnose_subscription(each) for id_, each in facts_by_id.items()}
     if is_confined:
         return {id_: each.for_customer() for id_, each in diagnoses.items()}
     return diagnoses
 
 
 @cache
-def _compose_query(statement: LiteralString) -> sql.Composed:
+def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     is_troubled = sql.SQL(_SQL.is_troubled)
     return sql.SQL(statement).format(
         troubled=sql.SQL(_SQL.troubled).format(is_troubled=is_troubled),

@@ -14,11 +14,11 @@ from psycopg.rows import kwargs_row
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, WAITING
 from fencepost.errors import NotFoundError
-from fencepost.health.incidents import HistoryStep, Incident, MinuteOutcomeCounts
+from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
 from fencepost.health.story import (
     MAX_DELIVERIES_COUNTED,
     AffectedDeliveryCounts,
-    AttemptFailure,
+    TrailFailure,
     affected_delivery_filters,
 )
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, filter_to_sql
@@ -26,8 +26,8 @@ from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/incidents.sql")
 
-COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
-_COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES))
+INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
+_INCIDENT_COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES))
 _MAX_LISTED_REPLAYS: Final = 20
 
 
@@ -45,7 +45,7 @@ class IncidentFilter:
     only: Literal["unsettled", "stalled"] | None = None
 
 
-def fetch_incidents(
+def fetch_incidents_by_query(
     conn: Connection[Any], query: sql.Composed, params: Mapping[str, Any]
 ) -> list[Incident]:
     """Run a query that selects every column of an incident, and return the incidents."""
@@ -59,8 +59,8 @@ def _incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> I
 
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
     """Return an incident, or raise NotFoundError."""
-    query = sql.SQL(_SQL.get_incident).format(columns=_COLUMNS_SQL)
-    for incident in fetch_incidents(conn, query, {"id": id_}):
+    query = sql.SQL(_SQL.get_incident).format(columns=_INCIDENT_COLUMNS_SQL)
+    for incident in fetch_incidents_by_query(conn, query, {"id": id_}):
         return incident
     raise NotFoundError(f"There is no incident {id_}.")
 
@@ -87,13 +87,13 @@ def list_incidents(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _COLUMNS_SQL, "conditions": conditions},
+        parts={"columns": _INCIDENT_COLUMNS_SQL, "conditions": conditions},
     )
 
 
-def read_incident_steps(conn: Connection[Any], id_: UUID) -> list[HistoryStep]:
+def read_incident_history(conn: Connection[Any], id_: UUID) -> list[IncidentHistoryStep]:
     """Return an incident's history, oldest first."""
-    return fetch_all(conn, HistoryStep, _SQL.read_steps, {"id": id_})
+    return fetch_all(conn, IncidentHistoryStep, _SQL.read_steps, {"id": id_})
 
 
 def count_affected_deliveries(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
@@ -113,12 +113,10 @@ def count_affected_deliveries(conn: Connection[Any], id_: UUID) -> AffectedDeliv
     return cast("AffectedDeliveryCounts", fetch_one(conn, AffectedDeliveryCounts, query, params))
 
 
-def read_failed_attempt(
-    conn: Connection[Any], delivery_id: UUID, seq: int
-) -> AttemptFailure | None:
+def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:
     """Return a FAILED row of the trail, or None if retention has deleted it."""
     return fetch_one(
-        conn, AttemptFailure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq}
+        conn, TrailFailure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq}
     )
 
 

@@ -14,7 +14,7 @@ from psycopg import Connection, sql
 
 from fencepost.errors import NotFoundError
 from fencepost.health import messages
-from fencepost.health.messages import MailSection, MailStatus
+from fencepost.health.messages import MailItem, MailSendingStatus
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
@@ -22,21 +22,21 @@ from fencepost.store.queries import load_named_statements
 _SQL = load_named_statements("health/mail.sql")
 
 
-class RateLimit(NamedTuple):
+class RecipientRateLimit(NamedTuple):
     """A rate limit for one recipient: the minimum gap between messages, and the daily maximum."""
 
     gap: timedelta
     max_a_day: int
 
 
-TENANT_RATE_LIMIT: Final = RateLimit(timedelta(minutes=10), 6)
-OPERATOR_RATE_LIMIT: Final = RateLimit(timedelta(minutes=5), 24 * 60)
-MAIL_RETRY_PERIOD: Final = timedelta(days=3)
+TENANT_RATE_LIMIT: Final = RecipientRateLimit(timedelta(minutes=10), 6)
+OPERATOR_RATE_LIMIT: Final = RecipientRateLimit(timedelta(minutes=5), 24 * 60)
+GIVE_UP_ON_MAIL_AFTER: Final = timedelta(days=3)
 """How long a failing message is retried."""
 UNCLAIMED_TEST_MAIL_TTL: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
 # How long a worker has to send a claimed message, before another worker may claim it.
-_LEASE_DURATION: Final = timedelta(minutes=5)
+_MESSAGE_LEASE_DURATION: Final = timedelta(minutes=5)
 _FIRST_RETRY_DELAY = timedelta(minutes=1)
 _MAX_RETRY_DELAY = timedelta(hours=1)
 _MAX_ITEMS_PER_MESSAGE: Final = 1000
@@ -49,7 +49,7 @@ class QueuedMessage:
     id: UUID
     tenant: str | None
     recipient: str
-    items: Sequence[MailSection]
+    items: Sequence[MailItem]
     attempts: int
     created_at: datetime
     is_wanted: bool  # false if the recipient is no longer a contact
@@ -59,26 +59,26 @@ class QueuedMessage:
 # Queueing messages
 
 
-def queue_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailSection]) -> None:
+def queue_mail_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
     """Queue items for each of a tenant's contacts."""
     contacts = fetch_value(conn, _SQL.read_contacts, {"tenant": tenant}) or ()
-    _queue_for_recipients(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
+    _queue_mail_for_recipients(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
 
 
-def queue_for_operators(
-    conn: Connection[Any], recipients: Iterable[str], items: Sequence[MailSection]
+def queue_mail_for_operators(
+    conn: Connection[Any], recipients: Iterable[str], items: Sequence[MailItem]
 ) -> None:
     """Queue items for each operator."""
     conn.execute(_SQL.take_turn)
-    _queue_for_recipients(conn, None, recipients, items, OPERATOR_RATE_LIMIT)
+    _queue_mail_for_recipients(conn, None, recipients, items, OPERATOR_RATE_LIMIT)
 
 
-def _queue_for_recipients(
+def _queue_mail_for_recipients(
     conn: Connection[Any],
     tenant: str | None,
     recipients: Iterable[str],
-    new_items: Sequence[MailSection],
-    rate_limit: RateLimit,
+    new_items: Sequence[MailItem],
+    rate_limit: RecipientRateLimit,
 ) -> None:
     """Add the items to each recipient's waiting message, or queue a new message."""
     waiting = {
@@ -88,7 +88,7 @@ def _queue_for_recipients(
         id_, items = waiting.get(recipient, (None, []))
         items = messages.merge_mail_items(items, new_items)[-_MAX_ITEMS_PER_MESSAGE:]
         if id_:
-            _set_message_items(conn, id_, items)
+            _set_items_or_drop_message(conn, id_, items)
         elif items:
             params = {
                 "tenant": tenant,
@@ -96,22 +96,24 @@ def _queue_for_recipients(
                 "items": json.dumps(items),
                 "is_bad": not all(item["is_good"] for item in items),
             }
-            conn.execute(_compose_sql(_SQL.add), params | rate_limit._asdict())
+            conn.execute(_expand_sql_fragments(_SQL.add), params | rate_limit._asdict())
 
 
 def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> None:
     """Remove the items on a topic from a tenant's messages that have not been attempted yet."""
     for id_, _, items in _lock_waiting_messages(conn, tenant):
-        _set_message_items(conn, id_, [item for item in items if item.get("topic") != topic])
+        _set_items_or_drop_message(
+            conn, id_, [item for item in items if item.get("topic") != topic]
+        )
 
 
 def _lock_waiting_messages(
     conn: Connection[Any], tenant: str | None
-) -> list[tuple[UUID, str, list[MailSection]]]:
-    return conn.execute(_compose_sql(_SQL.lock_waiting), {"tenant": tenant}).fetchall()
+) -> list[tuple[UUID, str, list[MailItem]]]:
+    return conn.execute(_expand_sql_fragments(_SQL.lock_waiting), {"tenant": tenant}).fetchall()
 
 
-def _set_message_items(conn: Connection[Any], id_: UUID, items: Sequence[MailSection]) -> None:
+def _set_items_or_drop_message(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
     statement = _SQL.set_items if items else _SQL.drop
     conn.execute(statement, {"id": id_, "items": json.dumps(items)})
 
@@ -127,7 +129,7 @@ def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
 
 def claim_message(conn: Connection[Any], environment: str | None = None) -> QueuedMessage | None:
     """Lease the next message that is due. The caller must record its outcome or delete it."""
-    params = {"lease": _LEASE_DURATION, "environment": environment}
+    params = {"lease": _MESSAGE_LEASE_DURATION, "environment": environment}
     return fetch_one(
         conn,
         QueuedMessage,
@@ -144,9 +146,9 @@ def record_send_outcome(
     if not (is_final or mail.is_test):
         wait = min(_MAX_RETRY_DELAY, _FIRST_RETRY_DELAY * 2 ** min(mail.attempts - 1, 10))
     params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
-    conn.execute(_SQL.settle, params | {"patience": MAIL_RETRY_PERIOD})
+    conn.execute(_SQL.settle, params | {"patience": GIVE_UP_ON_MAIL_AFTER})
     if mail.is_test and error is None:
-        conn.execute(_SQL.hasten, {"lease": _LEASE_DURATION})
+        conn.execute(_SQL.hasten, {"lease": _MESSAGE_LEASE_DURATION})
 
 
 def delete_message(conn: Connection[Any], mail: QueuedMessage) -> None:
@@ -158,7 +160,7 @@ def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
     """Delete old messages, and those of removed tenants."""
     conn.execute(
         _SQL.forget_mail,
-        {"keep": max(keep, MAIL_RETRY_PERIOD), "test_life": UNCLAIMED_TEST_MAIL_TTL},
+        {"keep": max(keep, GIVE_UP_ON_MAIL_AFTER), "test_life": UNCLAIMED_TEST_MAIL_TTL},
     )
 
 
@@ -176,26 +178,30 @@ def was_any_mail_attempted(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.was_tried))
 
 
-def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailStatus:
+def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailSendingStatus:
     """Return the status of a test message, or raise NotFoundError."""
-    if status := fetch_one(conn, MailStatus, _compose_sql(_SQL.read_test), {"id": id_}):
+    if status := fetch_one(
+        conn, MailSendingStatus, _expand_sql_fragments(_SQL.read_test), {"id": id_}
+    ):
         return status
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
 
 
-def list_unsent(conn: Connection[Any], limit: int) -> list[MailStatus]:
+def list_unsent_messages(conn: Connection[Any], limit: int) -> list[MailSendingStatus]:
     """List the newest messages that are waiting or have failed, without test messages."""
-    return fetch_all(conn, MailStatus, _compose_sql(_SQL.list_unsent), {"limit": limit})
+    return fetch_all(
+        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_unsent), {"limit": limit}
+    )
 
 
 def list_mail_about_incident(
     conn: Connection[Any], incident_id: UUID, tenant: str | None, since: datetime
-) -> list[MailStatus]:
+) -> list[MailSendingStatus]:
     """List the earliest messages that mention an incident."""
     params = {"incident": str(incident_id), "tenant": tenant, "since": since, "limit": 200}
-    return fetch_all(conn, MailStatus, _compose_sql(_SQL.list_about), params)
+    return fetch_all(conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_about), params)
 
 
 @cache
-def _compose_sql(statement: LiteralString) -> sql.Composed:
+def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(of_tenant=sql.SQL(_SQL.of_tenant), status=sql.SQL(_SQL.status))

@@ -14,25 +14,34 @@ from uuid import UUID
 
 from psycopg import Connection, sql
 
-from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix
+from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
-from fencepost.health.incidents import HistoryStep, HistoryStepKind, PauseCause
-from fencepost.health.messages import MailSection, notice_to_mail_item, notice_topic
-from fencepost.health.notices import MAX_RECIPIENTS, NOTICE_DAYS_BEFORE_CERT_EXPIRY, Notice
+from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, PauseCause
+from fencepost.health.messages import MailItem, mail_topic_for_notice, notice_to_mail_item
+from fencepost.health.notices import (
+    MAX_RECIPIENT_ENDPOINTS,
+    NOTICE_DAYS_BEFORE_CERT_EXPIRY,
+    EndpointNotice,
+)
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
 from fencepost.publish import NewEvent, Producer, SealedEvent, publish_internal_events
 from fencepost.store.health import mail
 from fencepost.store.health.tracking import append_incident_history
-from fencepost.store.lists import fetch_all, fetch_column, incident_condition, read_database_time
-from fencepost.store.queries import load_named_statements, uuid_array
-from fencepost.subscriptions.conventions import Conventions
+from fencepost.store.lists import (
+    affected_by_incident_sql,
+    fetch_all,
+    fetch_column,
+    read_database_time,
+)
+from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.subscriptions.conventions import InstallationConventions
 
 _SQL = load_named_statements("health/notices.sql")
 
-_CLAIM_QUERY_PARAMS: Final = {
+_NOTICE_CLAIM_PARAMS: Final = {
     "limit": 200,  # the most notices of each kind that one run claims
-    "max_told": MAX_RECIPIENTS,
+    "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
     "tell_after": incidents.NOTIFY_AFTER_FAILING_FOR,
@@ -46,32 +55,36 @@ _INCIDENT_STEP_BY_NOTICE: Final = {
 }
 
 
-def claim_due_notices(conn: Connection[Any]) -> Sequence[Notice]:
+def claim_due_notices(conn: Connection[Any]) -> Sequence[EndpointNotice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
     due = [
-        *_run_claim_query(conn, _SQL.end_notices),
-        *_run_claim_query(conn, _SQL.claim_recoveries),
+        *_claim_notices_by_query(conn, _SQL.end_notices),
+        *_claim_notices_by_query(conn, _SQL.claim_recoveries),
     ]
-    due += _run_claim_query(conn, _SQL.claim_failing)
-    due += _run_claim_query(conn, _SQL.claim_reminders)
-    for notice in _run_claim_query(conn, _SQL.claim_pauses):
+    due += _claim_notices_by_query(conn, _SQL.claim_failing)
+    due += _claim_notices_by_query(conn, _SQL.claim_reminders)
+    for notice in _claim_notices_by_query(conn, _SQL.claim_pauses):
         cause = PauseCause.from_reason_text(notice.reason) if notice.reason else "off"
         due.append(replace(notice, reason=cause))
-    return due + _run_claim_query(conn, _SQL.claim_certificates)
+    return due + _claim_notices_by_query(conn, _SQL.claim_certificates)
 
 
-def claim_unmailed_v0_4_notices(conn: Connection[Any]) -> Sequence[Notice]:
+def claim_unmailed_v0_4_notices(conn: Connection[Any]) -> Sequence[EndpointNotice]:
     """Claim the notices that workers of version 0.4.0 have published, but not mailed yet."""
-    return _run_claim_query(conn, _SQL.take_over_news)
+    return _claim_notices_by_query(conn, _SQL.take_over_news)
 
 
-def _run_claim_query(conn: Connection[Any], statement: LiteralString) -> list[Notice]:
-    return fetch_all(conn, Notice, _compose_sql(statement), _CLAIM_QUERY_PARAMS)
+def _claim_notices_by_query(
+    conn: Connection[Any], statement: LiteralString
+) -> list[EndpointNotice]:
+    return fetch_all(conn, EndpointNotice, _expand_sql_fragments(statement), _NOTICE_CLAIM_PARAMS)
 
 
 def list_paused_by_customers(owner: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
     """Return the subscriptions that their own tenant paused, by the owner node's audit log."""
-    return fetch_column(owner, _compose_sql(_SQL.list_paused_by_customers), {"ids": list(ids)})
+    return fetch_column(
+        owner, _expand_sql_fragments(_SQL.list_paused_by_customers), {"ids": list(ids)}
+    )
 
 
 def unclaim_pause_notices(conn: Connection[Any], ids: Sequence[UUID]) -> None:
@@ -80,7 +93,10 @@ def unclaim_pause_notices(conn: Connection[Any], ids: Sequence[UUID]) -> None:
 
 
 def publish_notices(
-    conn: Connection[Any], notices: Sequence[Notice], producer: Producer, conventions: Conventions
+    conn: Connection[Any],
+    notices: Sequence[EndpointNotice],
+    producer: Producer,
+    conventions: InstallationConventions,
 ) -> None:
     """Publish the notices that are events, to their recipient endpoints and to the operator."""
     if not conventions.endpoint_notices:
@@ -120,10 +136,10 @@ def _insert_sealed_events(conn: Connection[Any], batch: Sequence[SealedEvent], n
     conn.execute(_SQL.publish_notices, params)
 
 
-def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[Notice]) -> None:
+def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[EndpointNotice]) -> None:
     now = read_database_time(conn)
     steps = [
-        HistoryStep(
+        IncidentHistoryStep(
             notice.incident_id,
             now,
             _INCIDENT_STEP_BY_NOTICE[notice.kind],
@@ -132,18 +148,18 @@ def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[Notice
         for notice in notices
         if notice.incident_id and notice.kind in _INCIDENT_STEP_BY_NOTICE
     ]
-    conn.execute(_SQL.note_told, {"ids": uuid_array(step.incident_id for step in steps)})
+    conn.execute(_SQL.note_told, {"ids": encode_uuid_array(step.incident_id for step in steps)})
     append_incident_history(conn, steps)
 
 
 def queue_notice_mail(
-    conn: Connection[Any], notices: Sequence[Notice], operators: Sequence[str]
+    conn: Connection[Any], notices: Sequence[EndpointNotice], operators: Sequence[str]
 ) -> None:
     """Queue notices as mail to tenants' contacts. Reminders without a tenant go to operators."""
     causes = _describe_last_failures(
         conn, [notice.incident_id for notice in notices if notice.incident_id]
     )
-    by_tenant: defaultdict[str, list[MailSection]] = defaultdict(list)
+    by_tenant: defaultdict[str, list[MailItem]] = defaultdict(list)
     reminders = []
     for notice in sorted(notices, key=lambda notice: notice.name):
         cause = causes.get(notice.incident_id, "")
@@ -152,32 +168,35 @@ def queue_notice_mail(
                 reminders.append(notice_to_mail_item(notice, cause, for_operator=True))
         elif notice.reason == "withdrawn":
             mail.withdraw_mail_on_topic(
-                conn, notice.tenant, notice_topic(notice.subscription_id, notice.kind)
+                conn, notice.tenant, mail_topic_for_notice(notice.subscription_id, notice.kind)
             )
         else:
             by_tenant[notice.tenant].append(notice_to_mail_item(notice, cause))
     for tenant, items in by_tenant.items():
-        mail.queue_for_tenant(conn, tenant, items)
+        mail.queue_mail_for_tenant(conn, tenant, items)
     if reminders:
-        mail.queue_for_operators(conn, operators, reminders)
+        mail.queue_mail_for_operators(conn, operators, reminders)
 
 
 def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
     """Describe each incident's last failure. The error message is used only to choose a hint."""
-    rows = conn.execute(_SQL.read_causes, {"ids": uuid_array(ids)})
+    rows = conn.execute(_SQL.read_causes, {"ids": encode_uuid_array(ids)})
     return {
-        id_: f"{describe_attempt_outcome(status, error)}. {suggest_fix(status, error, message)}"
+        id_: (
+            f"{describe_attempt_outcome(status, error)}."
+            f" {suggest_fix_for_failure(status, error, message)}"
+        )
         for id_, status, error, message in rows
     }
 
 
 def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
     """For each warning period in days, count the client certificates that expire by its end."""
-    return dict(conn.execute(_SQL.count_certificates, _CLAIM_QUERY_PARAMS).fetchall())
+    return dict(conn.execute(_SQL.count_certificates, _NOTICE_CLAIM_PARAMS).fetchall())
 
 
 @cache
-def _compose_sql(statement: LiteralString) -> sql.Composed:
+def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     by_customer = sql.SQL(_SQL.is_paused_by_customer)
     alerts = load_named_statements("health/alerts.sql")
     return sql.SQL(statement).format(
@@ -187,5 +206,5 @@ def _compose_sql(statement: LiteralString) -> sql.Composed:
         is_lasting=sql.SQL(alerts.is_lasting),
         is_paused_by_customer=by_customer,
         is_news=sql.SQL(_SQL.is_news).format(is_paused_by_customer=by_customer),
-        touched=incident_condition("i.{}"),
+        touched=affected_by_incident_sql("i.{}"),
     )

@@ -24,15 +24,20 @@ from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.health import incidents
 from fencepost.health.incidents import (
     AttemptOutcome,
-    HistoryStep,
     Incident,
+    IncidentHistoryStep,
     MinuteOutcomeCounts,
     SubscriptionSnapshot,
 )
 from fencepost.publish import uuid7
-from fencepost.store.health.incidents import COLUMN_NAMES, fetch_incidents
-from fencepost.store.lists import fetch_column, fetch_value, incident_condition
-from fencepost.store.queries import load_named_statements, text_array, timestamp_array, uuid_array
+from fencepost.store.health.incidents import INCIDENT_COLUMN_NAMES, fetch_incidents_by_query
+from fencepost.store.lists import affected_by_incident_sql, fetch_column, fetch_value
+from fencepost.store.queries import (
+    encode_text_array,
+    encode_timestamp_array,
+    encode_uuid_array,
+    load_named_statements,
+)
 
 _SQL = load_named_statements("health/tracking.sql")
 
@@ -62,7 +67,7 @@ class IncidentUpdateResult:
     """What a batch of trail rows caused: new steps in incident histories, and new pauses."""
 
     is_caught_up: bool
-    steps: Sequence[HistoryStep] = ()
+    steps: Sequence[IncidentHistoryStep] = ()
     paused: Sequence[UUID] = ()
 
 
@@ -97,8 +102,8 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
     as_of = now if is_caught_up else None
     records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
     _save_incidents(conn, records)
-    complete = fetch_incidents(
-        conn, _compose_sql(_SQL.list_complete), {"subs": uuid_array(outcomes)}
+    complete = fetch_incidents_by_query(
+        conn, _expand_sql_fragments(_SQL.list_complete), {"subs": encode_uuid_array(outcomes)}
     )
     for incident in complete:
         incident.mark_no_events_missing(now)
@@ -126,10 +131,12 @@ def _apply_outcomes_to_incidents(
     conn: Connection[Any], outcomes: Mapping[UUID, Sequence[AttemptOutcome]], now: datetime | None
 ) -> list[Incident]:
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
-    params = {"subs": uuid_array(outcomes)}
+    params = {"subs": encode_uuid_array(outcomes)}
     with conn.cursor(row_factory=args_row(SubscriptionSnapshot), binary=True) as cur:
-        endpoints = cur.execute(_compose_sql(_SQL.read_endpoints), params).fetchall()
-    open_incidents = fetch_incidents(conn, _compose_sql(_SQL.read_current), params)
+        endpoints = cur.execute(_expand_sql_fragments(_SQL.read_endpoints), params).fetchall()
+    open_incidents = fetch_incidents_by_query(
+        conn, _expand_sql_fragments(_SQL.read_current), params
+    )
     current = {incident.subscription_id: incident for incident in open_incidents}
     without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
     earlier_successes = _read_successes_before_failure(conn, without_incident)
@@ -160,8 +167,8 @@ def _read_successes_before_failure(
     minutes = defaultdict(list)
     if first_failure_at:
         params = {
-            "subs": uuid_array(first_failure_at),
-            "times": timestamp_array(first_failure_at.values()),
+            "subs": encode_uuid_array(first_failure_at),
+            "times": encode_timestamp_array(first_failure_at.values()),
             "recent": incidents.FAILURE_RATE_WINDOW,
         }
         for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
@@ -177,21 +184,25 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
     if never_opened_ids := [
         record.id for record in records if record.closed_at and not record.opened_at
     ]:
-        conn.execute(_SQL.delete_records, {"ids": uuid_array(never_opened_ids)})
+        conn.execute(_SQL.delete_records, {"ids": encode_uuid_array(never_opened_ids)})
     if to_save := [record for record in records if record.opened_at or not record.closed_at]:
-        rows = [{name: getattr(record, name) for name in COLUMN_NAMES} for record in to_save]
-        conn.execute(_compose_sql(_SQL.write_records), {"records": json.dumps(rows, default=str)})
+        rows = [
+            {name: getattr(record, name) for name in INCIDENT_COLUMN_NAMES} for record in to_save
+        ]
+        conn.execute(
+            _expand_sql_fragments(_SQL.write_records), {"records": json.dumps(rows, default=str)}
+        )
         append_incident_history(conn, [step for record in to_save for step in record.steps])
 
 
-def append_incident_history(conn: Connection[Any], steps: Collection[HistoryStep]) -> None:
+def append_incident_history(conn: Connection[Any], steps: Collection[IncidentHistoryStep]) -> None:
     """Append steps to their incidents' histories."""
     if steps:
         params = {
-            "ids": uuid_array(step.incident_id for step in steps),
-            "times": timestamp_array(step.at for step in steps),
-            "kinds": text_array(step.kind for step in steps),
-            "notes": text_array(step.note for step in steps),
+            "ids": encode_uuid_array(step.incident_id for step in steps),
+            "times": encode_timestamp_array(step.at for step in steps),
+            "kinds": encode_text_array(step.kind for step in steps),
+            "notes": encode_text_array(step.note for step in steps),
         }
         conn.execute(_SQL.add_steps, params)
 
@@ -204,9 +215,9 @@ def _pause_failing_subscriptions(
         return ()
     params = {
         "worker_id": worker_id,
-        "subs": uuid_array(record.subscription_id for record in due),
-        "reasons": text_array(record.auto_pause_reason_if_due for record in due),
-        "resumes": timestamp_array(record.resumed_at for record in due),
+        "subs": encode_uuid_array(record.subscription_id for record in due),
+        "reasons": encode_text_array(record.auto_pause_reason_if_due for record in due),
+        "resumes": encode_timestamp_array(record.resumed_at for record in due),
     }
     return fetch_column(conn, _SQL.pause_failing, params)
 
@@ -216,7 +227,7 @@ def unsettle_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
 
     They may have been settled before the tenant's dead letters arrived on this node.
     """
-    conn.execute(_compose_sql(_SQL.unsettle), {"tenant": tenant})
+    conn.execute(_expand_sql_fragments(_SQL.unsettle), {"tenant": tenant})
 
 
 def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
@@ -225,14 +236,16 @@ def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
 
 
 @cache
-def _compose_sql(statement: LiteralString) -> sql.Composed:
-    updated_columns = [name for name in COLUMN_NAMES if name not in _COLUMNS_SKIPPED_BY_UPSERT]
+def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
+    updated_columns = [
+        name for name in INCIDENT_COLUMN_NAMES if name not in _COLUMNS_SKIPPED_BY_UPSERT
+    ]
     assignments = [
         sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
     ]
     return sql.SQL(statement).format(
-        columns=sql.SQL(", ").join(map(sql.Identifier, COLUMN_NAMES)),
+        columns=sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),
         is_ours=sql.SQL(load_named_statements("health/alerts.sql").is_ours),
-        is_missing=sql.SQL(_SQL.is_missing).format(touched=incident_condition("i.{}")),
+        is_missing=sql.SQL(_SQL.is_missing).format(touched=affected_by_incident_sql("i.{}")),
     )

@@ -34,7 +34,7 @@ class RequestIdAndAddress:
 
 NO_HTTP_REQUEST: Final = RequestIdAndAddress()
 CURRENT_HTTP_REQUEST: Final = ContextVar("origin", default=NO_HTTP_REQUEST)
-"""The server sets this for each request, so callers of ``log_action`` need not pass it."""
+"""The server sets this for each request, so callers of ``write_audit_entry`` need not pass it."""
 
 
 def validate_action_reason(reason: object | None) -> str | None:
@@ -50,7 +50,7 @@ def require_transaction(conn: Connection[Any]) -> None:
         raise NotInTransactionError("This change must run in a transaction; begin one first.")
 
 
-def log_action(
+def write_audit_entry(
     conn: Connection[Any],
     *,
     actor: str,
@@ -89,7 +89,9 @@ def log_single_object_action(
     conn: Connection[Any], actor: str, action: str, target: UUID, params: Mapping[str, object]
 ) -> None:
     """Log a successful change to one object."""
-    log_action(conn, actor=actor, action=action, target=str(target), params=params, affected=1)
+    write_audit_entry(
+        conn, actor=actor, action=action, target=str(target), params=params, affected=1
+    )
 
 
 def read_replay_rate_limit_wait(
@@ -130,8 +132,8 @@ def list_actions(
         conn,
         sql.SQL(_SQL.list_actions),
         asdict(scope)
-        | _time_bound_params("since", scope.since)
-        | _time_bound_params("until", scope.until),
+        | _since_or_until_params("since", scope.since)
+        | _since_or_until_params("until", scope.until),
         row_factory=class_row(AuditEntry),
         position=lambda row: KeysetPosition(row.id),
         limit=limit,
@@ -141,7 +143,7 @@ def list_actions(
     )
 
 
-def _time_bound_params(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
+def _since_or_until_params(name: str, bound: datetime | timedelta | None) -> dict[str, object]:
     """Return the query parameters for an absolute or relative time bound."""
     if isinstance(bound, timedelta):
         return {f"{name}_at": None, f"{name}_ago": bound}

@@ -73,11 +73,11 @@ def poll_trail(
 ) -> TrailPollResult:
     """Return the changes since the previous poll. The first poll (None) reports none."""
     if since is None:
-        return _query_changes(conn, _MAX_XID, [])
-    changes = _query_changes(conn, since.upto, since.pending, by_tenant=by_tenant)
+        return _fetch_trail_changes(conn, _MAX_XID, [])
+    changes = _fetch_trail_changes(conn, since.upto, since.pending, by_tenant=by_tenant)
     # Transaction ids go backwards if a dump is restored into another cluster. Then start over.
     if changes.upto < since.upto:
-        return _query_changes(conn, _MAX_XID, [])
+        return _fetch_trail_changes(conn, _MAX_XID, [])
     return changes
 
 
@@ -85,11 +85,11 @@ def poll_trail_since_xid(
     conn: Connection[Any], mark: int, *, by_tenant: bool = False
 ) -> TrailPollResult | None:
     """Return the changes since an earlier poll's ``mark``, or None if too many or it is invalid."""
-    changes = _query_changes(conn, mark, [], by_tenant=by_tenant)
+    changes = _fetch_trail_changes(conn, mark, [], by_tenant=by_tenant)
     return None if changes.is_at_row_limit or mark > changes.upto else changes
 
 
-def _query_changes(
+def _fetch_trail_changes(
     conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
 ) -> TrailPollResult:
     conn.execute(_SQL.pin_plan)

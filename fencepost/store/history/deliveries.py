@@ -57,7 +57,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
-_COLUMNS = sql.SQL(_SQL.columns)
+_DELIVERY_COLUMNS_SQL = sql.SQL(_SQL.columns)
 
 MAX_SEARCH_HITS: Final = 50
 """The maximum number of search results of each kind."""
@@ -101,7 +101,7 @@ def list_deliveries(
     scope = resolve_relative_times(conn, scope)
     merged_values: Sequence[object] = ()
     remaining_filter = scope
-    parts = {"columns": _COLUMNS}
+    parts = {"columns": _DELIVERY_COLUMNS_SQL}
     if len(scope.sub) > 1:
         merged_values = scope.sub
         remaining_filter = replace(scope, sub=())
@@ -134,7 +134,9 @@ def reload_and_match_deliveries(
 ) -> list[tuple[Delivery, bool]]:
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
-    query = sql.SQL(_SQL.refresh_deliveries).format(columns=_COLUMNS, conditions=conditions)
+    query = sql.SQL(_SQL.refresh_deliveries).format(
+        columns=_DELIVERY_COLUMNS_SQL, conditions=conditions
+    )
     with conn.cursor(row_factory=kwargs_row(_delivery_with_match_flag)) as cur:
         return cur.execute(query, {**params, "ids": list(ids)}).fetchall()
 
@@ -149,7 +151,7 @@ def _delivery_from_row(*, current_state: str, **rest: Any) -> Delivery:  # noqa:
 
 def get_delivery(conn: Connection[Any], delivery_id: UUID) -> Delivery:
     """Return a delivery, or raise NotFoundError."""
-    query = sql.SQL(_SQL.get_delivery).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.get_delivery).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         delivery = cur.execute(query, {"id": delivery_id}).fetchone()
     if delivery is None:
@@ -162,7 +164,7 @@ def list_event_deliveries(
 ) -> list[Delivery]:
     """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
-    query = sql.SQL(_SQL.list_of_event).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.list_of_event).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, params).fetchall()
 
@@ -171,7 +173,7 @@ def list_deliveries_of_events(
     conn: Connection[Any], ids: Sequence[UUID], *, maximum: int
 ) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
-    query = sql.SQL(_SQL.list_of_events).format(columns=_COLUMNS)
+    query = sql.SQL(_SQL.list_of_events).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
 
@@ -189,7 +191,7 @@ def read_fenced_writes(conn: Connection[Any], delivery_id: UUID) -> list[FencedW
 def seal_response(
     endpoint_keyring: Keyring, delivery_id: UUID, attempt: int, reply: AttemptResult
 ) -> bytes:
-    """Encrypt the response to an attempt, as ``read_response`` expects it."""
+    """Encrypt the response to an attempt, as ``read_decrypted_response`` expects it."""
     response = {
         "status": reply.status,
         "headers": reply.headers,
@@ -197,21 +199,23 @@ def seal_response(
         "is_truncated": reply.body_truncated or len(reply.body) > MAX_STORED_RESPONSE_BYTES,
     }
     context = ("response", str(delivery_id), str(attempt))
-    return endpoint_keyring.seal(json.dumps(response).encode(), context=context)
+    return endpoint_keyring.seal_with_context(json.dumps(response).encode(), context=context)
 
 
-def read_response(
+def read_decrypted_response(
     conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
 ) -> Mapping[str, Any] | None:
     """Decrypt the response to an attempt, or return None if it was not stored."""
     sealed = fetch_value(conn, _SQL.read_response, {"id": delivery_id, "attempt": attempt})
     if sealed is None:
         return None
-    text = endpoint_keyring.unseal(sealed, context=("response", str(delivery_id), str(attempt)))
+    text = endpoint_keyring.unseal_with_context(
+        sealed, context=("response", str(delivery_id), str(attempt))
+    )
     return cast("Mapping[str, Any]", json.loads(text))
 
 
-def count_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State, int]:
+def count_deliveries_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State, int]:
     """Return exact counts for every state. Without ``sub``, this reads the whole table."""
     counts = dict.fromkeys(State, 0)
     query = _SQL.count_by_state if sub is None else _SQL.count_by_state_of
@@ -220,7 +224,9 @@ def count_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State
     return counts
 
 
-def count_capped(conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED) -> int:
+def count_deliveries_up_to_cap(
+    conn: Connection[Any], scope: DeliveryFilter, cap: int = MAX_ROWS_COUNTED
+) -> int:
     """Count the matching deliveries. A result of ``cap + 1`` means "more than ``cap``"."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
     query = sql.SQL(_SQL.count_capped).format(conditions=conditions)
@@ -246,10 +252,10 @@ def count_within_scan_limit(
 ) -> CappedCount:
     """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
-    keyset, order = lists.first_page_clauses(is_by_entry=scope.is_sorted_by_dlq_time)
+    keyset, order = lists.first_page_keyset_and_order(is_by_entry=scope.is_sorted_by_dlq_time)
     scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
     if scan_end is None:
-        return CappedCount(count_capped(conn, scope, cap), is_whole=True)
+        return CappedCount(count_deliveries_up_to_cap(conn, scope, cap), is_whole=True)
     conditions, params = filter_to_sql(scope)
     bound = lists.last_row_to_scan_condition(
         is_by_entry=scope.is_sorted_by_dlq_time, ascending=False
@@ -388,7 +394,7 @@ def search_exact_or_prefix(
     return SearchResults(*_exact_and_prefix_hits(conn, text.strip(), keyring, tenant))
 
 
-def search_with_substrings(
+def search_exact_then_substring(
     conn: Connection[Any], text: str, *, keyring: Keyring, is_bound: bool, start: UUID | None = None
 ) -> SearchResults:
     """Search for exact and prefix matches. If none is exact, search in names, keys and types too.
@@ -433,13 +439,13 @@ def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
     """Merge several nodes' results, keeping only events in the range that every node searched."""
     if len(parts) == 1:
         return parts[0]
-    if exact := _merge_hits(part.exact for part in parts):
+    if exact := _merge_search_hits(part.exact for part in parts):
         return SearchResults(exact)
     stop = max((part.next_event for part in parts if part.next_event), default=None)
-    in_keys = _merge_hits(part.in_keys for part in parts)
+    in_keys = _merge_search_hits(part.in_keys for part in parts)
     in_keys = [hit for hit in in_keys if stop is None or UUID(hit.id) > stop]
     return SearchResults(
-        by_prefix=_merge_hits(part.by_prefix for part in parts),
+        by_prefix=_merge_search_hits(part.by_prefix for part in parts),
         in_names=parts[0].in_names,
         in_keys=in_keys,
         types=sorted({name for part in parts for name in part.types})[:MAX_SEARCH_HITS],
@@ -448,7 +454,7 @@ def merge_search_results(parts: Sequence[SearchResults]) -> SearchResults:
     )
 
 
-def _merge_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
+def _merge_search_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
     """Merge several nodes' hits, in the order and with the limits of a search on one node."""
     unique: dict[tuple[str, str], SearchHit] = {}
     for hit in chain(*parts):
@@ -543,7 +549,7 @@ def _is_selective_filter(scope: DeliveryFilter) -> bool:
     return bool(scope.id or scope.q or scope.ref_hash)
 
 
-_CLEARED_UNINDEXED_FILTERS: Final[Mapping[str, Any]] = {
+_EMPTY_UNINDEXED_FILTER_FIELDS: Final[Mapping[str, Any]] = {
     each.filter_field_name: () if each.is_repeatable else None
     for each in FILTER_PARAMETERS.values()
     if each.needs_scan
@@ -559,7 +565,7 @@ def _needs_scan_limit(scope: DeliveryFilter) -> bool:
     )
     return (
         bool(scope.discarded or (scope.state and are_states_rare))
-        or scope != replace(scope, **_CLEARED_UNINDEXED_FILTERS)
+        or scope != replace(scope, **_EMPTY_UNINDEXED_FILTER_FIELDS)
         or any(code.low <= lists.MAX_SUCCESS_STATUS for code in scope.code)
     )
 
@@ -570,7 +576,7 @@ def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
         scope.without_unindexable_bounds(),
         state=scope.state if lists.one_index_covers_states(scope.state) else (),
         phase=None if scope.phase is Phase.PARKED else scope.phase,
-        **_CLEARED_UNINDEXED_FILTERS,
+        **_EMPTY_UNINDEXED_FILTER_FIELDS,
         discarded=None,
         fenced=None,
         code=tuple(code for code in scope.code if code.low > lists.MAX_SUCCESS_STATUS),

@@ -30,7 +30,7 @@ TYPE_FILTER_SCAN_LIMIT: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
-class EventFilter:
+class EventListFilter:
     """Which events to list. ``q`` is a reference, an idempotency key, an id or an id prefix."""
 
     tenant: str | None = None
@@ -59,7 +59,7 @@ class LoggedEvent:
 def list_events(
     conn: Connection[Any],
     keyring: Keyring,
-    scope: EventFilter,
+    scope: EventListFilter,
     *,
     limit: int,
     after: KeysetPosition | None = None,
@@ -105,13 +105,13 @@ def list_events(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": events.COLUMNS, "conditions": all_conditions},
+        parts={"columns": events.EVENT_COLUMNS_SQL, "conditions": all_conditions},
         scan_end_finder=find_last_row_to_scan if scope.type else None,
     )
-    return Page(load_event_details(conn, keyring, page.rows), page.next, page.prev)
+    return Page(build_logged_events(conn, keyring, page.rows), page.next, page.prev)
 
 
-def load_event_details(
+def build_logged_events(
     conn: Connection[Any], keyring: Keyring, rows: Sequence[Event]
 ) -> list[LoggedEvent]:
     """Return the events with their references, deliveries, filtered subscriptions and routing."""

@@ -18,17 +18,21 @@ from fencepost.encryption.references import seal_refs, unseal_refs
 from fencepost.encryption.sealing import KEY_BYTES, hmac_sha256
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Event
-from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
+from fencepost.store.history.audit import (
+    require_transaction,
+    validate_action_reason,
+    write_audit_entry,
+)
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
 from fencepost.store.queries import (
-    bytea_array,
+    encode_bytea_array,
+    encode_uuid_array,
     load_named_statements,
-    uuid_array,
     uuid_array_from_bytes,
 )
 
 _SQL = load_named_statements("history/events.sql")
-COLUMNS: Final = sql.SQL(_SQL.columns)
+EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.columns)
 
 MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
@@ -39,7 +43,7 @@ _REF_REINDEX_BATCH_SIZE: Final = 200
 def get_event(conn: Connection[Any], event_id: UUID) -> Event:
     """Return an event without its payload, or raise NotFoundError."""
     event = fetch_one(
-        conn, Event, sql.SQL(_SQL.get_event).format(columns=COLUMNS), {"id": event_id}
+        conn, Event, sql.SQL(_SQL.get_event).format(columns=EVENT_COLUMNS_SQL), {"id": event_id}
     )
     if event is None:
         raise NotFoundError(f"There is no event {event_id}.")
@@ -93,7 +97,7 @@ def erase_event(
         why = "has not been fanned out yet" if row["is_waiting"] else "is being sent"
         raise ConflictError(f"Event {event_id} {why}; nothing was erased. Try again in a moment.")
     params = {"reason": reason, "bytes": event.payload_bytes, "answers": row["answers"]}
-    log_action(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
+    write_audit_entry(conn, actor=actor, action="event.erase", target=str(event_id), params=params)
     return get_event(conn, event_id)
 
 
@@ -143,21 +147,21 @@ class StoredRefs:
     was_missed: bool = False
 
     def decrypt(self, keyring: Keyring) -> dict[str, str]:
-        """Return the decrypted references, or raise like ``Keyring.unseal``."""
+        """Return the decrypted references, or raise like ``Keyring.unseal_with_context``."""
         if self.sealed is None:
             return self.clear or {}
         return unseal_refs(keyring, self.event_id, self.sealed)
 
 
 def read_decrypted_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID) -> dict[str, str]:
-    """Return an event's references, if it has any. Raises like ``Keyring.unseal``."""
+    """Return an event's references, if it has any. Raises like ``Keyring.unseal_with_context``."""
     row = fetch_one(conn, StoredRefs, _SQL.read_refs, {"id": event_id})
     return {} if row is None else row.decrypt(keyring)
 
 
 def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
     """Return the references, not yet decrypted, of those events that have any."""
-    params = {"ids": uuid_array(event_ids)}
+    params = {"ids": encode_uuid_array(event_ids)}
     rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
     return {row.event_id: row for row in rows}
 
@@ -171,7 +175,7 @@ class RefsAndIdempotencyKey:
     names: tuple[str, ...] = ()  # the references' names, in the order of ``refs``
 
     @classmethod
-    def of(cls, refs: Mapping[str, str], key: str | None) -> RefsAndIdempotencyKey:
+    def from_refs_and_key(cls, refs: Mapping[str, str], key: str | None) -> RefsAndIdempotencyKey:
         """Build the identifiers from an event's references and idempotency key."""
         names = tuple(sorted(refs))
         return cls(tuple(refs[name] for name in names), key, names)
@@ -188,7 +192,7 @@ def read_refs_and_idempotency_keys(
 ) -> dict[UUID, RefsAndIdempotencyKey]:
     """Return each event's references and idempotency key. Undecryptable references are left out."""
     return {
-        id_: RefsAndIdempotencyKey.of(refs, key)
+        id_: RefsAndIdempotencyKey.from_refs_and_key(refs, key)
         for id_, refs, key in _decrypt_refs_of_events(conn, keyring, event_ids)
     }
 
@@ -225,7 +229,7 @@ class RefsIndexUpdate:
     """Some events' references in the form in which they are stored: encrypted, and as hashes.
 
     References never hold up a delivery: damaged ones are skipped, and those whose key is missing
-    are left to ``index_refs``.
+    are left to ``index_refs_for_search``.
     """
 
     key: RefHashKey | None = None
@@ -236,7 +240,9 @@ class RefsIndexUpdate:
     hashes: list[tuple[UUID, bytes]] = field(default_factory=list)
 
     @classmethod
-    def of(cls, rows: Iterable[StoredRefs], keyring: Keyring, key: RefHashKey) -> Self:
+    def from_stored_refs(
+        cls, rows: Iterable[StoredRefs], keyring: Keyring, key: RefHashKey
+    ) -> Self:
         """Encrypt and hash references. Nothing is written."""
         index = cls(key)
         for row in rows:
@@ -261,23 +267,27 @@ class RefsIndexUpdate:
         """Return the arguments of ``webhook_index_references``."""
         return {
             "hash_key": self.key and self.key.id,
-            "changed_refs": uuid_array(self.changed),
-            "sealed_refs": bytea_array(self.changed.values()),
-            "missed_refs": uuid_array(self.missed),
-            "hashed_ids": uuid_array(event_id for event_id, _ in self.hashes),
+            "changed_refs": encode_uuid_array(self.changed),
+            "sealed_refs": encode_bytea_array(self.changed.values()),
+            "missed_refs": encode_uuid_array(self.missed),
+            "hashed_ids": encode_uuid_array(event_id for event_id, _ in self.hashes),
             "hashes": uuid_array_from_bytes(hash_ for _, hash_ in self.hashes),
         }
 
 
-def index_refs(conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID] = ()) -> bool:
+def index_refs_for_search(
+    conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID] = ()
+) -> bool:
     """Index these events' references, and a batch of those that the fan-out has missed.
 
     Return whether more may be waiting. Needs a transaction.
     """
-    params = {"ids": uuid_array(event_ids), "batch": _REF_REINDEX_BATCH_SIZE}
+    params = {"ids": encode_uuid_array(event_ids), "batch": _REF_REINDEX_BATCH_SIZE}
     rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
     if rows:
-        index = RefsIndexUpdate.of(rows, keyring, get_or_create_ref_hash_key(conn, keyring))
+        index = RefsIndexUpdate.from_stored_refs(
+            rows, keyring, get_or_create_ref_hash_key(conn, keyring)
+        )
         conn.execute(_SQL.index_refs, index.sql_params())
     return len(rows) >= _REF_REINDEX_BATCH_SIZE
 
@@ -333,13 +343,15 @@ def _read_ref_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHash
     for id_, sealed in conn.execute(_SQL.read_hash_keys):
         with suppress(KeyUnavailableError, UndecryptableError):
             keys.append(
-                RefHashKey(id_, keyring.unseal(sealed, context=("reference-key", str(id_))))
+                RefHashKey(
+                    id_, keyring.unseal_with_context(sealed, context=("reference-key", str(id_)))
+                )
             )
     return keys
 
 
 def _add_ref_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     key = RefHashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
-    sealed = keyring.seal(key.secret, context=("reference-key", str(key.id)))
+    sealed = keyring.seal_with_context(key.secret, context=("reference-key", str(key.id)))
     conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})
     return key

@@ -49,7 +49,7 @@ class ListenPosition:
 
 
 @dataclass(frozen=True, slots=True)
-class NewEvent:
+class CommittedEvent:
     """A committed event. ``is_for_one`` is true if it is addressed to one subscription."""
 
     written_in: int
@@ -66,7 +66,7 @@ class NewEvent:
 class PolledEvents:
     """The next events after ``start``, in transactions up to ``last``."""
 
-    events: Sequence[NewEvent]
+    events: Sequence[CommittedEvent]
     start: ListenPosition
     last: int
     running: Sequence[int]
@@ -125,7 +125,7 @@ def read_new_events(
         "test_prefix": TEST_EVENT_TYPE_PREFIX,
         "limit": MAX_EVENTS_PER_POLL,
     }
-    events = fetch_all(conn, NewEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
+    events = fetch_all(conn, CommittedEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
     return PolledEvents(events, replace(position, polled_at=now), last, running)
 
 

@@ -16,10 +16,10 @@ from fencepost.store.queries import load_named_statements
 _SQL = load_named_statements("history/outages.sql")
 FAILED_DELIVERY_SAMPLE_SIZE: Final = 200
 _MAX_SUBSCRIPTIONS_CHECKED: Final = 20
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
-def find_outage_start(
+def find_endpoint_outage_start(
     conn: Connection[Any], sub: UUID, nodes: EachNodeReader | None = None
 ) -> datetime:
     """Return a time that precedes all failed deliveries of a subscription's latest outage.
@@ -53,7 +53,7 @@ def _find_backlog_start(
         start = oldest_created_at
         if not is_first_sample:
             # The backlog is longer than one sample, so double the distance back from the success.
-            start = max(_EPOCH, oldest_created_at - (last_success_at - oldest_created_at))
+            start = max(_UNIX_EPOCH, oldest_created_at - (last_success_at - oldest_created_at))
         is_first_sample = False
     return start
 
@@ -71,4 +71,4 @@ def find_tenant_outage_start(
     subs = {sub for node_ids in ids_by_node for sub in node_ids}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")
-    return min(find_outage_start(conn, sub, nodes) for sub in subs)
+    return min(find_endpoint_outage_start(conn, sub, nodes) for sub in subs)

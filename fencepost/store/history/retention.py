@@ -16,7 +16,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
     is_transient_error,
-    record_refused_rows,
+    record_database_refusals,
 )
 
 _SQL = load_named_statements("history/retention.sql")
@@ -60,7 +60,7 @@ def delete_expired_events(conn: Connection[Any], *, keep: timedelta) -> DeletedR
                     raise
                 if maximum == 1:
                     ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
-                    record_refused_rows(conn, "expire", {event_id: error})
+                    record_database_refusals(conn, "expire", {event_id: error})
                     return DeletedRowCounts(0, 0, is_over=False)
 
 

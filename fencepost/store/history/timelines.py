@@ -21,17 +21,17 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.deliveries import (
     get_delivery,
+    read_decrypted_response,
     read_fenced_writes,
-    read_response,
     read_trail,
 )
 from fencepost.store.history.events import get_event, read_decrypted_payload
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
-from fencepost.store.sending.workers import read_slowdowns
+from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics.trends import read_backlog_trend
 
 _SQL = load_named_statements("history/timelines.sql")
@@ -53,13 +53,13 @@ class DetailedDelivery:
     explanation: Explanation
 
     @property
-    def older_page_cursor(self) -> int | None:
+    def older_trail_cursor(self) -> int | None:
         """The ``before`` value for the page of older rows, if there is one."""
         rows = self.timeline.rows
         return rows[0].seq if rows and rows[0].seq > 1 else None
 
     @property
-    def newer_page_cursor(self) -> int | None:
+    def newer_trail_cursor(self) -> int | None:
         """The ``before`` value for the page of newer rows, if there is one."""
         rows = self.timeline.rows
         if not rows or rows[-1].seq >= self.delivery.seq:
@@ -75,7 +75,7 @@ def read_detailed_delivery(
     With ``limit``, include only that many trail rows: the newest, or those below seq ``before``.
     """
     delivery = get_delivery(conn, delivery_id)
-    context = _read_delivery_context(conn, delivery)
+    context = _read_sending_conditions(conn, delivery)
     fenced = read_fenced_writes(conn, delivery_id)
     excerpt = None
     if limit is None or (before is None and delivery.seq <= limit):
@@ -88,11 +88,13 @@ def read_detailed_delivery(
         delivery=delivery,
         fenced=fenced,
         now=context.now,
-        is_paused=context.is_paused,
+        is_paused=context.is_sending_paused,
         is_tenant_paused=context.tenant_paused_reason is not None,
         excerpt=excerpt,
     )
-    explain = customer_wording.explain_delivery if context.is_bound else explain_delivery
+    explain = (
+        customer_wording.explain_delivery_to_customer if context.is_bound else explain_delivery
+    )
     return DetailedDelivery(delivery, timeline, context, explain(delivery, timeline, context))
 
 
@@ -108,7 +110,7 @@ def _read_trail_page(
     return rows, position
 
 
-def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> SendingConditions:
+def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> SendingConditions:
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
     params = {
         "event_id": delivery.event_id,
@@ -119,12 +121,14 @@ def _read_delivery_context(conn: Connection[Any], delivery: Delivery) -> Sending
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(_SQL.read_context, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
-    slowdowns = read_slowdowns(conn, [subscription.id]) if is_due else {}
+    slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if is_due else {}
     if slowdown := slowdowns.get(subscription.id):
         tenant = subscription.tenant if row["is_bound"] else None
         row |= {
             "slowdown": slowdown,
-            "backlog": read_backlog_trend(conn, subscription.id, tenant=tenant).backlog_sentence,
+            "backlog": read_backlog_trend(
+                conn, subscription.id, tenant=tenant
+            ).size_and_trend_sentence,
         }
     return SendingConditions(subscription=subscription, **row)
 
@@ -190,7 +194,9 @@ def reveal_payload(
     event = get_event(conn, delivery.event_id)
     payload = read_decrypted_payload(conn, keyring, event.id)
     params = {"event_id": str(event.id), "bytes": len(payload)}
-    log_action(conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params)
+    write_audit_entry(
+        conn, actor=actor, action="payload.reveal", target=str(delivery_id), params=params
+    )
     return RevealedPayload(event, payload)
 
 
@@ -203,7 +209,7 @@ def decrypt_response(
         KeyUnavailableError: its key is not in the keyring.
         UndecryptableError: the ciphertext was modified.
     """
-    stored = read_response(conn, endpoint_keyring, delivery_id, attempt)
+    stored = read_decrypted_response(conn, endpoint_keyring, delivery_id, attempt)
     if stored is None:
         return None
     return StoredResponse(

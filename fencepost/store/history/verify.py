@@ -63,7 +63,7 @@ class InvariantRule:
     query: LiteralString
 
 
-def _read_rules() -> Mapping[str, InvariantRule]:
+def _parse_invariant_rules() -> Mapping[str, InvariantRule]:
     rules = {}
     for whole_name, text in _SQL:
         subject, _, name = whole_name.partition("_")
@@ -73,7 +73,7 @@ def _read_rules() -> Mapping[str, InvariantRule]:
     return MappingProxyType(rules)
 
 
-RULES: Final = _read_rules()
+INVARIANT_RULES: Final = _parse_invariant_rules()
 
 
 class IdBatch(NamedTuple):
@@ -87,14 +87,14 @@ class IdBatch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class RuleViolation:
     """A row that violates a rule, as JSON. Its columns depend on the rule."""
 
     rule: str
     row: Mapping[str, Any]
 
 
-def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
+def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[RuleViolation]:
     """Check deliveries against their trails, and each trail row against the previous one."""
     between = _SQL.all_between if batch.is_whole else _SQL.some_between
     query = (
@@ -109,12 +109,12 @@ def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[Fault]:
         "finished": list(FINISHED),
         "moves": [">".join((origin, *move.rows)) for (origin, _), move in TRANSITIONS.items()],
     }
-    return _find_violations(conn, query, params | _batch_params(batch))
+    return _find_violations(conn, query, params | _id_batch_sql_params(batch))
 
 
 def verify_events(
     conn: Connection[Any], batch: IdBatch, *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
-) -> list[Fault]:
+) -> list[RuleViolation]:
     """Check that events have the deliveries they should have."""
     between = _SQL.all_between if batch.is_whole else _SQL.some_between
     event_ids = between.replace("{id}", "e.id")
@@ -125,7 +125,7 @@ def verify_events(
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
-    params = _batch_params(batch)
+    params = _id_batch_sql_params(batch)
     types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
     params |= {"types": types, "grace": grace}
     return _find_violations(conn, query, params)
@@ -133,7 +133,7 @@ def verify_events(
 
 def verify_global_rules(
     conn: Connection[Any], *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
-) -> list[Fault]:
+) -> list[RuleViolation]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
     return _find_violations(
         conn,
@@ -146,24 +146,24 @@ def _union_of_rules_sql(subject: InvariantScope) -> LiteralString:
     """Combine the rules for one kind of target into one query, so that they share a snapshot."""
     return "\nUNION ALL\n".join(
         f"SELECT '{rule.name}' AS rule, to_jsonb(r) AS row FROM (\n{rule.query}\n) r"
-        for rule in RULES.values()
+        for rule in INVARIANT_RULES.values()
         if rule.subject is subject
     )
 
 
-def _batch_params(batch: IdBatch) -> dict[str, Any]:
+def _id_batch_sql_params(batch: IdBatch) -> dict[str, Any]:
     return {"after": batch.after, "last": batch.last, "ids": list(batch.ids)}
 
 
 def _find_violations(
     conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]
-) -> list[Fault]:
-    with conn.cursor(row_factory=class_row(Fault)) as cur:
+) -> list[RuleViolation]:
+    with conn.cursor(row_factory=class_row(RuleViolation)) as cur:
         # Plan each batch separately: a generic plan would visit every partition.
         return cur.execute(query, params, prepare=False).fetchall()
 
 
-_BatchCheckFunction: TypeAlias = Callable[[Connection[Any], IdBatch], list[Fault]]
+_BatchCheckFunction: TypeAlias = Callable[[Connection[Any], IdBatch], list[RuleViolation]]
 
 
 @dataclass(slots=True)
@@ -183,7 +183,7 @@ class VerificationResult:
     broken: Counter[str] = field(default_factory=Counter)
     rows: dict[str, list[Mapping[str, Any]]] = field(default_factory=dict)
 
-    def add_faults(self, faults: Iterable[Fault]) -> None:
+    def add_violations(self, faults: Iterable[RuleViolation]) -> None:
         """Record violations."""
         for fault in faults:
             self.broken[fault.rule] += 1
@@ -236,21 +236,23 @@ def verify_database(
         if is_sample and maximum is not None and total > maximum:
             sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(table))
             batches = batcher.batches_of_ids(
-                _fetch_ids(conn, sample, percent=100 * maximum / total)
+                _fetch_ids_by_query(conn, sample, percent=100 * maximum / total)
             )
             total = maximum
         with watch(table, total) as show_progress:
             for batch in batches:
-                result.add_faults(batcher.check_batch(batch))
+                result.add_violations(batcher.check_batch(batch))
                 result.judged[table] += len(batch.ids)
                 show_progress(result.judged[table])
     if since is not None:
         batcher = _BatchVerifier(conn, verify_deliveries, rest)
-        older_ids = _fetch_ids(conn, sql.SQL(_SQL.older_that_moved), since=since, after=start)
+        older_ids = _fetch_ids_by_query(
+            conn, sql.SQL(_SQL.older_that_moved), since=since, after=start
+        )
         for batch in batcher.batches_of_ids(older_ids):
-            result.add_faults(batcher.check_batch(batch))
+            result.add_violations(batcher.check_batch(batch))
             result.judged["deliveries"] += len(batch.ids)
-    result.add_faults(verify_global_rules(conn))
+    result.add_violations(verify_global_rules(conn))
     return result
 
 
@@ -273,7 +275,7 @@ class _BatchVerifier:
         query = sql.SQL(_SQL.next_ids).format(table=table)
         while after != _MAX_UUID:
             maximum = self._batch_size
-            ids = _fetch_ids(self._conn, query, after=after, maximum=maximum)
+            ids = _fetch_ids_by_query(self._conn, query, after=after, maximum=maximum)
             last = ids[-1] if len(ids) == maximum else _MAX_UUID
             yield IdBatch(after, last, ids, is_whole=True)
             after = last
@@ -285,7 +287,7 @@ class _BatchVerifier:
             yield IdBatch(UUID(int=batch[0].int - 1), batch[-1], batch, is_whole=False)
             offset += len(batch)
 
-    def check_batch(self, batch: IdBatch) -> list[Fault]:
+    def check_batch(self, batch: IdBatch) -> list[RuleViolation]:
         """Check a batch, splitting it in half if the statement times out."""
         started_at = time.monotonic()
         try:
@@ -315,7 +317,7 @@ def _estimate_row_count(conn: Connection[Any], table: str, after: UUID) -> int:
     return int(plan[0]["Plan"]["Plan Rows"])
 
 
-def _fetch_ids(
+def _fetch_ids_by_query(
     conn: Connection[Any], query: sql.SQL | sql.Composed, **params: object
 ) -> list[UUID]:
     with conn.cursor(row_factory=scalar_row, binary=True) as cur:

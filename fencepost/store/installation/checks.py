@@ -47,7 +47,7 @@ class WorkerHeartbeat:
 
 
 @dataclass(frozen=True, slots=True)
-class SealedUrl:
+class SealedEndpointUrl:
     """A subscription's encrypted URL."""
 
     id: UUID
@@ -55,7 +55,7 @@ class SealedUrl:
     endpoint_sealed: bytes = field(repr=False)
 
 
-def read_server_info(conn: Connection[Any]) -> PostgresServerInfo:
+def read_postgres_server_info(conn: Connection[Any]) -> PostgresServerInfo:
     """Return the server's version, clock and durability settings."""
     return cast("PostgresServerInfo", fetch_one(conn, PostgresServerInfo, _SQL.read_server))
 
@@ -95,9 +95,11 @@ def oldest_expired_lease_age(conn: Connection[Any]) -> float | None:
     return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
 
 
-def read_sealed_urls(conn: Connection[Any], *, maximum: int = 1000) -> list[SealedUrl]:
+def read_sealed_endpoint_urls(
+    conn: Connection[Any], *, maximum: int = 1000
+) -> list[SealedEndpointUrl]:
     """Read the sealed URLs of subscriptions that were not removed."""
-    with conn.cursor(row_factory=class_row(SealedUrl), binary=True) as cur:
+    with conn.cursor(row_factory=class_row(SealedEndpointUrl), binary=True) as cur:
         return cur.execute(_SQL.read_sealed_endpoints, {"maximum": maximum}).fetchall()
 
 
@@ -150,7 +152,9 @@ def list_tenant_ip_url_origins(conn: Connection[Any]) -> list[str]:
     return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
 
 
-def expiring_certificates(conn: Connection[Any]) -> list[tuple[str, str | None, datetime, bool]]:
+def list_expiring_certificates(
+    conn: Connection[Any],
+) -> list[tuple[str, str | None, datetime, bool]]:
     """List certificates with under 30 days left, as (subscription, tenant, expiry, has expired)."""
     return conn.execute(_SQL.expiring_certificates).fetchall()
 
@@ -172,7 +176,7 @@ def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedIndexOrSlot]:
     )
 
 
-def read_replication_status(conn: Connection[Any]) -> StandbyReplicationStatus:
+def read_standby_status(conn: Connection[Any]) -> StandbyReplicationStatus:
     """Return whether this server is a standby, and whether commits wait for one."""
     return cast(
         "StandbyReplicationStatus", fetch_one(conn, StandbyReplicationStatus, _SQL.read_replication)

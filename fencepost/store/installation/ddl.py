@@ -17,7 +17,7 @@ from psycopg import Connection, errors
 from fencepost.errors import ConflictError
 from fencepost.store.lists import fetch_column
 
-T = TypeVar("T")
+ResultT = TypeVar("ResultT")
 
 LOCK_TIMEOUT: Final = "100ms"
 TOTAL_LOCK_RETRY_TIME: Final = timedelta(minutes=1)
@@ -49,11 +49,11 @@ def limit_lock_waits(conn: Connection[Any], timeout: str = LOCK_TIMEOUT) -> None
 
 
 def run_transaction_with_retries(
-    conn: Connection[Any], work: Callable[[], T], patience: timedelta = TOTAL_LOCK_RETRY_TIME
-) -> T:
+    conn: Connection[Any], work: Callable[[], ResultT], patience: timedelta = TOTAL_LOCK_RETRY_TIME
+) -> ResultT:
     """Run ``work`` in a transaction that waits only briefly for locks, and retry it."""
 
-    def run_in_transaction() -> T:
+    def run_in_transaction() -> ResultT:
         with conn.transaction():
             limit_lock_waits(conn)
             return work()
@@ -62,8 +62,8 @@ def run_transaction_with_retries(
 
 
 def retry_on_lock_timeout(
-    conn: Connection[Any], attempt: Callable[[], T], patience: timedelta
-) -> T:
+    conn: Connection[Any], attempt: Callable[[], ResultT], patience: timedelta
+) -> ResultT:
     """Retry ``attempt`` after lock timeouts, and raise TableLockedError after ``patience``."""
     deadline = None
     while True:

@@ -19,7 +19,7 @@ from fencepost.store.queries import load_named_statements
 _SQL: Final = load_named_statements("installation/environment.sql")
 
 IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_ours
-MISMATCH_ADVICE: Final = (
+ENVIRONMENT_MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"
 )
@@ -48,10 +48,10 @@ class AcceptedEnvironments:
     def mismatch_message(self) -> str | None:
         """Why workers are not allowed to send, or None if they are."""
         if self.held:
-            return explain_mismatch(self.held[0], self.names)
+            return explain_environment_mismatch(self.held[0], self.names)
         if self.is_accepted or self.is_sending:
             return None
-        return explain_mismatch(self.name, self.names)
+        return explain_environment_mismatch(self.name, self.names)
 
 
 class SubscriptionAndUnsentCounts(NamedTuple):
@@ -74,7 +74,7 @@ def format_environment_names(*names: str) -> str:
     return " and ".join(f'"{name}"' if name else "an unnamed environment" for name in names)
 
 
-def explain_mismatch(name: str, names: Sequence[str]) -> str:
+def explain_environment_mismatch(name: str, names: Sequence[str]) -> str:
     """Return why a worker of environment ``name`` may not send."""
     if not names:
         return (
@@ -88,7 +88,7 @@ def explain_mismatch(name: str, names: Sequence[str]) -> str:
     )
 
 
-def register_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
+def record_environment_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
     """Record an environment name if the database accepts it, and return all accepted names."""
     return fetch_value(conn, _SQL.join, {"name": name}) or ()
 

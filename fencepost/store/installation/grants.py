@@ -58,13 +58,13 @@ class LoginPrivileges(NamedTuple):
 
 def diff_against_grants_toml(conn: Connection[Any], objects: Sequence[SchemaObject]) -> GrantDiff:
     """Compare the grants on these objects with ``grants.toml``."""
-    actual = set(_read_grants(conn, objects))
-    declared = {grant for each in objects for grant in _declared_grants_on(each)}
+    actual = set(_read_grants_in_database(conn, objects))
+    declared = {grant for each in objects for grant in _toml_grants_on_object(each)}
     foreign = {grant for grant in actual if grant.role not in {OWNER_ROLE, *_read_grants_toml()}}
     return GrantDiff(declared - actual, actual - declared - foreign, foreign)
 
 
-def list_missing_objects(objects: Sequence[SchemaObject]) -> list[str]:
+def list_missing_schema_objects(objects: Sequence[SchemaObject]) -> list[str]:
     """Return the names of the objects that ``grants.toml`` lists and the database lacks."""
     present = {(each.is_for_tenants, each.name) for each in objects}
     declared = {
@@ -80,7 +80,7 @@ def list_misowned_objects(objects: Sequence[SchemaObject]) -> list[SchemaObject]
     return [each for each in objects if each.owner != OWNER_ROLE and not each.is_identity]
 
 
-def restore_owners(
+def restore_object_ownership(
     conn: Connection[Any], objects: Sequence[SchemaObject], patience: timedelta
 ) -> int:
     """Give the objects back to the owner role, as the login. Return how many were changed.
@@ -151,7 +151,7 @@ def _read_grants_toml() -> dict[str, dict[str, str]]:
     return tomllib.loads((resource_path("migrations") / "grants.toml").read_text(encoding="utf-8"))
 
 
-def _declared_grants_on(obj: SchemaObject) -> Iterator[Grant]:
+def _toml_grants_on_object(obj: SchemaObject) -> Iterator[Grant]:
     for section, privileges in _read_grants_toml().items():
         if obj.is_for_tenants != (section == _TENANT_VIEWS_TOML_SECTION):
             continue
@@ -164,7 +164,9 @@ def _declared_grants_on(obj: SchemaObject) -> Iterator[Grant]:
                     yield Grant(obj, role, privilege, column)
 
 
-def _read_grants(conn: Connection[Any], objects: Sequence[SchemaObject]) -> Iterator[Grant]:
+def _read_grants_in_database(
+    conn: Connection[Any], objects: Sequence[SchemaObject]
+) -> Iterator[Grant]:
     functions = {each.oid: each for each in objects if each.kind == "FUNCTION"}
     relations = {each.oid: each for each in objects if each.kind in {"TABLE", "VIEW", "SEQUENCE"}}
     params = {"functions": list(functions), "relations": list(relations)}

@@ -53,13 +53,13 @@ class SchemaObject:
         return "TABLE" if self.kind == "VIEW" else self.kind
 
 
-def list_objects(conn: Connection[Any], schema: str, revision: str) -> list[SchemaObject]:
+def list_installed_objects(conn: Connection[Any], schema: str, revision: str) -> list[SchemaObject]:
     """Return the objects of an installation that is at ``revision``."""
     params = {
         "schema": schema,
         "views": views_of(schema),
-        "relations": list(_names_at_revision(revision, of_functions=False)),
-        "functions": list(_names_at_revision(revision, of_functions=True)),
+        "relations": list(_object_names_at_revision(revision, of_functions=False)),
+        "functions": list(_object_names_at_revision(revision, of_functions=True)),
     }
     return fetch_all(conn, SchemaObject, _SQL.list_objects, params)
 
@@ -68,13 +68,13 @@ def list_name_clashes(
     conn: Connection[Any], schema: str, current: str | None, target: str
 ) -> list[str]:
     """Return the application's tables and views whose names a pending revision needs."""
-    needed_names = _names_at_revision(target, of_functions=False)
-    current_names = _names_at_revision(current or "", of_functions=False)
+    needed_names = _object_names_at_revision(target, of_functions=False)
+    current_names = _object_names_at_revision(current or "", of_functions=False)
     new_names = needed_names - current_names
     return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new_names)})
 
 
-def _names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
+def _object_names_at_revision(revision: str, *, of_functions: bool) -> set[str]:
     """Return the names that were created up to a revision, and not dropped by a later one."""
     names = set() if of_functions else {ALEMBIC_VERSION_TABLE}  # Alembic creates the version table
     for number, is_created, kind, name in _read_creates_and_drops():

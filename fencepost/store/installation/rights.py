@@ -72,7 +72,7 @@ def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     ((login,),) = conn.execute("SELECT current_user::text").fetchall()
     failed_steps = [
         step
-        for step in _setup_statements(conn, login, schema)
+        for step in _iter_setup_steps(conn, login, schema)
         if not _run_and_verify_step(conn, step)
     ]
     if any(step.is_required for step in failed_steps):
@@ -88,20 +88,20 @@ def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     # Grant pg_read_all_stats if the login may. Without it, our roles cannot see the age of other
     # logins' transactions.
     admin_of_stats = (login, "pg_read_all_stats", "MEMBER WITH ADMIN OPTION")
-    if _has_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
+    if _query_returns_row(conn, _IS_ROLE_MEMBER_SQL, admin_of_stats):
         _execute_if_permitted(
             conn, _sql_with_identifiers("GRANT pg_read_all_stats TO {}, {}", *NON_TENANT_ROLES[1:3])
         )
 
 
-def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterator[_SetupStep]:
+def _iter_setup_steps(conn: Connection[Any], login: str, schema: str) -> Iterator[_SetupStep]:
     """Yield the setup statements in order. Each is built only after the previous one was tried."""
     # Since PostgreSQL 16, CREATEROLE covers only the roles that the login created, and a role's
     # creator can grant it but cannot SET ROLE to it.
     is_16_or_later = conn.info.server_version >= 160000  # noqa: PLR2004 - libpq's number for version 16
     membership_kind = "SET" if is_16_or_later else "MEMBER"
     roles = (*NON_TENANT_ROLES, TENANT_ROLE)
-    existing = [role for role in roles if _has_row(conn, _ROLE_EXISTS_SQL, (role,))]
+    existing = [role for role in roles if _query_returns_row(conn, _ROLE_EXISTS_SQL, (role,))]
     for role in roles:
         yield _SetupStep(
             _sql_with_identifiers("CREATE ROLE {} NOLOGIN", role),
@@ -131,7 +131,7 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
         # If the login owns the schema, or it is missing, a grant can fail only because an earlier
         # statement was refused. Then there is no further right to ask for.
         right = ""
-        if _has_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,)):
+        if _query_returns_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,)):
             right = f"ownership of the schema {name}"
         grant = _sql_with_identifiers("GRANT CREATE ON SCHEMA {} TO {}", name, OWNER_ROLE)
         yield _SetupStep(grant, right, _HAS_SCHEMA_PRIVILEGE_SQL, (OWNER_ROLE, name, "CREATE"))
@@ -144,9 +144,9 @@ def _setup_statements(conn: Connection[Any], login: str, schema: str) -> Iterato
 
 def _run_and_verify_step(conn: Connection[Any], step: _SetupStep) -> bool:
     """Run a statement if necessary, and check its effect: a refused GRANT may only warn."""
-    if step.is_repeated or not _has_row(conn, step.query, step.params):
+    if step.is_repeated or not _query_returns_row(conn, step.query, step.params):
         _execute_if_permitted(conn, step.statement)
-    return _has_row(conn, step.query, step.params)
+    return _query_returns_row(conn, step.query, step.params)
 
 
 def _execute_if_permitted(conn: Connection[Any], statement: sql.Composed) -> None:
@@ -163,7 +163,9 @@ def _execute_if_permitted(conn: Connection[Any], statement: sql.Composed) -> Non
     conn.execute(statement)
 
 
-def _has_row(conn: Connection[Any], query: LiteralString, params: tuple[str, ...]) -> bool:
+def _query_returns_row(
+    conn: Connection[Any], query: LiteralString, params: tuple[str, ...]
+) -> bool:
     return conn.execute(query, params).rowcount > 0
 
 

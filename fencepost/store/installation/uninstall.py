@@ -19,7 +19,7 @@ from fencepost.store.queries import load_named_statements
 _SQL: Final = load_named_statements("installation/uninstall.sql")
 
 ALL_ROLES: Final = (*NON_TENANT_ROLES, TENANT_ROLE)
-DROP_ORDER: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
+OBJECT_KIND_DROP_ORDER: Final = ("VIEW", "TABLE", "FUNCTION", "SEQUENCE")
 """The order in which objects are dropped. Indexes, triggers and statistics go with their tables."""
 
 
@@ -53,21 +53,21 @@ def require_installation_unused(conn: Connection[Any], schema: str) -> None:
         )
 
 
-def drop_objects(
+def drop_installed_objects(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, is_forced: bool
 ) -> None:
     """Drop all the objects or none, as the owner role."""
 
-    def drop_all() -> None:
+    def check_and_drop_objects() -> None:
         if not is_forced:
             conn.execute(_SQL.stop_publishing)
             require_installation_unused(conn, schema)
-        for kind in DROP_ORDER:
+        for kind in OBJECT_KIND_DROP_ORDER:
             addresses = (one.address for one in objects if one.kind == kind and not one.is_identity)
             conn.execute(f"DROP {kind} {', '.join(addresses)}".encode())
 
     try:
-        ddl.run_transaction_with_retries(conn, drop_all)
+        ddl.run_transaction_with_retries(conn, check_and_drop_objects)
     except errors.DependentObjectsStillExist as error:
         dependents = "; ".join((error.diag.message_detail or "").splitlines())
         raise ConflictError(
@@ -81,17 +81,19 @@ def drop_schemas_and_roles(conn: Connection[Any], schema: str) -> list[str]:
     roles = sql.SQL(", ").join(map(sql.Identifier, ALL_ROLES))
     messages = []
     for name in (views_of(schema), schema):
-        _try_execute(conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles)
+        _execute_or_explain_refusal(
+            conn, "REVOKE ALL ON SCHEMA {} FROM {}", sql.Identifier(name), roles
+        )
         if name == "public":
             continue
-        if reason := _try_execute(conn, "DROP SCHEMA {}", sql.Identifier(name)):
+        if reason := _execute_or_explain_refusal(conn, "DROP SCHEMA {}", sql.Identifier(name)):
             messages.append(f"The schema {name} stays: {reason}.")
-    if reason := _try_execute(conn, "DROP ROLE {}", roles):
+    if reason := _execute_or_explain_refusal(conn, "DROP ROLE {}", roles):
         messages.append(f"The roles stay: {reason}.")
     return messages
 
 
-def _try_execute(
+def _execute_or_explain_refusal(
     conn: Connection[Any], template: LiteralString, *parts: sql.Composable
 ) -> str | None:
     """Run a statement, and return why it was refused, if it was."""

@@ -12,10 +12,10 @@ from psycopg import Connection
 from psycopg.rows import args_row, tuple_row
 
 from fencepost.store.queries import (
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
 
 _SQL = load_named_statements("publishing/payload_checks.sql")
@@ -44,25 +44,25 @@ def claim_unchecked_events(
 
 def requeue_as_slow_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
     """Return events to the queue marked as slow, so that quick checks go first."""
-    conn.execute(_SQL.put_off_checks, {"ids": uuid_array(event_ids)})
+    conn.execute(_SQL.put_off_checks, {"ids": encode_uuid_array(event_ids)})
 
 
 def read_payload_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
     """Return the JSON schemas of those event types that have validation turned on."""
     return dict(
         fetch_all_with_raw_cursor(
-            conn, _SQL.read_schemas, {"types": text_array(event_types)}, tuple_row
+            conn, _SQL.read_schemas, {"types": encode_text_array(event_types)}, tuple_row
         )
     )
 
 
-def record_check_results(
+def finish_payload_checks(
     conn: Connection[Any], results: Sequence[tuple[UncheckedEvent, str | None]]
 ) -> None:
     """Remove events from the queue, and store the message of each check that found a problem."""
     params = {
-        "ids": uuid_array(event.id for event, _ in results),
-        "types": text_array(event.event_type for event, _ in results),
-        "messages": text_array(message for _, message in results),
+        "ids": encode_uuid_array(event.id for event, _ in results),
+        "types": encode_text_array(event.event_type for event, _ in results),
+        "messages": encode_text_array(message for _, message in results),
     }
     conn.execute(_SQL.finish_checks, params)

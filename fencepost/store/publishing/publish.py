@@ -16,19 +16,19 @@ from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_str_argument
 from fencepost.publish import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_test_to_subscription as publish_to_one
-from fencepost.store.configuration.event_types import get_event_types
+from fencepost.store.configuration.event_types import get_event_types_by_name
 from fencepost.store.configuration.subscriptions import lock_subscription
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_text_array,
+    encode_uuid_array,
     load_named_statements,
-    text_array,
-    to_positional_params,
-    uuid_array,
+    to_raw_cursor_args,
 )
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, Conventions
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 
 _SQL = load_named_statements("publishing/publish.sql")
 _CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
@@ -54,7 +54,7 @@ def read_publish_settings(conn: Connection[Any]) -> PublishSettings:
     return fetch_all(conn, PublishSettings, _SQL.read_publish_settings)[0]
 
 
-class PublishRequest(NamedTuple):
+class HttpPublishRequest(NamedTuple):
     """An HTTP request to publish an event. Its token could publish when it was last checked."""
 
     token_id: UUID
@@ -64,7 +64,7 @@ class PublishRequest(NamedTuple):
 
 def publish_http_batch(
     conn: Connection[Any],
-    batch: Sequence[tuple[PublishRequest, SealedEvent]],
+    batch: Sequence[tuple[HttpPublishRequest, SealedEvent]],
     *,
     stamp: bytes,
     node: str,
@@ -78,18 +78,18 @@ def publish_http_batch(
     params = {
         "stamp": stamp,
         "node": node.encode(),
-        "token_ids": uuid_array([call.token_id for call, _ in batch]),
-        "event_ids": uuid_array([sealed.id for _, sealed in batch]),
-        "event_types": text_array([call.event.event_type for call, _ in batch]),
-        "content_types": text_array([call.event.content_type for call, _ in batch]),
-        "idempotency_keys": text_array([call.event.idempotency_key for call, _ in batch]),
-        "sizes": bigint_array([len(call.event.payload) for call, _ in batch]),
-        "key_ids": text_array([sealed.key_id for _, sealed in batch]),
-        "payloads": bytea_array([sealed.sealed for _, sealed in batch]),
-        "macs": bytea_array([sealed.mac for _, sealed in batch]),
-        "tenants": text_array([call.event.tenant for call, _ in batch]),
-        "refs": bytea_array([sealed.refs for _, sealed in batch]),
-        "traceparents": text_array([call.traceparent for call, _ in batch]),
+        "token_ids": encode_uuid_array([call.token_id for call, _ in batch]),
+        "event_ids": encode_uuid_array([sealed.id for _, sealed in batch]),
+        "event_types": encode_text_array([call.event.event_type for call, _ in batch]),
+        "content_types": encode_text_array([call.event.content_type for call, _ in batch]),
+        "idempotency_keys": encode_text_array([call.event.idempotency_key for call, _ in batch]),
+        "sizes": encode_bigint_array([len(call.event.payload) for call, _ in batch]),
+        "key_ids": encode_text_array([sealed.key_id for _, sealed in batch]),
+        "payloads": encode_bytea_array([sealed.sealed for _, sealed in batch]),
+        "macs": encode_bytea_array([sealed.mac for _, sealed in batch]),
+        "tenants": encode_text_array([call.event.tenant for call, _ in batch]),
+        "refs": encode_bytea_array([sealed.refs for _, sealed in batch]),
+        "traceparents": encode_text_array([call.traceparent for call, _ in batch]),
     }
     result = _execute_via_libpq(conn, params)
     published_indexes = (result.get_value(0, 1) or b"").split()
@@ -99,21 +99,21 @@ def publish_http_batch(
 def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
     """Run the statement straight in libpq, because its values are already in wire format."""
     statement, values = cast(
-        "tuple[bytes, list[bytes]]", to_positional_params(_SQL.publish_calls, params)
+        "tuple[bytes, list[bytes]]", to_raw_cursor_args(_SQL.publish_calls, params)
     )
     binary = [Format.BINARY] * len(values)
     if conn.prepare_threshold is None:  # behind a pooler, statements are not prepared
         result = conn.pgconn.exec_params(statement, values, param_formats=binary)
     else:
         if conn not in _CONNS_WITH_PREPARED_PUBLISH:
-            _raise_if_failed(conn.pgconn.prepare(b"publish_calls", statement))
+            _raise_on_libpq_error(conn.pgconn.prepare(b"publish_calls", statement))
             _CONNS_WITH_PREPARED_PUBLISH.add(conn)
         result = conn.pgconn.exec_prepared(b"publish_calls", values, param_formats=binary)
-    _raise_if_failed(result)
+    _raise_on_libpq_error(result)
     return result
 
 
-def _raise_if_failed(result: PGresult) -> None:
+def _raise_on_libpq_error(result: PGresult) -> None:
     if result.status != ExecStatus.FATAL_ERROR:
         return
     error = error_from_result(result)
@@ -130,7 +130,7 @@ def publish_test_event(
     producer: Producer,
     actor: str,
     event_type: str | None = None,
-    conventions: Conventions = DEFAULT_CONVENTIONS,
+    conventions: InstallationConventions = DEFAULT_CONVENTIONS,
 ) -> UUID:
     """Publish a test event to one subscription and return the event id.
 
@@ -144,7 +144,7 @@ def publish_test_event(
         raise ConflictError("It is turned off, and gets no events.")
     customer_test_type = conventions.white_label_event_type(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
-        event_type == customer_test_type and not get_event_types(conn, [customer_test_type])
+        event_type == customer_test_type and not get_event_types_by_name(conn, [customer_test_type])
     )
     if is_default_type:
         event_type = None
@@ -169,7 +169,7 @@ def publish_test_event(
 def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | None) -> object:
     require_str_argument("event_type", event_type)
     check_event_type(event_type)
-    entries = get_event_types(conn, [event_type])
+    entries = get_event_types_by_name(conn, [event_type])
     if not entries:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
     if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():

@@ -12,7 +12,7 @@ from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.connections import connect, connect_without_role
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
-from fencepost.store.relay.outbox import create_table_sql
+from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.schema import migrate
 
 _SQL: Final = load_named_statements("publishing/testing.sql")
@@ -57,7 +57,7 @@ def install_outbox(url: str, schema: str) -> None:
         if not fetch_value(conn, _SQL.has_schema, {"schema": schema}):
             conn.execute(sql.SQL(_SQL.create_schema).format(schema=sql.Identifier(schema)))
         if is_new:
-            conn.execute(create_table_sql(schema).encode())
+            conn.execute(outbox_table_ddl(schema).encode())
         if is_new or _TEST_DB_NAME_PATTERN.search(conn.info.dbname):
             conn.execute(sql.SQL(_SQL.mark_outbox).format(schema=sql.Identifier(schema)))
 

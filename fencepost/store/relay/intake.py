@@ -14,23 +14,29 @@ from psycopg.rows import TupleRow, tuple_row
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
 from fencepost.publish import NewEvent, Producer, SealedEvent
-from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, ValidationRules, tenant_if_valid
+from fencepost.relay.rows import (
+    EventValidationRules,
+    RefusalCode,
+    Row,
+    RowRefusedError,
+    tenant_if_valid,
+)
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.installation import environment as environments
 from fencepost.store.lists import fetch_one, fetch_value
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_float_array,
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
-    float_array,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
-from fencepost.store.relay.sources import Lease, LeaseLostError
+from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 
 _SQL: Final = load_named_statements("relay/intake.sql")
-_OWNER_FACTS_SQL: Final = _SQL.prepare.format(
+_OWNER_NODE_FACTS_SQL: Final = _SQL.prepare.format(
     is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL
 )
 _PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
@@ -49,33 +55,33 @@ class OwnerFactsForBatch:
     """
 
     now: datetime
-    rules: ValidationRules
+    rules: EventValidationRules
     done: Collection[UUID]
     homes: Mapping[str, str]
     removals: Mapping[str, float | None]
     is_fleet: bool
 
 
-def read_owner_facts(
-    conn: Connection[Any], lease: Lease, rows: Sequence[Row], *, environment: str | None
+def read_facts_from_owner_node(
+    conn: Connection[Any], lease: SourceLease, rows: Sequence[Row], *, environment: str | None
 ) -> OwnerFactsForBatch:
-    """Read what the owner node knows about a batch of outbox rows. Raises LeaseLostError."""
+    """Read what the owner node knows about a batch of outbox rows. Raises SourceLeaseLostError."""
     codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
     types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows}
-    params = lease.fencing_params | {
-        "ids": uuid_array(row.event_id for row in rows),
-        "tenants": text_array(tenant_if_valid(row, codec) for row in by_tenant.values()),
-        "types": text_array(name for name in types if name.isascii()),
+    params = lease.fencing_sql_params | {
+        "ids": encode_uuid_array(row.event_id for row in rows),
+        "tenants": encode_text_array(tenant_if_valid(row, codec) for row in by_tenant.values()),
+        "types": encode_text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
-    results = fetch_all_with_raw_cursor(conn, _OWNER_FACTS_SQL, params, tuple_row)
+    results = fetch_all_with_raw_cursor(conn, _OWNER_NODE_FACTS_SQL, params, tuple_row)
     if not results:
-        raise LeaseLostError
+        raise SourceLeaseLostError
     now, max_bytes, require_sealed, done_ids, homes, removals, schemas, is_fleet = results[0]
     return OwnerFactsForBatch(
         now=now,
-        rules=ValidationRules(max_bytes, require_sealed, schemas or {}, codec),
+        rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
         done=set(done_ids),
         homes=homes or {},
         removals=removals or {},
@@ -91,32 +97,37 @@ class NodeRecordOfSource(NamedTuple):
     relayed_at: datetime | None
 
 
-def node_accepts_source_lease(conn: Connection[Any], lease: Lease) -> bool:
+def node_accepts_source_lease(conn: Connection[Any], lease: SourceLease) -> bool:
     """Return whether this node would accept events written under this lease."""
-    return bool(fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.fencing_params))
+    return bool(
+        fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.fencing_sql_params)
+    )
 
 
-def store_fencing_token(conn: Connection[Any], lease: Lease) -> NodeRecordOfSource:
+def store_fencing_token_on_node(conn: Connection[Any], lease: SourceLease) -> NodeRecordOfSource:
     """Store the lease's fencing token on a node, so that the node refuses earlier lease holders.
 
-    Raises LeaseLostError if the node already has a higher token.
+    Raises SourceLeaseLostError if the node already has a higher token.
     """
     source_state = fetch_one(
-        conn, NodeRecordOfSource, _SQL.raise_token.format(server=_SQL.server), lease.fencing_params
+        conn,
+        NodeRecordOfSource,
+        _SQL.raise_token.format(server=_SQL.server),
+        lease.fencing_sql_params,
     )
     if source_state is None:
-        raise LeaseLostError
+        raise SourceLeaseLostError
     return source_state
 
 
-def resume_accepting_events(
-    conn: Connection[Any], lease: Lease, source_state: NodeRecordOfSource
+def let_node_accept_events(
+    conn: Connection[Any], lease: SourceLease, source_state: NodeRecordOfSource
 ) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
-    conn.execute(_SQL.confirm_server, lease.fencing_params | {"server": source_state.server})
+    conn.execute(_SQL.confirm_server, lease.fencing_sql_params | {"server": source_state.server})
 
 
-class AcceptedRow(NamedTuple):
+class ValidatedOutboxRow(NamedTuple):
     """An outbox row that has passed validation, and its encrypted event."""
 
     row: Row
@@ -124,7 +135,7 @@ class AcceptedRow(NamedTuple):
     traceparent: str | None
 
 
-class CommittedBatch(NamedTuple):
+class NodeCommitResult(NamedTuple):
     """A committed batch: its time on the node's clock, and the rows that the node refused."""
 
     at: datetime
@@ -133,49 +144,49 @@ class CommittedBatch(NamedTuple):
 
 def publish_rows(
     conn: Connection[Any],
-    lease: Lease,
-    batch: Sequence[AcceptedRow],
+    lease: SourceLease,
+    batch: Sequence[ValidatedOutboxRow],
     *,
     producer: Producer,
     now: float,
-) -> CommittedBatch | None:
+) -> NodeCommitResult | None:
     """Write a batch's new events to a node. Return None, writing nothing, if it refuses the lease.
 
     ``now`` must be on the same clock as ``Row.published``.
     """
     params = {
-        **lease.fencing_params,
+        **lease.fencing_sql_params,
         **_event_params([accepted.sealed.event for accepted in batch]),
         "node": RELAYED_EVENT_HOST_PREFIX + lease.name,
-        "ids": uuid_array(accepted.sealed.id for accepted in batch),
-        "key_ids": text_array(accepted.sealed.key_id for accepted in batch),
-        "payloads": bytea_array(accepted.sealed.sealed for accepted in batch),
-        "macs": bytea_array(accepted.sealed.mac for accepted in batch),
-        "refs": bytea_array(accepted.sealed.refs for accepted in batch),
-        "ages": float_array(max(0.0, now - accepted.row.published) for accepted in batch),
-        "traceparents": text_array(accepted.traceparent for accepted in batch),
+        "ids": encode_uuid_array(accepted.sealed.id for accepted in batch),
+        "key_ids": encode_text_array(accepted.sealed.key_id for accepted in batch),
+        "payloads": encode_bytea_array(accepted.sealed.sealed for accepted in batch),
+        "macs": encode_bytea_array(accepted.sealed.mac for accepted in batch),
+        "refs": encode_bytea_array(accepted.sealed.refs for accepted in batch),
+        "ages": encode_float_array(max(0.0, now - accepted.row.published) for accepted in batch),
+        "traceparents": encode_text_array(accepted.traceparent for accepted in batch),
     }
     results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:
         return None
-    return CommittedBatch(results[0][0], list(_rows_refused_on_publish(batch, results, producer)))
+    return NodeCommitResult(results[0][0], list(_rows_refused_on_publish(batch, results, producer)))
 
 
 def _event_params(events: Sequence[NewEvent]) -> dict[str, object]:
     """Return the arrays of the events' fields that are stored unencrypted."""
     subscriptions = (str(event.subscription) if event.subscription else None for event in events)
     return {
-        "event_types": text_array(event.event_type for event in events),
-        "content_types": text_array(event.content_type for event in events),
-        "keys": text_array(event.idempotency_key for event in events),
-        "sizes": bigint_array(len(event.payload) for event in events),
-        "tenants": text_array(event.tenant for event in events),
-        "subscriptions": text_array(subscriptions),
+        "event_types": encode_text_array(event.event_type for event in events),
+        "content_types": encode_text_array(event.content_type for event in events),
+        "keys": encode_text_array(event.idempotency_key for event in events),
+        "sizes": encode_bigint_array(len(event.payload) for event in events),
+        "tenants": encode_text_array(event.tenant for event in events),
+        "subscriptions": encode_text_array(subscriptions),
     }
 
 
 def _rows_refused_on_publish(
-    batch: Sequence[AcceptedRow], results: Sequence[TupleRow], producer: Producer
+    batch: Sequence[ValidatedOutboxRow], results: Sequence[TupleRow], producer: Producer
 ) -> Iterator[tuple[Row, RowRefusedError]]:
     """Yield the rows that the database refused, or whose idempotency key is another event's."""
     for _, position, is_alike, first_mac, refusal in results:

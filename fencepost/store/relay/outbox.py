@@ -26,7 +26,7 @@ from fencepost.store.queries import load_named_statements, read_whole_sql_file
 _SQL: Final = load_named_statements("relay/outbox.sql")
 
 MAX_BATCH_ROWS: Final = 400
-MAX_BATCH_BYTES: Final = 2 * 1024**2
+MAX_RELAY_BATCH_BYTES: Final = 2 * 1024**2
 STATEMENT_TIMEOUT_SECONDS: Final = 10.0
 _REQUEUE_BATCH_ROWS: Final = 10_000
 _MIN_POSTGRES_VERSION: Final = 130000
@@ -42,7 +42,7 @@ class SourceError(FencepostError):
     """A source cannot be read. The message says why."""
 
 
-def create_table_sql(schema: str | None = None) -> str:
+def outbox_table_ddl(schema: str | None = None) -> str:
     """Return the statement that creates a source's outbox table."""
     name = "fencepost_outbox" if schema is None else f'"{schema}".fencepost_outbox'
     return read_whole_sql_file("relay/table.sql").replace("{table}", name)
@@ -74,7 +74,7 @@ class OutboxReadParams:
     caught_up: LocalAndSourceTime | None
 
 
-class Outbox:
+class SourceOutboxTable:
     """A source's outbox table, on an autocommit connection. Methods raise psycopg's errors."""
 
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
@@ -125,8 +125,8 @@ class Outbox:
             _SQL.waiting,
             read_params,
             start=cursor.next_read_lower_bound,
-            transactions=_array_literal(cursor.floors),
-            floors=_array_literal(cursor.floors.values()),
+            transactions=_postgres_array_literal(cursor.floors),
+            floors=_postgres_array_literal(cursor.floors.values()),
         )
 
     def read_rows_relayed_before(
@@ -184,7 +184,7 @@ class Outbox:
 
     def delete_oversized_rows(self, ids: Collection[int]) -> None:
         """Delete rows that were too large to copy."""
-        self._run_statement(_SQL.delete_left, ids=_array_literal(ids))
+        self._run_statement(_SQL.delete_left, ids=_postgres_array_literal(ids))
 
     def _read_batch(
         self, rows_sql: LiteralString, read_params: OutboxReadParams, **params: object
@@ -194,7 +194,7 @@ class Outbox:
             _SQL.read.replace("{rows}", rows_sql),
             held=list(read_params.held),
             limit=MAX_BATCH_ROWS,
-            max_bytes=MAX_BATCH_BYTES,
+            max_bytes=MAX_RELAY_BATCH_BYTES,
             max_row_bytes=read_params.max_row_bytes,
             encoding=self._encoding,
             **params,
@@ -208,7 +208,9 @@ class Outbox:
             if columns[2] is not None
         ]
         batch.sort(key=lambda row: row.id)
-        is_full = len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_BATCH_BYTES
+        is_full = (
+            len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_RELAY_BATCH_BYTES
+        )
         return OutboxReadResult(batch, open_transactions, is_full, began, ended)
 
     def _parse_row(
@@ -262,12 +264,12 @@ def _event_id_for_row(stored_id: UUID, row_id: int, published_at: float) -> UUID
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
     return {
-        "ids": _array_literal([row.id for row in rows]),
-        "stored_ids": _array_literal([row.stored_id for row in rows]),
+        "ids": _postgres_array_literal([row.id for row in rows]),
+        "stored_ids": _postgres_array_literal([row.stored_id for row in rows]),
     }
 
 
-def _array_literal(values: Collection[object]) -> str:
+def _postgres_array_literal(values: Collection[object]) -> str:
     return "{" + ",".join(map(str, values)) + "}"
 
 
@@ -285,6 +287,6 @@ def check_source_usable(url: str, schema: str, *, clock: Callable[[], float]) ->
     """Connect once, and raise SourceError unless the source can be relayed from here."""
     try:
         with connect_to_source(url) as conn:
-            Outbox(conn, schema, clock=clock).check_usable()
+            SourceOutboxTable(conn, schema, clock=clock).check_usable()
     except psycopg.Error as error:
         raise to_source_error(error) from None

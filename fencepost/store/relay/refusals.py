@@ -20,15 +20,15 @@ from fencepost.relay.sources import Source
 from fencepost.store.history.audit import require_transaction
 from fencepost.store.lists import fetch_page, fetch_value
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
-    float_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_float_array,
+    encode_text_array,
+    encode_uuid_array,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
-from fencepost.store.relay.outbox import MAX_BATCH_BYTES, MAX_BATCH_ROWS
-from fencepost.store.relay.sources import Lease, LeaseLostError, audit_source_action
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS, MAX_RELAY_BATCH_BYTES
+from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError, audit_source_action
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/refusals.sql")
@@ -41,38 +41,44 @@ TENANT_REMOVED_REASON: Final = "its tenant was removed"
 
 def store_refused_rows(
     conn: Connection[Any],
-    lease: Lease,
+    lease: SourceLease,
     refused: Sequence[tuple[Row, RowRefusedError]],
     *,
     keyring: Keyring,
     codec: str,
     now: float,
 ) -> None:
-    """Store refused rows, or raise LeaseLostError. ``now`` is on the clock of ``Row.published``."""
+    """Store refused rows, or raise SourceLeaseLostError.
+
+    ``now`` is on the clock of ``Row.published``.
+    """
 
     def seal_copy_to_store(row: Row, code: RefusalCode) -> bytes | None:
         is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
         return rows.seal_refused_row(row, keyring) if is_kept else None
 
-    params = lease.fencing_params | {
-        "ids": uuid_array(row.event_id for row, _ in refused),
-        "tenants": text_array(rows.tenant_if_valid(row, codec) for row, _ in refused),
-        "event_types": text_array(rows.event_type_if_valid(row) for row, _ in refused),
-        "codes": text_array(error.code for _, error in refused),
-        "reasons": text_array(escape_to_one_line(str(error)) for _, error in refused),
-        "sealed": bytea_array(seal_copy_to_store(row, error.code) for row, error in refused),
-        "left_row_ids": bigint_array(row.id if row.is_left else None for row, _ in refused),
-        "ages": float_array(max(0.0, now - row.published) for row, _ in refused),
+    params = lease.fencing_sql_params | {
+        "ids": encode_uuid_array(row.event_id for row, _ in refused),
+        "tenants": encode_text_array(rows.tenant_if_valid(row, codec) for row, _ in refused),
+        "event_types": encode_text_array(rows.event_type_if_valid(row) for row, _ in refused),
+        "codes": encode_text_array(error.code for _, error in refused),
+        "reasons": encode_text_array(escape_to_one_line(str(error)) for _, error in refused),
+        "sealed": encode_bytea_array(seal_copy_to_store(row, error.code) for row, error in refused),
+        "left_row_ids": encode_bigint_array(row.id if row.is_left else None for row, _ in refused),
+        "ages": encode_float_array(max(0.0, now - row.published) for row, _ in refused),
     }
     if not fetch_value(conn, _SQL.record, params):
-        raise LeaseLostError
+        raise SourceLeaseLostError
 
 
 def read_rows_to_retry(
-    conn: Connection[Any], lease: Lease, keyring: Keyring, now: float
+    conn: Connection[Any], lease: SourceLease, keyring: Keyring, now: float
 ) -> list[Row]:
     """Return the oldest refused rows that await a retry. Undecryptable rows are refused again."""
-    params = lease.fencing_params | {"limit": MAX_BATCH_ROWS, "max_bytes": MAX_BATCH_BYTES}
+    params = lease.fencing_sql_params | {
+        "limit": MAX_BATCH_ROWS,
+        "max_bytes": MAX_RELAY_BATCH_BYTES,
+    }
     decrypted_rows = []
     for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
         try:
@@ -96,28 +102,28 @@ class OversizedSourceRow(NamedTuple):
 
 
 def list_oversized_rows(
-    conn: Connection[Any], lease: Lease, now: float
+    conn: Connection[Any], lease: SourceLease, now: float
 ) -> list[OversizedSourceRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
     return [
         OversizedSourceRow(id_, row_id, is_retrying, published=now - age)
-        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.fencing_params)
+        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.fencing_sql_params)
     ]
 
 
-def mark_oversized_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None:
+def mark_oversized_rows_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Record that these discarded, oversized rows have been deleted from their source."""
-    conn.execute(_SQL.forget_left, {"ids": uuid_array(ids)})
+    conn.execute(_SQL.forget_left, {"ids": encode_uuid_array(ids)})
 
 
 def delete_resolved_refusals(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Delete the refusals whose retry has succeeded."""
-    conn.execute(_SQL.forget_retried, {"ids": uuid_array(ids)})
+    conn.execute(_SQL.forget_retried, {"ids": encode_uuid_array(ids)})
 
 
-def retry_rows_that_lacked_key(conn: Connection[Any], lease: Lease) -> None:
+def retry_rows_that_lacked_key(conn: Connection[Any], lease: SourceLease) -> None:
     """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
-    conn.execute(_SQL.retry_keyless, lease.fencing_params)
+    conn.execute(_SQL.retry_keyless, lease.fencing_sql_params)
 
 
 def erase_for_removed_tenants(conn: Connection[Any]) -> None:
@@ -174,14 +180,14 @@ def explain_refused_event(conn: Connection[Any], event_id: UUID) -> str | None:
     return f"Its row in source {source} was {fate}: {reason}."
 
 
-def retry_rows(
+def mark_refused_rows_for_retry(
     conn: Connection[Any], source: Source, selection: RefusedRowSelection, *, actor: str
 ) -> int:
     """Mark refused rows for the relay to try again, and return their number."""
     return _retry_or_discard_rows(conn, source, selection, "retry", actor)
 
 
-def discard_rows(
+def discard_refused_source_rows(
     conn: Connection[Any], source: Source, selection: RefusedRowSelection, *, actor: str
 ) -> int:
     """Discard refused rows, deleting their content for good, and return their number."""
@@ -205,7 +211,7 @@ def _retry_or_discard_rows(
 def reveal_refused_row(
     conn: Connection[Any], keyring: Keyring, source: Source, id_: UUID, *, actor: str
 ) -> Row:
-    """Return a refused row as written, and log the access. Raises like ``Keyring.unseal``."""
+    """Return a refused row as written, and log the access. Raises like ``unseal_payload``."""
     require_transaction(conn)
     refusal = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
     if refusal is None:

@@ -14,10 +14,10 @@ from psycopg.conninfo import conninfo_to_dict
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.relay.sources import Source, SourceSettings
-from fencepost.store.history.audit import log_action, require_transaction
+from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.installation import environment
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value
-from fencepost.store.queries import load_named_statements, text_array
+from fencepost.store.queries import encode_text_array, load_named_statements
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/sources.sql")
@@ -43,7 +43,7 @@ def get_source(conn: Connection[Any], name: str) -> Source:
 
 
 def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSettings:
-    """Return a source's settings with its URL. Raises like ``Keyring.unseal``."""
+    """Return a source's settings with its URL. Raises like ``Keyring.unseal_with_context``."""
     sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
     url = decrypt_url(keyring, source.id, sealed)
     return SourceSettings(
@@ -58,7 +58,7 @@ def url_encryption_context(source_id: object) -> tuple[str, ...]:
 
 def decrypt_url(keyring: Keyring, source_id: UUID, sealed: bytes) -> str:
     """Decrypt a source's URL with the endpoint keys."""
-    return keyring.unseal(sealed, context=url_encryption_context(source_id)).decode()
+    return keyring.unseal_with_context(sealed, context=url_encryption_context(source_id)).decode()
 
 
 def host_port_and_database(url: str) -> str:
@@ -95,7 +95,9 @@ def _source_column_values(keyring: Keyring, id_: UUID, spec: SourceSettings) -> 
     return {
         "id": id_,
         "name": spec.name,
-        "url_sealed": keyring.seal(spec.url.encode(), context=url_encryption_context(id_)),
+        "url_sealed": keyring.seal_with_context(
+            spec.url.encode(), context=url_encryption_context(id_)
+        ),
         "address": host_port_and_database(spec.url),
         "schema": spec.schema,
         "keep_seconds": spec.keep_seconds,
@@ -122,7 +124,7 @@ def audit_source_action(
 ) -> None:
     """Add an action on a source to the audit log."""
     action = f"source.{verb}"
-    log_action(
+    write_audit_entry(
         conn, actor=actor, action=action, target=source.name, params=params, affected=affected
     )
 
@@ -156,12 +158,12 @@ def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
 # Leases on sources
 
 
-class LeaseLostError(Exception):
+class SourceLeaseLostError(Exception):
     """Another worker has taken over the source's lease, or the source was changed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lease:
+class SourceLease:
     """A worker's right to relay a source, with the status that the last lease holder reported."""
 
     source_id: UUID
@@ -175,7 +177,7 @@ class Lease:
     caught_up_by_source: float | None
 
     @property
-    def fencing_params(self) -> dict[str, object]:
+    def fencing_sql_params(self) -> dict[str, object]:
         """The SQL parameters with which a statement checks that the lease is still held."""
         return {"source_id": self.source_id, "fencing_token": self.fencing_token}
 
@@ -197,14 +199,14 @@ def has_unpaused_source(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.any_active))
 
 
-def take_lease(
+def take_source_lease(
     conn: Connection[Any],
     *,
     worker_id: str,
     lease: timedelta,
     environment: str | None,
     passed_over: Collection[UUID] = (),
-) -> Lease | None:
+) -> SourceLease | None:
     """Lease one source that no worker holds."""
     params = {
         "worker_id": worker_id,
@@ -212,20 +214,20 @@ def take_lease(
         "environment": environment,
         "passed_over": list(passed_over),
     }
-    return fetch_one(conn, Lease, _TAKE_LEASE_SQL, params)
+    return fetch_one(conn, SourceLease, _TAKE_LEASE_SQL, params)
 
 
-def renew_lease(
-    conn: Connection[Any], source_lease: Lease, status: RelayStatus, *, lease: timedelta
+def renew_source_lease(
+    conn: Connection[Any], source_lease: SourceLease, status: RelayStatus, *, lease: timedelta
 ) -> bool:
     """Store the relay's status and renew the source's lease. Return False if the lease is lost."""
     params = {
         "lease": lease,
-        "problems": text_array([status.problem and escape_to_one_line(status.problem)]),
+        "problems": encode_text_array([status.problem and escape_to_one_line(status.problem)]),
         "backlog": status.backlog,
         "lag": status.lag,
         "read_ago": status.read_ago,
         "caught_up_ago": status.caught_up_ago,
         "caught_up_by_source": status.caught_up_by_source,
     }
-    return bool(conn.execute(_SQL.renew, source_lease.fencing_params | params).rowcount)
+    return bool(conn.execute(_SQL.renew, source_lease.fencing_sql_params | params).rowcount)

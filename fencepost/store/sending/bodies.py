@@ -28,12 +28,12 @@ from fencepost.expressions.sandbox import (
 from fencepost.store.history.events import read_stored_refs
 from fencepost.store.lists import fetch_all
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
 from fencepost.store.sending.leases import ClaimedDelivery
 from fencepost.store.sending.refused_rows import write_batch_bisecting
@@ -71,7 +71,7 @@ def read_expression_inputs(
     rows = fetch_all_with_raw_cursor(
         conn,
         _SQL.read_contexts,
-        {"ids": uuid_array(delivery_ids)},
+        {"ids": encode_uuid_array(delivery_ids)},
         args_row(DeliveryExpressionInput),
     )
     return {row.delivery_id: row for row in rows}
@@ -92,12 +92,14 @@ def store_transformed_bodies(
     def write_batch(batch: Sequence[tuple[ClaimedDelivery, TransformedBody]]) -> list[UUID]:
         leases = [claimed.lease for claimed, _ in batch]
         params = {
-            "ids": uuid_array(lease.delivery_id for lease in leases),
-            "workers": text_array(lease.worker_id for lease in leases),
-            "tokens": bigint_array(lease.fencing_token for lease in leases),
-            "content_types": text_array(body.content_type for _, body in batch),
-            "sealed": bytea_array(
-                keyring.seal(body.data, context=("body", str(claimed.lease.delivery_id)))
+            "ids": encode_uuid_array(lease.delivery_id for lease in leases),
+            "workers": encode_text_array(lease.worker_id for lease in leases),
+            "tokens": encode_bigint_array(lease.fencing_token for lease in leases),
+            "content_types": encode_text_array(body.content_type for _, body in batch),
+            "sealed": encode_bytea_array(
+                keyring.seal_with_context(
+                    body.data, context=("body", str(claimed.lease.delivery_id))
+                )
                 for claimed, body in batch
             ),
         }
@@ -109,12 +111,12 @@ def store_transformed_bodies(
 
 def delete_transformed_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
     """Delete the stored bodies of replayed deliveries whose transformation has been removed."""
-    conn.execute(_SQL.drop_bodies, {"ids": uuid_array(delivery_ids)})
+    conn.execute(_SQL.drop_bodies, {"ids": encode_uuid_array(delivery_ids)})
 
 
-def decrypt_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
-    """Decrypt a transformed body. Raises like ``Keyring.unseal``."""
-    return keyring.unseal(sealed, context=("body", str(delivery_id)))
+def decrypt_transformed_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
+    """Decrypt a transformed body. Raises like ``Keyring.unseal_with_context``."""
+    return keyring.unseal_with_context(sealed, context=("body", str(delivery_id)))
 
 
 def read_transformed_body(
@@ -125,7 +127,7 @@ def read_transformed_body(
     if not rows:
         return None
     content_type, sealed = rows[0]
-    return TransformedBody(content_type, decrypt_body(keyring, delivery_id, sealed))
+    return TransformedBody(content_type, decrypt_transformed_body(keyring, delivery_id, sealed))
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +170,7 @@ def try_expressions_on_samples(
     *,
     owner: str,
 ) -> list[ExpressionTrialResult]:
-    """Try a filter and a transformation on events from ``read_sample_events``.
+    """Try a filter and a transformation on events from ``read_recent_events_of_types``.
 
     This needs no database connection.
     """
@@ -189,7 +191,7 @@ def try_expressions_on_samples(
     return trials
 
 
-def read_sample_events(
+def read_recent_events_of_types(
     conn: Connection[Any],
     keyring: Keyring,
     *,
@@ -239,7 +241,7 @@ def try_expressions_on_event(
     event_fields = input_event.id, input_event.event_type, input_event.created_at
     jobs = [EvaluationJob("filter", options.filter, input_event, owner)] if options.filter else []
     if options.transform:
-        text = chat.expand_transform_template(options.transform)
+        text = chat.resolve_transform_expression(options.transform)
         jobs.append(
             EvaluationJob("transform", text, input_event, owner, options.transform_content_type)
         )

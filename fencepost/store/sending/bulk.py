@@ -40,8 +40,12 @@ from fencepost.models import (
 )
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import get_subscription
-from fencepost.store.history.audit import log_action, require_transaction, validate_action_reason
-from fencepost.store.history.deliveries import count_capped, discard_sql_params
+from fencepost.store.history.audit import (
+    require_transaction,
+    validate_action_reason,
+    write_audit_entry,
+)
+from fencepost.store.history.deliveries import count_deliveries_up_to_cap, discard_sql_params
 from fencepost.store.lists import (
     fetch_column,
     fetch_page,
@@ -54,7 +58,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import refused_rows
 
 _SQL = load_named_statements("sending/bulk.sql")
-_DELIVERIES_SQL_FILE = load_named_statements("history/deliveries.sql")
+_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
 _PAGING_SQL_FILE = load_named_statements("lists.sql")
 
 DRAFT_LIFETIME: Final = timedelta(minutes=15)
@@ -84,7 +88,9 @@ AUTO_PAUSE_MAX_FAILURES: Final = 40
 PauseResumeOrCancel = Literal["pause", "resume", "cancel"]
 """What an operator can do to a bulk action. Only replays can be paused and resumed."""
 
-ACTION_TRANSITIONS: Final[Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]] = {
+STATE_CHANGE_BY_COMMAND: Final[
+    Mapping[PauseResumeOrCancel, tuple[list[str], Mapping[str, object]]]
+] = {
     "pause": (["RUNNING"], {"state": "PAUSED"}),
     # Resuming clears the "recent" attempt outcomes, so old failures cannot pause the replay again.
     "resume": (["PAUSED"], {"state": "RUNNING", "paused_reason": None, "recent": []}),
@@ -96,7 +102,7 @@ ActionT = TypeVar("ActionT", bound=BulkAction)
 
 
 @cache
-def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
+def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.Composed:
     """Return the SELECT list for a replay or discard, optionally qualified by a table name."""
     qualifier = () if table is None else (table,)
     column = partial(sql.Identifier, *qualifier)
@@ -114,9 +120,9 @@ def column_list_sql(kind: type[BulkAction], table: str | None = None) -> sql.Com
     return sql.SQL(", ").join(masked_columns.get(name, column(name)) for name in names)
 
 
-def get_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
+def get_bulk_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action."""
-    return _fetch_action(conn, kind, id_, _SQL.get_one)
+    return _query_action_or_raise(conn, kind, id_, _SQL.get_one)
 
 
 def get_actions(
@@ -152,14 +158,14 @@ def list_non_draft_actions(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": column_list_sql(kind), "table": _table_identifier(kind)},
+        parts={"columns": action_columns_sql(kind), "table": _action_table_identifier(kind)},
     )
 
 
 def lock_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action, locked against changes and batches until the transaction ends."""
     require_transaction(conn)
-    return _fetch_action(conn, kind, id_, _SQL.lock_one)
+    return _query_action_or_raise(conn, kind, id_, _SQL.lock_one)
 
 
 def draft_action(
@@ -190,7 +196,7 @@ def draft_action(
     period: list[str] = []
     if failed_since:
         period = format_time_bound(failed_since) + format_time_bound(scope.until)
-    conditions, params = _filter_to_sql(scope, period)
+    conditions, params = _filter_and_period_to_sql(scope, period)
     if original is not None:
         conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
     period_filter = {FAILED_SINCE_FILTER_KEY: period} if period else {}
@@ -235,7 +241,7 @@ def _store_draft(
     return action
 
 
-def _filter_to_sql(
+def _filter_and_period_to_sql(
     scope: DeliveryFilter, period: Sequence[str]
 ) -> tuple[sql.Composed, dict[str, Any]]:
     """Return the SQL conditions for a scope, and for the ``period`` in which deliveries failed.
@@ -283,9 +289,9 @@ def _strip_plaintext_reference(conn: Connection[Any], scope: DeliveryFilter) -> 
     by_text = replace(scope, ref_hash=())
     # The zero UUID is a hash that matches no reference.
     by_hash = replace(scope, q=None, ref_hash=scope.ref_hash or (UUID(int=0),))
-    if not count_capped(conn, by_text, 0):
+    if not count_deliveries_up_to_cap(conn, by_text, 0):
         return by_hash
-    return scope if count_capped(conn, by_hash, 0) else by_text
+    return scope if count_deliveries_up_to_cap(conn, by_hash, 0) else by_text
 
 
 def _delivery_filter_of(action: BulkAction) -> DeliveryFilter:
@@ -362,7 +368,7 @@ def pause_resume_or_cancel(
     Raises:
         ConflictError: the action's state does not allow the change.
     """
-    from_states, values = ACTION_TRANSITIONS[verb]
+    from_states, values = STATE_CHANGE_BY_COMMAND[verb]
     action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
@@ -371,13 +377,13 @@ def pause_resume_or_cancel(
     return updated_action
 
 
-def delivery_unchanged_sql(kind: type[BulkAction]) -> sql.Composed:
+def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
     """Return the SQL condition that a delivery has not changed state since the draft was made.
 
     The statement that embeds it must have the parameter ``replay_id`` or ``discard_id``.
     """
     return sql.SQL(_SQL.unmoved_since_draft).format(
-        table=_table_identifier(kind), id=sql.Placeholder(f"{kind.thing}_id")
+        table=_action_table_identifier(kind), id=sql.Placeholder(f"{kind.thing}_id")
     )
 
 
@@ -400,7 +406,7 @@ def run_batch_skipping_refused(
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
     query = sql.SQL(statement).format(
-        columns=column_list_sql(type(action), "r"), picked=select_sql, moves=update_sql
+        columns=action_columns_sql(type(action), "r"), picked=select_sql, moves=update_sql
     )
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(type(action))) as cur:
@@ -413,12 +419,12 @@ def run_batch_skipping_refused(
     except psycopg.Error as error:
         if refused_rows.is_server_or_network_error(conn, error):
             raise
-        if not _skip_refused_deliveries(conn, action, params, select_sql, update_sql):
+        if not _skip_locked_or_refused_rows(conn, action, params, select_sql, update_sql):
             raise
     return action
 
 
-def _skip_refused_deliveries(
+def _skip_locked_or_refused_rows(
     conn: Connection[Any],
     action: BulkAction,
     params: Mapping[str, object],
@@ -442,7 +448,9 @@ def _skip_refused_deliveries(
     locked_ids = list(set(ids) - set(unlocked_ids))
     errors = {id_: error for id_, error in failed if not refused_rows.is_transient_error(error)}
     errors |= dict.fromkeys(locked_ids, psycopg.Error("locked by another session"))
-    refused_rows.record_refused_rows(conn, cast("refused_rows.RefusableStep", action.thing), errors)
+    refused_rows.record_database_refusals(
+        conn, cast("refused_rows.WriteStepName", action.thing), errors
+    )
     conn.execute(
         _SQL.pass_over,
         {"id": action.id, "step": action.thing, "ids": list(errors), "locked": locked_ids},
@@ -452,11 +460,11 @@ def _skip_refused_deliveries(
 
 def mark_action_failed(conn: Connection[Any], action: BulkAction, failure: str) -> None:
     """Mark a running bulk action as FAILED."""
-    query = sql.SQL(_SQL.fail).format(table=_table_identifier(type(action)))
+    query = sql.SQL(_SQL.fail).format(table=_action_table_identifier(type(action)))
     conn.execute(query, {"id": action.id, "failure": failure})
 
 
-def _fetch_action(
+def _query_action_or_raise(
     conn: Connection[Any], kind: type[ActionT], id_: UUID, statement: LiteralString
 ) -> ActionT:
     for action in _query_actions(conn, kind, statement, {"id": id_}):
@@ -477,10 +485,10 @@ def _update_action(
     params |= {"id": action.id, **values}
     for updated_action in _query_actions(conn, type(action), statement, params, values=assignments):
         return updated_action
-    raise wrong_state_error(action)
+    raise wrong_action_state_error(action)
 
 
-def wrong_state_error(action: BulkAction) -> ConflictError:
+def wrong_action_state_error(action: BulkAction) -> ConflictError:
     """Return the error for a start, pause, resume or cancel that the action's state forbids."""
     state = "still a draft" if action.state == "DRAFT" else action.state.lower()
     advice = " Start a new one for the rest." if action.state == "CANCELLED" else ""
@@ -495,13 +503,13 @@ def _query_actions(
     **parts: sql.Composable,
 ) -> Sequence[ActionT]:
     query = sql.SQL(statement).format(
-        table=_table_identifier(kind), columns=column_list_sql(kind), **parts
+        table=_action_table_identifier(kind), columns=action_columns_sql(kind), **parts
     )
     with conn.cursor(row_factory=class_row(kind)) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def _table_identifier(kind: type[BulkAction]) -> sql.Identifier:
+def _action_table_identifier(kind: type[BulkAction]) -> sql.Identifier:
     return sql.Identifier(f"webhook_{kind.thing}s")
 
 
@@ -524,7 +532,7 @@ def audit_action(
         params["nodes"] = list(nodes) or sorted(name for name, n in action.nodes.items() if n)
         if action.nodes_left_out_of_draft:
             params["nodes_left_out"] = action.nodes_left_out_of_draft
-    log_action(
+    write_audit_entry(
         conn,
         actor=actor,
         action=f"{action.thing}.{verb}",
@@ -584,7 +592,7 @@ def draft_replay(
         reason=reason,
         failed_since=failed_since,
         portion_of=portion_of,
-        rate=check_replay_rate(rate),
+        rate=validate_replay_rate(rate),
         is_newest_first=newest_first,
         with_discarded=bool(scope.discarded),
     )
@@ -608,7 +616,7 @@ def redraft_replay(
     Raises:
         ConflictError: the replay is running, paused or done.
     """
-    original = get_action(conn, Replay, replay_id)
+    original = get_bulk_action(conn, Replay, replay_id)
     check_can_redraft(original)
     if MISSED_SINCE_FILTER_KEY in original.filter:
         return redraft_backfill(conn, original, actor=actor, portion_of=portion_of)
@@ -685,7 +693,7 @@ def start_replay(
     whole: Replay | None = None,
 ) -> Replay:
     """Start a drafted replay, optionally with another order, another rate or no rate limit."""
-    if newest_first and MISSED_SINCE_FILTER_KEY in get_action(conn, Replay, replay_id).filter:
+    if newest_first and MISSED_SINCE_FILTER_KEY in get_bulk_action(conn, Replay, replay_id).filter:
         raise InvalidInputError("order", "order must be oldest_first for a backfill")
     return start_action(
         conn,
@@ -696,12 +704,12 @@ def start_replay(
         confirm=confirm,
         whole=whole,
         cleared=["rate_per_second"] if is_unlimited else [],
-        rate_per_second=check_replay_rate(rate),
+        rate_per_second=validate_replay_rate(rate),
         is_newest_first=newest_first,
     )
 
 
-def check_replay_rate(rate: object) -> float | None:
+def validate_replay_rate(rate: object) -> float | None:
     """Validate an optional replay rate."""
     if rate is None:
         return None
@@ -719,7 +727,7 @@ def check_replay_rate(rate: object) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
-class PendingReplayWork:
+class ReplayPollResult:
     """When the next replay batch is due, and whether replays' counters need updating."""
 
     due_in: float | None  # seconds until the next batch, or None if no replay is running
@@ -734,15 +742,15 @@ class _ReplayPartCursor:
     fraction: float
 
 
-def read_pending_replay_work(conn: Connection[Any]) -> PendingReplayWork:
+def read_pending_replay_work(conn: Connection[Any]) -> ReplayPollResult:
     """Return when the next replay batch is due, and whether replays' counters need updating."""
-    with conn.cursor(row_factory=class_row(PendingReplayWork)) as cur:
-        return cur.execute(_SQL.read_work).fetchone() or PendingReplayWork(None, has_outcomes=False)
+    with conn.cursor(row_factory=class_row(ReplayPollResult)) as cur:
+        return cur.execute(_SQL.read_work).fetchone() or ReplayPollResult(None, has_outcomes=False)
 
 
 def lock_due_replay(conn: Connection[Any]) -> Replay | None:
     """Lock and return the most overdue running replay that is not locked already."""
-    query = sql.SQL(_SQL.take_due).format(columns=column_list_sql(Replay, "r"))
+    query = sql.SQL(_SQL.take_due).format(columns=action_columns_sql(Replay, "r"))
     with conn.cursor(row_factory=class_row(Replay)) as cur:
         return cur.execute(query).fetchone()
 
@@ -766,11 +774,11 @@ def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = 
         part = replace(part, last_at=None, last_id=None)
     scope = _delivery_filter_of(replay)
     period = replay.filter.get(FAILED_SINCE_FILTER_KEY, ())
-    conditions, params = _filter_to_sql(scope, period)
+    conditions, params = _filter_and_period_to_sql(scope, period)
     # With a failed_since period, bound the scan by all conditions. It can then use the indexes of
     # failed deliveries, instead of reading everything that was delivered.
     scan_conditions = conditions if period else filter_to_sql(_filter_for_index_scan(scope))[0]
-    guard = delivery_unchanged_sql(Replay)
+    guard = unchanged_since_draft_sql(Replay)
     select_sql = sql.SQL(_SQL.pick_to_replay).format(
         conditions=conditions,
         stretch=scan_conditions,
@@ -788,7 +796,7 @@ def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = 
         "limit": limit,
         "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
     }
-    update_sql = sql.SQL(_DELIVERIES_SQL_FILE.replay_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.replay_moves).format(guard=guard)
     statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
     return run_batch_skipping_refused(
         conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql
@@ -876,7 +884,7 @@ def draft_backfill(
         MISSED_SINCE_FILTER_KEY: format_time_bound(since),
         "to": format_time_bound(until or read_database_time(conn)),
     }
-    return _draft_backfill(
+    return _store_backfill_draft(
         conn, sub, stored_filter, reason, rate, actor=actor, portion_of=portion_of
     )
 
@@ -886,7 +894,7 @@ def redraft_backfill(
 ) -> Replay:
     """Draft a backfill of what an earlier one has not sent, with its period, reason and rate."""
     sub = get_subscription(conn, UUID(original.filter["sub"][0]))
-    return _draft_backfill(
+    return _store_backfill_draft(
         conn,
         sub,
         original.filter,
@@ -897,7 +905,7 @@ def redraft_backfill(
     )
 
 
-def _draft_backfill(
+def _store_backfill_draft(
     conn: Connection[Any],
     sub: Subscription,
     stored_filter: Mapping[str, list[str]],
@@ -908,17 +916,17 @@ def _draft_backfill(
     portion_of: UUID | None,
 ) -> Replay:
     require_transaction(conn)
-    params = _backfill_parameters(sub, stored_filter) | {
+    params = _backfill_sql_params(sub, stored_filter) | {
         "filter": Jsonb(stored_filter),
         "reason": validate_action_reason(reason),
-        "rate": check_replay_rate(rate),
+        "rate": validate_replay_rate(rate),
         "actor": actor,
     }
     events_sql = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
     return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=events_sql)
 
 
-def _backfill_parameters(
+def _backfill_sql_params(
     sub: Subscription, stored_filter: Mapping[str, list[str]]
 ) -> dict[str, object]:
     return {
@@ -937,8 +945,8 @@ def _run_backfill_batch(
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
-        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERIES_SQL_FILE.any_row)),
-        columns=column_list_sql(Replay, "r"),
+        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERY_HISTORY_SQL.any_row)),
+        columns=action_columns_sql(Replay, "r"),
     )
     params: dict[str, object] = {
         "replay_id": replay.id,
@@ -953,7 +961,7 @@ def _run_backfill_batch(
             conn.execute(_SQL.hold_retention)
             conn.execute(_SQL.hold_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
-            params |= _backfill_parameters(sub, replay.filter)
+            params |= _backfill_sql_params(sub, replay.filter)
             # Do not prepare the statement: the right index depends on the tenant.
             (updated_replay,) = cur.execute(query, params, prepare=False)
             return updated_replay
@@ -999,9 +1007,9 @@ def run_discard_batch(
     ``run_batch_skipping_refused`` set some aside.
     """
     conditions, params = filter_to_sql(_delivery_filter_of(discard))
-    guard = delivery_unchanged_sql(Discard)
+    guard = unchanged_since_draft_sql(Discard)
     select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
-    update_sql = sql.SQL(_DELIVERIES_SQL_FILE.discard_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_sql_params(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
@@ -1064,7 +1072,7 @@ def change_portion_state(
     conn: Connection[Any], kind: type[BulkAction], id_: UUID, verb: PauseResumeOrCancel
 ) -> bool:
     """Pause, resume or cancel a portion. Return False if its state does not allow that."""
-    from_states, values = ACTION_TRANSITIONS[verb]
+    from_states, values = STATE_CHANGE_BY_COMMAND[verb]
     portion = lock_action(conn, kind, id_)
     if portion.state not in from_states:
         return False
@@ -1083,7 +1091,9 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
         covers = _action_affects_tenant_sql(kind, sql.Placeholder("tenant"))
         params = {"tenant": tenant}
         conn.execute(
-            sql.SQL(_SQL.expire_covering).format(table=_table_identifier(kind), covers=covers),
+            sql.SQL(_SQL.expire_covering).format(
+                table=_action_table_identifier(kind), covers=covers
+            ),
             params,
         )
         for action in _query_actions(conn, kind, _SQL.find_covering, params, covers=covers):
@@ -1095,7 +1105,9 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
 
 def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
     covers = _action_affects_tenant_sql(type(action), sql.Identifier("m", "tenant"))
-    query = sql.SQL(_SQL.find_moving).format(table=_table_identifier(type(action)), covers=covers)
+    query = sql.SQL(_SQL.find_moving).format(
+        table=_action_table_identifier(type(action)), covers=covers
+    )
     if tenant := fetch_value(conn, query, {"id": action.id}):
         tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"
         raise ConflictError(

@@ -20,14 +20,14 @@ from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndexUpdate, StoredRefs
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
-    bigint_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bytea_array,
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
     load_named_statements,
-    text_array,
-    uuid_array,
 )
-from fencepost.store.sending.leases import ClaimedDelivery, FreeCapacity, SealedPayload
+from fencepost.store.sending.leases import ClaimedDelivery, FreeWorkerCapacity, SealedPayload
 
 _SQL = load_named_statements("sending/fanout.sql")
 _CAN_FAN_OUT_EVENT_SQL: Final = _SQL.is_ready.format(tenant="o.tenant")
@@ -48,7 +48,7 @@ MAX_TENANTS_PER_BATCH: Final = 50
 
 MAX_PREFETCHED_PAYLOAD_BYTES = 16 * 1024
 """The largest payload that is read together with its outbox row."""
-MAX_BATCH_BYTES = 2 * 1024 * 1024
+MAX_BATCH_LARGE_PAYLOAD_BYTES = 2 * 1024 * 1024
 """The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
@@ -121,13 +121,13 @@ def rows_within_delivery_limit(
         return list(rows)
     delivery_counts = _count_matches_per_row(conn, rows)
     if any(row.tenant for row in rows) and not _has_ordered_global_subscription(conn):
-        rows = _interleave_tenants(rows, delivery_counts)
+        rows = _interleave_rows_by_tenant(rows, delivery_counts)
     totals_within_limit = takewhile(
         lambda total: total <= max_deliveries, accumulate(delivery_counts[row.id] for row in rows)
     )
     byte_totals = accumulate(row.size if row.must_load_payload else 0 for row in rows)
     count_by_deliveries = sum(1 for _ in totals_within_limit)
-    count_by_bytes = sum(total <= MAX_BATCH_BYTES for total in byte_totals)
+    count_by_bytes = sum(total <= MAX_BATCH_LARGE_PAYLOAD_BYTES for total in byte_totals)
     count = min(count_by_deliveries, count_by_bytes)
     return sorted(rows[: max(1, count)], key=lambda row: row.id)
 
@@ -139,7 +139,7 @@ def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Seq
         return rows
     taken_event_ids = set()  # events that another worker has fanned out since the rows were read
     for id_, payload, stored in fetch_all_with_raw_cursor(
-        conn, _SQL.read_payloads, {"ids": uuid_array(large_rows)}, tuple_row
+        conn, _SQL.read_payloads, {"ids": encode_uuid_array(large_rows)}, tuple_row
     ):
         row = large_rows[id_]
         if row.payload is None:
@@ -173,12 +173,12 @@ def _query_per_type_and_tenant(
     }
     keys = list(newest_event_ids)
     results = fetch_all_with_raw_cursor(
-        conn, query, {"ids": uuid_array(newest_event_ids.values())}, tuple_row
+        conn, query, {"ids": encode_uuid_array(newest_event_ids.values())}, tuple_row
     )
     return [(keys[place - 1], rest) for place, *rest in results]
 
 
-def _interleave_tenants(
+def _interleave_rows_by_tenant(
     rows: Sequence[OutboxRow], delivery_counts: dict[int, int]
 ) -> list[OutboxRow]:
     """Interleave tenants by running delivery count. The oldest row stays first, so none starves."""
@@ -246,10 +246,10 @@ def add_rows_of_next_tenants(
     if not tenants or _has_ordered_global_subscription(conn):
         return oldest, ""
     params = {
-        "tenants": text_array(tenants),
+        "tenants": encode_text_array(tenants),
         "each": max(1, len(oldest) // len(tenants)),
         "max_bytes": max_bytes,
-        "known": bigint_array(row.id for row in oldest),
+        "known": encode_bigint_array(row.id for row in oldest),
     }
     added_rows = fetch_all_with_raw_cursor(
         conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
@@ -297,7 +297,7 @@ class FanOutLeaseLimits:
     limits the fan-out to ``MAX_BATCH_DELIVERIES_PER_TENANT`` deliveries.
     """
 
-    room: FreeCapacity
+    room: FreeWorkerCapacity
     lease: timedelta = timedelta()
     environment: str | None = None
     is_bounded: bool = True
@@ -319,15 +319,17 @@ class FanOutLeaseLimits:
             "environment": self.environment,
             "slots": capacity.slots,
             "room": capacity.share,
-            "subscriptions": uuid_array(slots_by_subscription),
-            "rooms": bigint_array(slots_by_subscription.values()),
+            "subscriptions": encode_uuid_array(slots_by_subscription),
+            "rooms": encode_bigint_array(slots_by_subscription.values()),
             "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
-            "tenants": text_array(capacity.tenant_rooms),
-            "tenant_rooms": bigint_array(capacity.tenant_rooms.values()),
+            "tenants": encode_text_array(capacity.tenant_rooms),
+            "tenant_rooms": encode_bigint_array(capacity.tenant_rooms.values()),
         }
 
 
-FAN_OUT_WITHOUT_LEASING: Final = FanOutLeaseLimits(FreeCapacity(slots=0, share=0), is_bounded=False)
+FAN_OUT_WITHOUT_LEASING: Final = FanOutLeaseLimits(
+    FreeWorkerCapacity(slots=0, share=0), is_bounded=False
+)
 
 
 @dataclass(slots=True)
@@ -363,16 +365,16 @@ def fan_out(
     """
     params = {
         "worker_id": worker_id,
-        "event_ids": uuid_array(row.event_id for row, _ in rows),
-        "positions": bigint_array(row.id for row, _ in rows),
-        "key_ids": text_array((sealed or row).key_id for row, sealed in rows),
-        "payloads": bytea_array(sealed.sealed if sealed else None for _, sealed in rows),
-        "macs": bytea_array(sealed.mac if sealed else None for _, sealed in rows),
+        "event_ids": encode_uuid_array(row.event_id for row, _ in rows),
+        "positions": encode_bigint_array(row.id for row, _ in rows),
+        "key_ids": encode_text_array((sealed or row).key_id for row, sealed in rows),
+        "payloads": encode_bytea_array(sealed.sealed if sealed else None for _, sealed in rows),
+        "macs": encode_bytea_array(sealed.mac if sealed else None for _, sealed in rows),
         **(refs or RefsIndexUpdate()).sql_params(),
-        "checked": uuid_array(row.event_id for row, _ in rows if row.is_checked),
-        "filtered_events": uuid_array(one.event_id for one in filtered),
-        "filtered_subscriptions": uuid_array(one.subscription_id for one in filtered),
-        "conditions": text_array(one.condition for one in filtered),
+        "checked": encode_uuid_array(row.event_id for row, _ in rows if row.is_checked),
+        "filtered_events": encode_uuid_array(one.event_id for one in filtered),
+        "filtered_subscriptions": encode_uuid_array(one.subscription_id for one in filtered),
+        "conditions": encode_text_array(one.condition for one in filtered),
         **leasing.sql_params(),
     }
     results = fetch_all_with_raw_cursor(conn, _FAN_OUT_SQL, params, tuple_row)
@@ -446,17 +448,17 @@ def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:
         return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
 
 
-def renew_notification_request(conn: Connection[Any], *, seconds: int) -> None:
+def ask_producers_to_keep_notifying(conn: Connection[Any], *, seconds: int) -> None:
     """Ask producers to keep sending NOTIFY for the next ``seconds``."""
     conn.execute(_SQL.stay_asleep, {"seconds": seconds})
 
 
-def cancel_notification_request(conn: Connection[Any]) -> None:
+def ask_producers_not_to_notify(conn: Connection[Any]) -> None:
     """Tell producers to stop sending NOTIFY."""
     conn.execute(_SQL.wake_up)
 
 
-def send_test_notification(conn: Connection[Any]) -> None:
+def send_test_pg_notify(conn: Connection[Any]) -> None:
     """Send a test NOTIFY on the channel that producers use."""
     conn.execute(_SQL.ring)
 

@@ -25,21 +25,21 @@ from fencepost.deliveries.retry import RetryPolicy
 from fencepost.models import Lease
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
-    bigint_array,
+    encode_bigint_array,
+    encode_float_array,
+    encode_jsonb_array,
+    encode_text_array,
+    encode_timestamp_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
-    float_array,
-    jsonb_array,
     load_named_statements,
-    text_array,
-    timestamp_array,
-    to_positional_params,
-    uuid_array,
+    to_raw_cursor_args,
 )
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
     is_transient_error,
-    record_refused_rows,
+    record_database_refusals,
     write_batch_bisecting,
 )
 from fencepost.subscriptions.options import SendingOptions
@@ -68,13 +68,13 @@ _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
     options=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
 )
 
-SubscriptionOrTenant = UUID | str
+SubscriptionOrTenantId = UUID | str
 """The id of a subscription (a UUID) or of a tenant (a string). Claims serve these in turns."""
 
 INITIAL_CLAIM_CURSOR = UUID(int=0)
 _MAX_UUID = UUID(int=2**128 - 1)
 
-_OVERDUE_AFTER = timedelta(seconds=1)
+_DELIVERY_OVERDUE_AFTER = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
 _MAX_SUBS_PER_TENANT_TURN = 16
@@ -101,12 +101,12 @@ class TwoPartClaimCursor(NamedTuple):
     subscription: UUID
 
 
-ClaimCursor = SubscriptionOrTenant | TwoPartClaimCursor
+ClaimCursor = SubscriptionOrTenantId | TwoPartClaimCursor
 """Where a claim starts. Claims visit the subscriptions without a tenant first, then the tenants."""
 
 
 @dataclass(frozen=True, slots=True)
-class FirstLivePosition:
+class FirstLiveDeliveryPosition:
     """Where a subscription's live (newly published) deliveries begin, after its backlog."""
 
     due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
@@ -133,7 +133,7 @@ class ClaimedDelivery:
 
 
 @dataclass(frozen=True, slots=True)
-class FreeCapacity:
+class FreeWorkerCapacity:
     """A worker's free capacity. Times are database times.
 
     Attributes:
@@ -153,7 +153,7 @@ class FreeCapacity:
     share: int
     shares: Mapping[UUID, int] = field(default_factory=dict)
     held: Mapping[UUID, int] = field(default_factory=dict)
-    waited: Mapping[SubscriptionOrTenant, tuple[str, datetime]] = field(default_factory=dict)
+    waited: Mapping[SubscriptionOrTenantId, tuple[str, datetime]] = field(default_factory=dict)
     slots_full_at: datetime | None = None
     takes_replays: bool = True
     may_take_suspect: bool = True
@@ -183,7 +183,7 @@ class ClaimResult:
     now: datetime
     visited: int
     cursor: ClaimCursor
-    kept_back: Mapping[SubscriptionOrTenant, str]
+    kept_back: Mapping[SubscriptionOrTenantId, str]
     ready_in: float | None
     due_in: float | None
     needed: int | None = None
@@ -196,11 +196,11 @@ def claim_due_deliveries(
     *,
     worker_id: str,
     lease: timedelta,
-    room: FreeCapacity,
+    room: FreeWorkerCapacity,
     cursor: ClaimCursor = INITIAL_CLAIM_CURSOR,
     visits: int = 200,
     turn: int = 0,
-    live: Mapping[UUID, FirstLivePosition] | None = None,
+    live: Mapping[UUID, FirstLiveDeliveryPosition] | None = None,
     has_tenants: bool = False,
     environment: str | None = None,
 ) -> ClaimResult:
@@ -215,7 +215,7 @@ def claim_due_deliveries(
     params = {
         "worker_id": worker_id,
         "lease": lease,
-        "late": _OVERDUE_AFTER,
+        "late": _DELIVERY_OVERDUE_AFTER,
         "skips": _MAX_IDLE_SUBS_SKIPPED,
         "visits": visits,
         "revision": head_revision(),
@@ -229,9 +229,9 @@ def claim_due_deliveries(
     def run_claim(only_ids: Sequence[UUID] | None) -> tuple[dict[str, Any], list[TupleRow]]:
         nonlocal has_tenants
         statement = _CLAIM_WITH_TENANTS_SQL if has_tenants else _CLAIM_SQL
-        params["only"] = None if only_ids is None else uuid_array(only_ids)
+        params["only"] = None if only_ids is None else encode_uuid_array(only_ids)
         with RawCursor(conn, row_factory=tuple_row) as cur:
-            rows = cur.execute(*to_positional_params(statement, params), binary=True).fetchall()
+            rows = cur.execute(*to_raw_cursor_args(statement, params), binary=True).fetchall()
             summary_index = [row[0] is None for row in rows].index(True)
             summary = dict_row(cur)(rows.pop(summary_index))
         if summary["has_tenants"] and not has_tenants:
@@ -262,7 +262,7 @@ def claim_due_deliveries(
         subscription_by_delivery: dict[UUID, UUID] = dict(dry_run_summary["picked"])
         if not subscription_by_delivery:
             raise
-    accepted = _skip_refused_deliveries(conn, list(subscription_by_delivery), run_claim)
+    accepted = _skip_unleasable_deliveries(conn, list(subscription_by_delivery), run_claim)
     claim_result = _parse_claim_result(run_claim(accepted), worker_id, room, cursor, visits)
     # Deliveries that the database refused used up their subscription's turn, and more may be due
     # behind them. So advance the cursor, and have the worker claim again at once.
@@ -287,7 +287,7 @@ def _cursor_parameters(cursor: ClaimCursor, *, is_tenantless_full: bool) -> dict
     return {"cursor": after, "tenant_cursor": after_tenant or ""}
 
 
-def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
+def _capacity_parameters(capacity: FreeWorkerCapacity) -> dict[str, object]:
     has_little_room = capacity.tenant_room and capacity.tenant_room <= _MAX_SUBS_PER_TENANT_TURN
     return {
         "slots": capacity.slots,
@@ -304,7 +304,7 @@ def _capacity_parameters(capacity: FreeCapacity) -> dict[str, object]:
 
 
 def _per_sub_and_tenant_params(
-    capacity: FreeCapacity, backlog_ends: Mapping[UUID, FirstLivePosition]
+    capacity: FreeWorkerCapacity, backlog_ends: Mapping[UUID, FirstLiveDeliveryPosition]
 ) -> dict[str, object]:
     """Return the worker's state per subscription and per tenant, as parallel array parameters."""
     waited = dict(capacity.waited)
@@ -315,50 +315,58 @@ def _per_sub_and_tenant_params(
     waits = [waited.pop(id_, (None, None)) for id_ in subscription_ids] + list(waited.values())
     starts = [backlog_ends.get(id_) for id_ in subscription_ids] if backlog_ends else []
     return tenant_params | {
-        "known_subscriptions": uuid_array([*subscription_ids, *cast("Iterable[UUID]", waited)]),
-        "known_held": bigint_array(capacity.held.get(id_, 0) for id_ in subscription_ids),
-        "known_shares": bigint_array(capacity.shares.get(id_) for id_ in subscription_ids),
-        "known_waited_for": text_array(reason for reason, _ in waits),
-        "known_waited_at": timestamp_array(at for _, at in waits),
-        "known_live_at": timestamp_array(start.due_at if start else None for start in starts),
-        "known_live_positions": bigint_array(start.position if start else None for start in starts),
+        "known_subscriptions": encode_uuid_array(
+            [*subscription_ids, *cast("Iterable[UUID]", waited)]
+        ),
+        "known_held": encode_bigint_array(capacity.held.get(id_, 0) for id_ in subscription_ids),
+        "known_shares": encode_bigint_array(capacity.shares.get(id_) for id_ in subscription_ids),
+        "known_waited_for": encode_text_array(reason for reason, _ in waits),
+        "known_waited_at": encode_timestamp_array(at for _, at in waits),
+        "known_live_at": encode_timestamp_array(
+            start.due_at if start else None for start in starts
+        ),
+        "known_live_positions": encode_bigint_array(
+            start.position if start else None for start in starts
+        ),
     }
 
 
 def _per_tenant_claim_params(
-    capacity: FreeCapacity, waited: dict[SubscriptionOrTenant, tuple[str, datetime]]
+    capacity: FreeWorkerCapacity, waited: dict[SubscriptionOrTenantId, tuple[str, datetime]]
 ) -> dict[str, object]:
     """Return the per-tenant array parameters, and remove the tenants from ``waited``."""
     tenants = list({*capacity.tenant_rooms, *(party for party in waited if isinstance(party, str))})
     waits = [waited.pop(tenant, (None, None)) for tenant in tenants]
     return {
-        "known_tenants": text_array(tenants),
-        "tenant_rooms": bigint_array(capacity.tenant_rooms.get(tenant) for tenant in tenants),
-        "tenant_waited_for": text_array(reason for reason, _ in waits),
-        "tenant_waited_at": timestamp_array(at for _, at in waits),
+        "known_tenants": encode_text_array(tenants),
+        "tenant_rooms": encode_bigint_array(
+            capacity.tenant_rooms.get(tenant) for tenant in tenants
+        ),
+        "tenant_waited_for": encode_text_array(reason for reason, _ in waits),
+        "tenant_waited_at": encode_timestamp_array(at for _, at in waits),
     }
 
 
 def find_first_live_positions(
-    conn: Connection[Any], starts: Mapping[UUID, FirstLivePosition], *, since: datetime
-) -> dict[UUID, FirstLivePosition]:
+    conn: Connection[Any], starts: Mapping[UUID, FirstLiveDeliveryPosition], *, since: datetime
+) -> dict[UUID, FirstLiveDeliveryPosition]:
     """Find the first new delivery of each active, unordered subscription with a backlog.
 
     ``starts`` holds the previous results and must not be empty. Events published before the
     database time ``since`` count as backlog.
     """
     params = {
-        "subscriptions": uuid_array(starts),
-        "starts": timestamp_array(start.due_at for start in starts.values()),
+        "subscriptions": encode_uuid_array(starts),
+        "starts": encode_timestamp_array(start.due_at for start in starts.values()),
         "since": since,
-        "late": _OVERDUE_AFTER,
+        "late": _DELIVERY_OVERDUE_AFTER,
         "rows": max(1, _FIRST_LIVE_SCAN_LIMIT // len(starts)),
     }
     rows = conn.execute(_SQL.find_live, params)
-    return {id_: FirstLivePosition(due_at, position) for id_, due_at, position in rows}
+    return {id_: FirstLiveDeliveryPosition(due_at, position) for id_, due_at, position in rows}
 
 
-def _skip_refused_deliveries(
+def _skip_unleasable_deliveries(
     conn: Connection[Any], ids: Sequence[UUID], claim: Callable[[Sequence[UUID]], object]
 ) -> list[UUID]:
     """Set aside the deliveries that the database refuses to lease, and return the remaining ids.
@@ -373,7 +381,7 @@ def _skip_refused_deliveries(
         return batch
 
     accepted, refused = write_batch_bisecting(conn, ids, dry_run_claim)
-    record_refused_rows(conn, "claim", dict(refused))
+    record_database_refusals(conn, "claim", dict(refused))
     return accepted
 
 
@@ -394,10 +402,10 @@ def _pack_claim_cursor(subscription: UUID, tenant: str | None) -> ClaimCursor:
     )
 
 
-def _advance_cursor(
+def _next_claim_cursor(
     cursor: ClaimCursor,
     summary: Mapping[str, Any],
-    served: Mapping[int, SubscriptionOrTenant],
+    served: Mapping[int, SubscriptionOrTenantId],
     *,
     is_full: bool,
     is_tenantless_full: bool,
@@ -430,7 +438,7 @@ def _advance_cursor(
     return _pack_claim_cursor(after, summary["last_tenant"])
 
 
-def _last_tenantless_subscription(served: Mapping[int, SubscriptionOrTenant]) -> UUID | None:
+def _last_tenantless_subscription(served: Mapping[int, SubscriptionOrTenantId]) -> UUID | None:
     return max((party for party in served.values() if isinstance(party, UUID)), default=None)
 
 
@@ -449,14 +457,14 @@ def _next_tenantless_sub_cursor(
 def _parse_claim_result(
     result: tuple[Mapping[str, Any], Sequence[TupleRow]],
     worker_id: str,
-    capacity: FreeCapacity,
+    capacity: FreeWorkerCapacity,
     cursor: ClaimCursor,
     visits: int,
 ) -> ClaimResult:
     summary, rows = result
     claimed = []
     behind = {}
-    served: dict[int, SubscriptionOrTenant] = {}
+    served: dict[int, SubscriptionOrTenantId] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
         delivery = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
@@ -483,7 +491,7 @@ def _parse_claim_result(
         claimed=tuple(claimed),
         now=summary["now"],
         visited=summary["visited"],
-        cursor=_advance_cursor(
+        cursor=_next_claim_cursor(
             cursor,
             summary,
             served,
@@ -529,7 +537,7 @@ class AttemptStartResult:
     has_timed_out: bool = False
 
 
-AttemptToRecord: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
+AttemptStartParams: TypeAlias = tuple[Lease, str, int] | tuple[Lease, str, int, str]
 """A lease, the masked URL, the configuration's version, and the HTTP method if it is given."""
 
 
@@ -542,7 +550,7 @@ def _attempt_trail_row_detail(
 
 def record_attempt_starts(
     conn: Connection[Any],
-    attempts: Sequence[AttemptToRecord],
+    attempts: Sequence[AttemptStartParams],
     *,
     worker_id: str,
     lease: timedelta,
@@ -554,7 +562,7 @@ def record_attempt_starts(
     """
 
     def write_batch(
-        query: LiteralString, batch: Sequence[AttemptToRecord]
+        query: LiteralString, batch: Sequence[AttemptStartParams]
     ) -> list[AttemptStartResult]:
         index_by_endpoint: dict[tuple[object, ...], int] = {}
         endpoints = [
@@ -564,10 +572,10 @@ def record_attempt_starts(
         params = {
             "worker_id": worker_id,
             "lease": lease,
-            "ids": uuid_array([attempt[0].delivery_id for attempt in batch]),
-            "tokens": bigint_array([attempt[0].fencing_token for attempt in batch]),
-            "endpoints": bigint_array(endpoints),
-            "details": jsonb_array(
+            "ids": encode_uuid_array([attempt[0].delivery_id for attempt in batch]),
+            "tokens": encode_bigint_array([attempt[0].fencing_token for attempt in batch]),
+            "endpoints": encode_bigint_array(endpoints),
+            "details": encode_jsonb_array(
                 _attempt_trail_row_detail(*target) for target in index_by_endpoint
             ),
         }
@@ -582,7 +590,7 @@ def record_attempt_starts(
         refused += unchecked
     if refused:
         errors = {lease_.delivery_id: error for (lease_, *_), error in refused}
-        record_refused_rows(conn, "attempt", errors)
+        record_database_refusals(conn, "attempt", errors)
         _, now = read_server_start_and_now(conn)
         missed += [
             AttemptStartResult(
@@ -616,8 +624,8 @@ def _run_statement_on_leases(
     conn: Connection[Any], query: LiteralString, leases: Collection[Lease], **params: object
 ) -> frozenset[Lease]:
     """Run a statement on leases and return those that it selects."""
-    params["ids"] = uuid_array(held.delivery_id for held in leases)
-    params["tokens"] = bigint_array(held.fencing_token for held in leases)
+    params["ids"] = encode_uuid_array(held.delivery_id for held in leases)
+    params["tokens"] = encode_bigint_array(held.fencing_token for held in leases)
     selected_keys = set(conn.execute(query, params).fetchall())
     return frozenset(
         held for held in leases if (held.delivery_id, held.fencing_token) in selected_keys
@@ -673,8 +681,8 @@ def reclaim_expired_leases(
     """
     params = {
         "worker_id": worker_id,
-        "kept_ids": uuid_array(lease.delivery_id for lease in exempt_leases),
-        "kept_tokens": bigint_array(lease.fencing_token for lease in exempt_leases),
+        "kept_ids": encode_uuid_array(lease.delivery_id for lease in exempt_leases),
+        "kept_tokens": encode_bigint_array(lease.fencing_token for lease in exempt_leases),
         "silence": silence,
         "batch": batch,
     }
@@ -687,16 +695,16 @@ def reclaim_expired_leases(
         reclaim_params = {
             "worker_id": worker_id,
             "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,
-            "ids": uuid_array(one.id for one in batch),
-            "tokens": bigint_array(one.token for one in batch),
-            "delays": float_array(one.retry_delay_seconds(jitter) for one in batch),
+            "ids": encode_uuid_array(one.id for one in batch),
+            "tokens": encode_bigint_array(one.token for one in batch),
+            "delays": encode_float_array(one.retry_delay_seconds(jitter) for one in batch),
         }
         return fetch_all_with_raw_cursor(
             conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery)
         )
 
     reaped, refused = write_batch_bisecting(conn, expired, reclaim_batch)
-    record_refused_rows(conn, "reap", {one.id: error for one, error in refused})
+    record_database_refusals(conn, "reap", {one.id: error for one, error in refused})
     return reaped
 
 
@@ -755,19 +763,19 @@ class SealedEndpoint(SendingOptions):
     needs_revision: str | None = None
 
 
-def read_payloads(
+def read_sealed_payloads(
     conn: Connection[Any], event_ids: Collection[UUID], *, max_bytes: int | None = None
 ) -> dict[UUID, SealedPayload]:
     """Read payloads by event id. For a payload above ``max_bytes``, read only its size."""
-    params = {"event_ids": uuid_array(event_ids), "max_bytes": max_bytes}
+    params = {"event_ids": encode_uuid_array(event_ids), "max_bytes": max_bytes}
     rows = fetch_all_with_raw_cursor(conn, _SQL.read_payloads, params, args_row(SealedPayload))
     return {row.event_id: row for row in rows}
 
 
-def read_endpoints(
+def read_endpoints_by_subscription(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, SealedEndpoint]:
     """Read the endpoint configuration of these subscriptions, by subscription id."""
     with conn.cursor(row_factory=class_row(SealedEndpoint), binary=True) as cur:
-        cur.execute(_READ_ENDPOINTS_SQL, {"subscription_ids": uuid_array(subscription_ids)})
+        cur.execute(_READ_ENDPOINTS_SQL, {"subscription_ids": encode_uuid_array(subscription_ids)})
         return {row.id: row for row in cur.fetchall()}

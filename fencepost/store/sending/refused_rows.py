@@ -1,8 +1,8 @@
 """Writing batches in which the database refuses some rows.
 
 The cause may be a custom trigger or constraint, a corrupted page or a lock.
-``write_batch_bisecting`` isolates such rows and ``record_refused_rows`` records them, so that later
-batches skip them for a while. ``fencepost doctor`` and the dashboard show the records.
+``write_batch_bisecting`` isolates such rows and ``record_database_refusals`` records them, so that
+later batches skip them for a while. ``fencepost doctor`` and the dashboard show the records.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
-from fencepost.store.connections import is_outage
+from fencepost.store.connections import is_database_outage
 from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ _SQL = load_named_statements("sending/refused_rows.sql")
 RowT = TypeVar("RowT")
 ResultT = TypeVar("ResultT")
 
-RefusableStep = Literal[
+WriteStepName = Literal[
     "claim", "attempt", "renew", "settle", "reap", "fan-out", "replay", "discard", "expire"
 ]
 
@@ -75,15 +75,15 @@ class RefusedRowGroup:
     is_locked: bool = False
 
     @property
-    def event_or_delivery(self) -> str:
+    def row_kind(self) -> str:
         """Return the kind of the refused rows: "event" or "delivery"."""
         return "event" if self.step in {"fan-out", "expire"} else "delivery"
 
     @property
     def summary(self) -> str:
         """Return what failed and why, without a capital or a full stop."""
-        plural = "events" if self.event_or_delivery == "event" else "deliveries"
-        noun = self.event_or_delivery if self.count == 1 else plural
+        plural = "events" if self.row_kind == "event" else "deliveries"
+        noun = self.row_kind if self.count == 1 else plural
         rows = f"{self.count:,} {noun}"
         return f"could not {_VERB_PHRASE_BY_STEP.get(self.step, self.step)} {rows}: {self.error}"
 
@@ -99,7 +99,7 @@ class RefusedRowGroup:
 
 def is_server_or_network_error(conn: Connection[Any], error: psycopg.Error) -> bool:
     """Return whether an error is due to the server or the connection rather than a row."""
-    return conn.closed or conn.broken or is_outage(error)
+    return conn.closed or conn.broken or is_database_outage(error)
 
 
 def is_transient_error(error: psycopg.Error) -> bool:
@@ -163,8 +163,8 @@ def write_batch_bisecting(
     return results, refused
 
 
-def record_refused_rows(
-    conn: Connection[Any], step: RefusableStep, errors: Mapping[UUID, psycopg.Error]
+def record_database_refusals(
+    conn: Connection[Any], step: WriteStepName, errors: Mapping[UUID, psycopg.Error]
 ) -> None:
     """Make ``step`` skip these deliveries or events for a while, and log why."""
     if not errors:
@@ -193,11 +193,11 @@ def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedRo
     """Return the database errors for which workers currently skip one delivery or event."""
     with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
         return cur.execute(
-            _SQL.read_refusals, {"steps": [*get_args(RefusableStep)], "id": id_}
+            _SQL.read_refusals, {"steps": [*get_args(WriteStepName)], "id": id_}
         ).fetchall()
 
 
-def clear_refusals_of_rows(conn: Connection[Any], step: RefusableStep, ids: Sequence[UUID]) -> None:
+def clear_refusals_of_rows(conn: Connection[Any], step: WriteStepName, ids: Sequence[UUID]) -> None:
     """Delete the refusal records of rows that have now been written successfully."""
     if ids:
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})

@@ -13,17 +13,17 @@ from psycopg.rows import args_row, class_row, scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.states import Cause, Fact, State, move
-from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingKeyBacklog
+from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingEncryptionKeyBacklog
 from fencepost.store import queries
 from fencepost.store.queries import (
-    bigint_array,
-    bool_array,
-    bytea_array,
+    encode_bigint_array,
+    encode_bool_array,
+    encode_bytea_array,
+    encode_float_array,
+    encode_jsonb_array,
+    encode_text_array,
+    encode_uuid_array,
     fetch_all_with_raw_cursor,
-    float_array,
-    jsonb_array,
-    text_array,
-    uuid_array,
 )
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
@@ -32,7 +32,7 @@ _SQL = queries.load_named_statements("sending/settlements.sql")
 _CAUSES_THAT_END_ATTEMPT = frozenset(
     {Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE}
 )
-_SUCCESS_WITHOUT_DETAILS: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
+_PLAIN_SUCCESS_FIELD_VALUES: Final = (State.ATTEMPTED, Cause.SUCCEED, None, None)
 
 _MAX_MISSING_KEYS_LISTED: Final = 5
 _MISSING_KEY_RECORD_TTL: Final = timedelta(hours=1)
@@ -104,11 +104,11 @@ def record_lease_outcomes(
     leases = [item.lease for item in settlements]
     params = {
         "worker_id": worker_id,
-        "numbers": bigint_array(range(len(leases))),
-        "ids": uuid_array([lease.delivery_id for lease in leases]),
-        "tokens": bigint_array([lease.fencing_token for lease in leases]),
-        "statuses": bigint_array([item.status for item in settlements]),
-        "latencies": bigint_array([item.latency_ms for item in settlements]),
+        "numbers": encode_bigint_array(range(len(leases))),
+        "ids": encode_uuid_array([lease.delivery_id for lease in leases]),
+        "tokens": encode_bigint_array([lease.fencing_token for lease in leases]),
+        "statuses": encode_bigint_array([item.status for item in settlements]),
+        "latencies": encode_bigint_array([item.latency_ms for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
     }
     (written_indexes,) = fetch_all_with_raw_cursor(conn, _SQL.deliver_many, params, scalar_row)
@@ -128,7 +128,7 @@ def _is_success_without_details(outcome: LeaseOutcome) -> bool:
         outcome.cause,
         outcome.response,
         outcome.message,
-    ) == _SUCCESS_WITHOUT_DETAILS
+    ) == _PLAIN_SUCCESS_FIELD_VALUES
 
 
 def _write_lease_outcomes(
@@ -136,10 +136,10 @@ def _write_lease_outcomes(
 ) -> list[OutcomeWriteResult]:
     params = {
         "worker_id": worker_id,
-        "ids": uuid_array(item.lease.delivery_id for item in settlements),
-        "tokens": bigint_array(item.lease.fencing_token for item in settlements),
+        "ids": encode_uuid_array(item.lease.delivery_id for item in settlements),
+        "tokens": encode_bigint_array(item.lease.fencing_token for item in settlements),
         **_transition_params(settlements),
-        **_result_params(settlements),
+        **_attempt_result_sql_params(settlements),
     }
     rows = fetch_all_with_raw_cursor(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
     by_lease = {(row.id, row.token): row for row in rows}
@@ -156,27 +156,31 @@ def _transition_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]
         for item, transition in zip(settlements, transitions, strict=True)
     )
     return {
-        "from_states": text_array(item.state for item in settlements),
-        "to_states": text_array(transition.to for transition in transitions),
-        "facts": text_array(row if isinstance(row, Fact) else None for row in first_rows),
-        "is_outcomes": bool_array(item.cause in _CAUSES_THAT_END_ATTEMPT for item in settlements),
-        "delays": float_array(delays),
-        "refunds": bigint_array(item.is_ours for item in settlements),
-        "pauses": bool_array(item.pauses for item in settlements),
-        "notes": text_array(intended_writes),
+        "from_states": encode_text_array(item.state for item in settlements),
+        "to_states": encode_text_array(transition.to for transition in transitions),
+        "facts": encode_text_array(row if isinstance(row, Fact) else None for row in first_rows),
+        "is_outcomes": encode_bool_array(
+            item.cause in _CAUSES_THAT_END_ATTEMPT for item in settlements
+        ),
+        "delays": encode_float_array(delays),
+        "refunds": encode_bigint_array(item.is_ours for item in settlements),
+        "pauses": encode_bool_array(item.pauses for item in settlements),
+        "notes": encode_text_array(intended_writes),
     }
 
 
-def _result_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]:
+def _attempt_result_sql_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]:
     """Return the arrays that say what each attempt got, or why none was made."""
     return {
-        "statuses": bigint_array(item.status for item in settlements),
-        "latencies": bigint_array(item.latency_ms for item in settlements),
-        "errors": text_array(item.error and item.error.stored_error_class for item in settlements),
-        "messages": text_array(item.message for item in settlements),
-        "details": jsonb_array(_trail_row_detail(item) for item in settlements),
-        "reasons": text_array(item.reason for item in settlements),
-        "responses": bytea_array(item.response for item in settlements),
+        "statuses": encode_bigint_array(item.status for item in settlements),
+        "latencies": encode_bigint_array(item.latency_ms for item in settlements),
+        "errors": encode_text_array(
+            item.error and item.error.stored_error_class for item in settlements
+        ),
+        "messages": encode_text_array(item.message for item in settlements),
+        "details": encode_jsonb_array(_trail_row_detail(item) for item in settlements),
+        "reasons": encode_text_array(item.reason for item in settlements),
+        "responses": encode_bytea_array(item.response for item in settlements),
     }
 
 
@@ -209,9 +213,9 @@ def record_missing_encryption_keys(conn: Connection[Any], reasons: Mapping[UUID,
     write_batch_bisecting(conn, list(reasons), write_batch)
 
 
-def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingKeyBacklog]:
+def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingEncryptionKeyBacklog]:
     """Return the few missing keys that block the most deliveries."""
-    with conn.cursor(row_factory=class_row(MissingKeyBacklog)) as cur:
+    with conn.cursor(row_factory=class_row(MissingEncryptionKeyBacklog)) as cur:
         return cur.execute(
             _SQL.read_keyless, {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED}
         ).fetchall()

@@ -15,9 +15,9 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import KeyPurpose
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointThrottling, FencedWrite, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
-from fencepost.store.queries import load_named_statements, uuid_array
+from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.schema import head_revision
-from fencepost.subscriptions.conventions import Conventions
+from fencepost.subscriptions.conventions import InstallationConventions
 
 _SQL = load_named_statements("sending/workers.sql")
 
@@ -55,7 +55,7 @@ class HeartbeatReport:
         trouble: the reason why the worker cannot claim work, if any.
         clock: the Unix time on the worker's machine.
         key_checks: from ``Keyring.key_check_values``. None means that the worker may have any key.
-        conventions: from ``Conventions.non_default_send_settings``.
+        conventions: from ``InstallationConventions.non_default_send_settings``.
         failing_jobs: the last error of each background job that keeps failing.
     """
 
@@ -76,7 +76,7 @@ class HeartbeatReport:
     failing_jobs: Mapping[str, str] = field(default_factory=dict)
 
 
-class FailingJob(NamedTuple):
+class FailingBackgroundJob(NamedTuple):
     """A background job that keeps failing on a running worker."""
 
     name: str
@@ -99,15 +99,15 @@ def has_work_to_poll_for(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.has_work))
 
 
-def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingJob]:
+def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingBackgroundJob]:
     """List each job that keeps failing, with one of the workers where it does."""
     return fetch_all(
-        conn, FailingJob, _SQL.list_failing_jobs, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+        conn, FailingBackgroundJob, _SQL.list_failing_jobs, {"silence": WORKER_HEARTBEAT_TIMEOUT}
     )
 
 
 def find_settings_mismatches(
-    conn: Connection[Any], conventions: Conventions
+    conn: Connection[Any], conventions: InstallationConventions
 ) -> dict[str, list[str]]:
     """Return the running workers whose sending conventions differ, with the settings' names."""
     ours = conventions.non_default_send_settings
@@ -119,7 +119,7 @@ def find_settings_mismatches(
     return mismatches
 
 
-class SlowdownCause(NamedTuple):
+class EndpointSlowdownCause(NamedTuple):
     """The failed attempt that made a worker halve a subscription's share of its slots."""
 
     error: str
@@ -127,17 +127,17 @@ class SlowdownCause(NamedTuple):
     has_retry_after: bool
 
 
-class SlowdownReport(NamedTuple):
+class EndpointSlowdownReport(NamedTuple):
     """One worker's report of a slowed-down subscription. ``since`` is on that worker's clock."""
 
     since: float
     share: int
-    failure: SlowdownCause
+    failure: EndpointSlowdownCause
 
 
-def write_slowdowns(
+def write_endpoint_slowdowns(
     conn: Connection[Any],
-    changed: Mapping[UUID, SlowdownReport],
+    changed: Mapping[UUID, EndpointSlowdownReport],
     *,
     current: Collection[UUID],
     worker_id: str,
@@ -153,15 +153,15 @@ def write_slowdowns(
         }
         for id_, report in changed.items()
     ]
-    params = {"changed": Jsonb(rows), "current": uuid_array(current), "worker_id": worker_id}
+    params = {"changed": Jsonb(rows), "current": encode_uuid_array(current), "worker_id": worker_id}
     conn.execute(_SQL.write_slowdowns, params)
 
 
-def read_slowdowns(
+def read_endpoint_slowdowns(
     conn: Connection[Any], subscription_ids: Collection[UUID]
 ) -> dict[UUID, EndpointThrottling]:
     """Return the slowdown of each given subscription that a running worker has slowed down."""
-    params = {"ids": uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
+    params = {"ids": encode_uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
     slowdowns = fetch_all(conn, EndpointThrottling, _SQL.read_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 

@@ -17,15 +17,24 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.causes import RankedCauses, causes_from_tallies
+from fencepost.deliveries.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
-from fencepost.store.each_node import earliest_time, latest_time, merge_by_key, sum_capped_counts
-from fencepost.store.history.deliveries import count_capped, find_last_row_to_scan, max_rows_to_scan
+from fencepost.store.each_node import (
+    earliest_time,
+    latest_time,
+    merge_node_mappings,
+    sum_capped_counts,
+)
+from fencepost.store.history.deliveries import (
+    count_deliveries_up_to_cap,
+    find_last_row_to_scan,
+    max_rows_to_scan,
+)
 from fencepost.store.lists import (
     fetch_all,
     fetch_column,
@@ -33,11 +42,11 @@ from fencepost.store.lists import (
     fetch_value,
     read_database_time,
 )
-from fencepost.store.queries import load_named_statements, uuid_array
+from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
-    read_rollup_subscriptions,
+    read_rollup_ids_for_scope,
 )
 
 _SQL = load_named_statements("statistics/backlog.sql")
@@ -47,7 +56,7 @@ COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 
 BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "in_flight")
 MAX_EXACT_BACKLOG_SIZE: Final = 100_000
-BACKLOG_SAMPLE_PAGES: Final = 4_000
+BACKLOG_SAMPLE_TABLE_PAGES: Final = 4_000
 """A backlog that is too large to count is estimated from this many table pages (32 MB)."""
 
 RECENT_FAILURE_WINDOW: Final = timedelta(hours=1)
@@ -76,7 +85,7 @@ _LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class Backlog:
+class BacklogCounts:
     """Counts of undelivered deliveries.
 
     Attributes:
@@ -100,7 +109,7 @@ class Backlog:
     oldest_dead_at: datetime | None
 
     @classmethod
-    def merge_from_nodes(cls, parts: Sequence[Backlog]) -> Backlog:
+    def merge_from_nodes(cls, parts: Sequence[BacklogCounts]) -> BacklogCounts:
         """Add up the backlogs of several nodes."""
         counts = (*BACKLOG_COUNT_FIELDS, "dead", "dead_lately")
         return cls(
@@ -153,12 +162,14 @@ class DueDeliveryCount:
                 **_sum_capped_fields(node_counts, ("count",), COUNT_CAP_PER_SUBSCRIPTION),
             )
 
-        rows = merge_by_key(sum_node_counts, ({row.id: row for row in part} for part in parts))
+        rows = merge_node_mappings(
+            sum_node_counts, ({row.id: row for row in part} for part in parts)
+        )
         return sorted(rows.values(), key=lambda row: (-row.count, row.since, row.id))
 
 
 @dataclass(frozen=True, slots=True)
-class LastFailure:
+class SubscriptionLastFailure:
     """A subscription's last known failure. ``attempt`` is 0 if no request was sent."""
 
     id: UUID
@@ -279,7 +290,7 @@ def read_backlog(
     tenant: str | None = None,
     counts_dead: bool = True,
     cap: int | None = None,
-) -> Backlog:
+) -> BacklogCounts:
     """Return the backlog. Counts stop one above ``cap``, by default ``MAX_ROWS_COUNTED``."""
     maximum = (cap or MAX_ROWS_COUNTED) + 1
     condition = _SQL.everything if sub is None else _SQL.of_one
@@ -297,16 +308,16 @@ def read_backlog(
     params = {
         "sub": sub,
         "tenant": tenant,
-        "subs": list(read_rollup_subscriptions(conn, sub, tenant)),
+        "subs": list(read_rollup_ids_for_scope(conn, sub, tenant)),
         "maximum": maximum,
         "max_dead": maximum if counts_dead else 0,
         "lately": RECENT_FAILURE_WINDOW,
         "few": _OLDEST_DLQ_SCAN_LIMIT,
     }
-    return cast("Backlog", fetch_one(conn, Backlog, query, params))
+    return cast("BacklogCounts", fetch_one(conn, BacklogCounts, query, params))
 
 
-def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
+def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
     """Return the whole backlog, without dead letters. A large one is estimated."""
     backlog = read_backlog(conn, counts_dead=False, cap=MAX_EXACT_BACKLOG_SIZE)
     capped_fields = [
@@ -314,7 +325,9 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> Backlog:
     ]
     if not capped_fields:
         return backlog
-    percent = cast("float", fetch_value(conn, _SQL.sample_percent, {"pages": BACKLOG_SAMPLE_PAGES}))
+    percent = cast(
+        "float", fetch_value(conn, _SQL.sample_percent, {"pages": BACKLOG_SAMPLE_TABLE_PAGES})
+    )
     with conn.cursor(row_factory=dict_row) as cur:
         (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
     estimates: dict[str, Any] = {
@@ -329,7 +342,11 @@ def read_subscription_backlogs(
 ) -> Mapping[UUID, SubscriptionBacklog]:
     """Return the backlog of each subscription. Pass ``tenant`` if the request is bound to one."""
     query = _fill_lanes_into_sql(_SQL.read_backlogs, tenant)
-    params = {"subs": uuid_array(subs), "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
+    params = {
+        "subs": encode_uuid_array(subs),
+        "tenant": tenant,
+        "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1,
+    }
     rows = fetch_all(conn, SubscriptionBacklog, query, params)
     return {row.id: row for row in rows}
 
@@ -350,7 +367,7 @@ def count_due_by_subscription(
     query = sql.SQL(_SQL.count_waiting).format(
         lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)), lane=lane_column
     )
-    subs = list(read_rollup_subscriptions(conn, None, tenant))
+    subs = list(read_rollup_ids_for_scope(conn, None, tenant))
     params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
     return fetch_all(conn, DueDeliveryCount, query, params)
 
@@ -360,20 +377,22 @@ def read_failure_streaks(
 ) -> Mapping[UUID, FailureStreak]:
     """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
     params = {
-        "subs": uuid_array(subs),
+        "subs": encode_uuid_array(subs),
         "newest": LAST_RESULT_SCAN_LIMIT,
         "rollups": _LAST_SUCCESS_SCAN_LIMIT,
     }
     return {row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_streaks, params)}
 
 
-def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, LastFailure]:
+def read_last_failures(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, SubscriptionLastFailure]:
     """Return each subscription's last failure among its recent failures and dead letters."""
     rows = fetch_all(
         conn,
-        LastFailure,
+        SubscriptionLastFailure,
         _SQL.read_last_failures,
-        {"subs": uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
+        {"subs": encode_uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
     )
     return {row.id: row for row in rows}
 
@@ -381,12 +400,12 @@ def read_last_failures(conn: Connection[Any], subs: Collection[UUID]) -> Mapping
 def read_subscription_health(
     conn: Connection[Any], subs: Collection[UUID]
 ) -> Mapping[UUID, SubscriptionHealth]:
-    """Return the pauses and last response of each subscription. See also ``read_diagnoses``."""
+    """Return each subscription's pauses and last response. See also ``diagnose_subscriptions``."""
     rows = fetch_all(
         conn,
         SubscriptionHealth,
         _SQL.read_health,
-        {"subs": uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
+        {"subs": encode_uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
     )
     return {row.id: row for row in rows}
 
@@ -444,7 +463,7 @@ def tenants_of_subscriptions(conn: Connection[Any], subs: Sequence[UUID]) -> Seq
     """Return the tenants of these subscriptions, once each and in the same order."""
     if not subs:
         return []
-    return fetch_column(conn, _SQL.list_affected, {"subs": uuid_array(subs)})
+    return fetch_column(conn, _SQL.list_affected, {"subs": encode_uuid_array(subs)})
 
 
 # Dead letter groups
@@ -476,18 +495,18 @@ def read_dead_letter_groups(
     A large set is read from a worker's cached counts if the filter uses only subscription, error
     and status. Otherwise the newest dead letters are counted live, within the scan limit of a
     list's first page. Up to ``tallies`` groups are also returned without a sample, for
-    ``read_failure_causes``.
+    ``read_ranked_failure_causes``.
     """
     scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
     as_of = None
     is_complete_count = True
-    conditions, params = _cached_count_conditions(scope)
+    conditions, params = _dlq_cache_filter_to_sql(scope)
     if _can_use_cached_counts(scope):
         as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     truncated_at = None
     if as_of is None:
         conditions, params = lists.filter_to_sql(scope)
-        keyset, order = lists.first_page_clauses(is_by_entry=True)
+        keyset, order = lists.first_page_keyset_and_order(is_by_entry=True)
         scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
         if scan_end is not None:
             truncated_at = max_rows_to_scan(scope)
@@ -526,9 +545,9 @@ def read_dead_letter_groups(
     )
 
 
-def read_failure_causes(
+def read_ranked_failure_causes(
     conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups
-) -> RankedCauses:
+) -> MostWidespreadCauses:
     """Group the dead letters in ``dead`` and the deliveries being retried by cause of failure."""
     scope = replace(
         lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
@@ -542,7 +561,7 @@ def read_failure_causes(
         indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
     )
     rows = conn.execute(query, params | {"newest": RETRYING_DELIVERY_SCAN_LIMIT}).fetchall()
-    oldest_ids = uuid_array(id_ for *_, id_, _ in rows if id_)
+    oldest_ids = encode_uuid_array(id_ for *_, id_, _ in rows if id_)
     first_attempt_times = dict(
         conn.execute(_SQL.read_first_attempts, {"ids": oldest_ids}).fetchall()
     )
@@ -559,7 +578,7 @@ def read_failure_causes(
     ]
     subs = {tally.subscription_id for tally in (*dead.tallies, *retrying)}
     origin_rows = conn.execute(
-        _SQL.list_origins, {"subs": uuid_array(subs)}, binary=True
+        _SQL.list_origins, {"subs": encode_uuid_array(subs)}, binary=True
     ).fetchall()
     origins = {id_: origin for id_, origin, _ in origin_rows}
     removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
@@ -567,7 +586,7 @@ def read_failure_causes(
         not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    return RankedCauses(
+    return MostWidespreadCauses(
         causes_from_tallies(dead.tallies, retrying, origins, removed)[:MAX_DLQ_GROUPS], is_exact
     )
 
@@ -577,11 +596,11 @@ def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
 
     The time is None for a live count, which stops at ``DLQ_SIZE_CACHE_THRESHOLD + 1``.
     """
-    conditions, params = _cached_count_conditions(DeliveryFilter())
+    conditions, params = _dlq_cache_filter_to_sql(DeliveryFilter())
     as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     if as_of is None:
         dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
-        return count_capped(conn, dead_letters, DLQ_SIZE_CACHE_THRESHOLD), None
+        return count_deliveries_up_to_cap(conn, dead_letters, DLQ_SIZE_CACHE_THRESHOLD), None
     return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
 
 
@@ -590,7 +609,7 @@ def read_last_dlq_entry_time(
 ) -> datetime | None:
     """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
     return fetch_value(
-        conn, _SQL.read_last_entry, {"subs": list(read_rollup_subscriptions(conn, None, tenant))}
+        conn, _SQL.read_last_entry, {"subs": list(read_rollup_ids_for_scope(conn, None, tenant))}
     )
 
 
@@ -600,7 +619,7 @@ def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
     return replace(scope, sub=(), err=(), code=()) == plain
 
 
-def _cached_count_conditions(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
+def _dlq_cache_filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Translate a delivery filter to SQL conditions on the cached counts of dead letter groups."""
     values_by_condition = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
     conditions = [

@@ -44,7 +44,7 @@ from fencepost.store.lists import (
     filter_to_sql,
     read_database_time,
 )
-from fencepost.store.queries import load_named_statements, timestamp_array, uuid_array
+from fencepost.store.queries import encode_timestamp_array, encode_uuid_array, load_named_statements
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID, MINUTE_ROLLUP_RETENTION
 
 _SQL = load_named_statements("statistics/figures.sql")
@@ -62,7 +62,7 @@ DEFAULT_STATS_WINDOW: Final = timedelta(hours=24)
 _ASSUMED_LONGEST_TRANSACTION: Final = timedelta(hours=1)
 """An upper bound on the duration of a transaction that creates deliveries."""
 
-_ROLLUP_PERIODS: Final = (HALF_HOUR, *figures.ROLLUP_PERIOD_LENGTHS)
+_ALL_ROLLUP_PERIOD_LENGTHS: Final = (HALF_HOUR, *figures.ROLLUP_PERIOD_LENGTHS)
 
 _CountedSinceByRollupId: TypeAlias = Mapping[UUID, datetime | None]
 """The subscription ids whose rollups to read, each with the earliest time to include, if any."""
@@ -87,7 +87,7 @@ class RollupTimeCoverage:
 
 def read_rollup_coverage(conn: Connection[Any], subs: Iterable[UUID] = ()) -> RollupTimeCoverage:
     """Return the time range that the rollups cover. A tenant's session must pass ``subs``."""
-    params = {"everything": ALL_SUBSCRIPTIONS_ID, "subs": uuid_array(subs)}
+    params = {"everything": ALL_SUBSCRIPTIONS_ID, "subs": encode_uuid_array(subs)}
     return cast("RollupTimeCoverage", fetch_one(conn, RollupTimeCoverage, _SQL.read_reach, params))
 
 
@@ -100,7 +100,7 @@ def read_rollup_checksum(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None = None, *, tenant: str | None = None
 ) -> int:
     """Return a cheap checksum that changes whenever the statistics of a time window do."""
-    params = _rollup_params(conn, read_rollup_subscriptions(conn, sub, tenant), window)
+    params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
     column = _SQL.written_in if tenant is None else _SQL.activity
     return cast(
         "int", fetch_value(conn, _fill_rollup_query_template(_SQL.read_pulse, column), params)
@@ -123,11 +123,11 @@ def read_counters_and_histograms(
     tenant: str | None = None,
 ) -> DeliveryMetrics:
     """Return the counters and duration histograms of a time window."""
-    params = _rollup_params(conn, read_rollup_subscriptions(conn, sub, tenant), window)
-    return _query_figures(conn, _SQL.together, params, of).get(True, DeliveryMetrics())
+    params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
+    return _query_grouped_metrics(conn, _SQL.together, params, of).get(True, DeliveryMetrics())
 
 
-def read_subscription_figures(
+def read_metrics_by_subscription(
     conn: Connection[Any],
     window: TimeWindow,
     subs: Iterable[UUID],
@@ -137,14 +137,14 @@ def read_subscription_figures(
 ) -> Mapping[UUID, DeliveryMetrics]:
     """Return a time window's statistics for each of the subscriptions, including idle ones."""
     subscription_ids = list(subs)
-    params = _rollup_params(
-        conn, _query_rollup_subscriptions(conn, subscription_ids, tenant), window
+    params = _rollup_window_sql_params(
+        conn, _query_rollup_ids(conn, subscription_ids, tenant), window
     )
-    sums = _query_figures(conn, _SQL.by_subscription, params, of)
+    sums = _query_grouped_metrics(conn, _SQL.by_subscription, params, of)
     return {sub: sums.get(sub, DeliveryMetrics()) for sub in subscription_ids}
 
 
-def read_time_series(
+def read_metrics_time_series(
     conn: Connection[Any],
     window: TimeWindow,
     step: timedelta,
@@ -161,28 +161,30 @@ def read_time_series(
     """
     lengths = [
         length
-        for length in _ROLLUP_PERIODS
+        for length in _ALL_ROLLUP_PERIOD_LENGTHS
         if length == HOUR
         or (not step % length and figures.round_down_to_period(begins_at, length) == begins_at)
     ]
-    sources = read_rollup_subscriptions(conn, sub, tenant)
-    params = _rollup_params(conn, sources, window, lengths)
-    sums = _query_figures(conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of)
+    sources = read_rollup_ids_for_scope(conn, sub, tenant)
+    params = _rollup_window_sql_params(conn, sources, window, lengths)
+    sums = _query_grouped_metrics(
+        conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of
+    )
     total = DeliveryMetrics.sum_of(sums.values())
     step_count = -((begins_at - window.until) // step)  # ceiling division
     step_starts = (begins_at + n * step for n in range(step_count))
     return TimeSeries(total, [(at, sums.get(at, DeliveryMetrics())) for at in step_starts])
 
 
-def read_subscription_series(
+def read_series_by_subscription(
     conn: Connection[Any], window: TimeWindow, step: timedelta, subs: Iterable[UUID], *, tenant: str
 ) -> Mapping[tuple[UUID, int], DeliveryMetrics]:
     """Return the counters of a tenant's subscriptions by id and step number, except empty steps."""
-    params = _rollup_params(
-        conn, _query_rollup_subscriptions(conn, list(subs), tenant), window, (HOUR,)
+    params = _rollup_window_sql_params(
+        conn, _query_rollup_ids(conn, list(subs), tenant), window, (HOUR,)
     )
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
-    sums = _query_figures(
+    sums = _query_grouped_metrics(
         conn, _SQL.by_subscription_and_time, params | steps, NO_DURATIONS_OR_DLQ_REASONS
     )
     series: dict[tuple[UUID, int], DeliveryMetrics] = {}
@@ -192,15 +194,15 @@ def read_subscription_series(
     return series
 
 
-def read_rollup_subscriptions(
+def read_rollup_ids_for_scope(
     conn: Connection[Any], sub: UUID | None, tenant: str | None
 ) -> _CountedSinceByRollupId:
     """Return the ids of the rollups to read for a subscription, a tenant or everything."""
     subs = None if sub is None else [sub]
-    return _query_rollup_subscriptions(conn, subs, tenant)
+    return _query_rollup_ids(conn, subs, tenant)
 
 
-def _query_rollup_subscriptions(
+def _query_rollup_ids(
     conn: Connection[Any], subs: list[UUID] | None, tenant: str | None
 ) -> _CountedSinceByRollupId:
     if tenant is None:
@@ -209,11 +211,11 @@ def _query_rollup_subscriptions(
     return dict(conn.execute(_SQL.read_sources, {"tenant": tenant, "subs": subs}).fetchall())
 
 
-def _rollup_params(
+def _rollup_window_sql_params(
     conn: Connection[Any],
     sources: _CountedSinceByRollupId,
     window: TimeWindow,
-    lengths: Sequence[timedelta] = _ROLLUP_PERIODS,
+    lengths: Sequence[timedelta] = _ALL_ROLLUP_PERIOD_LENGTHS,
 ) -> dict[str, Any]:
     """Return parameters that select the rollups of a window."""
     first, last = window.since, window.until
@@ -233,12 +235,12 @@ def _rollup_params(
     whole_hours = [length for length in lengths if length >= HOUR]
     sums_end = min(max(since, summed_upto), until)
     ranges += [
-        *figures.split_into_periods(since, sums_end, whole_hours),
+        *figures.split_into_rollup_periods(since, sums_end, whole_hours),
         RollupPeriodRange(HOUR, sums_end, until),
     ]
     return {
-        "subs": uuid_array(sources),
-        "counted_from": timestamp_array(sources.values()),
+        "subs": encode_uuid_array(sources),
+        "counted_from": encode_timestamp_array(sources.values()),
         "minutes": [run.length // MINUTE for run in ranges],
         "since": [run.since for run in ranges],
         "until": [run.until for run in ranges],
@@ -273,7 +275,7 @@ def _fill_rollup_query_template(
     return sql.SQL(text).format(rows=rows, **fragments).as_bytes()
 
 
-def _query_figures(
+def _query_grouped_metrics(
     conn: Connection[Any],
     key: LiteralString,
     params: Mapping[str, Any],
@@ -318,7 +320,7 @@ def resolve_time_window(
     return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_STATS_WINDOW), end)
 
 
-def read_stats(
+def read_time_window_stats(
     conn: Connection[Any],
     *,
     sub: UUID | None = None,
@@ -359,7 +361,7 @@ def _rolled_up_part_of_window(
     conn: Connection[Any], window: TimeWindow, sub: UUID | None, tenant: str | None
 ) -> tuple[TimeWindow, datetime]:
     """Return a window's whole hours that have rollups, and how current the rollups are."""
-    sources = read_rollup_subscriptions(conn, sub, tenant)
+    sources = read_rollup_ids_for_scope(conn, sub, tenant)
     coverage = read_rollup_coverage(conn, sources)
     begun_at = max([coverage.begun_at, *filter(None, sources.values())])
     # Hourly rollups outlive their deliveries by up to a day and an hour.

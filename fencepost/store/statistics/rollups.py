@@ -31,7 +31,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.timeline import SEGMENT_RULES
+from fencepost.deliveries.timeline import SEGMENT_KIND_RULES
 from fencepost.stats import figures
 from fencepost.stats.figures import (
     BUCKETS_PER_DURATION_KIND,
@@ -96,7 +96,7 @@ class RollupProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class RollupResult:
+class RollupBatchResult:
     """How many trail rows one rollup counted, and whether none are left to count."""
 
     rows: int
@@ -125,7 +125,7 @@ def read_rollup_progress(conn: Connection[Any]) -> RollupProgress:
     return progress
 
 
-def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> RollupResult:
+def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> RollupBatchResult:
     """Add new trail rows to the rollups, from at most ``transactions`` transactions.
 
     Also record the types of newly published events.
@@ -142,7 +142,7 @@ def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> Rollu
         "pending": progress.pending,
         "begun_at": progress.begun_at,
     }
-    with conn.cursor(row_factory=class_row(RollupResult)) as cur:
+    with conn.cursor(row_factory=class_row(RollupBatchResult)) as cur:
         result = cur.execute(_fill_rollup_sql_template("roll_up"), params, prepare=False).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
@@ -151,7 +151,7 @@ def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> Rollu
             _SQL.restart_after_restore,
             params | {"ran_at": progress.ran_at, "noted_in": progress.noted_in},
         )
-        return RollupResult(result.rows, is_caught_up=False)
+        return RollupBatchResult(result.rows, is_caught_up=False)
     return result
 
 
@@ -198,7 +198,7 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
             sql.Literal(str(rule.part)),
             int(DURATION_KIND_BY_SEGMENT[rule.kind]),
         )
-        for rule in SEGMENT_RULES
+        for rule in SEGMENT_KIND_RULES
     )
     parts = {
         "rules": rules,

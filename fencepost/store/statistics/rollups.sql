@@ -141,7 +141,7 @@ finish AS MATERIALIZED (
     SELECT p.* FROM pair p
      WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
 ),
--- The durations to count: from each new trail row's predecessor to that row, split by timeline.SEGMENT_RULES, and the total time of
+-- The durations to count: from each new trail row's predecessor to that row, split by timeline.SEGMENT_KIND_RULES, and the total time of
 -- finished deliveries.
 span AS (
     SELECT p.subscription_id, p.minute,

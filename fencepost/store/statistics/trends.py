@@ -24,7 +24,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
     read_rolled_up_until,
-    read_rollup_subscriptions,
+    read_rollup_ids_for_scope,
 )
 
 _SQL = load_named_statements("statistics/trends.sql")
@@ -55,7 +55,7 @@ def read_backlog_trend(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
 ) -> BacklogTrend:
     """Return the number of unfinished deliveries, and how it is changing."""
-    scope, params = _filter_conditions(sub, tenant)
+    scope, params = _sub_and_tenant_filter_sql(sub, tenant)
     query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane_or_tenant_column(tenant))
     size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_BACKLOG_COUNTED + 1}))
     if not size:
@@ -85,7 +85,7 @@ def list_overdue_deliveries(
     ``is_live`` excludes the same deliveries as the alert ``queue.old``: Fencepost's own events, and
     replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
-    scope, params = _filter_conditions(sub, None)
+    scope, params = _sub_and_tenant_filter_sql(sub, None)
     lanes = _BACKLOG_SQL_FILE.busy_lanes if tenant is None else _BACKLOG_SQL_FILE.tenant_lanes
     lane_condition = _SQL.live_lane if is_live and tenant is None else "true"
     query = sql.SQL(_SQL.list_overdue).format(
@@ -93,7 +93,7 @@ def list_overdue_deliveries(
         due=sql.SQL(_SQL.due).format(lane=_lane_or_tenant_column(tenant)),
         wanted=sql.SQL(lane_condition),
     )
-    subs = list(read_rollup_subscriptions(conn, sub, tenant))
+    subs = list(read_rollup_ids_for_scope(conn, sub, tenant))
     params |= {"subs": subs, "tenant": tenant, "is_live": is_live, "limit": limit}
     return fetch_all(conn, OverdueDelivery, query, params)
 
@@ -111,7 +111,9 @@ def read_oldest_outbox_event(conn: Connection[Any]) -> OldestOutboxEvent | None:
     return fetch_one(conn, OldestOutboxEvent, _SQL.read_outbox_head)
 
 
-def _filter_conditions(sub: UUID | None, tenant: str | None) -> tuple[sql.Composed, dict[str, Any]]:
+def _sub_and_tenant_filter_sql(
+    sub: UUID | None, tenant: str | None
+) -> tuple[sql.Composed, dict[str, Any]]:
     subs = (sub,) if sub else ()
     tenants = (tenant,) if tenant else ()
     return filter_to_sql(DeliveryFilter(sub=subs, tenant=tenants))

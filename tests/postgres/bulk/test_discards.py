@@ -61,7 +61,7 @@ def finish(db: Connection[Any], step: BulkDiscardStep, found: Discard) -> Discar
     now = found
     for _ in range(50):
         step()
-        now = bulk.get_action(db, Discard, found.id)
+        now = bulk.get_bulk_action(db, Discard, found.id)
         db.commit()
         if now.state == "DONE":
             return now
@@ -95,7 +95,7 @@ def test_what_was_counted_is_given_up_and_nothing_else(
     bury(db, late := make_deliveries(db, sub))
     start(db, found, confirm=5)
     assert step() == 0
-    assert bulk.get_action(db, Discard, found.id).discarded == 2
+    assert bulk.get_bulk_action(db, Discard, found.id).discarded == 2
     done = finish(db, step, found)
     assert (done.discarded, done.skipped, done.remaining) == (5, 0, 0)
     assert done.finished_at is not None
@@ -134,7 +134,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     found = draft(db)
     start(db, found)
     replay_during(step, superuser_url, dead[1])
-    done = bulk.get_action(db, Discard, found.id)
+    done = bulk.get_bulk_action(db, Discard, found.id)
     assert (done.state, done.discarded, done.skipped) == ("DONE", 2, 1)
     assert get_delivery(db, dead[1]).current_state is State.RETRIED
 
@@ -213,7 +213,7 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     db.execute("UPDATE webhook_discards SET filter = %s WHERE id = %s", (unreadable, broken.id))
     db.commit()
     finish(db, step, sound)
-    failed = bulk.get_action(db, Discard, broken.id)
+    failed = bulk.get_bulk_action(db, Discard, broken.id)
     assert failed.state == "FAILED"
     assert "state" in (failed.failure or "")
 

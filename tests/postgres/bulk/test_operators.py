@@ -15,7 +15,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import Delivery
 from fencepost.store.history import deliveries
-from fencepost.store.history.audit import list_actions, log_action
+from fencepost.store.history.audit import list_actions, write_audit_entry
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.moves import acting_as, attempt, bury, deliver, fail, lease
@@ -230,7 +230,9 @@ def test_every_action_is_logged_once_and_none_that_was_refused(
     assert (newest.action, newest.affected, newest.outcome) == ("delivery.replay", 1, "done")
     assert list_actions(db, AuditLogFilter(actor="user eve")).rows == []
     assert len(list_actions(db, AuditLogFilter(target=str(made)), limit=1).rows) == 1
-    log_action(db, actor="user eve", action="delivery.replay", target=str(made), outcome="denied")
+    write_audit_entry(
+        db, actor="user eve", action="delivery.replay", target=str(made), outcome="denied"
+    )
     page = list_actions(db, limit=2)
     assert page.rows[0].outcome == "denied"
     older = list_actions(db, limit=2, after=page.next)

@@ -43,7 +43,7 @@ def test_outcomes_are_counted_as_they_come(
     def counts() -> tuple[int, ...]:
         db.commit()
         replay_step()
-        now = bulk.get_action(db, Replay, found.id)
+        now = bulk.get_bulk_action(db, Replay, found.id)
         db.commit()
         return now.delivered, now.failed, now.passed_on, now.in_flight
 
@@ -58,7 +58,7 @@ def test_outcomes_are_counted_as_they_come(
     assert counts() == (2, 2, 0, 2)
     bury(db, make_due(db, [dead[0]]))
     assert counts() == (2, 3, 0, 1)
-    now = bulk.get_action(db, Replay, found.id)
+    now = bulk.get_bulk_action(db, Replay, found.id)
     assert set(now.first_failures[:2]) == {dead[3], dead[4]}  # of one batch, in any order
     assert now.first_failures[2:] == [dead[0]]
     shown = bulk_replay_json(now)
@@ -83,7 +83,7 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     deliver(db, make_due(db, dead[:2]))
     db.commit()
     replay_step()
-    before, after = (bulk.get_action(db, Replay, one.id) for one in (first, second))
+    before, after = (bulk.get_bulk_action(db, Replay, one.id) for one in (first, second))
     assert (before.delivered, before.passed_on, before.in_flight) == (1, 1, 1)
     assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
 
@@ -107,7 +107,7 @@ def test_what_is_not_an_answer_is_no_failure(
     assert len(reclaim_expired_leases(db, worker_id="w-2")) == 2
     db.commit()
     replay_step()
-    now = bulk.get_action(db, Replay, found.id)
+    now = bulk.get_bulk_action(db, Replay, found.id)
     assert (now.delivered, now.failed, now.in_flight, now.first_failures) == (
         0,
         0,
@@ -130,15 +130,15 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     fail(db, make_due(db, dead[10:49]))
     db.commit()
     replay_step()
-    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"  # too few to judge by
+    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # too few to judge by
     bury(db, make_due(db, dead[49:50]))
     db.commit()
     replay_step()
-    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"  # 40 of 50
+    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # 40 of 50
     fail(db, make_due(db, dead[50:51]))
     db.commit()
     replay_step()
-    now = bulk.get_action(db, Replay, found.id)
+    now = bulk.get_bulk_action(db, Replay, found.id)
     assert (now.state, now.paused_reason) == ("PAUSED", "41 of its last 50 attempts failed")
     assert len(set(now.first_failures) & set(dead[10:49])) == 5
     assert bulk_replay_json(now)["paused_reason"] == now.paused_reason
@@ -151,4 +151,4 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     fail(db, make_due(db, dead[51:60]))
     db.commit()
     replay_step()
-    assert bulk.get_action(db, Replay, found.id).state == "RUNNING"
+    assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"

@@ -60,12 +60,12 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
     another = make_step(link)
 
     def requeued() -> int:
-        count = bulk.get_action(db, Replay, found.id).requeued
+        count = bulk.get_bulk_action(db, Replay, found.id).requeued
         db.commit()
         return count
 
     def tick(seconds: int) -> None:
-        audit.log_action(db, actor="clock", action="tick", target="-", affected=seconds)
+        audit.write_audit_entry(db, actor="clock", action="tick", target="-", affected=seconds)
         db.commit()
 
     assert replay_step() == 0
@@ -156,7 +156,7 @@ def test_several_take_turns(
         start(db, one)
     for _ in range(4):
         replay_step()
-    assert [bulk.get_action(db, Replay, one.id).requeued for one in found] == [2, 2]
+    assert [bulk.get_bulk_action(db, Replay, one.id).requeued for one in found] == [2, 2]
 
 
 def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_url: str) -> None:
@@ -179,7 +179,7 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     db.execute('UPDATE webhook_replays SET filter = \'{"sub": "x"}\' WHERE id = %s', (broken.id,))
     db.commit()
     finish(db, replay_step, sound)
-    found = bulk.get_action(db, Replay, broken.id)
+    found = bulk.get_bulk_action(db, Replay, broken.id)
     assert found.state == "FAILED"
     assert found.failure == "sub must be a UUID"
     assert trail(db, made[0]).count("REPLAYED") == 1

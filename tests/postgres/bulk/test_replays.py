@@ -152,7 +152,7 @@ def test_a_draft_with_nothing_to_send_again_is_not_started(db: Connection[Any]) 
 
 def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
-        bulk.get_action(db, Replay, uuid4())
+        bulk.get_bulk_action(db, Replay, uuid4())
     with pytest.raises(NotFoundError):
         bulk.start_replay(db, uuid4(), actor=DANA)
     with pytest.raises(NotFoundError):

@@ -157,7 +157,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     found = draft(db)
     start(db, found)
     replay_during(replay_step, superuser_url, dead[1])
-    done = bulk.get_action(db, Replay, found.id)
+    done = bulk.get_bulk_action(db, Replay, found.id)
     assert (done.state, done.requeued, done.skipped) == ("DONE", 2, 1)
     assert [trail(db, one).count("REPLAYED") for one in dead] == [1, 1, 1]
     assert get_delivery(db, dead[1]).replay_id is None
@@ -186,7 +186,7 @@ def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
     found = draft(db, code=["500"])
     start(db, found)
     batches = 0
-    while bulk.get_action(db, Replay, found.id).state == "RUNNING":
+    while bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING":
         db.commit()
         replay_step()
         batches += 1

@@ -10,11 +10,11 @@ from cryptography.hazmat.primitives import serialization
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASKED_VALUE
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 
-RULES = EndpointRules(allow_http=True)
+RULES = EndpointEgressRules(allow_http=True)
 OAUTH2 = {
     "token_url": "https://id.example.com/token?code=SECRET-1",
     "client_id": "shop",
@@ -64,7 +64,7 @@ def edit(db, endpoint_keyring):
             fields, subscriptions.lock_subscription(db, sub.id), RULES
         )
         subscriptions.update_subscription(db, endpoint_keyring, sub.id, wanted, actor="dana")
-        return subscriptions.read_secrets(db, endpoint_keyring, sub.id)
+        return subscriptions.read_subscription_secrets(db, endpoint_keyring, sub.id)
 
     return change
 
@@ -103,7 +103,7 @@ def test_a_certificate_is_read_as_people_save_it():
     ("fields", "message"),
     [
         ({"oauth2": OAUTH2 | {"client_secret": ""}}, "client_secret is missing"),
-        ({"oauth2": OAUTH2 | {"client_secret": MASKED_VALUE}}, "client_secret is missing"),
+        ({"oauth2": OAUTH2 | {"client_secret": CREDENTIAL_MASK}}, "client_secret is missing"),
         ({"oauth2": OAUTH2 | {"token_url": "https://10.0.0.1/"}}, "token_url: "),
         ({"oauth2": OAUTH2 | {"client_auth": "jwt"}}, "basic or body"),
         ({"oauth2": OAUTH2 | {"scopes": "a"}}, "did you mean scope?"),
@@ -124,7 +124,7 @@ def test_other_options_are_checked_without_quoting_a_secret(fields, message):
 
 def test_credentials_are_sealed_kept_through_edits_and_removed(db, add, edit):
     sub, _ = add(oauth2=OAUTH2, client_certificate=CERTIFICATE)
-    assert sub.oauth2["client_secret"] == MASKED_VALUE
+    assert sub.oauth2["client_secret"] == CREDENTIAL_MASK
     assert sub.certificate_subject.startswith("CN=fencepost")
     stored = edit(sub, name="b")
     assert edit(sub, oauth2=sub.oauth2) == stored
@@ -155,8 +155,11 @@ def test_only_the_public_key_is_ever_shown(db, add, endpoint_keyring):
     private = "whsk_" + base64.b64encode(seed + public).decode()
     sub, first = add(signature_scheme="ed25519", secret=private)
     assert first == "whpk_" + base64.b64encode(public).decode()
-    _, second = subscriptions.rotate_secret(db, endpoint_keyring, sub.id, actor="dana")
-    assert subscriptions.reveal_secret(db, endpoint_keyring, sub.id, actor="dana")[1] == second
+    _, second = subscriptions.rotate_signing_secret(db, endpoint_keyring, sub.id, actor="dana")
+    assert (
+        subscriptions.reveal_verification_key(db, endpoint_keyring, sub.id, actor="dana")[1]
+        == second
+    )
     assert [key for key, _ in subscriptions.list_public_keys(db, sub.id)] == [second, first]
 
 
@@ -164,9 +167,9 @@ def test_only_the_public_key_is_ever_shown(db, add, endpoint_keyring):
 def test_changing_to_or_from_ed25519_makes_a_new_secret(db, add, edit, scheme, overlaps):
     sub, shared = add(signature_scheme=scheme)
     assert edit(sub, signature_scheme="ed25519").secret.startswith("whsk_")
-    assert subscriptions.has_old_secrets(db, sub.id) is overlaps
+    assert subscriptions.has_valid_old_secrets(db, sub.id) is overlaps
     secret = edit(sub, signature_scheme=scheme).secret
     assert secret.startswith("whsec_")
     assert secret != shared
-    assert not subscriptions.has_old_secrets(db, sub.id)
+    assert not subscriptions.has_valid_old_secrets(db, sub.id)
     assert not subscriptions.list_public_keys(db, sub.id)

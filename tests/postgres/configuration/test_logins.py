@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.errors import NotFoundError, NotInTransactionError
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import ClientInfo, RememberedDevice
+from fencepost.store.access.logins import HttpClientInfo, RememberedDevice
 from fencepost.store.history.audit import list_actions
 from support.factories import ACTOR, HASH, HERE, PASSWORD, add, log_in, wait
 
@@ -195,7 +195,7 @@ def test_a_session_ends_when_it_idles_and_after_half_a_day(db: Connection[Any]) 
 
 def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
-    here = logins.open_session(db, user.id, client=ClientInfo(HERE, "Firefox\0/" + "x" * 500))
+    here = logins.open_session(db, user.id, client=HttpClientInfo(HERE, "Firefox\0/" + "x" * 500))
     there = logins.open_session(db, user.id)
     wait(db, 61)
     assert logins.read_session(db, here) == user
@@ -212,10 +212,12 @@ def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -
     logins.end_session(db, user.id, second.id, actor=ACTOR)
     assert logins.read_session(db, there) is None
     again = [logins.open_session(db, user.id) for _ in range(3)]
-    assert logins.end_sessions(db, user.id, actor=ACTOR, but=logins.hash_session_token(here)) == 3
+    assert (
+        logins.end_user_sessions(db, user.id, actor=ACTOR, but=logins.hash_session_token(here)) == 3
+    )
     assert logins.read_session(db, here) == user
     assert [logins.read_session(db, each) for each in again] == [None] * 3
-    assert logins.end_sessions(db, user.id, actor=ACTOR) == 1
+    assert logins.end_user_sessions(db, user.id, actor=ACTOR) == 1
     assert logins.read_session(db, here) is None
 
 
@@ -237,11 +239,11 @@ def test_a_made_up_session_is_nobodys(db: Connection[Any], token: str) -> None:
 
 def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None:
     user = add(db)
-    older, link = (logins.make_login_link(db, user.id) for _ in range(2))
+    older, link = (logins.make_login_link_token(db, user.id) for _ in range(2))
     assert logins.redeem_login_link(db, older).user is None
     assert logins.redeem_login_link(db, link).user == user
     assert logins.redeem_login_link(db, link).user is None
-    late = logins.make_login_link(db, user.id, life=timedelta(minutes=5))
+    late = logins.make_login_link_token(db, user.id, life=timedelta(minutes=5))
     wait(db, 301)
     assert logins.redeem_login_link(db, late).user is None
 
@@ -249,7 +251,7 @@ def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None
 def test_what_has_expired_is_dropped_at_the_next_login(db: Connection[Any]) -> None:
     user = add(db)
     logins.open_session(db, user.id)
-    logins.make_login_link(db, user.id)
+    logins.make_login_link_token(db, user.id)
     log_in(db, "ghost", "x")
     wait(db, 13 * 3600)
     assert log_in(db, "dana", address=None).user == user

@@ -28,11 +28,11 @@ def test_a_user_is_added_once_whatever_the_letters_look_like(db: Connection[Any]
     found = add(db, " Dana  Scully ")
     assert found.name == "Dana Scully"
     for alike in ("dana scully", "DANA SCULLY", "\uff24\uff41na Scully"):
-        assert accounts.find_user(db, alike) == found
+        assert accounts.get_user_by_name(db, alike) == found
         with pytest.raises(ConflictError, match="already"):
             add(db, alike)
     assert accounts.list_users(db) == [found]
-    assert accounts.get_user(db, found.id) == found
+    assert accounts.get_user_by_id(db, found.id) == found
 
 
 @pytest.mark.parametrize("name", ["", " ", "a\0b", "x" * 65, "\ud800", "a\x1b[0m"])
@@ -41,7 +41,7 @@ def test_a_name_is_one_short_line(db: Connection[Any], name: str) -> None:
         add(db, name)
     assert caught.value.field == "name"
     with pytest.raises(NotFoundError):
-        accounts.find_user(db, name)
+        accounts.get_user_by_name(db, name)
 
 
 def test_a_role_is_one_of_three(db: Connection[Any]) -> None:
@@ -99,7 +99,7 @@ def test_a_change_of_a_user_logs_them_out_and_is_logged(db: Connection[Any], act
     other = add(db, "root")
     user = add(db)
     theirs, not_theirs = logins.open_session(db, user.id), logins.open_session(db, other.id)
-    link = logins.make_login_link(db, user.id)
+    link = logins.make_login_link_token(db, user.id)
     CHANGES[action](db, user)
     assert logins.read_session(db, theirs) is None
     assert logins.read_session(db, not_theirs) == other

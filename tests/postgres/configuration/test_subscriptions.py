@@ -21,10 +21,10 @@ from fencepost.store.history import events
 from fencepost.store.history.audit import list_actions
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.fanout import fan_out, read_outbox
-from fencepost.store.sending.leases import SealedEndpoint, read_endpoints
+from fencepost.store.sending.leases import SealedEndpoint, read_endpoints_by_subscription
 from fencepost.subscriptions import signing
-from fencepost.subscriptions.credentials import MASKED_VALUE
-from fencepost.subscriptions.egress import EndpointRules
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 from support.factories import make_subscription, pass_time
 from support.moves import acting_as
@@ -42,7 +42,9 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def add(db: Connection[Any], endpoint_keyring: Keyring) -> Callable[..., tuple[Subscription, str]]:
     def make(**fields: object) -> tuple[Subscription, str]:
-        spec = parse_subscription_spec({"name": "orders", "url": URL, **fields}, EndpointRules())
+        spec = parse_subscription_spec(
+            {"name": "orders", "url": URL, **fields}, EndpointEgressRules()
+        )
         return subscriptions.add_subscription(db, endpoint_keyring, spec, actor=ACTOR)
 
     return make
@@ -50,13 +52,13 @@ def add(db: Connection[Any], endpoint_keyring: Keyring) -> Callable[..., tuple[S
 
 def sealed(db: Connection[Any], subscription_id: UUID) -> SealedEndpoint:
     """As the worker sees it."""
-    return read_endpoints(db, [subscription_id])[subscription_id]
+    return read_endpoints_by_subscription(db, [subscription_id])[subscription_id]
 
 
 def valid_secrets(db: Connection[Any], keyring: Keyring, subscription_id: UUID) -> list[str]:
     found = sealed(db, subscription_id)
     return [
-        keyring.unseal(
+        keyring.unseal_with_context(
             blob, context=("signing-secret", str(subscription_id), str(secret_id))
         ).decode()
         for secret_id, blob in zip(found.secret_ids, found.secrets_sealed, strict=True)
@@ -82,10 +84,14 @@ def test_what_is_secret_is_sealed_for_its_own_row(
     found, secret = add(headers={"X-Token": "also-secret"})
     assert secret.startswith("whsec_")
     stored = sealed(db, found.id)
-    opened = endpoint_keyring.unseal(stored.endpoint_sealed, context=("endpoint", str(found.id)))
+    opened = endpoint_keyring.unseal_with_context(
+        stored.endpoint_sealed, context=("endpoint", str(found.id))
+    )
     assert opened.decode() == URL
     assert stored.headers_sealed is not None
-    headers = endpoint_keyring.unseal(stored.headers_sealed, context=("headers", str(found.id)))
+    headers = endpoint_keyring.unseal_with_context(
+        stored.headers_sealed, context=("headers", str(found.id))
+    )
     assert json.loads(headers) == {"X-Token": "also-secret"}
     assert valid_secrets(db, endpoint_keyring, found.id) == [secret]
     assert found.endpoint_origin == "https://example.com"
@@ -128,7 +134,7 @@ def patch(
     db: Connection[Any], keyring: Keyring, subscription_id: UUID, **fields: object
 ) -> Subscription:
     current = subscriptions.lock_subscription(db, subscription_id)
-    change = parse_subscription_change(fields, current, EndpointRules())
+    change = parse_subscription_change(fields, current, EndpointEgressRules())
     return subscriptions.update_subscription(db, keyring, current.id, change, actor=ACTOR)
 
 
@@ -159,7 +165,9 @@ def test_url_and_headers_are_replaced_as_a_whole(
     )
     assert (changed.endpoint_masked, changed.header_names) == ("https://example.org/x", ("X-C",))
     stored = sealed(db, found.id)
-    opened = endpoint_keyring.unseal(stored.endpoint_sealed, context=("endpoint", str(found.id)))
+    opened = endpoint_keyring.unseal_with_context(
+        stored.endpoint_sealed, context=("endpoint", str(found.id))
+    )
     assert opened == b"https://example.org/x"
     cleared = patch(db, endpoint_keyring, found.id, headers={})
     assert cleared.header_names == ()
@@ -176,7 +184,7 @@ def test_a_header_that_comes_back_masked_keeps_its_value(
     changed = patch(db, endpoint_keyring, found.id, headers=shown)
     assert changed.header_names == ("X-Token", "X-Team")
     stored = sealed(db, found.id).headers_sealed or b""
-    opened = endpoint_keyring.unseal(stored, context=("headers", str(found.id)))
+    opened = endpoint_keyring.unseal_with_context(stored, context=("headers", str(found.id)))
     assert json.loads(opened) == {"X-Token": "hunter2", "X-Team": "billing"}
 
 
@@ -186,7 +194,10 @@ def test_kept_headers_count_towards_the_limit(
     found, _ = add(headers={"X-Token": "x" * 4000})
     with pytest.raises(InvalidInputError, match="together longer"):
         patch(
-            db, endpoint_keyring, found.id, headers={"X-Token": MASKED_VALUE, "X-Team": "y" * 100}
+            db,
+            endpoint_keyring,
+            found.id,
+            headers={"X-Token": CREDENTIAL_MASK, "X-Team": "y" * 100},
         )
 
 
@@ -197,7 +208,7 @@ def test_a_scheme_that_the_secret_cannot_sign_in_is_refused(
     with pytest.raises(InvalidInputError) as caught:
         patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert caught.value.field == "signature_scheme"
-    subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR)
     subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR)
     changed = patch(db, endpoint_keyring, found.id, signature_scheme="standard")
     assert changed.signature_scheme == "standard"
@@ -242,11 +253,11 @@ def test_a_removed_subscription_is_gone_but_for_its_history(
     assert subscriptions.get_subscription(db, found.id, with_removed=True) == removed
     acts: list[Callable[[], object]] = [
         lambda: subscriptions.get_subscription(db, found.id),
-        lambda: subscriptions.find_subscription(db, found.name),
+        lambda: subscriptions.get_subscription_by_id_or_name(db, found.name),
         lambda: subscriptions.pause_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.resume_subscription(db, found.id, actor=ACTOR),
         lambda: subscriptions.remove_subscription(db, found.id, actor=ACTOR),
-        lambda: subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR),
+        lambda: subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR),
         lambda: subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR),
         lambda: patch(db, endpoint_keyring, found.id, name="x"),
     ]
@@ -261,14 +272,14 @@ def test_one_is_found_by_id_or_by_a_name_that_only_it_has(
     db: Connection[Any], add: Callable[..., Any]
 ) -> None:
     found, _ = add(name="crm")
-    assert subscriptions.find_subscription(db, str(found.id)) == found
-    assert subscriptions.find_subscription(db, " crm ") == found
+    assert subscriptions.get_subscription_by_id_or_name(db, str(found.id)) == found
+    assert subscriptions.get_subscription_by_id_or_name(db, " crm ") == found
     for text in ("CRM", "", "a\0b", "\udce9", "x" * 500, str(uuid4())):
         with pytest.raises(NotFoundError):
-            subscriptions.find_subscription(db, text)
+            subscriptions.get_subscription_by_id_or_name(db, text)
     add(name="crm")
     with pytest.raises(ConflictError, match=r"\(no tenant\), .*\. Give the id of one\.$"):
-        subscriptions.find_subscription(db, "crm")
+        subscriptions.get_subscription_by_id_or_name(db, "crm")
 
 
 def test_they_are_listed_newest_first(db: Connection[Any], add: Callable[..., Any]) -> None:
@@ -288,7 +299,7 @@ def test_rotation_keeps_the_old_secret_signing_for_the_overlap(
 ) -> None:
     found, first = add()
     version = sealed(db, found.id).config_version
-    _, second = subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    _, second = subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR)
     assert valid_secrets(db, endpoint_keyring, found.id) == [second, first]
     assert sealed(db, found.id).config_version == version + 1
     db.execute("RESET ROLE")
@@ -304,7 +315,9 @@ def test_at_most_three_secrets_are_valid(
     found, first = add()
     made = [first]
     for _ in range(4):
-        made.insert(0, subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)[1])
+        made.insert(
+            0, subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR)[1]
+        )
         assert valid_secrets(db, endpoint_keyring, found.id) == made[:3]
 
 
@@ -312,7 +325,7 @@ def test_a_shorter_overlap_stays_when_it_is_rotated_again(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, first = add()
-    rotate = subscriptions.rotate_secret
+    rotate = subscriptions.rotate_signing_secret
     rotate(db, endpoint_keyring, found.id, overlap=timedelta(minutes=5), actor=ACTOR)
     rotate(db, endpoint_keyring, found.id, actor=ACTOR)
     db.execute("RESET ROLE")
@@ -327,8 +340,8 @@ def test_revoking_ends_the_old_ones_at_once_and_never_the_current(
 ) -> None:
     found, _ = add()
     assert subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR) == 0
-    subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
-    _, last = subscriptions.rotate_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR)
+    _, last = subscriptions.rotate_signing_secret(db, endpoint_keyring, found.id, actor=ACTOR)
     assert subscriptions.revoke_old_secrets(db, found.id, actor=ACTOR) == 2
     assert valid_secrets(db, endpoint_keyring, found.id) == [last]
 
@@ -337,7 +350,7 @@ def test_no_overlap_ends_the_old_one_at_once(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
-    _, new = subscriptions.rotate_secret(
+    _, new = subscriptions.rotate_signing_secret(
         db, endpoint_keyring, found.id, overlap=timedelta(0), actor=ACTOR
     )
     assert valid_secrets(db, endpoint_keyring, found.id) == [new]
@@ -352,7 +365,9 @@ def test_an_overlap_has_limits(
 ) -> None:
     found, _ = add()
     with pytest.raises(InvalidInputError) as caught:
-        subscriptions.rotate_secret(db, endpoint_keyring, found.id, overlap=overlap, actor=ACTOR)
+        subscriptions.rotate_signing_secret(
+            db, endpoint_keyring, found.id, overlap=overlap, actor=ACTOR
+        )
     assert caught.value.field == "overlap_seconds"
 
 
@@ -362,13 +377,13 @@ def test_rotations_at_once_leave_one_current_secret(
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         sub = make_subscription(one)
         one.commit()
-        subscriptions.rotate_secret(one, endpoint_keyring, sub, actor=ACTOR)
+        subscriptions.rotate_signing_secret(one, endpoint_keyring, sub, actor=ACTOR)
         other.execute("SET lock_timeout = '50ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            subscriptions.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
+            subscriptions.rotate_signing_secret(other, endpoint_keyring, sub, actor=ACTOR)
         other.rollback()
         one.commit()
-        subscriptions.rotate_secret(other, endpoint_keyring, sub, actor=ACTOR)
+        subscriptions.rotate_signing_secret(other, endpoint_keyring, sub, actor=ACTOR)
         other.commit()
         current = one.execute(
             "SELECT count(*) FILTER (WHERE expires_at IS NULL), count(*)"
@@ -407,7 +422,9 @@ def test_only_a_subscription_that_is_there_is_tested(db: Connection[Any], keyrin
 
 
 def test_a_change_needs_a_transaction(db_url: str, endpoint_keyring: Keyring) -> None:
-    spec = parse_subscription_spec({"name": "a", "url": "https://example.com/"}, EndpointRules())
+    spec = parse_subscription_spec(
+        {"name": "a", "url": "https://example.com/"}, EndpointEgressRules()
+    )
     with psycopg.connect(db_url, autocommit=True) as conn:
         with pytest.raises(NotInTransactionError):
             subscriptions.add_subscription(conn, endpoint_keyring, spec, actor=ACTOR)
@@ -437,5 +454,5 @@ def test_a_payload_is_read_sealed_or_from_the_outbox_until_it_is_erased(
 
 def test_a_secret_that_was_generated_signs_in_every_hmac_scheme(add: Callable[..., Any]) -> None:
     _, secret = add()
-    for scheme in set(signing.SCHEMES) - {"ed25519"}:
-        signing.check_secret(secret, scheme)
+    for scheme in set(signing.SIGNATURE_SCHEMES) - {"ed25519"}:
+        signing.parse_signing_secret(secret, scheme)

@@ -20,7 +20,7 @@ from fencepost.store.history.retention import (
 )
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import IDLE_POLL_SECONDS, RetentionStep
+from fencepost.worker.upkeep import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
 from support.moves import acting_as, bury, deliver
@@ -202,7 +202,7 @@ def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str
     deliver(db, deliveries_of(db, make_event(db)))
     pass_time(db, 31 * DAYS)
     link = ReconnectingDbConnection(db_url, name="test retention")
-    step = RetentionStep(link, keep=KEEP, clock=lambda: 0.0)
+    step = DeleteOldDeliveriesStep(link, keep=KEEP, clock=lambda: 0.0)
     waits = list(itertools.takewhile(lambda wait: wait < IDLE_POLL_SECONDS, iter(step, None)))
     link.close()
     assert waits

@@ -10,7 +10,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import unseal_urls
-from fencepost.store.history.events import index_refs
+from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import bulk
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -49,7 +49,7 @@ def change(records, function, *args):
 def erase(records, *, hours=0):
     pass_time(records.conn, hours * 3600)
     with records.conn.transaction(), acting_as(records.conn, "worker"):
-        while tenants.erase_batch(records.conn, "acme"):
+        while tenants.erase_tenant_data_batch(records.conn, "acme"):
             pass
     return tenants.get_tenant(records.conn, "acme")
 
@@ -59,7 +59,7 @@ def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
     other = records.subscription(tenant="globex")
     events = [publish(records, key) for key in "abcd"]
     foreign = publish(records, "a", "globex")
-    index_refs(records.conn, keyring, [*events, foreign])
+    index_refs_for_search(records.conn, keyring, [*events, foreign])
     for event, status in zip(events, (200, 404, 503), strict=False):
         records.send(delivery(records, event, sub), status)
         records.answer(delivery(records, event, sub), 1, b"private")
@@ -87,7 +87,7 @@ def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
     sealed = records.value(
         "SELECT endpoint_sealed FROM webhook_subscriptions WHERE id = %s", sub.id
     )
-    assert endpoint_keyring.rewrap(sealed, context=("endpoint", str(sub.id)))
+    assert endpoint_keyring.rewrap_with_context(sealed, context=("endpoint", str(sub.id)))
     check(records.conn)
 
 
@@ -142,7 +142,7 @@ def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(records):
 def test_a_worker_continues_where_a_batch_ended(records, db_url):
     records.deliveries(records.subscription(tenant="acme").id, 5)
     removed = change(records, tenants.remove_tenant)
-    assert tenants.erase_batch(records.conn, "acme", maximum=2)
+    assert tenants.erase_tenant_data_batch(records.conn, "acme", maximum=2)
     assert tenants.read_health_and_erasure(records.conn, removed).events_to_erase == 3
     with pytest.raises(ConflictError, match="still erasing"):
         change(records, tenants.create_tenant, {})
@@ -166,7 +166,7 @@ def test_a_subscription_cannot_slip_past_a_removal(records):
 
 def test_retention_deletes_references_and_keys_but_spares_the_outbox(records, keyring):
     old, waiting = publish(records, "a"), records.value(PUBLISH, "b", "acme")
-    index_refs(records.conn, keyring, [old])
+    index_refs_for_search(records.conn, keyring, [old])
     assert kept(records, old) == set(TABLES)
     pass_time(records.conn, 2 * 86_400)
     assert delete_expired_events(records.conn, keep=timedelta(days=1)).events == 1

@@ -11,7 +11,7 @@ from fencepost.publish import Producer, publish
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.sending import fanout
 from fencepost.store.sending.refused_rows import read_refused_row_groups
-from fencepost.worker.fanout import FanOut, OutboxPollScheduler
+from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import IndexEventReferencesStep
 from support.factories import make_subscription, pass_time
@@ -43,7 +43,7 @@ def worker(link, keyring):
             meanwhile()
             return write(fanout.FAN_OUT_WITHOUT_LEASING)
 
-        return FanOut(
+        return FanOutStep(
             link(),
             keyring=keyring,
             worker_id=name,
@@ -168,7 +168,7 @@ def test_plans_from_an_empty_database_read_only_the_batch(db, link, keyring, ten
 
     connection = link()
     idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
-    step = FanOut(
+    step = FanOutStep(
         connection, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait
     )
     if is_analysed:

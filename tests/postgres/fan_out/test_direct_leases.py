@@ -13,14 +13,14 @@ import pytest
 from fencepost.errors import DatabaseUnavailableError, IdempotencyConflictError
 from fencepost.models import AttemptResult
 from fencepost.publish import Producer, publish
-from fencepost.store.configuration.subscriptions import rotate_secret
+from fencepost.store.configuration.subscriptions import rotate_signing_secret
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.sending import fanout
-from fencepost.store.sending.leases import FreeCapacity
+from fencepost.store.sending.leases import FreeWorkerCapacity
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker import hooks
-from fencepost.worker.loop import Loop, ReconnectingDbConnection
+from fencepost.worker.loop import ReconnectingDbConnection, StepLoopThread
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
 from support.fan_outs import ROOM, fan_out_and_lease
@@ -96,7 +96,9 @@ def test_due_deliveries_are_not_overtaken_but_sleeping_ones_are(conn, send):
 def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send):
     new, grown, over = (make_subscription(conn) for _ in range(3))
     events = send(conn, 5)
-    room = FreeCapacity(slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3})
+    room = FreeWorkerCapacity(
+        slots=100, share=2, shares={grown: 4, over: 1}, held={grown: 1, over: 3}
+    )
     made = fan_out_and_lease(conn, room)
     assert Counter(one.subscription_id for one in made.claimed) == {new: 2, grown: 3}
     assert list(made.payloads) == events[:3]
@@ -247,11 +249,11 @@ def test_the_next_request_has_the_new_url_and_secrets(db, worker, sent, send, en
 
     id_, _ = subscribe(db, endpoint_keyring, URL)
     assert next_request() == (URL, 1)
-    moved = endpoint_keyring.seal(f"{URL}new".encode(), context=("endpoint", str(id_)))
+    moved = endpoint_keyring.seal_with_context(f"{URL}new".encode(), context=("endpoint", str(id_)))
     db.execute("UPDATE webhook_subscriptions SET endpoint_sealed = %s", (moved,))
     assert next_request() == (f"{URL}new", 1)
     with db.transaction():
-        rotate_secret(db, endpoint_keyring, id_, actor="dana")
+        rotate_signing_secret(db, endpoint_keyring, id_, actor="dana")
     assert next_request() == (f"{URL}new", 2)
     factories.pass_time(db, 25 * 3600)
     assert next_request() == (f"{URL}new", 1)
@@ -339,7 +341,7 @@ def test_a_response_wakes_the_claim_only_if_something_may_wait(
     send(db, events)
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
-    with mock.patch.object(Loop, "wake", autospec=True) as wake:
+    with mock.patch.object(StepLoopThread, "wake", autospec=True) as wake:
         worker.desk.answer(next(iter(worker.desk.open)), AttemptResult(status))
         worker.steps["settle"]()
     assert ("claim" in [call.args[0].name for call in wake.mock_calls]) == is_woken

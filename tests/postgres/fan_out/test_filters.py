@@ -16,7 +16,7 @@ from fencepost.store.configuration import keys
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.history.events import erase_event
 from fencepost.store.sending import bodies, bulk, fanout
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.subscriptions.options import SendingOptions
 from fencepost.worker.loop import ReconnectingDbConnection
 from support import factories
@@ -225,7 +225,7 @@ def try_expressions(db, keyring, condition, transform, **options):
         "tenant": None,
         "limit": bodies.DEFAULT_SAMPLE_EVENT_COUNT,
     } | options
-    samples = bodies.read_sample_events(db, keyring, **options)
+    samples = bodies.read_recent_events_of_types(db, keyring, **options)
     return bodies.try_expressions_on_samples(
         samples, SendingOptions(filter=condition, transform=transform), owner=""
     )
@@ -351,7 +351,7 @@ def test_only_the_holder_of_the_lease_stores_a_body(db, add, send, keyring):
     add(transform=PAID), send({})
     fan_out_unfiltered(db)
     (claimed,) = claim_due_deliveries(
-        db, worker_id="w", lease=LEASE, room=FreeCapacity(slots=1, share=1)
+        db, worker_id="w", lease=LEASE, room=FreeWorkerCapacity(slots=1, share=1)
     ).claimed
     id_, sent = claimed.lease.delivery_id, TransformedBody("text/plain", b"sent")
     assert bodies.store_transformed_bodies(db, keyring, [(claimed, sent)]) == ({id_}, {})

@@ -54,7 +54,7 @@ def producer(keyring):
 def fan_out(db, keyring):
     db.execute("SET ROLE fencepost_worker")
     link = Mock(opened=0, borrow=lambda: nullcontext(db))
-    fanout.FanOut(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
+    fanout.FanOutStep(link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock())()
     check = payload_checks.PayloadSchemaCheckStep(link, keyring=keyring, clock=time.monotonic)
     while check() == 0:
         pass

@@ -45,10 +45,10 @@ from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
+    read_metrics_by_subscription,
+    read_metrics_time_series,
     read_rolled_up_until,
     read_rollup_checksum,
-    read_subscription_figures,
-    read_time_series,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, deliver, roll
@@ -113,11 +113,11 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
             cells = {in_flight(10**e): chance.randint(1, 9) for e in range(4)}
             add(db, sub, NOON + n * MINUTE, delivered=n, cells=cells)
     window = TimeWindow(NOON, NOON + 3 * HOUR)
-    before = read_subscription_figures(db, window, subs)
+    before = read_metrics_by_subscription(db, window, subs)
     assert fold(db, NOON + 2 * HOUR)
     assert {at for minutes, at in kept(db) if minutes == 60} == {NOON, NOON + HOUR}
     assert min(at for minutes, at in kept(db) if minutes == 1) >= NOON + 2 * HOUR
-    assert read_subscription_figures(db, window, subs) == before
+    assert read_metrics_by_subscription(db, window, subs) == before
     # What commits late goes to its minute, and joins the hour at the next turn.
     add(db, subs[0], NOON + 5 * MINUTE, delivered=1000, cells={in_flight(1): 1, 3: 1})
     late = read_counters_and_histograms(db, window, subs[0])
@@ -196,16 +196,16 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
     chance = random.Random(13)
     scatter(db, subs, chance)
     asked = list(windows(chance))
-    told = [read_subscription_figures(db, window, subs) for window in asked]
+    told = [read_metrics_by_subscription(db, window, subs) for window in asked]
     assert fold(db, NOON + 10 * WEEK, keep=10 * WEEK)
-    assert [read_subscription_figures(db, window, subs) for window in asked] == told
+    assert [read_metrics_by_subscription(db, window, subs) for window in asked] == told
     days = sum_up(db)
     assert days == [round_down_to_period(NOON, DAY) + n * DAY for n in range(70)]
     assert {minutes for minutes, _ in kept(db)} == {60, 1440, 10080, 40320}
-    assert [read_subscription_figures(db, window, subs) for window in asked] == told
+    assert [read_metrics_by_subscription(db, window, subs) for window in asked] == told
     for window, step in product(asked, (HOUR, DAY, 2 * DAY, WEEK, 4 * WEEK)):
         begins_at = round_down_to_period(window.since, step)
-        course = read_time_series(db, window, step, subs[0], begins_at=begins_at)
+        course = read_metrics_time_series(db, window, step, subs[0], begins_at=begins_at)
         assert course.whole == read_counters_and_histograms(db, window, subs[0])
         for at, figures in course.steps[:3]:
             exact = TimeWindow(max(at, window.since), min(at + step, window.until))
@@ -222,14 +222,14 @@ def test_what_comes_late_is_in_every_window_that_it_belongs_to(
     assert fold(db, before, keep=10 * WEEK)
     days = sum_up(db)
     asked = list(windows(chance))
-    told = [read_subscription_figures(db, window, subs) for window in asked]
+    told = [read_metrics_by_subscription(db, window, subs) for window in asked]
     late = NOON + timedelta(days=30, minutes=7)
     add(db, subs[0], late, delivered=1000, cells={in_flight(1): 1})
     # As a minute, as part of an hour of a day that has lost its sum, and with the sums made anew.
     for turn in (None, lambda: fold(db, before, keep=10 * WEEK), lambda: sum_up(db) == days[30:]):
         assert turn is None or turn()
         for window, was in zip(asked, told, strict=True):
-            found = read_subscription_figures(db, window, subs)
+            found = read_metrics_by_subscription(db, window, subs)
             is_in = window.since <= late < window.until
             assert found[subs[0]].delivered == was[subs[0]].delivered + 1000 * is_in
             assert found[subs[1]] == was[subs[1]]
@@ -260,7 +260,7 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     add(db, sub, NOON + 4 * MINUTE, delivered=2, cells={in_flight(100): 2})
     add(db, sub, NOON + 14 * MINUTE, delivered=4, cells={in_flight(5): 4, 9: 4})
     window = TimeWindow(NOON + timedelta(seconds=5), NOON + timedelta(minutes=14, seconds=1))
-    found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    found = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [(at, one.delivered) for at, one in found.steps] == [
         (NOON, 3), (NOON + 5 * MINUTE, 0), (NOON + 10 * MINUTE, 4),
     ]  # fmt: skip
@@ -272,7 +272,7 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert found.whole.delivered == 7
     assert found.whole.duration_histogram(DurationKind.IN_FLIGHT).total_count == 7
     assert fold(db, NOON + HOUR)
-    folded = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
+    folded = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON)
     assert [one.delivered for _, one in folded.steps] == [7, 0, 0]
     assert folded.whole == found.whole == read_counters_and_histograms(db, window, sub)
 
@@ -283,7 +283,7 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
     window = TimeWindow(NOON + 3 * MINUTE, NOON + 8 * MINUTE)
     for of in (DURATION_KINDS_IN_SEGMENT[SegmentKind.IN_FLIGHT], ()):
-        found = read_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
+        found = read_metrics_time_series(db, window, 5 * MINUTE, sub, begins_at=NOON, of=of)
         assert [one.delivered for _, one in found.steps] == [11000, 11100000]
         assert found.whole == read_counters_and_histograms(db, window, sub, of=of)
         assert found.whole.delivered == 11111000
@@ -291,7 +291,7 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
     counters = read_counters_and_histograms(db, window, sub, of=NO_DURATIONS_OR_DLQ_REASONS)
     assert counters == replace(found.whole, cells={})
     early = TimeWindow(NOON + 3 * MINUTE, NOON + 4 * MINUTE)
-    alone = read_time_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
+    alone = read_metrics_time_series(db, early, 5 * MINUTE, uuid4(), begins_at=NOON)
     assert (alone.whole, alone.steps) == (DeliveryMetrics(), [(NOON, DeliveryMetrics())])
 
 
@@ -330,7 +330,7 @@ def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]
     now = read_database_time(db)
     window = TimeWindow(now - HOUR, now + HOUR)
     with db.transaction(), acting_as(db, "dashboard"):
-        each = read_subscription_figures(db, window, subs)
+        each = read_metrics_by_subscription(db, window, subs)
         whole = read_counters_and_histograms(db, window)
         assert now - read_rolled_up_until(db) < MINUTE
     assert [each[sub].delivered for sub in subs] == [1, 2, 3]

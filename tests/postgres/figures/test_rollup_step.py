@@ -19,8 +19,8 @@ from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import rollups
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
+    read_metrics_time_series,
     read_rolled_up_until,
-    read_time_series,
 )
 from fencepost.worker import upkeep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -142,7 +142,7 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
     def read():
         steps = (timedelta(minutes=n) for n in (10, 30, 120))
         return [read_counters_and_histograms(db, window) for window in windows] + [
-            read_time_series(
+            read_metrics_time_series(
                 db, window, length, begins_at=round_down_to_period(window.since, length)
             )
             for length, window in product(steps, windows[:-1])
@@ -177,7 +177,7 @@ def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
     limit = 0
     roll_up = rollups.roll_up_new_trail_rows
 
-    def limited(conn: Connection[Any], *, transactions: int) -> rollups.RollupResult:
+    def limited(conn: Connection[Any], *, transactions: int) -> rollups.RollupBatchResult:
         asked.append(transactions)
         conn.execute("SELECT set_config('statement_timeout', %s, true)", (f"{limit}us",))
         return roll_up(conn, transactions=transactions)

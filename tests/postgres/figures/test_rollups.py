@@ -24,11 +24,11 @@ from fencepost.store.lists import read_database_time
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
-    read_stats,
-    read_subscription_figures,
+    read_metrics_by_subscription,
+    read_time_window_stats,
 )
 from fencepost.store.statistics.rollups import (
-    RollupResult,
+    RollupBatchResult,
     read_rollup_progress,
     roll_up_new_trail_rows,
     try_lock_rollups,
@@ -250,7 +250,7 @@ def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
     roll(db)
     before = figures(db)
     again = roll(db)
-    assert (again, figures(db)) == (RollupResult(0, is_caught_up=True), before)
+    assert (again, figures(db)) == (RollupBatchResult(0, is_caught_up=True), before)
 
 
 def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:
@@ -261,7 +261,7 @@ def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:
     assert not roll(db, 12).is_caught_up
     counted = figures(db, sub).received
     assert 0 < counted < 10
-    runs: Sequence[RollupResult] = [roll(db, 12)]
+    runs: Sequence[RollupBatchResult] = [roll(db, 12)]
     while not runs[-1].is_caught_up:
         runs = [*runs, roll(db, 12)]
     assert len(runs) > 1
@@ -304,7 +304,7 @@ def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
     roll(db)
     now = read_database_time(db)
     window = TimeWindow(now - timedelta(hours=1), now + timedelta(hours=1))
-    found = read_subscription_figures(db, window, [sub, other])
+    found = read_metrics_by_subscription(db, window, [sub, other])
     assert (found[sub].lease_expiries, found[sub].fenced, found[sub].ended) == (2, 1, 2)
     assert found[other] == DeliveryMetrics()
     assert figures(db).fenced == 1
@@ -354,10 +354,10 @@ def test_test_events_and_alerts_count_in_no_figure(db, event_type):
     sub = make_subscription(db)
     deliver(db, make_deliveries(db, sub))
     roll(db)
-    before = read_stats(db, sub=sub)
+    before = read_time_window_stats(db, sub=sub)
     assert before.figures.delivered == 1
     for end in (deliver, bury, fail):
         end(db, make_deliveries(db, sub, 2, event_type=event_type))
     roll(db)
-    for after in (read_stats(db, sub=sub), read_stats(db)):
+    for after in (read_time_window_stats(db, sub=sub), read_time_window_stats(db)):
         assert (after.figures, after.states) == (before.figures, before.states)

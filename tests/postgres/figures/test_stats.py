@@ -21,7 +21,7 @@ from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
 from fencepost.store.lists import read_database_time
-from fencepost.store.statistics.figures import read_stats
+from fencepost.store.statistics.figures import read_time_window_stats
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import acting_as, bury, deliver, fail, roll
@@ -56,7 +56,7 @@ def sub(db: Connection[Any]) -> UUID:
 @pytest.mark.usefixtures("sub")
 def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]) -> None:
     with db.transaction(), acting_as(db, "dashboard"):
-        found = read_stats(db)
+        found = read_time_window_stats(db)
     assert found.received == 5
     assert found.states == {
         **dict.fromkeys(State, 0), State.DELIVERED: 3, State.DLQ: 2,
@@ -77,23 +77,25 @@ def test_one_subscription_is_counted_by_itself(db: Connection[Any], sub: UUID) -
     other = make_subscription(db)
     deliver(db, make_deliveries(db, other))
     roll(db)
-    found = read_stats(db, sub=other)
+    found = read_time_window_stats(db, sub=other)
     assert (found.received, found.figures.attempts, found.figures.delivered) == (1, 1, 1)
     assert found.figures.dead == 0
-    assert read_stats(db, sub=sub).received == 5
-    assert read_stats(db).received == 6
+    assert read_time_window_stats(db, sub=sub).received == 5
+    assert read_time_window_stats(db).received == 6
 
 
 @pytest.mark.usefixtures("sub")
 def test_only_the_window_counts(db: Connection[Any]) -> None:
     pass_time(db, 7200)
-    recent = read_stats(db, since=timedelta(hours=1))
+    recent = read_time_window_stats(db, since=timedelta(hours=1))
     assert (recent.received, recent.figures) == (0, DeliveryMetrics())
     assert recent.figures.retry_rate is recent.figures.first_try_rate is None
-    before = read_stats(db, until=timedelta(hours=1))
+    before = read_time_window_stats(db, until=timedelta(hours=1))
     assert (before.received, before.figures.attempts) == (5, 5)
     assert before.window.until - before.window.since == timedelta(hours=24)
-    assert read_stats(db, since=read_database_time(db) - timedelta(hours=3)).received == 5
+    assert (
+        read_time_window_stats(db, since=read_database_time(db) - timedelta(hours=3)).received == 5
+    )
 
 
 @pytest.mark.slow
@@ -116,7 +118,7 @@ def test_states_are_those_of_the_table_in_every_window(db: Connection[Any], sub:
                 " AND created_at < %s AND coalesce(subscription_id = %s, true) GROUP BY 1",
                 (since, until, of),
             ).fetchall()
-            found = read_stats(db, sub=of, since=since, until=until).states
+            found = read_time_window_stats(db, sub=of, since=since, until=until).states
             assert {state: count for state, count in found.items() if count} == dict(counted)
 
 
@@ -142,7 +144,10 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
         for segment in timeline.segments:
             if not segment.is_open and segment.kind != "parked":
                 expected[segment.kind].append(segment.duration_ms)
-    found = {one.kind: one for one in read_stats(db).figures.percentiles_by_timeline_segment()}
+    found = {
+        one.kind: one
+        for one in read_time_window_stats(db).figures.percentiles_by_timeline_segment()
+    }
     assert found.keys() == expected.keys() | {"total"}
     assert {"held", "sleeping", "waiting", "in_flight"} <= found.keys()
     for kind, durations in expected.items():
@@ -153,7 +158,7 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
 
 
 def test_the_figures_are_shown_with_their_window(db: Connection[Any], sub: UUID) -> None:
-    shown = stats_json(read_stats(db, sub=sub))
+    shown = stats_json(read_time_window_stats(db, sub=sub))
     assert shown["subscription_id"] == str(sub)
     assert shown["from"].endswith("Z")
     assert shown["states"]["DELIVERED"] == 3
@@ -200,7 +205,7 @@ def test_a_year_is_counted_without_reading_its_deliveries(db, days_of_rollups):
     for whose in ({}, {"sub": sub}, {"tenant": "acme"}):
         with db.transaction():
             before = rows_read(db, "webhook_deliveries")
-            found = read_stats(db, since=timedelta(days=365), **whose).states
+            found = read_time_window_stats(db, since=timedelta(days=365), **whose).states
             after = rows_read(db, "webhook_deliveries")
         assert {state: count for state, count in found.items() if count} == expected
         assert after - before < 200, whose  # of 17,000, and 1,700 dead letters

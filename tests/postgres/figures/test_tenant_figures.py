@@ -26,7 +26,7 @@ def test_history_from_before_the_tenant_is_left_out(records):
         add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
     assert rollups.compact_minutes_to_hours(conn, before=now - DAY, keep=30 * DAY)
     rollups.write_sums_ending_with_day(conn, round_down_to_period(noon, DAY))
-    stats = figures.read_stats(conn, since=timedelta(days=7), tenant="acme")
+    stats = figures.read_time_window_stats(conn, since=timedelta(days=7), tenant="acme")
     assert (stats.figures.delivered, stats.received) == (11, 1)
     week = TimeWindow(now - 7 * DAY, now)
     assert figures.read_counters_and_histograms(conn, week, old.id).delivered == 1010

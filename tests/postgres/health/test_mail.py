@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from fencepost.cli.doctor import check_mail_tried_recently, check_unsent_mail
-from fencepost.deliveries.customer_wording import NO_TLS_MESSAGE
+from fencepost.deliveries.customer_wording import PORT_WITHOUT_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.models import ErrorClass
@@ -211,7 +211,7 @@ def test_a_message_names_its_account(db, at, inbox):
 
 def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
     sub = make_subscription(db, tenant="acme")
-    how = {"status": None, "error": ErrorClass.TLS, "message": NO_TLS_MESSAGE}
+    how = {"status": None, "error": ErrorClass.TLS, "message": PORT_WITHOUT_TLS_MESSAGE}
     for seconds in (0, 7200):
         pass_time(db, seconds)
         fail(db, make_deliveries(db, sub), delay=9e6, **how)
@@ -310,7 +310,7 @@ def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
     inbox.step, inbox.refusal = step, reply
     message = EmailMessage()
     message["From"], message["To"] = "hooks@shop.test", "ops@acme.test"
-    refusal = smtp.send(inbox.url, message, domain="shop.test")
+    refusal = smtp.send_email(inbox.url, message, domain="shop.test")
     assert refusal == (f"the mail server answered {reply}", is_final)
 
 

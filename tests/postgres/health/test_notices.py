@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from fencepost.health.notices import MAX_RECIPIENTS
+from fencepost.health.notices import MAX_RECIPIENT_ENDPOINTS
 from fencepost.publish import Producer
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.health.notices import claim_due_notices
@@ -139,7 +139,7 @@ def test_a_batch_that_dies_at_once_is_told_within_ten_minutes(db, sub):
 
 
 def test_of_many_endpoints_the_healthy_are_told(db, sub):
-    others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENTS + 2)]
+    others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENT_ENDPOINTS + 2)]
     for failing in others[:2]:
         bury(db, make_deliveries(db, failing, 2))
     track(db)

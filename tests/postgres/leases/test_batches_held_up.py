@@ -19,7 +19,7 @@ from fencepost.store.sending.settlements import (
     record_missing_encryption_keys,
 )
 from fencepost.worker.bulk import BulkDiscardStep
-from fencepost.worker.fanout import POLL_WITHOUT_LISTEN_SECONDS, FanOut, OutboxPollScheduler
+from fencepost.worker.fanout import POLL_WITHOUT_LISTEN_SECONDS, FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import DeleteExpiredRecordsStep
 from support.factories import (
@@ -83,7 +83,7 @@ def work(db, link, run):
     step = make_step(link) if run.thing == "replay" else BulkDiscardStep(link)
     for _ in range(8):
         step()
-    found = bulk.get_action(db, type(run), run.id)
+    found = bulk.get_bulk_action(db, type(run), run.id)
     return found.state, found.processed_count, found.skipped
 
 
@@ -109,7 +109,9 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
     else:
         other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
     idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
-    step = FanOut(link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait)
+    step = FanOutStep(
+        link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait
+    )
     began = read_database_time(db)
     for seconds in (0, 1000):
         stop_time(db, began + timedelta(seconds=seconds))

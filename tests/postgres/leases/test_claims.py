@@ -12,7 +12,11 @@ from psycopg import Connection
 
 from fencepost.deliveries.crashes import MAX_SUSPECTS_PER_CLAIM
 from fencepost.models import Lease
-from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import (
+    INITIAL_CLAIM_CURSOR,
+    FreeWorkerCapacity,
+    claim_due_deliveries,
+)
 from support.factories import make_deliveries, make_subscription, trail
 from support.moves import LEASE, claim
 
@@ -49,7 +53,7 @@ def test_the_cursor_goes_round_so_that_the_last_subscription_is_served(
             db,
             worker_id="a",
             lease=LEASE,
-            room=FreeCapacity(slots=100, share=1),
+            room=FreeWorkerCapacity(slots=100, share=1),
             cursor=cursor,
             visits=2,
         )
@@ -66,7 +70,7 @@ def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
         make_deliveries(db, make_subscription(db), 3)
     needed = [
         claim_due_deliveries(
-            db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=slots, share=2)
+            db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(slots=slots, share=2)
         ).needed
         for slots in (3, 6, 8)
     ]
@@ -82,7 +86,7 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
     served: Counter[UUID] = Counter()
     cursor = INITIAL_CLAIM_CURSOR
     for _ in range(20):
-        room = FreeCapacity(slots=4 - held.total(), share=2, held=dict(held))
+        room = FreeWorkerCapacity(slots=4 - held.total(), share=2, held=dict(held))
         found = claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room, cursor=cursor)
         cursor = found.cursor
         held.update(one.subscription_id for one in found.claimed)
@@ -167,7 +171,7 @@ def test_replays_get_a_fifth_and_the_live_ones_the_rest(
     make_deliveries(db, sub, 20)
     lane = set(make_deliveries(db, sub, 20, lane=1))
     found = claim_due_deliveries(
-        db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=10, share=10), turn=turn
+        db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(slots=10, share=10), turn=turn
     ).claimed
     assert len(found) == 10
     assert len({one.lease.delivery_id for one in found} & lane) == replays
@@ -179,7 +183,7 @@ def test_one_slot_goes_to_a_replay_in_one_of_five_turns(db: Connection[Any]) -> 
     lane = set(make_deliveries(db, sub, 20, lane=1))
     taken = [
         claim_due_deliveries(
-            db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=1, share=1), turn=turn
+            db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(slots=1, share=1), turn=turn
         ).claimed
         for turn in range(5)
     ]

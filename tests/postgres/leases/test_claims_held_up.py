@@ -6,7 +6,11 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.states import Cause
-from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import (
+    INITIAL_CLAIM_CURSOR,
+    FreeWorkerCapacity,
+    claim_due_deliveries,
+)
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.claim import SubscriptionBacklogTracker
 from support.factories import make_deliveries, make_subscription, pass_time, publish
@@ -79,7 +83,7 @@ def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
     cursor = INITIAL_CLAIM_CURSOR
     for expected in ([], others):
         found = claim_due_deliveries(
-            db, worker_id="a", lease=LEASE, room=FreeCapacity(2, 2), cursor=cursor
+            db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(2, 2), cursor=cursor
         )
         assert ids(found.claimed) == set(expected)
         cursor = found.cursor
@@ -110,7 +114,7 @@ class Worker:
         self.wait(2)
         live = self.backlogs.find_live_delivery_starts(self.db)
         found = claim_due_deliveries(
-            self.db, worker_id="a", lease=LEASE, room=FreeCapacity(64, 10), live=live
+            self.db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(64, 10), live=live
         )
         self.backlogs.record_claim_result(found)
         if cause is Cause.RETRY:

@@ -20,7 +20,7 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import reclaim_expired_leases
-from fencepost.store.statistics.backlog import DeadGroups, read_failure_causes
+from fencepost.store.statistics.backlog import DeadGroups, read_ranked_failure_causes
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import SUSPECT_CLAIM_INTERVAL_SECONDS
 from support.factories import (
@@ -372,7 +372,7 @@ def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
         times += [row.now for row in attempt_claimed(db, held).values()]
         settle(db, held.lease, Cause.RETRY, status=503, error=ErrorClass.HTTP_5XX)
         pass_time(db, AWAY)
-    (cause,) = read_failure_causes(db, DeliveryFilter(), DeadGroups([])).rows
+    (cause,) = read_ranked_failure_causes(db, DeliveryFilter(), DeadGroups([])).rows
     assert cause.first_failure_at == times[0]
 
 

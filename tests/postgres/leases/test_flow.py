@@ -17,7 +17,7 @@ from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     ClaimResult,
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
     record_attempt_starts,
@@ -33,7 +33,7 @@ def claim(
     db: Connection[Any], worker: str = "a", *, slots: int = 100, share: int = 100
 ) -> ClaimResult:
     return claim_due_deliveries(
-        db, worker_id=worker, lease=LEASE, room=FreeCapacity(slots=slots, share=share)
+        db, worker_id=worker, lease=LEASE, room=FreeWorkerCapacity(slots=slots, share=share)
     )
 
 
@@ -128,7 +128,7 @@ def test_what_a_limit_kept_back_says_why_it_waited(db: Connection[Any]) -> None:
     pass_time(db, 1.01)
     waited = {sub: ("rate", found.now)}
     (one,) = claim_due_deliveries(
-        db, worker_id="a", lease=LEASE, room=FreeCapacity(slots=9, share=9, waited=waited)
+        db, worker_id="a", lease=LEASE, room=FreeWorkerCapacity(slots=9, share=9, waited=waited)
     ).claimed
     row = db.execute(
         "SELECT detail ->> 'waited_for' FROM webhook_delivery_attempts"
@@ -251,7 +251,7 @@ def test_a_suspect_at_the_head_is_taken_by_who_may(db: Connection[Any]) -> None:
     sub = make_subscription(db, ordered=True)
     first, _ = in_order(db, sub, 2)
     db.execute("UPDATE webhook_deliveries SET lane = 2 WHERE id = %s", (first,))
-    room = FreeCapacity(slots=9, share=9, may_take_suspect=False)
+    room = FreeWorkerCapacity(slots=9, share=9, may_take_suspect=False)
     assert claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room).claimed == ()
     (one,) = claim(db).claimed
     assert one.is_suspect

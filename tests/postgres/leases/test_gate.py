@@ -9,17 +9,17 @@ import pytest
 from fencepost.cli.session import Session
 from fencepost.operations import subscriptions
 from fencepost.publish import Producer, publish
-from fencepost.store.configuration.subscriptions import find_subscription
+from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.schema import head_revision
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
-from fencepost.subscriptions.options import OPTIONS
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.worker.prepare import DeliveryPreparer
 from support.commands import Commands
 from support.fan_outs import fan_out_and_lease
 from support.moves import LEASE
 from support.workers import prepare_claimed
 
-ROOM = FreeCapacity(slots=100, share=100)
+ROOM = FreeWorkerCapacity(slots=100, share=100)
 CLIENT = {"token_url": "https://a.example/token", "client_id": "a", "client_secret": "b"}
 
 
@@ -40,7 +40,7 @@ def needs(records):
 def edit(records, settings, db_url):
     def update(sub, **fields):
         ctx = Session(records.conn, settings(db_url), "dashboard")
-        return subscriptions.update(ctx, sub.id, fields)
+        return subscriptions.edit_subscription(ctx, sub.id, fields)
 
     return update
 
@@ -92,12 +92,12 @@ def test_a_subscription_needs_the_revision_of_its_newest_option(
     records, edit, environ, db_url, monkeypatch
 ):
     for name, since in (("max_in_flight", "0085"), ("deadline_seconds", head_revision())):
-        monkeypatch.setitem(OPTIONS, name, replace(OPTIONS[name], since=since))
+        monkeypatch.setitem(OPTIONS_BY_NAME, name, replace(OPTIONS_BY_NAME[name], since=since))
     Commands(environ, db_url).json(
         "subscription", "add", "a", "https://a.example", "--max-in-flight=2"
     )
     assert needs(records) == "0085"
-    sub = find_subscription(records.conn, "a")
+    sub = get_subscription_by_id_or_name(records.conn, "a")
     edit(sub, deadline_seconds=5)
     assert needs(records) == head_revision()
     edit(sub, name="renamed")

@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from conftest import MakeSettings
 from fencepost.expressions.lanes import EvaluationScheduler
-from fencepost.store.sending.leases import FreeCapacity, claim_due_deliveries
+from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.worker.claim import (
     BACKOFF_PER_EMPTY_CLAIM_SECONDS,
     MIN_CLAIM_INTERVAL_SECONDS,
@@ -27,7 +27,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
-from fencepost.worker.send import Sender
+from fencepost.worker.send import DeliverySender
 from fencepost.worker.start import DeliveryStarter
 from fencepost.worker.transport import make_transport
 from support.factories import DUE, make_deliveries, make_subscription
@@ -72,7 +72,7 @@ def claim(db_url: str, settings: MakeSettings) -> Iterator[ClaimStep]:
         tokens=TokenCache(
             transport, in_flight=in_flight, on_answer=lambda: None, clock=lambda: 0.0
         ),
-        sender=Sender(
+        sender=DeliverySender(
             transport,
             in_flight=in_flight,
             settle=lambda _: None,
@@ -111,7 +111,7 @@ def sleeping(db: Connection[Any], sub: UUID, seconds: float, *, lane: int = 0) -
 
 def next_due(db: Connection[Any]) -> float | None:
     found = claim_due_deliveries(
-        db, worker_id="w", lease=timedelta(seconds=30), room=FreeCapacity(slots=8, share=8)
+        db, worker_id="w", lease=timedelta(seconds=30), room=FreeWorkerCapacity(slots=8, share=8)
     )
     return found.due_in
 

@@ -19,7 +19,7 @@ from fencepost.store.sending.leases import (
     INITIAL_CLAIM_CURSOR,
     ClaimedDelivery,
     ClaimResult,
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
     renew_leases,
@@ -64,7 +64,7 @@ class Traffic:
             self._db,
             worker_id="a",
             lease=LEASE,
-            room=FreeCapacity(slots=slots, share=self._share),
+            room=FreeWorkerCapacity(slots=slots, share=self._share),
             cursor=self._cursor,
             turn=self._chance.randrange(5),
         )

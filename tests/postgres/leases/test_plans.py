@@ -26,7 +26,7 @@ from fencepost.store.sending.leases import (
     _CLAIM_SQL,
     _CLAIM_WITH_TENANTS_SQL,
     INITIAL_CLAIM_CURSOR,
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     record_attempt_starts,
 )
@@ -70,7 +70,7 @@ def hold(conn: Connection[Any], name: str) -> list[UUID]:
     """Bring a batch to where the statement expects it: what nobody held when ANALYZE ran."""
     if name in ("claim_due", "find_live", "find_expired"):
         return []
-    room = FreeCapacity(slots=BATCH, share=BATCH)
+    room = FreeWorkerCapacity(slots=BATCH, share=BATCH)
     claims = claim_due_deliveries(conn, worker_id="w", lease=LEASE, room=room).claimed
     assert len(claims) == BATCH
     if name != "attempt_many":
@@ -101,7 +101,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "tenant_waited_for": [],
             "tenant_waited_at": [],
             "visits": 200,
-            "environment": environment.register_if_accepted(conn, "production")[0],
+            "environment": environment.record_environment_if_accepted(conn, "production")[0],
             "turn": 0,
             "slots": BATCH,
             "share": 32,

@@ -14,7 +14,7 @@ from psycopg import Connection
 from fencepost.store.sending.refused_rows import (
     delete_stale_refusals,
     read_refused_row_groups,
-    record_refused_rows,
+    record_database_refusals,
     write_batch_bisecting,
 )
 from support.factories import pass_time, stop_time
@@ -79,7 +79,7 @@ def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
     waits, began = [], datetime.now(UTC)
     for seconds in (0, 30, 100, 1000):
         stop_time(db, began + timedelta(seconds=seconds))
-        record_refused_rows(db, "claim", {id_: error})
+        record_database_refusals(db, "claim", {id_: error})
         waits.append(round(wait()))
     assert waits == [5, 30, 100, 300]
     (noted,) = read_refused_row_groups(db)

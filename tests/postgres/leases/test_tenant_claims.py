@@ -21,14 +21,14 @@ from fencepost.store.health.alerts import _compose_rule_query
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.leases import (
     INITIAL_CLAIM_CURSOR,
-    FirstLivePosition,
-    FreeCapacity,
+    FirstLiveDeliveryPosition,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     find_first_live_positions,
 )
 from fencepost.worker.in_flight import (
     CONTENDED_TENANT_CLAIM_LIMIT,
-    TENANT_CLAIM_LIMIT,
+    TENANT_DELIVERIES_PER_CLAIM,
     AdaptiveConcurrencyLimits,
     HeldLeaseRegistry,
 )
@@ -66,7 +66,7 @@ def change(db, assignments):
 
 
 def claim(db, room=None, worker="a", **more):
-    room = room or FreeCapacity(slots=100, share=100)
+    room = room or FreeWorkerCapacity(slots=100, share=100)
     return claim_due_deliveries(
         db, worker_id=worker, lease=LEASE, room=room, has_tenants=True, **more
     )
@@ -89,7 +89,7 @@ def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
     others = endpoints(db, "*") + endpoints(db, "zeta")
     served, cursor = Counter(), INITIAL_CLAIM_CURSOR
     for _ in range(30):
-        claims = claim(db, FreeCapacity(slots=1, share=5), cursor=cursor, visits=visits)
+        claims = claim(db, FreeWorkerCapacity(slots=1, share=5), cursor=cursor, visits=visits)
         served, cursor = served + by_subscription(claims), claims.cursor
         if served.total() == 9:
             break
@@ -116,10 +116,10 @@ def test_turns_are_short_while_others_are_served(db):
     now = 0.0
     in_flight = HeldLeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
-        (0, "acme", TENANT_CLAIM_LIMIT),
+        (0, "acme", TENANT_DELIVERIES_PER_CLAIM),
         (1, "zeta", CONTENDED_TENANT_CLAIM_LIMIT),
         (1, "acme", CONTENDED_TENANT_CLAIM_LIMIT),
-        (60, "acme", TENANT_CLAIM_LIMIT),
+        (60, "acme", TENANT_DELIVERIES_PER_CLAIM),
     ):
         now += pause
         endpoints(db, tenant)
@@ -138,14 +138,16 @@ def test_an_endpoint_that_timed_out_does_not_queue_behind_all_of_another_tenant(
 def test_a_due_delivery_is_found_behind_subscriptions_that_cannot_start(db):
     endpoints(db, "acme", 20, each=1, due=TOMORROW)
     *full, last = endpoints(db, "acme", 40, each=1)
-    claims = claim(db, FreeCapacity(slots=9, share=1, held=dict.fromkeys(full, 1)))
+    claims = claim(db, FreeWorkerCapacity(slots=9, share=1, held=dict.fromkeys(full, 1)))
     assert by_subscription(claims) == {last: 1}
     assert claims.due_in == pytest.approx(86_400, abs=600)
 
 
 def test_a_tenant_with_open_requests_is_searched_in_steps(db):
     *full, last = endpoints(db, "acme", 20, each=1)
-    room = FreeCapacity(slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9})
+    room = FreeWorkerCapacity(
+        slots=9, share=1, held=dict.fromkeys(full, 1), tenant_rooms={"acme": 9}
+    )
     first = claim(db, room)
     assert (first.claimed, first.due_in) == ((), 0)
     assert by_subscription(claim(db, room)) == {last: 1}
@@ -204,7 +206,7 @@ def reads(db, mode, share=2):
     with db.transaction(force_rollback=True):
         db.execute(f"SET LOCAL plan_cache_mode = {mode}")
         rows, buffers = db.execute(query).fetchone()
-        claims = claim(db, FreeCapacity(slots=32, share=share, tenant_room=8), visits=16)
+        claims = claim(db, FreeWorkerCapacity(slots=32, share=share, tenant_room=8), visits=16)
         after = db.execute(query).fetchone()
     assert by_tenant(claims)["acme"] == 8
     return after[0] - rows, after[1] - buffers
@@ -316,7 +318,7 @@ def test_backlogs_among_sleeping_retries_take_turns(own):
         make_deliveries(own, sub, 30, due="now() - n * interval '1 second'")
     served = Counter()
     for _ in range(20):
-        served += by_subscription(claim(own, FreeCapacity(slots=1, share=1)))
+        served += by_subscription(claim(own, FreeWorkerCapacity(slots=1, share=1)))
     assert (served.total(), served.keys()) == (20, set(busy))
 
 
@@ -385,7 +387,7 @@ def test_a_rate_holds_over_workers_and_the_trail_names_it(db):
     change(db, "rate_limit_per_second = 8")
     first = claim(db)
     assert (len(first.claimed), first.kept_back, first.due_in) == (1, {"acme": "rate"}, 0.125)
-    room = FreeCapacity(slots=100, share=100, waited={"acme": ("rate", began)})
+    room = FreeWorkerCapacity(slots=100, share=100, waited={"acme": ("rate", began)})
     for seconds, count in ((0, 0), (0.25, 2), (20, 4)):
         stop_time(db, began + timedelta(seconds=seconds))
         claimed = claim(db, room, worker=f"w{count}").claimed
@@ -410,16 +412,16 @@ def test_a_paused_tenant_waits_and_then_its_new_events_overtake_the_backlog(db):
     assert story.timeline.segments[-1].is_tenant_wait
 
     change(db, "paused_reason = NULL, resumed_at = fencepost_now()")
-    after = claim(db, FreeCapacity(slots=1, share=1))
+    after = claim(db, FreeWorkerCapacity(slots=1, share=1))
     assert after.behind == {sub}
     story = read_detailed_delivery(db, after.claimed[0].lease.delivery_id)
     assert "its tenant to be resumed" in describe_trail_row(story.timeline.rows[-1])
     new = make_deliveries(db, sub)
     live = find_first_live_positions(
-        db, {sub: FirstLivePosition()}, since=before.now - timedelta(days=1)
+        db, {sub: FirstLiveDeliveryPosition()}, since=before.now - timedelta(days=1)
     )
     assert [
-        one.lease.delivery_id for one in claim(db, FreeCapacity(1, 1), live=live).claimed
+        one.lease.delivery_id for one in claim(db, FreeWorkerCapacity(1, 1), live=live).claimed
     ] == new
 
 

@@ -15,7 +15,11 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import Delivery, ErrorClass
 from fencepost.store.history import deliveries
-from fencepost.store.history.deliveries import count_capped, get_delivery, list_deliveries
+from fencepost.store.history.deliveries import (
+    count_deliveries_up_to_cap,
+    get_delivery,
+    list_deliveries,
+)
 from fencepost.store.lists import read_database_time
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
 from support.moves import attempt, bury, deliver, fail, lease
@@ -250,13 +254,13 @@ def test_counts_are_exact_by_state_and_capped_by_filter(
     db: Connection[Any], all_states: dict[State, UUID]
 ) -> None:
     make_deliveries(db, other := make_subscription(db), 3)
-    counts = deliveries.count_by_state(db)
+    counts = deliveries.count_deliveries_by_state(db)
     assert counts == {**dict.fromkeys(all_states, 1), State.ENCRYPTED: 4, State.RECEIVED: 0}
-    assert deliveries.count_by_state(db, other)[State.ENCRYPTED] == 3
-    assert sum(deliveries.count_by_state(db, other).values()) == 3
-    assert count_capped(db, DeliveryFilter()) == 9
-    assert count_capped(db, DeliveryFilter(), cap=5) == 6
-    assert count_capped(db, read(state="encrypted"), cap=4) == 4
+    assert deliveries.count_deliveries_by_state(db, other)[State.ENCRYPTED] == 3
+    assert sum(deliveries.count_deliveries_by_state(db, other).values()) == 3
+    assert count_deliveries_up_to_cap(db, DeliveryFilter()) == 9
+    assert count_deliveries_up_to_cap(db, DeliveryFilter(), cap=5) == 6
+    assert count_deliveries_up_to_cap(db, read(state="encrypted"), cap=4) == 4
 
 
 def test_a_trail_is_read_in_order_with_what_each_row_knows(db: Connection[Any]) -> None:
@@ -293,13 +297,15 @@ def test_a_kept_answer_is_opened_for_its_own_attempt_only(
 ) -> None:
     (made,) = make_deliveries(db, make_subscription(db))
     kept = {"status": 503, "body": "b29wcw=="}
-    sealed = endpoint_keyring.seal(json.dumps(kept).encode(), context=("response", str(made), "1"))
+    sealed = endpoint_keyring.seal_with_context(
+        json.dumps(kept).encode(), context=("response", str(made), "1")
+    )
     db.execute(
         "INSERT INTO webhook_responses (delivery_id, attempt, sealed) VALUES (%s, 1, %s)",
         (made, sealed),
     )
-    assert deliveries.read_response(db, endpoint_keyring, made, 1) == kept
-    assert deliveries.read_response(db, endpoint_keyring, made, 2) is None
+    assert deliveries.read_decrypted_response(db, endpoint_keyring, made, 1) == kept
+    assert deliveries.read_decrypted_response(db, endpoint_keyring, made, 2) is None
 
 
 def test_there_is_no_delivery_with_an_unknown_id(db: Connection[Any]) -> None:

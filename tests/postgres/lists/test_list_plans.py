@@ -264,7 +264,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     backlog.count_fenced_writes(conn)
     backlog.read_failure_streaks(conn, explained.subs[:50])
     backlog.count_due_by_subscription(conn)
-    backlog.read_failure_causes(conn, DeliveryFilter(), DeadGroups([]))
+    backlog.read_ranked_failure_causes(conn, DeliveryFilter(), DeadGroups([]))
     conn.execute("SELECT 1")
     assert explained.whole_tables() == []
 
@@ -274,7 +274,7 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
 ) -> None:
     conn = explained.conn
     backlog.recount_dead_letters(conn)  # as a worker does by itself
-    monkeypatch.setattr(probes, "request_connection", lambda: conn)
+    monkeypatch.setattr(probes, "current_request_connection", lambda: conn)
 
     def scrape():
         conn.execute("SELECT 1")  # a plan is told with the statement after
@@ -298,7 +298,7 @@ def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
 
 def test_a_capped_count_stops_at_its_cap(explained: Explained) -> None:
     scope = DeliveryFilter.from_params({"sub": [str(explained.subs[0])]})
-    assert deliveries.count_capped(explained.conn, scope, cap=1000) == 1001
+    assert deliveries.count_deliveries_up_to_cap(explained.conn, scope, cap=1000) == 1001
     assert explained.whole_tables() == []
 
 
@@ -339,5 +339,5 @@ def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explain
     assert draft.matched == 0
     now = read_database_time(conn)
     scope = DeliveryFilter(since=now - timedelta(minutes=5), until=now)
-    deliveries.count_capped(conn, scope)
+    deliveries.count_deliveries_up_to_cap(conn, scope)
     assert explained.whole_tables() == []

@@ -103,7 +103,7 @@ def test_a_count_says_whether_it_is_whole(
     assert count_within_scan_limit(db, DeliveryFilter(id=tuple(made))) == CappedCount(
         4, is_whole=True
     )
-    everything = deliveries.count_capped(db, DeliveryFilter())
+    everything = deliveries.count_deliveries_up_to_cap(db, DeliveryFilter())
     assert count_within_scan_limit(db, DeliveryFilter()) == CappedCount(everything, is_whole=True)
 
 

@@ -16,13 +16,13 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.fanout import (
     BUSY_POLL_SECONDS,
-    IGNORE_NOTIFY_SECONDS,
+    CONTENDED_NOTIFY_PAUSE_SECONDS,
     MAX_BURST_EVENTS_BEFORE_POLLING,
     NOTIFY_REQUEST_TTL_SECONDS,
     NOTIFY_TEST_INTERVAL_SECONDS,
     POLL_WHILE_LISTENING_SECONDS,
     POLL_WITHOUT_LISTEN_SECONDS,
-    FanOut,
+    FanOutStep,
     NotifyListener,
     OutboxPollScheduler,
 )
@@ -129,7 +129,7 @@ def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connectio
     with db.transaction(force_rollback=True):
         publish(db)
     assert rings(ear) == 0
-    fanout.cancel_notification_request(db)
+    fanout.ask_producers_not_to_notify(db)
     publish(db)
     assert rings(ear) == 0
 
@@ -279,7 +279,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
 ) -> None:
     hears, now = [False], [100]
     link = links("fanout")
-    step = FanOut(
+    step = FanOutStep(
         link,
         keyring=keyring,
         worker_id="w",
@@ -305,7 +305,7 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     assert step() == 0
     assert step() == POLL_WHILE_LISTENING_SECONDS
     # A server that crashed has lost the mark, and the connection.
-    fanout.cancel_notification_request(db)
+    fanout.ask_producers_not_to_notify(db)
     link.close()
     assert step() == 0
     assert fanout.poll_outbox(db).is_marked
@@ -317,7 +317,7 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
     links: Callable[[str], ReconnectingDbConnection],
     keyring: Keyring,
 ) -> None:
-    step = FanOut(
+    step = FanOutStep(
         links("fanout"),
         keyring=keyring,
         worker_id="w",
@@ -375,7 +375,7 @@ def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
     idle_wait = OutboxPollScheduler(is_listening=lambda: True, clock=lambda: now[0])
     idle_wait.defer_to_lock_holder()
     wanted = [idle_wait.wants_notifications]
-    now[0] += IGNORE_NOTIFY_SECONDS
+    now[0] += CONTENDED_NOTIFY_PAUSE_SECONDS
     wanted.append(idle_wait.wants_notifications)
     idle_wait.defer_to_lock_holder()
     idle_wait.wait_seconds_after_batch(db, fanout.poll_outbox(db), events=1, newest=1)

@@ -29,7 +29,7 @@ from fencepost import (
     publish,
 )
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import check_globs, glob_to_sql_like
+from fencepost.events import check_event_type_globs, glob_to_sql_like
 from fencepost.producer import Producer
 from fencepost.publish import _producer_of_this_process
 from support import doors
@@ -396,7 +396,9 @@ def test_a_worker_delivers_types_with_slashes_hyphens_and_colons(
     url, superuser_url, environ, endpoint_keyring, tmp_path
 ):
     names = {"orders/create", "pod-created", "customer:created"}
-    globs = check_globs(["orders/*", "pod-created", "*:created"], field="event_types", maximum=3)
+    globs = check_event_type_globs(
+        ["orders/*", "pod-created", "*:created"], field="event_types", maximum=3
+    )
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         Receiver() as receiver,

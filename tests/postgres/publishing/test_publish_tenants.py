@@ -19,7 +19,7 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.fanout import FAN_OUT_WITHOUT_LEASING, FanOutLeaseLimits
 from fencepost.store.sending.refused_rows import read_refused_row_groups
-from fencepost.worker.fanout import FanOut
+from fencepost.worker.fanout import FanOutStep
 from support import invariants
 from support.factories import make_subscription, pass_time
 from support.programs import migrate_as, of_release
@@ -63,7 +63,7 @@ def step(db, keyring):
             return write(FanOutLeaseLimits(FAN_OUT_WITHOUT_LEASING.room))
 
     link = Mock(opened=0, borrow=lambda: nullcontext(db))
-    return FanOut(
+    return FanOutStep(
         link, keyring=keyring, worker_id="w", on_new=Mock(), idle_wait=Mock(), direct=in_savepoint
     )
 

@@ -19,7 +19,7 @@ from fencepost import publish
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.publish import Producer
 from fencepost.settings import SETTING_DEFINITIONS
-from fencepost.settings.producing import PRODUCER_SETTING_NAMES, load_for_producer
+from fencepost.settings.producing import PRODUCER_SETTING_NAMES, load_producer_settings
 from fencepost.testing import KEYS, published
 
 ID = UUID(int=7)
@@ -167,7 +167,7 @@ def test_a_producer_checks_only_the_settings_that_it_uses(tmp_path):
         {f"{name}_FILE": str(tmp_path / "missing") for name in others},
     ):
         own = {"FENCEPOST_KEYS": KEYS, "FENCEPOST_MAX_PAYLOAD_BYTES": "20000000"}
-        settings = load_for_producer(wrong | own | {"FENCEPOST_CONFIG": str(config)})
+        settings = load_producer_settings(wrong | own | {"FENCEPOST_CONFIG": str(config)})
         assert (settings.schema, settings.max_payload_bytes) == ("hooks", 20_000_000)
         assert not settings.is_embedded
 
@@ -175,4 +175,4 @@ def test_a_producer_checks_only_the_settings_that_it_uses(tmp_path):
 @pytest.mark.parametrize("name", ["KEYS", "KEYS_FILE", "MAX_PAYLOAD_BYTES", "CONFIG"])
 def test_a_producer_refuses_its_own_wrong_settings(name):
     with pytest.raises(SettingsError, match=name):
-        load_for_producer({f"FENCEPOST_{name}": "?"})
+        load_producer_settings({f"FENCEPOST_{name}": "?"})

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from fencepost.store.relay import intake, refusals, sources
-from fencepost.store.relay.sources import LeaseLostError
+from fencepost.store.relay.sources import SourceLeaseLostError
 
 
 def pause(ours, *, is_paused=True):
@@ -49,7 +49,7 @@ def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, 
     def take_over():
         with ours.db.borrow() as conn:
             ours.report(relay, lease=timedelta())
-            intake.store_fencing_token(conn, ours.take_lease("b"))
+            intake.store_fencing_token_on_node(conn, ours.take_lease("b"))
 
     freeze_before(monkeypatch, intake, "publish_rows", take_over)
     app.insert()
@@ -69,9 +69,9 @@ def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
 def test_a_token_stays_above_those_that_a_restore_has_forgotten(ours, relay, records):
     records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
     with ours.db.borrow() as conn:
-        intake.store_fencing_token(conn, ours.take_lease("b"))
-        with pytest.raises(LeaseLostError):
-            intake.store_fencing_token(conn, relay.lease)
+        intake.store_fencing_token_on_node(conn, ours.take_lease("b"))
+        with pytest.raises(SourceLeaseLostError):
+            intake.store_fencing_token_on_node(conn, relay.lease)
 
 
 def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ours, relay):

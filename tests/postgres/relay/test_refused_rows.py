@@ -101,7 +101,7 @@ def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, reco
     published = {row.id: row.published_at for row in ours.refused()}
     set_limit(records, 1_000_000)
     pass_time(records.conn, 3600)
-    assert ours.decide(refusals.retry_rows) == 2
+    assert ours.decide(refusals.mark_refused_rows_for_retry) == 2
     ours.tidy(relay)
     assert ours.payload(large) == LARGE.encode()
     assert abs(ours.event(large).created_at - published[large]) < timedelta(seconds=10)
@@ -111,24 +111,24 @@ def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, reco
 def test_a_discarded_row_stays_discarded_when_the_source_is_restored(app, ours, relay, records):
     id_ = app.insert(LARGE)
     ours.drain(relay)
-    assert ours.decide(refusals.discard_rows, ids=[id_]) == 1
+    assert ours.decide(refusals.discard_refused_source_rows, ids=[id_]) == 1
     assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 0
     set_limit(records, 1_000_000)
     app.insert(LARGE, event_id=id_)
     ours.drain(relay)
     assert (ours.event_ids(), ours.refused(), app.count()) == ([], [], 0)
     with pytest.raises(NotFoundError):
-        ours.decide(refusals.retry_rows, ids=[id_])
+        ours.decide(refusals.mark_refused_rows_for_retry, ids=[id_])
 
 
 def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
     app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.retry_rows)
+    ours.decide(refusals.mark_refused_rows_for_retry)
     record = refusals.store_refused_rows
 
     def late(*args, **options):
-        ours.decide(refusals.discard_rows)
+        ours.decide(refusals.discard_refused_source_rows)
         record(*args, **options)
 
     monkeypatch.setattr(refusals, "store_refused_rows", late)
@@ -142,14 +142,14 @@ def test_a_discard_leaves_the_rows_that_were_refused_after_it_was_asked_for(app,
     seen = ours.refused()[0].refused_at
     unseen = app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.discard_rows, until=seen)
+    ours.decide(refusals.discard_refused_source_rows, until=seen)
     assert [row.id for row in ours.refused()] == [unseen]
 
 
 def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
     app.insert("{")
     ours.drain(relay)
-    ours.decide(refusals.discard_rows)
+    ours.decide(refusals.discard_refused_source_rows)
     app.insert("{")
     ours.drain(relay)
     pass_time(records.conn, 2 * 86_400)
@@ -180,7 +180,7 @@ def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, enviro
             list(keys.rewrap_in_batches(conn, Keyring.parse(f"{new},{old}"), kind))
     ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry_rows)
+    ours.decide(refusals.mark_refused_rows_for_retry)
     ours.drain(ours.take_over(relay))
     assert ours.payload(id_) == LARGE.encode()
 
@@ -205,7 +205,7 @@ def test_a_row_from_before_a_removal_never_reaches_the_tenants_successor(app, ou
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
         tenants.remove_tenant(ours.conn, "acme", actor="test")
-    tenants.erase_batch(ours.conn, "acme")
+    tenants.erase_tenant_data_batch(ours.conn, "acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
     app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 s'")
@@ -236,11 +236,11 @@ def huge(app, ours, relay, monkeypatch):
 
 def test_a_huge_row_stays_in_its_source_until_a_retry_succeeds(app, ours, relay, records, huge):
     assert "stays in the outbox" in ours.refused()[0].reason
-    ours.decide(refusals.retry_rows)
+    ours.decide(refusals.mark_refused_rows_for_retry)
     ours.tidy(relay)
     assert ([row.id for row in ours.refused()], app.count()) == ([huge], 1)
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry_rows)
+    ours.decide(refusals.mark_refused_rows_for_retry)
     ours.tidy(relay)
     assert (len(ours.payload(huge)), ours.refused(), app.count()) == (400_002, [], 0)
 
@@ -249,7 +249,7 @@ def test_a_retried_huge_row_keeps_its_publish_time(ours, relay, records, huge):
     records.conn.execute("UPDATE webhook_source_refusals SET published_at = now() - interval '3 h'")
     (refusal,) = ours.refused()
     set_limit(records, 1_000_000)
-    ours.decide(refusals.retry_rows)
+    ours.decide(refusals.mark_refused_rows_for_retry)
     ours.tidy(relay)
     assert abs(ours.event(huge).created_at - refusal.published_at) < timedelta(minutes=1)
 
@@ -259,14 +259,14 @@ def test_a_huge_row_that_is_refused_for_another_reason_is_copied(app, ours, rela
     app.conn.execute("UPDATE fencepost_outbox SET payload = payload || '}'")
     set_limit(records, 1_000_000)
     for _ in range(2):
-        ours.decide(refusals.retry_rows)
+        ours.decide(refusals.mark_refused_rows_for_retry)
         ours.tidy(relay)
         assert ([row.code for row in ours.refused()], app.count()) == (["invalid_json"], 0)
 
 
 @pytest.mark.usefixtures("huge")
 def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
-    ours.decide(refusals.discard_rows)
+    ours.decide(refusals.discard_refused_source_rows)
     ours.tidy(relay)
     assert app.count() == 0
 
@@ -275,6 +275,6 @@ def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
 def test_a_discard_spares_the_row_that_got_its_id_in_a_restore(app, ours, relay):
     app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
     id_ = app.insert()
-    ours.decide(refusals.discard_rows)
+    ours.decide(refusals.discard_refused_source_rows)
     ours.tidy(relay)
     assert id_ in ours.event_ids()

@@ -12,7 +12,7 @@ from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import read_trail
-from fencepost.store.relay.outbox import MAX_BATCH_BYTES, create_table_sql
+from fencepost.store.relay.outbox import MAX_RELAY_BATCH_BYTES, outbox_table_ddl
 from support.factories import make_subscription
 from support.relay import Application
 
@@ -28,7 +28,7 @@ clock_timestamp(), encrypted bytea, relayed_at timestamptz )"""
 
 
 def test_the_format_of_the_table_never_changes():
-    words = " ".join(line.partition("--")[0] for line in create_table_sql().splitlines()).split()
+    words = " ".join(line.partition("--")[0] for line in outbox_table_ddl().splitlines()).split()
     assert words[: words.index("WITH")] == FORMAT.split()
 
 
@@ -108,7 +108,7 @@ def test_a_batch_of_large_rows_is_bounded_in_bytes(app, ours, relay):
     for _ in range(12):
         app.insert(f'"{"x" * 250_000}"')
     assert relay() == 0
-    assert len(ours.event_ids()) == MAX_BATCH_BYTES // 250_000 + 1
+    assert len(ours.event_ids()) == MAX_RELAY_BATCH_BYTES // 250_000 + 1
     ours.drain(relay)
     assert len(ours.event_ids()) == 12
 

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from fencepost.relay.sources import SourceState
-from fencepost.store.relay.outbox import MAX_BATCH_ROWS, create_table_sql
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS, outbox_table_ddl
 from fencepost.worker.relay import source as source_module
 from support.factories import pass_time
 from support.postgres import pooling
@@ -93,7 +93,7 @@ def test_a_locked_table_is_explained_and_nothing_is_left_waiting_on_it(
 
 def test_the_table_may_be_in_another_schema(app, ours):
     app.conn.execute("DROP TABLE fencepost_outbox; CREATE SCHEMA shop; SET search_path = shop")
-    app.conn.execute(create_table_sql("shop"))
+    app.conn.execute(outbox_table_ddl("shop"))
     id_ = app.insert()
     ours.add(app.url, schema="shop")
     ours.drain(ours.relay())

@@ -27,7 +27,7 @@ from fencepost.local.postgres import EmbeddedServer
 from fencepost.models import Lease
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.sending.leases import (
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
     record_attempt_starts,
@@ -195,7 +195,7 @@ class Paths:
             discard_delivery(self._conn, self._id, actor="dana")
 
     def _claim(self, worker: str) -> Hand | None:
-        room = FreeCapacity(slots=1, share=1)
+        room = FreeWorkerCapacity(slots=1, share=1)
         found = claim_due_deliveries(self._conn, worker_id=worker, lease=LEASE, room=room).claimed
         return Hand(found[0].lease, State.LEASED) if found else None
 

@@ -14,9 +14,9 @@ from psycopg import Connection
 from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
-from fencepost.store.history.verify import RULES
+from fencepost.store.history.verify import INVARIANT_RULES
 from fencepost.store.sending.leases import (
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
     record_attempt_starts,
@@ -58,7 +58,7 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 
 def attempt(db: Connection[Any]) -> tuple[list[Any], list[Received]]:
     """Claim what is due and let its requests leave."""
-    room = FreeCapacity(slots=10, share=10)
+    room = FreeWorkerCapacity(slots=10, share=10)
     leases = [
         one.lease for one in claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room).claimed
     ]
@@ -290,4 +290,4 @@ def test_the_wire_is_compared_with_the_trail(db: Connection[Any], history: Histo
 
 
 def test_no_rule_is_without_its_harm() -> None:
-    assert {rule for rule, _ in HARMS} == RULES.keys()
+    assert {rule for rule, _ in HARMS} == INVARIANT_RULES.keys()

@@ -15,7 +15,7 @@ from fencepost.deliveries.states import Cause
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.store.health import alerts
-from fencepost.store.health.diagnoses import read_diagnoses
+from fencepost.store.health.diagnoses import diagnose_subscriptions
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.statistics import backlog
@@ -131,7 +131,7 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
     records.conn.execute(query, (stored,))
     group = {"state": "dlq", "sub": str(failed), "err": "token_unavailable"}
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
-    diagnosis = read_diagnoses(records.conn, [failed])[failed]
+    diagnosis = diagnose_subscriptions(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
     monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
     with records.conn.transaction():

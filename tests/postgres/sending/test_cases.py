@@ -20,7 +20,7 @@ from fencepost.errors import ConflictError, SettingsError
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.deliveries import discard_delivery, replay_delivery
 from fencepost.store.sending.leases import (
-    FreeCapacity,
+    FreeWorkerCapacity,
     claim_due_deliveries,
     reclaim_expired_leases,
 )
@@ -175,7 +175,7 @@ def test_c26_five_thousand_expired_leases_all_come_back(db: Connection[Any]) -> 
         db,
         worker_id="dead",
         lease=timedelta(0),
-        room=FreeCapacity(slots=5_000, share=5_000),
+        room=FreeWorkerCapacity(slots=5_000, share=5_000),
     )
     batches = []
     while found := len(reclaim_expired_leases(db, worker_id="r", batch=200)):

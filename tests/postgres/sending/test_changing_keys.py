@@ -14,9 +14,9 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
 from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
-from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.sending.settlements import read_missing_encryption_keys
-from fencepost.subscriptions.signing import SCHEMES
+from fencepost.subscriptions.signing import SIGNATURE_SCHEMES
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe, trail
 from support.receiver import Receiver, in_turn
@@ -114,7 +114,7 @@ def test_a_retry_is_sent_after_everything_was_wrapped_anew(
             eventually(lambda: (delivery(db) or ("", "", 0))[1:] == ("DELIVERED", 2))
 
 
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("scheme", SIGNATURE_SCHEMES)
 @pytest.mark.parametrize("meanwhile", ["nothing", "revoked", "overlap over"])
 def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
     db: Connection[Any], db_url: str, settings: Any, scheme: Any, meanwhile: str
@@ -138,7 +138,9 @@ def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
         for _ in range(2):
             with db.transaction():
                 secrets.append(
-                    rotate_secret(db, ring, id_, overlap=timedelta(seconds=200), actor="dana")[1]
+                    rotate_signing_secret(
+                        db, ring, id_, overlap=timedelta(seconds=200), actor="dana"
+                    )[1]
                 )
         if meanwhile == "revoked":
             with db.transaction():

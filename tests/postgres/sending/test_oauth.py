@@ -222,7 +222,9 @@ def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
         with sending.db.transaction(force_rollback=True):
             confine_to_tenant(sending.db, "acme")
             story = read_detailed_delivery(sending.db, id_)
-        told = customer_wording.explain_delivery(story.delivery, story.timeline, story.about)
+        told = customer_wording.explain_delivery_to_customer(
+            story.delivery, story.timeline, story.about
+        )
         assert told.state.startswith("Nothing was sent")
         assert told.state.rstrip(".").endswith(ids[subscription_id].rstrip("."))
 

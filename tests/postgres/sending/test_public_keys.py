@@ -16,7 +16,7 @@ import svix.webhooks
 from standardwebhooks.exceptions import WebhookVerificationError
 
 from fencepost.receiver import MalformedHeaderError, NoMatchError, verify
-from fencepost.store.configuration.subscriptions import rotate_secret
+from fencepost.store.configuration.subscriptions import rotate_signing_secret
 from fencepost.subscriptions.signing import derive_public_key, generate_secret
 from support.factories import publish
 from support.receiver import Receiver
@@ -77,7 +77,7 @@ def sent(records, settings, db_url, endpoint_keyring):
     with Receiver() as receiver, sending.worker():
         subscription, old = sending.subscribe(receiver.url, signature_scheme="ed25519")
         with sending.db.transaction():
-            _, new = rotate_secret(
+            _, new = rotate_signing_secret(
                 sending.db, endpoint_keyring, subscription.id, overlap=timedelta(1), actor="dana"
             )
         publish(sending.db, "invoice.paid")

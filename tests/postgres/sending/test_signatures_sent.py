@@ -12,7 +12,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import NoMatchError, TooOldError, verify
-from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_secret
+from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.worker.worker import Worker
 from support.factories import pass_time, subscribe
 from support.receiver import Answer, Received, Receiver
@@ -47,7 +47,9 @@ def test_it_is_accepted_throughout_a_double_rotation(
 
     def rotate(overlap: timedelta) -> str:
         with db.transaction():
-            return rotate_secret(db, endpoint_keyring, id_, overlap=overlap, actor="dana")[1]
+            return rotate_signing_secret(db, endpoint_keyring, id_, overlap=overlap, actor="dana")[
+                1
+            ]
 
     with Receiver() as receiver, WorkerThread(Worker(settings(db_url))):
         id_, first = subscribe(db, endpoint_keyring, receiver.url, signature_scheme=scheme)

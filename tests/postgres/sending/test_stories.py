@@ -23,8 +23,8 @@ def test_a_story_holds_the_whole_trail_and_explains_it(db: Connection[Any]) -> N
     story = read_detailed_delivery(db, ids[0])
     assert len(story.timeline.rows) == story.delivery.seq
     assert story.explanation.state.startswith("shop answered ")
-    assert (story.older_page_cursor, story.newer_page_cursor) == (None, None)
-    assert not story.about.is_paused
+    assert (story.older_trail_cursor, story.newer_trail_cursor) == (None, None)
+    assert not story.about.is_sending_paused
     with pytest.raises(NotFoundError):
         read_detailed_delivery(db, uuid4())
 
@@ -36,11 +36,11 @@ def test_parts_follow_each_other_from_the_newest_back(db: Connection[Any]) -> No
     whole = read_detailed_delivery(db, ids[0])
     story = read_detailed_delivery(db, ids[0], limit=5)
     assert story.timeline.rows == whole.timeline.rows[-5:]
-    assert story.newer_page_cursor is None
+    assert story.newer_trail_cursor is None
     told = list(story.timeline.segments)
-    while story.older_page_cursor is not None:
-        story = read_detailed_delivery(db, ids[0], before=story.older_page_cursor, limit=5)
-        assert story.newer_page_cursor is not None
+    while story.older_trail_cursor is not None:
+        story = read_detailed_delivery(db, ids[0], before=story.older_trail_cursor, limit=5)
+        assert story.newer_trail_cursor is not None
         told = [*story.timeline.segments, *told]
     assert story.timeline.rows[0].seq == 1
     settled = [each for each in told if not each.is_open]
@@ -55,7 +55,7 @@ def test_a_part_beyond_the_trail_is_its_end_or_nothing(db: Connection[Any]) -> N
     ids = make_deliveries(db, make_subscription(db))
     beyond = read_detailed_delivery(db, ids[0], before=10**6, limit=5)
     assert beyond.timeline.rows == ()
-    assert (beyond.older_page_cursor, beyond.newer_page_cursor) == (None, None)
+    assert (beyond.older_trail_cursor, beyond.newer_trail_cursor) == (None, None)
     first = read_detailed_delivery(db, ids[0], before=1, limit=5)
     assert [row.seq for row in first.timeline.rows] == [1]
 

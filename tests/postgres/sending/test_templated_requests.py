@@ -10,8 +10,8 @@ import pytest
 
 from fencepost.errors import InvalidInputError
 from fencepost.models import AttemptResult
-from fencepost.store.configuration.subscriptions import rotate_secret
-from fencepost.store.history.deliveries import read_response
+from fencepost.store.configuration.subscriptions import rotate_signing_secret
+from fencepost.store.history.deliveries import read_decrypted_response
 from fencepost.worker.send import mask_secrets_in_response
 from support.factories import describe
 from support.receiver import Answer, Receiver, in_turn
@@ -63,7 +63,7 @@ def test_a_secret_that_a_receiver_repeats_is_not_kept(sending, endpoint_keyring,
         sending.db.execute(PUBLISH)
         sending.rows("DLQ")
     ((delivery,),) = sending.db.execute("SELECT id FROM webhook_deliveries")
-    kept = read_response(sending.db, endpoint_keyring, delivery, 1)
+    kept = read_decrypted_response(sending.db, endpoint_keyring, delivery, 1)
     assert receiver.requests[0].header("X-Token") == secret
     assert dict(kept["headers"])["X-Seen"] == "***"
     assert base64.b64decode(kept["body"]) == b"X-Token: ***"
@@ -93,4 +93,4 @@ def test_a_secret_that_no_header_can_hold_is_refused(records, settings, db_url, 
         "https://a.example/", signature_scheme="custom", header_templates=lines
     )
     with pytest.raises(InvalidInputError, match="must be ASCII"), sending.db.transaction():
-        rotate_secret(sending.db, endpoint_keyring, sub.id, secret="é", actor="dana")
+        rotate_signing_secret(sending.db, endpoint_keyring, sub.id, secret="é", actor="dana")

@@ -14,7 +14,7 @@ from fencepost.publish import Producer
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.publishing.publish import publish_test_event
-from fencepost.store.sending.workers import SlowdownCause, read_slowdowns
+from fencepost.store.sending.workers import EndpointSlowdownCause, read_endpoint_slowdowns
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 from fencepost.worker.heartbeat import RecordSlowedSubscriptionsStep
 from fencepost.worker.in_flight import SLOWDOWN_EXPIRY_SECONDS
@@ -124,7 +124,7 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
     def seen_by(tenant):
         with own.transaction():
             confine_to_tenant(own, tenant)
-            return read_slowdowns(own, [sub]).get(sub)
+            return read_endpoint_slowdowns(own, [sub]).get(sub)
 
     sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
     stop_time(own, datetime.now(UTC))
@@ -149,7 +149,9 @@ def test_a_slowdown_is_shown_to_its_tenant_until_it_ends(own, start, endpoint_ke
 
 def test_upkeep_reports_slowdowns(own, start):
     sub, worker = make_subscription(own), start()
-    worker.in_flight.adapt_concurrency(sub, SlowdownCause("timeout", None, has_retry_after=False))
+    worker.in_flight.adapt_subscription_share(
+        sub, EndpointSlowdownCause("timeout", None, has_retry_after=False)
+    )
     for step in ("heartbeat", "upkeep"):
         worker.steps[step]()
-    assert read_slowdowns(own, [sub])[sub].error == "timeout"
+    assert read_endpoint_slowdowns(own, [sub])[sub].error == "timeout"

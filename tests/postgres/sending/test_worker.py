@@ -15,7 +15,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
-from fencepost.events import matches_fingerprint
+from fencepost.events import matches_idempotency_fingerprint
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.worker.worker import Worker
@@ -428,7 +428,9 @@ def test_kept_answers_are_sealed(
     ).fetchone()
     assert row is not None
     assert b"why not" not in row[1]
-    opened = endpoint_keyring.unseal(row[1], context=("response", str(id_), str(row[0])))
+    opened = endpoint_keyring.unseal_with_context(
+        row[1], context=("response", str(id_), str(row[0]))
+    )
     assert b'"status": 500' in opened
 
 
@@ -467,5 +469,5 @@ def test_what_came_in_clear_under_a_key_is_told_from_another_payload(
         )
     assert row is not None
     event = {"event_type": "a.b", "content_type": "application/json"}
-    assert matches_fingerprint(keyring, row[0], payload=b"{}", **event)
-    assert not matches_fingerprint(keyring, row[0], payload=b"[]", **event)
+    assert matches_idempotency_fingerprint(keyring, row[0], payload=b"{}", **event)
+    assert not matches_idempotency_fingerprint(keyring, row[0], payload=b"[]", **event)

@@ -19,7 +19,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
 from fencepost.store.connections import connect
 from fencepost.worker import hooks
-from fencepost.worker.fanout import FanOut, OutboxPollScheduler
+from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_subscription, pass_time, subscribe, trail
@@ -303,7 +303,7 @@ def test_events_are_fanned_out_after_the_clock_has_jumped(
     db.execute("UPDATE webhook_subscriptions SET created_at = fencepost_now()")
     publish(db)
     link = ReconnectingDbConnection(db_url, name="test")
-    fan_out = FanOut(
+    fan_out = FanOutStep(
         link,
         keyring=keyring,
         worker_id="w",

@@ -13,27 +13,27 @@ from psycopg import Connection
 
 from fencepost.models import ErrorClass
 from fencepost.store.queries import (
-    bigint_array,
-    bool_array,
-    bytea_array,
-    float_array,
-    jsonb_array,
-    text_array,
-    timestamp_array,
-    uuid_array,
+    encode_bigint_array,
+    encode_bool_array,
+    encode_bytea_array,
+    encode_float_array,
+    encode_jsonb_array,
+    encode_text_array,
+    encode_timestamp_array,
+    encode_uuid_array,
 )
 
 
 @pytest.mark.parametrize(
     ("make", "kind", "values"),
     [
-        (uuid_array, "uuid", [UUID(int=0), UUID(int=2**128 - 1)]),
-        (bigint_array, "bigint", [1, None, -(2**63), 2**63 - 1]),
-        (bigint_array, "bigint", [None, None]),
-        (float_array, "double precision", [0.5, None, 1e300]),
-        (bool_array, "boolean", [True, False]),
+        (encode_uuid_array, "uuid", [UUID(int=0), UUID(int=2**128 - 1)]),
+        (encode_bigint_array, "bigint", [1, None, -(2**63), 2**63 - 1]),
+        (encode_bigint_array, "bigint", [None, None]),
+        (encode_float_array, "double precision", [0.5, None, 1e300]),
+        (encode_bool_array, "boolean", [True, False]),
         (
-            timestamp_array,
+            encode_timestamp_array,
             "timestamp with time zone",
             [
                 datetime(1969, 7, 20, 20, 17, 40, 1, tzinfo=UTC),
@@ -41,10 +41,14 @@ from fencepost.store.queries import (
                 datetime(2026, 12, 1, 7, tzinfo=timezone(timedelta(hours=5.5))),
             ],
         ),
-        (text_array, "text", ["", None, "NULL", '{"a,b"}', "é 🐘\n", ErrorClass.TIMEOUT]),
-        (text_array, "text", []),
-        (bytea_array, "bytea", [b"", None, bytes(range(256))]),
-        (jsonb_array, "jsonb", [{}, {"class": ErrorClass.DNS, "ms": 1.5, "no": None, "é": [1]}]),
+        (encode_text_array, "text", ["", None, "NULL", '{"a,b"}', "é 🐘\n", ErrorClass.TIMEOUT]),
+        (encode_text_array, "text", []),
+        (encode_bytea_array, "bytea", [b"", None, bytes(range(256))]),
+        (
+            encode_jsonb_array,
+            "jsonb",
+            [{}, {"class": ErrorClass.DNS, "ms": 1.5, "no": None, "é": [1]}],
+        ),
     ],
 )
 def test_an_array_arrives_as_it_was_made(
@@ -54,7 +58,9 @@ def test_an_array_arrives_as_it_was_made(
     assert row == (values, f"{kind}[]")
 
 
-@pytest.mark.parametrize(("make", "value"), [(text_array, "a\0b"), (jsonb_array, {"a": "\0"})])
+@pytest.mark.parametrize(
+    ("make", "value"), [(encode_text_array, "a\0b"), (encode_jsonb_array, {"a": "\0"})]
+)
 def test_text_that_no_column_takes_is_an_error_of_the_data(
     db: Connection[Any], make: Callable[[list[Any]], bytes], value: object
 ) -> None:
@@ -65,7 +71,7 @@ def test_text_that_no_column_takes_is_an_error_of_the_data(
 def test_one_statement_is_prepared_once_whatever_is_missing(db: Connection[Any]) -> None:
     none: list[int | None] = []
     for values in ([1], [None], [2**40], none):
-        db.execute("SELECT %s AS told", (bigint_array(values),), prepare=True)
+        db.execute("SELECT %s AS told", (encode_bigint_array(values),), prepare=True)
     row = db.execute(
         "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE '%AS told'"
     ).fetchone()

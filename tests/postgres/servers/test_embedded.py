@@ -19,7 +19,7 @@ import pytest
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres
-from fencepost.local.postgres import EmbeddedServer, PostgresInstance, ensure_database_running
+from fencepost.local.postgres import EmbeddedServer, PostgresCluster, ensure_database_running
 from fencepost.settings import Settings
 from support.waiting import eventually
 
@@ -396,7 +396,7 @@ def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
     server = make()
     server.start()
     pid = postmaster(home)
-    monkeypatch.setattr(PostgresInstance, "stop_command", command)
+    monkeypatch.setattr(PostgresCluster, "stop_command", command)
     caplog.clear()
     server.stop()
     assert not is_running(pid)

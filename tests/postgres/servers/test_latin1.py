@@ -69,7 +69,10 @@ def test_text_that_it_cannot_hold_is_refused(api, latin_url, environ):
 
 
 def test_a_workers_messages_are_stored_with_question_marks(latin_url):
-    arrays = queries.text_array(["Käse…", None, ""]), queries.jsonb_array([{"said": "🧀 ä"}])
+    arrays = (
+        queries.encode_text_array(["Käse…", None, ""]),
+        queries.encode_jsonb_array([{"said": "🧀 ä"}]),
+    )
     with connect(latin_url, role="worker") as conn:
         stored = conn.execute("SELECT %s, %s", arrays).fetchone()
     assert stored == (["Käse?", None, ""], [{"said": "? ä"}])
