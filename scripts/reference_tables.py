@@ -111,7 +111,7 @@ _CODES: Final = {
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
 _IN_SOURCE: Final = re.compile(
-    r'(?:code ?= ?|_service_unavailable_problem\(|Problem\(\d+, )"([a-z_]+)"'
+    r'(?:code ?= ?|_service_unavailable_problem\(\s*|Problem\(\d+, )"([a-z_]+)"'
 )
 
 

@@ -1,7 +1,7 @@
 """The use cases that the API, the pages, the portal and the command line share.
 
 A use case has a function here if it takes several steps or spans the nodes of a fleet. A single
-write needs none: the interface calls the store inside ``Context.audited_transaction``.
+write needs none: the interface calls the store inside ``OperationContext.audited_transaction``.
 """
 
 from fencepost.operations import (
