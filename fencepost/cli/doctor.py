@@ -846,7 +846,7 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
             f" workers try for {mail.GIVE_UP_ON_MAIL_AFTER.days} days, unless the address is"
-            " unknown",
+            " unknown or the message is a test",
         )
 
 

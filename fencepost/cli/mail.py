@@ -33,8 +33,8 @@ def mail_command() -> None:
 def test(address: str, wait: float) -> None:
     """Have a worker send a test message, and print what the mail server said.
 
-    Exits with 1 unless the server has taken it. If it has, workers at once send the messages that
-    were waiting for another try.
+    Exits with 1 unless the server has taken it. If it has, the messages that were waiting for
+    another try are sent within five minutes.
     """
     deadline = time.monotonic() + wait
     with open_session() as db:

@@ -150,7 +150,10 @@ def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapePattern
     if is_psql_aligned(text):
         why = "psql may have rewritten it to align it; export with --csv"
         return text, [_EscapePatternWithWarning(r"\\[rx]|\S {2,}\S", why)]
-    why = "its backslash may be an escape of COPY or INTO OUTFILE; if the file is CSV, it is right"
+    why = (
+        "its backslash may be an escape of COPY or INTO OUTFILE;"
+        " if it belongs to the value, move the entry under subscriptions as it is"
+    )
     if delimiter != "\t":
         return text, [_EscapePatternWithWarning(r"\\\\", why)]
     warnings = [_EscapePatternWithWarning(r"\\", why)]

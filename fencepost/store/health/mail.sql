@@ -59,7 +59,8 @@ UPDATE webhook_mail
  WHERE id = %(id)s AND attempts = %(attempts)s
 
 -- name: hasten
--- A test message has shown that the mail server works again, so retry the failed messages now.
+-- A test message has shown that the mail server works again, so retry the failed messages now. One that is due within a lease is
+-- left alone, because a worker may be sending it.
 UPDATE webhook_mail SET next_attempt_at = fencepost_now()
  WHERE id IN (SELECT m.id FROM webhook_mail m
                WHERE m.next_attempt_at > fencepost_now() + %(lease)s AND m.last_error IS NOT NULL FOR UPDATE SKIP LOCKED)
