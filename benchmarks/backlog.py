@@ -56,7 +56,7 @@ def trickle(
 ) -> None:
     """Publish a small tenant's events at random moments, and wait until they are delivered."""
     producer, chance, tick = (
-        Producer.from_settings(db.settings),
+        Producer.of(db.settings),
         random.SystemRandom(),
         threading.Event(),
     )
@@ -110,7 +110,7 @@ def main() -> None:
             for n in range(args.endpoints):
                 path = HANGING_SUBSCRIPTION_NAME if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
                 subscribe(db, conn, "big", f"{to.endpoint_url(path)}/{n}")
-        alone, producer = measure("alone"), Producer.from_settings(db.settings)
+        alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():
                 publish(conn, "bench.big", PAYLOAD, tenant="big", producer=producer)

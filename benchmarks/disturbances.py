@@ -128,7 +128,7 @@ def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
         ]
 
     def run(stop: Event) -> str:
-        producer, arrivals, count = Producer.from_settings(at.db.settings), WebhookCounter(at.to), 0
+        producer, arrivals, count = Producer.of(at.db.settings), WebhookCounter(at.to), 0
         with at.db.connect("owner") as conn:
             while not stop.wait(1 / rate):
                 with conn.transaction():
@@ -158,7 +158,7 @@ def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Distur
 
     def run(stop: Event) -> str:
         producer, arrivals, events = (
-            Producer.from_settings(at.db.settings),
+            Producer.of(at.db.settings),
             WebhookCounter(at.to),
             0,
         )

@@ -63,7 +63,7 @@ def main() -> None:
 def _rate(db: BenchmarkDatabase, step: FanOutStep, name: str, count: int) -> float:
     with db.connect("producer") as conn, conn.transaction():
         events = [NewEvent(f"bench.{name}", _PAYLOAD)] * count
-        publish_event_batch(conn, events, producer=Producer.from_settings(db.settings))
+        publish_event_batch(conn, events, producer=Producer.of(db.settings))
     began = time.perf_counter()
     while step() == 0:  # a full batch asks for the next one
         pass

@@ -56,7 +56,7 @@ class Contender:
         self.conns: Final = [stack.enter_context(db.connect("owner")) for db in databases]
         self.pools: Final[list[RunningSubprocesses]] = []
         self._to: Final = to
-        self._producer: Final = Producer.from_settings(databases[0].settings)
+        self._producer: Final = Producer.of(databases[0].settings)
         self._add_tenants()
 
     def _add_tenants(self) -> None:

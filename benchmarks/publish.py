@@ -66,7 +66,7 @@ def main() -> None:
 
 def _transactions(db: BenchmarkDatabase, plan: BenchmarkPlan, count: int) -> tuple[float, float]:
     """Time one insert without and with an event, alternating so that noise affects both."""
-    producer, plain, published = Producer.from_settings(db.settings), [], []
+    producer, plain, published = Producer.of(db.settings), [], []
     with db.connect("producer") as conn:
         for number, (event_type, payload) in enumerate(plan.generate_events(count)):
             began = time.perf_counter()
@@ -89,7 +89,7 @@ def _schema_checks(db: BenchmarkDatabase, count: int) -> None:
             " VALUES ('checked', %s, 'refuse')",
             [json.dumps(_SCHEMA)],
         )
-    producer, size = Producer.from_settings(db.settings), 100
+    producer, size = Producer.of(db.settings), 100
     with db.connect("producer") as conn, conn.transaction(force_rollback=True):
 
         def batch(name: str) -> None:

@@ -67,7 +67,7 @@ BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE 
 
 def steps(conn: Connection[Any], db: BenchmarkDatabase, tenants: range) -> Iterator[str]:
     """Publish, fan out and claim an event for each tenant, yielding each step when it is done."""
-    producer, keyring = Producer.from_settings(db.settings), db.settings.keyring()
+    producer, keyring = Producer.of(db.settings), db.settings.keyring()
     for n in tenants:
         publish(conn, "invoice.paid", {}, tenant=f"t{n}", refs={"order": "4711"}, producer=producer)
     yield "publish"

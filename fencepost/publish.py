@@ -162,7 +162,7 @@ async def apublish(
     trace = _given_or_current_traceparent(traceparent)
     if producer.to_outbox:
         return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
-    if producer.must_load_keys:
+    if producer.needs_keys:
         rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_cache_key(connection)
@@ -423,7 +423,7 @@ def _translate_database_errors(producer: Producer) -> Iterator[None]:
 def _load_keys_and_get_producer(
     producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
-    if producer.must_load_keys:
+    if producer.needs_keys:
         producer.load_keys(
             run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
         )
@@ -532,7 +532,7 @@ class _JsonSchemaCache:
 
 @cache
 def _producer_of_this_process() -> Producer:
-    return Producer.from_settings(load_producer_settings())
+    return Producer.of(load_producer_settings())
 
 
 @cache
@@ -704,7 +704,7 @@ class Producer:
     """For each database, an expiry time and the producer that matches its workers' keys."""
 
     @classmethod
-    def from_settings(cls, settings: Settings) -> Self:
+    def of(cls, settings: Settings) -> Self:
         """Build a producer from settings. Raise SettingsError if they have no keys."""
         return cls(
             keyring=settings.keyring(),
@@ -725,7 +725,7 @@ class Producer:
         )
 
     @property
-    def must_load_keys(self) -> bool:
+    def needs_keys(self) -> bool:
         """Whether ``load_keys`` must be called before sealing the next event."""
         return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load_before_sealing
 

@@ -50,7 +50,7 @@ def measure_overload(db: BenchmarkDatabase, plan: BenchmarkPlan) -> OverloadResu
     """Deliver a backlog, find the best sustained rate, and offer twice that."""
     traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
     with running_customer_servers(db, "overload", traffic) as servers, db.connect("owner") as conn:
-        generator = _LoadGenerator(plan, servers, conn, Producer.from_settings(db.settings))
+        generator = _LoadGenerator(plan, servers, conn, Producer.of(db.settings))
         for first in range(0, plan.deliveries, _EVENTS_PER_BACKLOG_BATCH):
             generator.publish_sealed_events(
                 generator.seal_events(min(_EVENTS_PER_BACKLOG_BATCH, plan.deliveries - first))

@@ -29,7 +29,7 @@ def publish_in_batches(
     batch: int,
 ) -> None:
     """Publish ``count`` events, at most ``batch`` per transaction."""
-    producer = Producer.from_settings(settings)
+    producer = Producer.of(settings)
     events = plan.generate_events(count, start=start)
     while chunk := [NewEvent(*event) for event in islice(events, batch)]:
         with conn.transaction():

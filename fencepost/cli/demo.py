@@ -230,7 +230,7 @@ class LiveDemo:
     ) -> None:
         self._services = services
         self._stop_at = None if seconds is None else time.monotonic() + seconds
-        self._producer = replace(Producer.from_settings(services.settings), to_outbox=False)
+        self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published_count = 0
         self._first_worker_ids: set[str] | None = None  # set when the second worker is started

@@ -94,7 +94,7 @@ class Session(OperationContext):
 
     def producer(self) -> Producer:
         # FENCEPOST_OUTBOX is for applications; commands always publish directly.
-        return replace(Producer.from_settings(self.settings), to_outbox=False)
+        return replace(Producer.of(self.settings), to_outbox=False)
 
     @property
     def conn(self) -> Connection[Any]:

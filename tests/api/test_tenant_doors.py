@@ -42,7 +42,7 @@ def commands(environment, database):
 @pytest.fixture
 def every_door(api, site, owner, database, api_settings, commands):
     """Functions that publish with ``tenant``, ``refs`` and ``subscription`` and return the id."""
-    producer = Producer.from_settings(api_settings)
+    producer = Producer.of(api_settings)
 
     def in_library(door, **address):
         with door(database) as transaction:

@@ -138,7 +138,7 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
         "from fencepost.local.processes import ProcessSpec, Supervisor\n"
         f"argv = [sys.executable, '-c', {SAYS_ITS_ID + 'signal.pause()'!r}]\n"
         f"program = ProcessSpec('child', argv, dict(os.environ), Path({str(log)!r}))\n"
-        "Supervisor([program], say=print).start()\nsignal.pause()"
+        "Supervisor([program], say=print).start_programs()\nsignal.pause()"
     )
     starter = subprocess.Popen([sys.executable, "-c", code])
     pid = int(eventually(lambda: log.exists() and log.read_text().strip()))

@@ -15,7 +15,7 @@ OPEN_TO_PUBLIC = """
     fencepost_uuid7_floor webhook_error webhook_first_unheld webhook_first_unheld_without_tenant
     webhook_held_subscriptions webhook_held_tenants webhook_refuse_change webhook_refuse_move
     fencepost_is_event_type fencepost_takes_type webhook_is_worker_asleep webhook_states
-    webhook_is_illegal_move webhook_is_illegal_start fencepost_patterns
+    webhook_is_illegal_move webhook_is_illegal_start fencepost_patterns fencepost_stable_clock
 """
 
 

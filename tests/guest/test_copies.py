@@ -96,7 +96,7 @@ def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(ur
     }
     with psycopg.connect(url) as conn:
         conn.execute(QUEUE_MAIL)
-        publish(conn, "a.b", {}, tenant="acme", producer=Producer.from_settings(settings(url)))
+        publish(conn, "a.b", {}, tenant="acme", producer=Producer.of(settings(url)))
         made = fan_out_and_lease(conn, environment="staging")
         assert (made.deliveries, made.claimed) == (1, [])
         for name in ("staging", "", "production"):

@@ -35,7 +35,7 @@ class Site:
             assert self.answering.wait(30)
             return call(*args, **options)
 
-        monkeypatch.setattr(KmsClient, "_call", noting)
+        monkeypatch.setattr(KmsClient, "_call_api", noting)
 
     def add_under_new_key(self):
         """Rotate the key and add a subscription as another process would. Return its path."""

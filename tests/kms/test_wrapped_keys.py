@@ -157,7 +157,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
     program: Callable[..., KmsKeyCache], kms: AwsKms, db_url: str, settings: Any
 ) -> None:
     chosen = settings(db_url, keys="aws-kms:alias/one")
-    producer = Producer.from_settings(chosen)
+    producer = Producer.of(chosen)
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_producer")
         with pytest.raises(KeyUnavailableError, match="start a worker, which makes one"):
@@ -168,7 +168,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
         program("alias/one", purpose="endpoints").sealing_key_id()
         key_id = worker.sealing_key_id()
         kms.asked.clear()
-        producer = Producer.from_settings(chosen)
+        producer = Producer.of(chosen)
         event = publish(conn, "a.b", b"{}", producer=producer)
         publish(conn, "a.b", b"{}", producer=producer)
         assert kms.asked == {"Decrypt": 1}, "its own key, once"
@@ -189,7 +189,7 @@ def test_an_asynchronous_producer_does_likewise(
     program("alias/one").sealing_key_id()
 
     async def main() -> UUID:
-        producer = Producer.from_settings(settings(db_url, keys="aws-kms:alias/one"))
+        producer = Producer.of(settings(db_url, keys="aws-kms:alias/one"))
         async with await psycopg.AsyncConnection.connect(db_url) as conn:
             return await apublish(conn, "a.b", b"{}", producer=producer)
 

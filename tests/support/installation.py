@@ -160,7 +160,7 @@ def publish_in_sql(place: Place, samples: Sequence[Sample]) -> list[UUID]:
 
 
 def publish_in_python(place: Place, samples: Sequence[Sample]) -> list[UUID]:
-    producer = Producer.from_settings(Settings.load(place.environ))
+    producer = Producer.of(Settings.load(place.environ))
     ids = []
     for each in samples:
         with psycopg.connect(place.database_url) as conn:

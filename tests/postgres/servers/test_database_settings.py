@@ -66,7 +66,7 @@ def unusual_url(db_url: str, superuser_url: str) -> str:
 def test_a_payload_arrives_whole_from_every_producer(
     unusual_url: str, settings: MakeSettings, endpoint_keyring: Keyring
 ) -> None:
-    producer = Producer.from_settings(settings(unusual_url))
+    producer = Producer.of(settings(unusual_url))
     payload = rb'{"path":"C:\\temp"}'
     with (
         Receiver() as receiver,
@@ -133,7 +133,7 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
             doors.through_asyncpg,
         ):
             with door(empty_url) as transaction:
-                producer = Producer.from_settings(settings(empty_url))
+                producer = Producer.of(settings(empty_url))
                 transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
         assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
         assert owner.execute("SELECT %s", [queries.encode_jsonb_array(["Käse"])]).fetchone() == (
@@ -177,7 +177,7 @@ def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url,
     ("encoding", "cursor"), [("SQL_ASCII", psycopg.ClientCursor), ("LATIN1", psycopg.RawCursor)]
 )
 def test_publishing_and_the_inbox_work_on_any_session(unusual_url, settings, encoding, cursor):
-    producer, payload = Producer.from_settings(settings(unusual_url)), {"path": "C:\\é😀"}
+    producer, payload = Producer.of(settings(unusual_url)), {"path": "C:\\é😀"}
     with WorkerThread(Worker(settings(unusual_url))), connect(unusual_url, role="owner") as owner:
         eventually(lambda: owner.execute("SELECT FROM webhook_worker_keys()").rowcount)
     with psycopg.connect(

@@ -260,7 +260,7 @@ def test_producers_and_receivers_need_no_settings_for_it(
     name = login("producer")
     db.execute(Inbox.ddl)
     db.execute("GRANT ALL ON webhook_inbox TO fencepost_producer")
-    producer = Producer.from_settings(settings(pooler.url(name)))
+    producer = Producer.of(settings(pooler.url(name)))
     headers = {"webhook-id": "msg_1"}
 
     def step(conn: Any) -> None:
@@ -396,7 +396,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
     records = Records(superuser_url, endpoint_keyring)
     app = create_app(settings(pooler.url(names["dashboard"])), streams=3)
     worker = Worker(settings(pooler.url(names["worker"]), lease_seconds=2))
-    producer = Producer.from_settings(settings(pooler.url(names["producer"])))
+    producer = Producer.of(settings(pooler.url(names["producer"])))
     with (
         Receiver() as receiver,
         WorkerThread(worker),
