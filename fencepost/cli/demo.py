@@ -33,7 +33,12 @@ from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, setup, shop, takeover
-from fencepost.demo.customers import DOWN_ENDPOINT, SLOW_ENDPOINT, TENANTS_WITH_PORTAL_LINKS, Event
+from fencepost.demo.customers import (
+    DOWN_ENDPOINT,
+    SLOW_ENDPOINT,
+    TENANTS_WITH_PORTAL_LINKS,
+    SampleShopEvent,
+)
 from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
@@ -341,7 +346,7 @@ class LiveDemo:
         }
 
     def _publish_event(self, tenant: str) -> UUID:
-        event = Event.make_random(datetime.now(UTC), tenant, self._random)
+        event = SampleShopEvent.make_random(datetime.now(UTC), tenant, self._random)
         conn = self._connection_for_db_role("producer")
         with conn.transaction():
             event_id = publish(

@@ -156,7 +156,7 @@ _EVENT_WEIGHT_BY_TENANT: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class SampleShopEvent:
     """An event of the demo's shop."""
 
     tenant: str
@@ -164,7 +164,7 @@ class Event:
     order: str
 
     @classmethod
-    def make_random(cls, time: datetime, tenant: str, random: Random) -> Event:
+    def make_random(cls, time: datetime, tenant: str, random: Random) -> SampleShopEvent:
         """Invent an event. Order numbers follow the clock, so that no run repeats one."""
         order = int(time.timestamp() * 2) % 900_000 + 100_000
         return cls(tenant, random.choice(list(EVENT_TYPES)), str(order))

@@ -24,7 +24,7 @@ from fencepost.demo.customers import (
     EVENT_INTERVAL,
     RETRY_SCHEDULE,
     DemoEndpoint,
-    Event,
+    SampleShopEvent,
     SimulatedResponse,
     evenly_spread_fractions,
     weighted_tenant_sequence,
@@ -76,7 +76,7 @@ def insert_generated_history(conn: Connection[Any], installation: HistoryInputs)
     for at, tenant in zip(
         _generate_past_event_times(since, now, random), weighted_tenant_sequence(), strict=False
     ):
-        history.add_event(Event.make_random(at, tenant, random), at, random)
+        history.add_event(SampleShopEvent.make_random(at, tenant, random), at, random)
     params = {
         "since": since,
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
@@ -131,7 +131,7 @@ class _HistoryRowBuilder:
                 self._endpoints[endpoint.tenant].append((endpoint, evenly_spread_fractions()))
         self.rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
 
-    def add_event(self, event: Event, at: datetime, random: Random) -> None:
+    def add_event(self, event: SampleShopEvent, at: datetime, random: Random) -> None:
         id_ = _random_uuid7_at(at, random)
         payload = json.dumps(event.payload, separators=(",", ":")).encode()
         key_id, sealed = self._installation.keyring.seal_payload(

@@ -10,7 +10,13 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.catalogue.entries import ImportFileContents
-from fencepost.demo.customers import ENDPOINTS, EVENT_TYPES, RETRY_SCHEDULE, DemoEndpoint, Event
+from fencepost.demo.customers import (
+    ENDPOINTS,
+    EVENT_TYPES,
+    RETRY_SCHEDULE,
+    DemoEndpoint,
+    SampleShopEvent,
+)
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
 from fencepost.events import TENANT_WILDCARD
@@ -123,7 +129,7 @@ def seed_event_catalogue(conn: Connection[Any], *, actor: str) -> None:
         return
     types = {}
     for name, (description, _) in EVENT_TYPES.items():
-        example = Event("example", name, "1000").payload
+        example = SampleShopEvent("example", name, "1000").payload
         fields = {
             key: {"type": "integer" if isinstance(value, int) else "string"}
             for key, value in example.items()
