@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from fencepost.dashboard.runtime import ProcessServices
     from fencepost.settings import Settings
 
-# Threads start on demand. Live streams and pages can take all but 80 threads, which stay free for
-# publishing and health probes.
+# Threads start on demand. Live streams and other requests have limits that together leave 80
+# threads free for publishing and health probes.
 THREADS_PER_PROCESS: Final = 480
-MAX_STREAMS_PER_PROCESS: Final = 80  # per process, leaving the other threads free for requests
+MAX_STREAMS_PER_PROCESS: Final = 80  # each live-update stream occupies a thread while open
 FIRST_UNSUPPORTED_GUNICORN: Final = (27, 1)  # the upper version bound in pyproject.toml
 
 # A process accepts as many client connections in this range as its limit on open files allows.
@@ -120,8 +120,9 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
         """Serve until told to stop."""
         from fencepost.dashboard.server.fast_path import PublishFastPath
 
-        # Idle keep-alive connections and waiting requests may each take half of the connections
-        # that have no thread, so that neither can keep the server from accepting new clients.
+        # Idle keep-alive connections, and requests queued behind others of their tenant, may each
+        # take half of the connections that have no thread, so that neither can keep the server from
+        # accepting new clients.
         self.max_keepalived = (self.worker_connections - THREADS_PER_PROCESS) // 2
         self._fast_path = PublishFastPath(self, waiting_places=self.max_keepalived)
         super().run()
@@ -262,8 +263,8 @@ class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn ha
         threading.Thread(
             target=pools.run_spare_connection_reaper, name="pools", daemon=True
         ).start()
-        # Read the fleet's node list now, in case the configured database is down by the first
-        # request.
+        # Read the fleet's node list now, in case the node at FENCEPOST_DATABASE_URL is down by the
+        # first request.
         threading.Thread(target=pools.fleet, daemon=True).start()
         # Fetch keys from AWS KMS now, so that the first request does not wait for them.
         threading.Thread(target=try_load_encryption_keys, args=(app,), daemon=True).start()

@@ -43,7 +43,7 @@ class DashboardApp(Flask):
         """Run the view."""
         view = partial(super().dispatch_request, *args)
         if request.blueprint in {None, "assets"} or request.endpoint == "health.healthz":
-            return view()  # these routes need no database
+            return view()  # static files and the liveness probe need no database
         return fleet.run_with_failover(view, may_repeat=request.method in {"GET", "HEAD"})
 
 

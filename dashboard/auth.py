@@ -104,7 +104,7 @@ class Role(StrEnum):
 
     VIEWER = "viewer"  # reads everything but payloads
     OPERATOR = "operator"  # replays, discards, pauses, resumes, tests
-    ADMIN = "admin"  # manages endpoints and their secrets, users and tokens
+    ADMIN = "admin"  # manages subscriptions and their secrets, users and tokens
 
     def is_at_least(self, needed: Role) -> bool:
         """Return whether this role includes ``needed``."""
@@ -339,8 +339,8 @@ def _deny_privilege_escalation(token: ApiToken) -> str | None:
     action = audit_action_name(request.method, str(request.url_rule), request.view_args or {})
     if action in _ACTIONS_GRANTING_USER_ACCESS and (token.scopes or token.expires_at):
         return "A user has neither scopes nor an expiry, so this needs a token without them."
-    # A portal link needs a token with all the scopes that the link grants. Older tokens, which have
-    # no created_by, are exempt so that an upgrade does not break them.
+    # A portal link needs a token with all the scopes that the link grants. Tokens from version 0.3
+    # or older, which have no created_by, are exempt so that an upgrade does not break them.
     if action == "tenant.portal_link" and token.scopes and token.created_by:
         missing = ", ".join(
             each for each in customers.PORTAL_LINK_SCOPES if each not in token.scopes
@@ -440,7 +440,7 @@ def delete_session_cookies(response: Response) -> None:
     if is_portal_request():
         response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
         if set(request.cookies.getlist(name)) != {read_session_cookie()}:
-            return  # the portal-wide cookie belongs to another login, so keep it
+            return  # the cookie for all of /portal holds another tab's login, so keep it
     session.clear()
     response.delete_cookie(name, httponly=True, **options)
 
@@ -553,7 +553,7 @@ def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> s
         placeholder = _PATH_PARAMETER_PATTERN.fullmatch(segment)
         if placeholder is None:
             segments.append(segment)
-        elif placeholder[1]:  # an any(...) placeholder holds a word of the action, not an id
+        elif placeholder[1]:  # <any(...):name> holds a word of the action's name, not an id
             segments.append(str(arguments[placeholder[2]]))
     subject, *rest = segments
     if len(rest) > 1:  # the route acts on a sub-resource, as in payload.reveal

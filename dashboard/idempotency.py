@@ -120,7 +120,8 @@ def claim_request_key(conn: Connection[Any]) -> None:
         if not idempotency.claim_key(conn, key):
             raise KeyAlreadyUsedError
     elif request.blueprint != "api" and "once" in request.form:
-        # API idempotency keys cannot contain a space, so a form's key never collides with one.
+        # A form's key never collides with an API idempotency key: those contain no space, except
+        # after the prefix "customer", which is not a path.
         key = idempotency.Key(g.actor.tenant, f"{request.path} {request.form['once']}")
         if not idempotency.claim_key(conn, key):
             raise ConflictError("This form was already sent, so nothing was done a second time.")
@@ -174,7 +175,8 @@ def _wait_for_stored_response(claimed: _ClaimedKey) -> bytes:
                 break
             if time.monotonic() > until:
                 raise OverloadedError("The first request with this key has not finished yet.")
-            # Free the connection while waiting: the first call needs one to store its response.
+            # Free the connection while waiting: the first request with this idempotency key needs
+            # one to store its response.
             db.session.close()
             threading.Event().wait(_RESPONSE_POLL_SECONDS)
     raise FirstResponseMissingError(

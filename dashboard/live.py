@@ -56,7 +56,7 @@ class SseSubscriber:
     """One open stream: the topics it watches and the signals it has yet to send."""
 
     topics: frozenset[str]
-    mark: int | None = None  # the trail position up to which changes have been signalled
+    mark: int | None = None  # changes before this database transaction id have been signalled
     session: bytes | None = None
     pending: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     is_new: bool = True  # no poll for changes has included this stream yet
@@ -77,7 +77,7 @@ class PollTargets:
     deliveries: frozenset[UUID] = frozenset()
     replays: frozenset[UUID] = frozenset()
     sessions: frozenset[bytes] = frozenset()
-    since: int | None = None  # the oldest trail position that a reconnecting stream resumes from
+    since: int | None = None  # the oldest transaction id that a reconnecting stream resumes from
     by_tenant: bool = False
 
 
@@ -89,7 +89,8 @@ class TrailChangeSummary:
     died: int = 0  # how many deliveries entered the DLQ
     queue_changed: bool = False  # whether any delivery entered or left the DLQ
     tenants: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    is_full: bool = field(default=False, compare=False)  # too many new rows to count them by tenant
+    # Too many trail rows were new to count them by tenant.
+    is_full: bool = field(default=False, compare=False)
 
     def for_tenant(self, tenant: str | None) -> TrailChangeSummary:
         """Return the changes that concern a tenant, or all changes for None."""
@@ -120,14 +121,14 @@ class PollResult:
     """The result of one poll."""
 
     now: datetime | None  # by the database's clock; None if no node responded in time
-    mark: int | None  # the trail position to resume from; None in a fleet
+    mark: int | None  # the transaction id that a stream would resume from; None in a fleet
     # The changes since the previous poll.
     trail: TrailChangeSummary = field(default_factory=TrailChangeSummary)
     # The changes that reconnecting streams missed; None if not requested, or if there are too many.
     resumed: TrailChangeSummary | None = None
     watched: Mapping[UUID, Mapping[str, Any]] = field(default_factory=dict)
     changed: frozenset[UUID] = frozenset()
-    over: frozenset[bytes] = frozenset()  # the keys of the login sessions that have ended
+    over: frozenset[bytes] = frozenset()  # hashes of the sessions and tokens that have ended
     has_gap: bool = False  # a node went down or came back, so every page must reload its data
 
 
@@ -411,7 +412,7 @@ class FleetPoller:
             if poller.rests_until < time.monotonic():
                 if future := poller.start_poll(query):
                     futures.append(future)
-                # Ask only the first node which login sessions have ended.
+                # Only the first node that is polled checks which login sessions have ended.
                 query = replace(query, sessions=frozenset())
         wait(futures, timeout=_NODE_POLL_TIMEOUT_SECONDS)
         return [one.result() for one in futures if one.done() and not one.exception()]

@@ -205,7 +205,7 @@ class _CoalescedCall(Generic[T]):
 
     waiters: int = 0
     running: threading.Lock = field(default_factory=threading.Lock)
-    pending: Future[T] | None = None  # the result of the next run, which has not started
+    pending: Future[T] | None = None  # the result of the next computation, which has not started
 
 
 class CallCoalescer(Generic[T]):
@@ -243,7 +243,8 @@ class CallCoalescer(Generic[T]):
         threading.Event().wait(self._delay())
         with group.running:
             with self._lock:
-                # Later callers get a new run, because they may expect changes that this run misses.
+                # Callers that arrive from now on get a new computation, because they may expect
+                # changes that this one misses.
                 group.pending = None
             try:
                 future.set_result(work())

@@ -129,7 +129,7 @@ def _check_csrf_token() -> None:
         return
     if _is_redeeming_portal_link():
         # A portal link is itself secret, so only check that cookies work. A CSRF check would fail
-        # when several frames load at once and overwrite each other's CSRF cookie.
+        # when several portal iframes load at once and overwrite each other's CSRF cookie.
         if not session or auth.browser_rejected_test_cookie():
             raise CSRFError
         return
@@ -194,7 +194,8 @@ def _add_security_headers(response: Response) -> Response:
         # Send the opener policy only over TLS: over HTTP, browsers ignore it and warn on each page.
         response.headers["Cross-Origin-Opener-Policy"] = "same-origin"
         response.headers["Strict-Transport-Security"] = "max-age=31536000"
-    # Forbid caching by default, as pages are private. Fragments and static files set their own.
+    # Forbid caching by default, as pages are private. htmx fragments and static files set their own
+    # Cache-Control.
     response.headers.setdefault("Cache-Control", "no-store")
     return response
 
@@ -241,15 +242,15 @@ def trust_proxies(app: Flask, hops: int) -> None:
     def apply_forwarded_prefix(
         environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
-        # Usually only one of several proxies sets the prefix, so the header may have fewer values
-        # than there are hops.
+        # Usually only one of several proxies sets X-Forwarded-Prefix, so it may have fewer values
+        # than there are trusted proxies (``hops``).
         trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
         prefix = trusted[0].strip().rstrip("/")
         if _VALID_PROXY_PREFIX_PATTERN.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")
-            # Strip the prefix if the proxy left it in the path. Never strip it from a portal path,
-            # or a forged header could reach routes outside the portal.
+            # Strip X-Forwarded-Prefix from the path if the proxy left it there. Never strip it from
+            # a portal path, or a forged header could reach routes outside the portal.
             if (
                 is_path_under(path, prefix)
                 and not is_path_under(path, PORTAL_PATH)

@@ -17,7 +17,7 @@ from werkzeug.http import parse_cookie
 
 from fencepost.dashboard.runtime import PORTAL_PATH, PORTAL_ROOT_ENVIRON_KEY, portal_root_path
 
-# The WSGI environment holds the session cookie that the request's URL selects under this key.
+# Under this key, the WSGI environment holds the cookie of the portal login that the URL selects.
 _SESSION_COOKIE_ENVIRON_KEY: Final = "fencepost.portal_cookie"
 _NO_SESSION_PREFIX_ENVIRON_KEY: Final = "fencepost.portal_keyless"
 _URL_PREFIX_HASH_LENGTH: Final = 16

@@ -255,7 +255,7 @@ def _problem_from_http_error(error: HTTPException) -> Problem:
         headers["Retry-After"] = str(seconds)
     detail = _DEFAULT_DETAIL_BY_STATUS.get(status, "The request failed.")
     if status in {HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS} and error.description:
-        detail = error.description  # the description names the missing role or scope, or the limit
+        detail = error.description  # it names the missing role or scope, or the exceeded limit
     if isinstance(error, SecurityError):
         detail = disclosure.UNTRUSTED_HOST_MESSAGE
     return Problem(status, error_code_for_status(status), detail, headers=headers)

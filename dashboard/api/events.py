@@ -216,7 +216,8 @@ def routing_and_refs_from_query(
     for pair in query.split(b"&"):
         try:
             unquote_to_bytes(pair).decode()
-        # Refuse an invalid %-escape: Werkzeug keeps it as text, which could be another tenant's id.
+        # Refuse %-escapes that are not UTF-8: Werkzeug leaves them undecoded, and the resulting
+        # text could be another tenant's id.
         except UnicodeDecodeError:
             name = pair.partition(b"=")[0].decode(errors="replace")
             raise InvalidInputError(name, f"{name} must be percent-encoded UTF-8") from None
@@ -267,6 +268,6 @@ def refuse_delivery_loop() -> None:
         return False
 
     if not any(fleet.run_on_each_node(node_has_delivery)):
-        return  # a delivery from another installation may be published here
+        return  # another installation sent this webhook, so publishing it is not a loop
     message = "This delivery came from this installation. Publishing it would loop forever."
     raise ProblemError(403, message, code="loop", field=header)

@@ -201,7 +201,7 @@ def _read_payloads(
             payload = "its payload cannot be decrypted"
         except KeyUnavailableError as error:
             if polled_events:
-                break  # return the events so far; the next poll reports the missing key
+                break  # return the events so far; the next poll reports the missing encryption key
             detail = "" if g.actor.tenant else f": {error}"
             raise KeyUnavailableError(f"The key of event {event.id} is missing{detail}") from error
         polled_events.append(PolledEvent(event, payload, source, refs))

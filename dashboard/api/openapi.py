@@ -293,8 +293,8 @@ def read_document() -> Response:
         **describe_api(current_app),
         "servers": [{"url": request.script_root or "/"}],
     }
-    # If the installation has its own brand name, omit Fencepost's name and the details for
-    # operators, because customers read this document.
+    # A custom header prefix means that the installation has its own brand. Its customers read this
+    # document, so omit Fencepost's name and the details for operators.
     if process_services().settings.conventions.has_custom_header_prefix:
         without_hint = _API_DESCRIPTION.replace(_CREDENTIAL_CREATION_HINT, "")
         introduction = without_hint.partition("\n**In a fleet")[0]

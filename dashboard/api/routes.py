@@ -64,6 +64,7 @@ def _replay_response(_error: Exception) -> Response:
         return response_for_exception(ProblemError(409, str(error), code="answer_lost"))
     except Exception as error:  # noqa: BLE001  # no other Flask handler would catch it
         return response_for_exception(error)
-    # Propagate edits again and warn of lagging nodes: a node may still lack the first call's edit.
+    # Propagate edits again and warn of lagging nodes: a node may still lack the edit made by the
+    # first request with this idempotency key.
     ctx.warn_of_lagging_nodes(ctx.propagate_edits())
     return stored_response

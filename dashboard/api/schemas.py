@@ -122,8 +122,8 @@ def adapt_for_code_generators(root: JsonObject, *, is_request: bool = False) -> 
             schema["format"] = "int64"
         is_untyped = "enum" in schema and "type" not in schema
         if is_request and (is_untyped or schema.get("format") == "time-or-ago"):
-            # Put the type inside allOf, so that a comparison with released documents, where these
-            # fields have no type, does not report a change.
+            # Put the type inside allOf. Released OpenAPI documents give request enums and
+            # time-or-ago fields no type, and a comparison with them must not report a change.
             inner = {
                 name: schema.pop(name) for name in ("enum", "format", "type") if name in schema
             }

@@ -53,7 +53,8 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
     if not own_tenant:
         nodes = fleet.fleet_nodes()
         if nodes and current_node() != nodes.owner:
-            # Mark the list as incomplete: only the owner lists the tenants that just have events.
+            # Mark the list as incomplete: a tenant that has events but no row in webhook_tenants is
+            # listed only by the owner node.
             fleet.record_omitted_nodes(nodes.owner)
     healths = ops.health.read_tenant_health(ctx, page.rows)
     return paginated_response(

@@ -303,7 +303,7 @@ class PeriodCharts:
         """For each outcome, the URL of each step's deliveries."""
         period = self._period
         counted = self._period.rollup_aligned_window
-        # url_for is slow, so call it once and append each step's parameters by hand.
+        # url_for is slow, so call it once and append each time step's parameters by hand.
         url = url_for("deliveries.index", tenant=period.tenant, sub=period.sub)
         separator = "&" if "?" in url else "?"
         steps = []

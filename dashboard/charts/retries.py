@@ -22,7 +22,8 @@ from fencepost.store.statistics.figures import (
 )
 
 _MAX_SUBSCRIPTIONS_SHOWN: Final = 3
-# Retries are counted for up to this many unhealthy subscriptions, plus as many of the oldest.
+# Retries are counted for up to this many unhealthy subscriptions, and for the same number of the
+# oldest subscriptions, whatever their health.
 _MAX_SUBSCRIPTIONS_EXAMINED: Final = 50
 
 

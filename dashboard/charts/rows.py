@@ -83,8 +83,8 @@ class AttemptXRange(NamedTuple):
 class DeliveryRowTimeline:
     """One delivery's timeline."""
 
-    stop: float  # position of the outcome, or of the current time
-    is_open: bool  # the delivery is unfinished, so the line keeps growing
+    stop: float  # where the timeline ends: at the delivery's outcome, or at the current time
+    is_open: bool  # the delivery is unfinished, so its timeline keeps growing
     requests: Sequence[AttemptXRange]
     sending: float | None  # the position at which the request in flight started, if there is one
     # Each marker's position, and the name of the shape that ``deliveries/_rows.html`` draws for it.

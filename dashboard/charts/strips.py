@@ -23,7 +23,8 @@ from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
 _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD}
 )
-# An idle period can be shortened on the axis if it is over this many times as long as all activity.
+# A period in which no delivery is worked on can be shortened on the time axis if it lasts over this
+# many times the total time in which any is.
 _IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 
 

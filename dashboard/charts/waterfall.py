@@ -33,7 +33,8 @@ from fencepost.models import ErrorClass, FencedWrite, TrailRow, source_name_from
 _IDLE_SEGMENT_KINDS: Final = frozenset(
     {SegmentKind.WAITING, SegmentKind.SLEEPING, SegmentKind.HELD, SegmentKind.PARKED}
 )
-# An idle period can be shortened on the axis if it is over this many times as long as all activity.
+# A period in which the delivery is not worked on can be shortened on the time axis if it lasts over
+# this many times the total time in which it is.
 _IDLE_RATIO_FOR_AXIS_BREAK: Final = 3
 _MIN_VISIBLE_WIDTH_PERCENT: Final = (
     0.4  # percent (about three pixels); a narrower bar is hard to see
@@ -63,8 +64,8 @@ class SegmentBar:
     x: float
     width: float
     end: StateStyle | None  # the outcome icon
-    since: datetime | None  # start time, if the segment is still open
-    growth: float  # how fast an open segment's bar widens, in percent of the axis per second
+    since: datetime | None  # start time, if the segment has not ended yet
+    growth: float  # how fast an unfinished segment's bar widens, in percent of the axis per second
 
     @property
     def tone(self) -> str:
@@ -113,7 +114,7 @@ class Waterfall:
     cuts: tuple[AxisBreak, ...]
     can_compress: bool  # shortening idle periods would reveal bars that are too narrow to see
     now_x: float | None  # position of the current time, if a bar is growing
-    room_ms: int | None  # how long the open bar can grow before the chart must be redrawn
+    room_ms: int | None  # how long a growing bar has until it reaches the end of the axis
     attempts: tuple[int, ...]  # all attempt numbers, for navigation
 
 
@@ -268,9 +269,10 @@ class TimelineStage:
     worker_id: str | None = None
     fencing_token: int | None = None
     attempt: int | None = None
-    # When a stage that has no duration happened, such as an operator's action.
+    # The time of a stage that has no duration, such as an operator's action.
     act_ms: int | None = None
-    is_lane: bool = False  # the stage is a worker without its lease, drawn parallel to the others
+    # The stage shows a worker that had lost its lease, so it overlaps the other stages in time.
+    is_lane: bool = False
     was_sent: bool = False
 
 

@@ -221,8 +221,8 @@ def request_transaction(
             if timeout is not None:
                 conn.execute("SELECT set_config('statement_timeout', %s, true)", (timeout,))
             yield conn
-            # A closed connection means that its node failed during a query on all nodes, which
-            # suppressed the error.
+            # If the connection is closed, its node failed while the caller queried all nodes. Such
+            # a query skips a failed node instead of raising, so raise here.
             if conn.closed:
                 raise DatabaseOutageError  # noqa: TRY301
             db.session.commit()

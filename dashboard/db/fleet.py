@@ -282,7 +282,8 @@ def _detecting_node_outage(node: Node) -> Iterator[None]:
         with translating_db_errors():
             yield
     except DatabaseOutageError as error:
-        # If the block has pinned the request to another node, it is that node that failed.
+        # If the body of the ``with`` called pin_request_to_node, the node that failed is the one it
+        # chose, which may not be ``node``.
         if is_own and _NODE_IS_PINNED_ENVIRON_KEY in request.environ:
             node = request.environ[NODE_ENVIRON_KEY]
         connection_pools().mark_node_unreachable(node, error)

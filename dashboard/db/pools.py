@@ -260,8 +260,8 @@ class FleetConnectionPools:
     def fleet(self) -> Fleet:
         """Return the nodes. Check every few seconds whether a single database joined a fleet."""
         if not self.known and time.monotonic() - self._read_at > _FLEET_RECHECK_SECONDS:
-            # Set the time of this read first, so that other threads do not repeat it. Before the
-            # first read they must, as they have no node list yet.
+            # Set the time before reading, so that other threads do not also read the node list.
+            # Until it has been read once, let them: they have no list to use meanwhile.
             if self._read_at > -math.inf:
                 self._read_at = time.monotonic()
             self.reread_node_list()

@@ -44,7 +44,8 @@ excess requests are refused and the queue keeps moving.
 """
 
 _MAX_CACHED_CREDENTIALS: Final = 10_000
-# Under this key, the WSGI environment holds an ExitStack that releases the request's slots.
+# Under this key, the WSGI environment holds an ExitStack. Closing it stops the request from
+# counting towards the process's and its tenant's limits on concurrent requests.
 _SLOT_EXIT_STACK_ENVIRON_KEY: Final = "fencepost.held"
 _HAS_QUOTA_SLOT_KEY: Final = "fencepost.has_turn"
 _AUTHORIZATION_PATTERN: Final = re.compile(rb"\r\n(?i:authorization):([^\r]*)")
@@ -116,7 +117,8 @@ def cache_tenant_and_take_quota(tenant: str | None, *, may_publish: bool = False
     """Cache the authenticated credential's tenant, and wait for a quota slot if none is held."""
     credential_cache = _admission_state().known
     if tenant is None:
-        # Forget the credential, so that a revoked token or session cannot use its tenant's quota.
+        # Forget the credential's tenant, so that a revoked token or session cannot use up that
+        # tenant's quota of concurrent requests.
         credential_cache.pop(_current_credential_cache_key(), None)
         return
     if len(credential_cache) >= _MAX_CACHED_CREDENTIALS:
@@ -173,7 +175,8 @@ def _hold_slot_for_download(response: Response) -> Response:
     if response.mimetype == "text/csv" and response.is_streamed:
         slots = _held_slots_exit_stack().pop_all()
         response.response = _stream_then_release_slots(response.response, slots)
-        response.call_on_close(slots.close)  # also release the slot if the body is never read
+        # Also stop counting the request as running if its body is never read.
+        response.call_on_close(slots.close)
     return response
 
 

@@ -84,11 +84,11 @@ _MAX_REQUEST_HEAD_BYTES: Final = (
 _MAX_REQUEST_BYTES: Final = 65_536
 _MAX_REQUESTS_PER_COMMIT: Final = 200
 _MAX_CACHED_CALLERS: Final = 10_000
-# After this long, a caller's next request goes through Flask, which records the token's last use.
+# After this long, an API token's next request goes through Flask, which records its last use.
 _CALLER_CACHE_SECONDS: Final = 60
 # While a commit takes longer than this, new requests skip the fast path and go to the Flask view.
 _COMMIT_STALLED_AFTER_SECONDS: Final = 1
-# A request that takes longer to arrive goes to a thread, where the Flask view's timeouts apply.
+# A request that takes longer than this to arrive goes to the Flask view, whose timeouts apply.
 _SLOW_CLIENT_HANDOFF_SECONDS: Final = 0.5
 
 
@@ -130,7 +130,7 @@ def parse_request_head(data: bytes) -> RequestHead | None:
     cache_key_text = "\n".join(
         [prefix, version, *[headers.get(name, "\0") for name in CALLER_CACHE_KEY_HEADERS]]
     )
-    # Hash the headers, so that the cache of accepted callers holds no API token.
+    # Hash the headers, so that the cache of who may use the fast path holds no API token.
     key = hashlib.blake2s(cache_key_text.encode()).digest()
     return RequestHead(
         unquote(event_type), query, version, headers, connection != "close", start, end, key
@@ -209,8 +209,8 @@ class PublishFastPath:
         conventions = self._app.extensions["fencepost"].settings.conventions
         self._delivery_header: Final[str] = conventions.header_names.delivery.lower()
         self._accepted_callers: Final[dict[bytes, _CachedAuthorizedCaller]] = {}
-        # Requests that the Flask view is handling. If it accepts a request, the caller is cached
-        # and may use the fast path.
+        # Requests that the Flask view is handling. If it accepts one, later requests with the same
+        # CALLER_CACHE_KEY_HEADERS, such as the API token, may use the fast path.
         self._requests_in_view: Final[dict[socket.socket | None, RequestHead]] = {}
         # Partly received requests: the bytes so far, and a deadline.
         self._incomplete_requests: Final[dict[TConn, tuple[bytes, float]]] = {}
@@ -312,7 +312,8 @@ class PublishFastPath:
         now = time.monotonic()
         if head is None or len(data) > head.body_end or now > until:
             return False
-        # Leave a webhook delivery to the Flask view, which refuses our own deliveries looping back.
+        # Leave a request with the delivery id header to the Flask view, which refuses this
+        # installation's own webhooks: publishing them would loop.
         if self._delivery_header in head.headers:
             return False
         accepted = self._accepted_callers.get(head.precedent_key)
@@ -392,8 +393,8 @@ class PublishFastPath:
             while True:
                 try:
                     batch = [queue.waiting.get(timeout=_CALLER_CACHE_SECONDS)]
-                # Close the idle database connection. Every cached caller has expired by now, so the
-                # next request goes to the Flask view anyway.
+                # Close the idle database connection. Permission to use the fast path expires after
+                # the same time, so the next request goes to the Flask view anyway.
                 except Empty:
                     committer.close()
                     continue

@@ -34,7 +34,8 @@ class GroupCommitter:
         )
         self._conn: Connection[Any] | None = None
         self._producer = runtime.producer()
-        # Identifies the version of the keys and schemas that the producer has cached.
+        # Changes with the event type catalogue and the workers' encryption keys, which
+        # ``_producer`` caches. If it is outdated, the database publishes nothing.
         self._cache_version = b""
 
     def publish(

@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-# A tenant that was idle is spared this much throttling delay, so that a short burst is not slowed.
+# A tenant's overlapping requests are delayed in proportion to the time that they take. A tenant
+# that was idle is spared this much of that delay, so that a short burst is not slowed.
 _IDLE_THROTTLE_CREDIT_SECONDS: Final = 2.0
 _MAX_THROTTLE_DELAY_SECONDS: Final = 2.0
 _MAX_429S_PER_SECOND: Final = 25
@@ -59,7 +60,7 @@ class TenantQuotas:
 
     def __init__(self, limits: TenantRequestLimits) -> None:
         self.limits = limits
-        self._last_refusal = -math.inf  # when the last delayed 429 will be sent
+        self._last_refusal = -math.inf  # 429s are spaced out; this is when the latest one is due
         self._lock: Final = threading.Lock()
         # Only tenants with running or waiting requests have an entry.
         self._states_by_tenant: Final[dict[str, _TenantQuotaUsage]] = {}

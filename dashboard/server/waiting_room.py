@@ -14,7 +14,8 @@ from gunicorn.workers.gthread import TConn
 
 from fencepost.dashboard.server.admission import TenantQuotaKey
 
-# A waiting request takes another place in the queue per this many bytes, which bounds memory use.
+# The queue's capacity is counted in requests. To bound memory use, a request counts once more for
+# every this many bytes of its size.
 _REQUEST_BYTES_PER_EXTRA_SLOT: Final = 4096
 
 

@@ -34,7 +34,7 @@ class FilterDropdownState:
     choices: Mapping[str, str]
     wanted: str
     matches: Sequence[str]  # the values that match the search text, best match first
-    is_open: bool  # the picker is rendered expanded, as after a search without JavaScript
+    is_open: bool  # the dropdown is rendered expanded, as after a search without JavaScript
 
     @property
     def has_more_matches(self) -> bool:

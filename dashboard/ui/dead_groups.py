@@ -25,8 +25,9 @@ class DeadLetterGroupRow:
     """A subscription's dead letters of one cause."""
 
     group: DeadGroup
-    mark: str  # a short hash of the group's key, used in element ids
-    params: Mapping[str, Sequence[str]] | None  # the filter that selects the group, if any
+    mark: str  # a short hash of the subscription, error class and status, for HTML element ids
+    # The list filter that selects the group; None if the group has no error class.
+    params: Mapping[str, Sequence[str]] | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,7 +117,8 @@ def error_page_response(
             message=message,
             field=field,
             nav=_error_page_navigation(status),
-            # On a 503 the session is not looked up, so a session cookie counts as a login.
+            # On a 503 the session is not looked up, so show the page as if the user were logged in
+            # whenever there is a session cookie.
             is_known=status == 503 and bool(auth.read_session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004

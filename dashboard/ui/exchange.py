@@ -189,7 +189,8 @@ def _rebuild_request_headers(
         attempt=number,
         token=CREDENTIAL_MASK if sent.fencing_token is None else sent.fencing_token,
         signed=(at, signature_headers),
-        # Name the event's tenant only for a "*" subscription, whose deliveries have no tenant.
+        # Pass the event's tenant only if the subscription is for all tenants ("*"), as its
+        # deliveries have no tenant of their own.
         tenant=None if delivery.tenant else event.tenant,
         traceparent=event.traceparent,
         custom=[

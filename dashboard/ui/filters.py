@@ -101,7 +101,7 @@ class FilterChip:
     label: str
     value: str
     without_url: str
-    is_in_bar: bool  # the filter bar already shows this filter as a button or tab
+    is_in_bar: bool  # a button or tab above the list already shows this list filter
 
 
 def active_filter_chips(
@@ -205,8 +205,8 @@ def read_bulk_action_scope(form: MultiDict[str, str]) -> DeliveryFilter:
     params = form if filter_query is None else MultiDict(parse_qsl(filter_query))
     scope = read_delivery_filter(params)
     if form.get("all"):
-        # Accept ref_hash too: the form of an expired draft resubmits it, because a draft stores
-        # only the hashes of the reference that it filters by.
+        # Accept ref_hash too: a drafted bulk action stores only the hashes of the event reference
+        # that it selects by, so its form resubmits those once the draft has expired.
         return replace(
             scope, ref_hash=scope.ref_hash or parse_ids("ref_hash", params.getlist("ref_hash"))
         )

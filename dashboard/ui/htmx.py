@@ -120,7 +120,8 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
             g.is_shared = False
             return response
 
-        db.session.close()  # free the connection before waiting for the shared result
+        # Free the connection before waiting for the response, which concurrent requests share.
+        db.session.close()
         key = (
             request.url,
             g.actor.tenant,

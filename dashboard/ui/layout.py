@@ -166,7 +166,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals["query_string"] = partial(
         urlencode, doseq=True, safe="/", quote_via=quote
     )
-    # Load macros last: each file sees only the globals defined before it.
+    # Load the macro files last: each sees only the Jinja globals defined before it.
     for name, template in _JINJA_MACRO_FILES.items():
         app.jinja_env.globals[name] = app.jinja_env.get_template(template).module
     app.register_blueprint(choices.blueprint)
@@ -218,7 +218,7 @@ def _shared_template_context() -> dict[str, Any]:
         "cookie_prefix": cookie_name_prefix(),
         "is_partitioned": login_cookie_attributes()["partitioned"],
         "nav": NavigationBarData(),
-        # The nodes that the view could not reach, noted before the navigation runs its own queries.
+        # The nodes that the view could not reach, noted before the navigation bar queries any.
         "nodes_missed": fleet.sorted_omitted_node_names(),
         "now": g.get("now"),
         "section": f"{nav_sections.get(name, name)}.index",  # the navigation link to highlight

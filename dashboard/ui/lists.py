@@ -74,12 +74,14 @@ _CSV_COLUMNS: Final = (
 class DeliveryListPage:
     """One page of a delivery list, newest first."""
 
-    scope: DeliveryFilter  # the user's filter plus the page's own conditions, such as "in the DLQ"
-    params: Mapping[str, list[str]]  # only the user's filter, for forms and links
+    scope: DeliveryFilter  # the list filter plus the page's own conditions, such as "in the DLQ"
+    params: Mapping[str, list[str]]  # only the user's list filter, for forms and links
     chips: Sequence[FilterChip]
     rows: Sequence[Delivery]
     matched: FilterMatchCount
-    looked_to: datetime | None  # how far back the scan got, if it stopped before filling the page
+    # The time back to which deliveries were searched, if the search gave up before filling the
+    # page.
+    looked_to: datetime | None
     url: str
     clear_url: str
     newest_url: str | None
@@ -87,7 +89,7 @@ class DeliveryListPage:
     next_url: str | None
     oldest_url: str | None
     pinned_url: str  # an absolute URL for sharing, with relative times replaced by timestamps
-    mark: str  # the filter's fingerprint
+    mark: str  # a short hash of the list filter
     top: str | None  # cursor of the first row
     names: Mapping[UUID, str]  # subscription names by id
 
@@ -261,8 +263,9 @@ class FilterMatchCount:
     """The number of rows that match a filter."""
 
     count: int  # MAX_ROWS_COUNTED + 1 means "more than MAX_ROWS_COUNTED"
-    is_whole: bool  # False if the scan stopped early
-    about: int | None = None  # an estimate from the statistics, if over MAX_ROWS_COUNTED rows match
+    is_whole: bool  # False if the query gave up before it had examined every row
+    # An estimate from the delivery statistics, if over MAX_ROWS_COUNTED rows match.
+    about: int | None = None
 
     @property
     def as_sentence(self) -> str:
@@ -300,7 +303,8 @@ def count_matching_deliveries(scope: DeliveryFilter) -> FilterMatchCount:
 def _estimate_match_count(scope: DeliveryFilter) -> int | None:
     """Estimate the count from the statistics, if they can express the filter."""
     if scope.since is None:
-        return None  # for all time, the statistics would also count deliveries since deleted
+        # With no start time, the delivery statistics would also count deliveries since deleted.
+        return None
     supported = DeliveryFilter(
         sub=scope.sub, tenant=scope.tenant[:1], since=scope.since, until=scope.until
     )

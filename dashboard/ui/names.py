@@ -19,7 +19,8 @@ from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.health.diagnosis import qualified_subscription_name
 
-# A form's menu lists at most this many subscriptions. Any other is reached from its own page.
+# A form's dropdown lists at most this many subscriptions. To choose another, the user opens the
+# form from that subscription's page.
 MAX_SUBSCRIPTION_CHOICES: Final = 500
 _MAX_IDS_PACKED_IN_URL: Final = 100
 _BASE64_ID_LENGTH: Final = 22  # a UUID's 16 bytes in base64, without padding

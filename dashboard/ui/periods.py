@@ -61,7 +61,7 @@ class StatisticsPageParams:
     step: timedelta
     sub: UUID | None  # None means all subscriptions
     seg: str  # the kind of timeline segment whose percentiles are charted
-    tenant: str | None = None  # the tenant in the URL, even if the user is bound to a tenant
+    tenant: str | None = None  # only from the URL; a bound user's own tenant is not filled in
     vs: str = ""  # the period to compare with: a key of COMPARISON_PERIOD_LABELS
     is_default: bool = False  # the period is DEFAULT_PERIOD, so URLs need no ``from``
 
@@ -173,7 +173,8 @@ def read_period(sub: UUID | None = None, *, allow_every: bool = False) -> Statis
         ),
     )
     now = cast("datetime", g.now)
-    # Only full pages fit the default period to the data. They pass it to their fragments (/_f/).
+    # Only a full page picks its default period by the age of the deliveries. It passes that period
+    # to its htmx fragments, whose paths start with /_f/.
     default = None if requested_since else DEFAULT_PERIOD
     if not request.path.startswith("/_f/") and requested_since in {None, DEFAULT_PERIOD}:
         default = _choose_default_period(sub, tenant, now) if until is None else DEFAULT_PERIOD

@@ -79,8 +79,9 @@ class EventTypePickerState:
 
     groups: Sequence[EventTypeGroup]
     chosen: Collection[str]
-    typed: Sequence[str]  # chosen patterns that have no checkbox
-    warned: str  # unknown patterns that the user was warned about, so the next save accepts them
+    typed: Sequence[str]  # chosen event type patterns that have no checkbox
+    # Patterns that match no known event type. The user was warned, so the next save accepts them.
+    warned: str
     is_short: bool
 
     def is_group_expanded(self, group: EventTypeGroup) -> bool:
@@ -123,7 +124,8 @@ def read_submitted_patterns(saved: str = "") -> str:
 def unknown_pattern_warnings(patterns: Sequence[str]) -> dict[str, str]:
     """Return a warning for each pattern that matches no type that any node knows."""
     warnings = unknown_event_type_warnings(current_request_connection(), patterns)
-    # A tenant sees only the catalogue's types, so only an operator's check asks every node.
+    # A tenant sees only the event types in the catalogue, which every node has. An operator also
+    # sees types that were merely published, perhaps on another node.
     if warnings and g.actor.tenant is None and fleet.nodes_for_request():
         node_results = fleet.run_on_each_node(
             lambda: unknown_event_type_warnings(current_request_connection(), warnings)

@@ -187,7 +187,7 @@ def read_changed_fields(current: Subscription | None = None) -> dict[str, Any]:
         if submitted.get(name, "") != initial.get(name, ""):
             fields[name] = field_text_to_api_value(name, submitted[name])
     if "signature_scheme" in fields and not submitted["standard_signature"]:
-        # Send the unchecked box explicitly, or the installation's default would override it.
+        # Set False explicitly for the unchecked box, or the installation's default would apply.
         fields["standard_signature"] = False
     _check_retry_preset(fields)
     # Read the tenant from the raw form, because tenant ids are never stripped of whitespace.

@@ -93,7 +93,8 @@ def _to_display_entry(
     params = {name: value for name, value in (row.params or {}).items() if value is not None}
     reason = params.pop("reason", None)
     kind = _target_kind_of_entry(row)
-    # Show the actor's tenant too: tenants name their own tokens, so a name alone is ambiguous.
+    # Show the actor's tenant too: an actor may be a token, and two tenants may give their tokens
+    # the same name.
     if row.tenant != g.actor.tenant:
         params["by_tenant"] = row.tenant
     id_ = parse_uuid_or_none(row.target)
@@ -123,6 +124,7 @@ def _target_kind_of_entry(row: AuditEntry) -> str | None:
 
 def _format_audit_param_value(name: str, value: object) -> str:
     if name == "filter":
-        with suppress(InvalidInputError):  # another version may have logged an unknown filter
+        # Another version of Fencepost may have logged a list filter that this one cannot parse.
+        with suppress(InvalidInputError):
             return DeliveryFilter.from_json(value).describe()
     return value if isinstance(value, str) else json.dumps(value)

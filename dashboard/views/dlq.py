@@ -67,7 +67,8 @@ RECENT_REPLAYS_WINDOW: Final = timedelta(days=7)
 @requires_role("viewer")
 def index() -> Response:
     """Show the dead letters that have not been discarded."""
-    # A URL with pagination parameters shows the flat list, because the groups are not paged.
+    # A URL with pagination parameters lists dead letters one by one, because the view that groups
+    # them by cause has no pages.
     is_paged = not _PAGING_PARAMS.isdisjoint(request.args)
     default_group = "none" if is_paged else "signature"
     group = request.args.get("group") or default_group

@@ -186,7 +186,7 @@ def _register_template_globals(state: BlueprintSetupState) -> None:
 @lru_cache(maxsize=64)
 def _verification_snippets(signature: signing.SignatureFormat) -> Mapping[str, str]:
     """Return code that verifies a signature, by language. Some schemes have none."""
-    if not signature.header:  # the signature is sent only through header templates
+    if not signature.header:  # no signature header is set; only the header templates carry it
         return {}
     if signature.fits_one_signature_only:
         return {
@@ -286,7 +286,7 @@ def _nested_payload_fields(parent: PayloadField) -> Iterator[PayloadField]:
     one_of = _schema_keyword_value(schema, "oneOf", list)
     for subschema in any_of + one_of:
         if isinstance(subschema, dict):
-            # A variant's fields count as required only if the parent requires them.
+            # A field of an anyOf or oneOf option is required only if the enclosing schema says so.
             yield _make_payload_field(path, subschema | {"required": required})
 
 

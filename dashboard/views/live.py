@@ -29,7 +29,7 @@ _STREAM_TOPIC_PATTERN: Final = re.compile(f"overview|dlq|(delivery|replay):{_UUI
 _LAST_EVENT_ID_PATTERN: Final = re.compile("[0-9]{1,18}")
 _MAX_TOPICS_PER_STREAM: Final = 16
 _HEARTBEAT_INTERVAL_SECONDS: Final = (
-    3.0  # heartbeats need no query; live.js gives up after missing three
+    3.0  # the stream's heartbeats need no query; live.js gives up after missing three
 )
 _STREAM_LIFETIME_SECONDS: Final = 13 * 60
 _STREAM_LIFETIME_JITTER_SECONDS: Final = 4 * 60
@@ -66,7 +66,8 @@ def stream() -> Response:
     response = Response(
         _stream_sse_events(hub, viewer, build, client), mimetype="text/event-stream"
     )
-    # Leave the hub on close, not in the generator: its "finally" is skipped if it never starts.
+    # Unregister the stream when the response closes, not in the generator: its "finally" is skipped
+    # if it never starts.
     response.call_on_close(lambda: hub.close_stream(viewer))
     response.headers["X-Accel-Buffering"] = "no"
     return response
@@ -102,7 +103,8 @@ def _stream_sse_events(
         + _STREAM_LIFETIME_SECONDS
         + secrets.randbelow(_STREAM_LIFETIME_JITTER_SECONDS)
     )
-    # The first heartbeat waits a second, by when the hub has read the database clock.
+    # The stream's first heartbeat waits a second, by when the thread that polls for changes has
+    # read the database clock.
     next_heartbeat_at = time.monotonic() + 1
     yield "retry: 2000\n\n"
     while time.monotonic() < ends_at:

@@ -329,7 +329,7 @@ class SubscriptionCounts:
     ids_failing: Sequence[UUID]  # the failing subscriptions, worst first
     worst: Mapping[UUID, str]  # names of the worst few failing subscriptions
     affected: Sequence[str]  # the tenants of the failing subscriptions, worst first
-    # Has one more paused tenant than the page lists, if there is one, so the page can say so.
+    # Holds up to one more tenant than the page lists, so that the page can say there are more.
     paused_tenants: Sequence[str]
     estimated: int = 0  # estimated number of failing subscriptions among those not examined
     degraded: int = 0
@@ -357,9 +357,11 @@ class Overview:
     keyless: Sequence[MissingEncryptionKeyBacklog]
     refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
-    # Unsettled incidents that ``census.attention`` omits, with their subscription's name.
+    # Incidents whose subscription is paused, or has recovered but still misses events, each with
+    # that subscription's name. Those in ``census.attention`` are left out.
     unsettled: Sequence[tuple[str, Incident]] = ()
-    is_bound: bool = False  # the user is bound to a tenant, so sees no workers, keys or alerts
+    # The user is bound to a tenant, so sees no workers, encryption keys or alerts.
+    is_bound: bool = False
     is_partial: bool = False  # a node is unreachable, so some data is missing
     survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
 
@@ -486,7 +488,8 @@ def read_overview(
     is_bound = g.actor.tenant is not None
     reads = ops.statistics.QueryBatch(ctx, tenant)
     all_node_reads = ops.statistics.QueryBatch(ctx) if tenant else reads
-    # Skip missing keys and refused rows in a filtered view: the subscriptions' health shows them.
+    # In the view of one tenant or subscription, skip missing encryption keys and the rows that
+    # workers skip after a database error: the subscriptions' health shows both.
     is_filtered = bool(sub or tenant)
     missing_keys = tuple if is_filtered else reads.add_query(read_missing_encryption_keys)
     refused = tuple if is_filtered else reads.add_query(read_refused_row_groups)
@@ -617,7 +620,8 @@ def count_subscriptions(
     failing = unhealthy.ids_with_health(HealthStatus.FAILING)
     ranked = unhealthy.ids_worst_first()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_UNHEALTHY_NAMES_SHOWN]}
-    # Use a UNION, because each condition has an index, but an OR of both could use none.
+    # Use a UNION: "is paused" and "its tenant is paused" each have an index, but an OR of the two
+    # could use neither.
     paused_query = ids_query.where(
         Subscription.state == "paused", Subscription.off_at.is_(None)
     ).union(ids_query.where(Subscription.tenant.in_(paused_tenants)))

@@ -92,7 +92,7 @@ SORT_ORDERS: Final = ("failing", "waiting", "name", "retry_rate", "p95", "dlq")
 STATE_FILTER_CHOICES: Final = ("failing", "recovering", "degraded", "paused")
 NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 # Sorting by a metric considers only this many subscriptions, taken in name order, plus those that
-# fail or wait the most.
+# are least healthy or have the most deliveries due.
 _MAX_METRIC_SORT_CANDIDATES: Final = 1_000
 _MAX_RECENT_DELIVERIES: Final = 20
 _MAX_RECENT_INCIDENTS: Final = 5
@@ -394,7 +394,7 @@ def read_subscription_table(
                 ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
             )
         ]
-    # Keep only the ``limit`` worst subscriptions if no list filter can remove any of them.
+    # Cutting ``worst`` to ``limit`` is safe only when no list filter can remove any of them later.
     if sort == "failing" and not name and state != HealthStatus.PAUSED:
         worst = worst[:limit]
     if sort in {"failing", "waiting", "name"}:
