@@ -397,7 +397,8 @@ def parse_json(payload: bytes, *, exact: bool = False) -> object:
     if _json_depth_upper_bound(payload) > MAX_JSON_DEPTH:
         raise InvalidJsonError("payload", _JSON_TOO_DEEP_MESSAGE)
     if not exact:
-        # The fast decoder fails on invalid JSON, but also on integers of over 4,300 digits.
+        # _JSON_DECODER is fast, but also fails on valid integers of over 4,300 digits. So on any
+        # failure, let _DECIMAL_JSON_DECODER decide.
         with suppress(ValueError):
             return _JSON_DECODER.decode(text)
     try:

@@ -163,7 +163,8 @@ def region(tenant: str) -> Response:
 def _read_tenant_page_context(id_: str) -> dict[str, Any]:
     tenant = ops.tenants.read_tenant(ctx, id_)
     period = replace(read_period(), tenant=id_, sub=None)
-    # Read from all nodes, so that the tenant can still be paused here while its own node is down.
+    # Query all nodes, not just the one that has the tenant's events: while that node is down, this
+    # page must still load, so that an operator can pause the tenant.
     reads = ops.statistics.QueryBatch(ctx)
     current_backlog = reads.add_query(backlog.read_backlog, tenant=id_)()
     dlq_filter = narrow_to_dead_letters(DeliveryFilter(tenant=(id_,)))
@@ -177,7 +178,7 @@ def _read_tenant_page_context(id_: str) -> dict[str, Any]:
     return {
         "tenant": tenant,
         "period": period,
-        # The page shows only two fields of the activity: its last success and ``failing_since``.
+        # Of these figures, the page shows only ``last_success_at`` and ``failing_since``.
         "activity": reads.add_query(tenants.read_health_and_erasure, tenant, current_backlog)(),
         "diagnosis": ops.health.read_tenant_health(ctx, [tenant]).get(id_),
         "standing": current_backlog,

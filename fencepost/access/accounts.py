@@ -53,8 +53,8 @@ _MAX_PASSWORD_BYTES: Final = 1024  # longer passwords are rejected before hashin
 
 _PASSWORD_HASHER: Final = PasswordHasher()
 
-# A hash deliberately takes 64 MiB and 0.2 s. Limit how many run and how many wait, so that a flood
-# of logins cannot exhaust the server's memory or threads.
+# Hashing a password deliberately takes 64 MiB and 0.2 s. Limit how many hashes run and how many
+# wait, so that a flood of logins cannot exhaust the server's memory or threads.
 _RUNNING_HASHES_SEMAPHORE: Final = threading.BoundedSemaphore(2)
 _HASHING_QUEUE_SEMAPHORE: Final = threading.BoundedSemaphore(16)
 
@@ -99,7 +99,8 @@ def password_matches(password: str, password_hash: str | None) -> bool:
 
     Pass None as the hash of an unknown account: the check then fails, but takes just as long.
     """
-    # Get the decoy hash for known accounts too, so that the slow first call reveals nothing.
+    # The decoy, which stands in for an unknown account's hash, is slow to compute the first time.
+    # Get it for known accounts too, so that the delay does not reveal which accounts exist.
     decoy = _decoy_password_hash()
     too_long = len(_password_to_utf8(password)) > _MAX_PASSWORD_BYTES
     candidate = b"" if too_long else _password_to_utf8(password)

@@ -70,7 +70,7 @@ class AuthenticatedUser:
     subject: str
     name: str
     role: str | None
-    values: tuple[str, ...]  # the values of the claim that decides the role
+    values: tuple[str, ...]  # the values of the OIDC claim that FENCEPOST_OIDC_ROLE_CLAIM names
 
 
 class _ProviderHttpSession(OAuth2Session):

@@ -131,7 +131,7 @@ class _ApiBenchmark:
         return count, ()
 
     def _wait_until(self, what: str, is_done: Callable[[], bool]) -> None:
-        # The timeout grows with the run's length, since the workers may have fallen further behind.
+        # The longer the benchmark publishes, the further behind the workers may be, so wait longer.
         self.programs.wait_until(what, is_done, timeout=60 + 10 * self.plan.seconds)
 
     def _cpu_seconds_by_program(self) -> dict[str, float]:

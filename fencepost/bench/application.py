@@ -49,7 +49,7 @@ class SimulatedAppConnection:
     """One database client. It passes plain SQL straight to libpq, to be as light as pgbench."""
 
     conn: psycopg.Connection[Any]
-    place: int  # this client's index among all clients
+    place: int  # this connection's index among the simulated application's connections
     clients: int
     tenants: list[str]
     size: int

@@ -20,7 +20,7 @@ from fencepost.bench.responder import REALISTIC_RESPONSE_HEADERS
 from fencepost.local.processes import argv_exiting_with_parent
 
 _FIRST_RECEIVER_IP: Final = IPv4Address("127.16.0.1")
-_ADDRESSES_PER_CERTIFICATE: Final = 100  # hosts share certificates, as they do behind a CDN
+_ADDRESSES_PER_CERTIFICATE: Final = 100  # simulated receivers share them, as behind a CDN
 _BASE_WEBHOOK_TIMEOUT_SECONDS: Final = 180.0  # the shortest timeout when waiting for all webhooks
 
 
@@ -31,8 +31,8 @@ class TrafficProfile:
     tenants: int = 100
     is_tls: bool = False
     latency: tuple[float, float] = (0, 0)  # min and max response time in seconds, log-uniform
-    failing: float = 0.0  # the share of first attempts that get a 503
-    idle_seconds: Sequence[float] = (75,)  # keep-alive timeouts, assigned to the hosts in turn
+    failing: float = 0.0  # the fraction of first attempts that get a 503
+    idle_seconds: Sequence[float] = (75,)  # keep-alive timeouts, given to the receivers in turn
     is_zipf: bool = False  # the nth tenant gets 1/n as many events as the first tenant
     rate: float | None = None  # events per second, or None for full speed
 

@@ -53,7 +53,7 @@ class BenchmarkDatabase:
     settings: Settings
     environ: Mapping[str, str] = field(repr=False)
     folder: Path  # a temporary directory for logs and configuration files
-    python: str = sys.executable  # the interpreter with the Fencepost release to measure
+    python: str = sys.executable  # the interpreter with the Fencepost version to measure
     admin_url: str = field(default="", repr=False)  # a login that may run CHECKPOINT
 
     def run_fencepost_cli(self, *arguments: str) -> str:

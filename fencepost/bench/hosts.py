@@ -26,7 +26,7 @@ _SUCCESS_RESPONSE_HEAD: Final = "HTTP/1.1 204 No Content\r\n"
 _FAILURE_RESPONSE_HEAD: Final = "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _IDLE_SWEEP_INTERVAL_SECONDS: Final = 0.25
 # An event's number times a multiplier, mod 1, is a repeatable stand-in for a random number. The
-# two multipliers give evenly spread sequences that are independent of each other.
+# multipliers for latency and for failure give evenly spread, mutually independent sequences.
 _LATENCY_HASH_MULTIPLIER = 0.7548776662466927
 _FAILURE_HASH_MULTIPLIER = 0.5698402909980532
 

@@ -68,7 +68,8 @@ def run_benchmark(
             results.postmaster_pid(server.pop("pid")),
         )
         run.create_backlog()
-        # Verification starts here, to skip the --sleeping backlog, which has no payloads.
+        # ``verify_database`` checks only rows from this time on. That skips the backlog that
+        # --sleeping creates, whose deliveries have no payloads.
         began = run.read_database_clock()
         drained, published, steady, peak_rss_mb = run.run_default_benchmarks()
         one_endpoint = run.measure_one_endpoint_drain() if "one-endpoint" in plan.parts else None
@@ -81,7 +82,7 @@ def run_benchmark(
             commit_results, relayed = run_relay_benchmark(db, plan)
             call_results |= commit_results
         producers = None
-        # The "transaction" part runs last, because it leaves events in the outbox.
+        # The "transaction" benchmark runs last, because it leaves events in the outbox.
         if "transaction" in plan.parts:
             commit_results, producers = measure_transactional_publish(db, plan)
             call_results |= commit_results
@@ -175,7 +176,7 @@ class _BenchmarkRun:
                     sampler,
                 )
                 drained = self._compute_drain_results(series, since)
-            # Do not publish while a due backlog remains: new events would only queue behind it.
+            # Skip this if --backlog made due deliveries: new events would queue behind them.
             if "published" in self.plan.parts and not self._has_due_backlog:
                 published = self._measure_end_to_end_rate(waiter)
             if "steady" in self.plan.parts and not self._has_due_backlog:
@@ -276,7 +277,7 @@ class DeliveryCompletionWaiter:
     conn: Connection[Any]
     pool: RunningSubprocesses
     well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
-    is_endless: bool  # the backlog outlasts the run, so do not wait for outcomes
+    is_endless: bool  # --backlog outlasts the run, so do not wait for all deliveries to finish
     watch: ProgressDisplay
 
     def __call__(

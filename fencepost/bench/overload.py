@@ -38,9 +38,9 @@ _SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.overload"
 _BATCHES_PER_SECOND: Final = 50
 _EVENTS_PER_BACKLOG_BATCH: Final = 500
-_OFFERED_RATE_GROWTH_FACTOR: Final = 1.2  # factor between one offered rate and the next
+_OFFERED_RATE_GROWTH_FACTOR: Final = 1.2  # each publishing rate tried, over the one before
 _MIN_DELIVERED_TO_OFFERED_RATIO: Final = (
-    0.95  # fraction of the offered rate that counts as keeping up
+    0.95  # the workers keep up if they deliver this fraction of the publishing rate
 )
 
 _BatchInsertSqlParams = Mapping[str, object]
@@ -66,7 +66,8 @@ def measure_overload(db: BenchmarkDatabase, plan: BenchmarkPlan) -> OverloadResu
                     break
                 offered *= _OFFERED_RATE_GROWTH_FACTOR
             overloaded = generator.measure_at_offered_rate(2 * best, programs)
-            # If overload delivers far more than ``best``, a stall ended the search early: retry.
+            # If publishing at twice ``best`` delivers far more than ``best``, a stall ended the
+            # search for the best rate too early. Raise ``best`` and measure again.
             while overloaded > _OFFERED_RATE_GROWTH_FACTOR * best:
                 best = overloaded
                 overloaded = generator.measure_at_offered_rate(2 * best, programs)

@@ -61,7 +61,7 @@ class RunningReceivers:
     kind: str
     port: int
     hanging_port: int
-    alone_per_second: float  # the healthy receiver's throughput without Fencepost
+    alone_per_second: float  # requests per second that the 2xx receiver takes without Fencepost
     failing_port: int
     pid: int
 

@@ -29,8 +29,8 @@ _PACKAGES_IN_VERSION_REPORT: Final = ("psycopg", "requests", "urllib3", "cryptog
 _SQL: Final = load_named_statements("bench.sql")
 # The receiver must be this many times faster than the measured rate, or it may be the bottleneck.
 _RECEIVER_HEADROOM_FACTOR: Final = 2.0
-_WARM_UP_END_FRACTION: Final = 0.1  # the warm-up ends when this share of requests has arrived
-_COOL_DOWN_START_FRACTION: Final = 0.9  # the cool-down begins at this share of requests
+_WARM_UP_END_FRACTION: Final = 0.1  # the fraction of requests received when the warm-up ends
+_COOL_DOWN_START_FRACTION: Final = 0.9  # the fraction received when the cool-down begins
 _PROC_DIR: Final = Path("/proc")
 # Indexes of fields in /proc/PID/stat, counted from after the process name.
 _PROC_STAT_PPID_INDEX: Final = 1
@@ -75,7 +75,7 @@ HANGING_SUBSCRIPTION_NAME: Final = "hanging"
 class BenchmarkPlan:
     """The parameters of a run. See ``fencepost bench --help``."""
 
-    transport: str = "curl"  # an alias of "native" that earlier releases accept too
+    transport: str = "curl"  # an alias of "native" that earlier Fencepost versions accept too
     workers: int = 1
     parts: tuple[BenchmarkName, ...] = DEFAULT_BENCHMARKS
     deliveries: int = 20_000
@@ -92,7 +92,7 @@ class BenchmarkPlan:
     has_tenant: bool = False
     tenants: int | None = None
     tenant_payload: int = 2000
-    aged: int = 0  # the number of old events to insert before the ``transaction`` part
+    aged: int = 0  # the number of old events to insert before the ``transaction`` benchmark
 
     @property
     def subscription_names(self) -> list[str]:
@@ -165,7 +165,9 @@ class PublishBenchmarkResults:
     """Results of a part that publishes one event per HTTP call or transaction."""
 
     events: int
-    per_second: float  # events per second, from the first call to the last webhook or fan-out
+    # Events per second, from the first publish until the last webhook arrives or, if no
+    # subscription matches, until the last fan-out.
+    per_second: float
     # The time from the start of an API call, or of a COMMIT, to its webhook's arrival.
     latency_ms: LatencyPercentiles | None
     cpu_seconds_per_1000: Mapping[str, float]  # CPU time per 1,000 events, by program
@@ -180,7 +182,9 @@ class PublishBenchmarkResults:
 class PublishMethodResults:
     """Results of ``transaction`` without a worker, keyed by publishing method."""
 
-    per_second: Mapping[str, float]  # commits per second; "outbox", a plain table, is the baseline
+    # Commits per second. The key "outbox" is the baseline: an insert into a plain table that is not
+    # Fencepost's.
+    per_second: Mapping[str, float]
     added_ms: Mapping[str, float]  # the time that publishing adds to a transaction that runs alone
 
 
@@ -229,7 +233,8 @@ class BenchmarkResults:
 
     plan: BenchmarkPlan
     drained: DrainBenchmarkResults | None
-    published_to_delivered_per_second: float | None  # from the first commit to the last outcome
+    # Events per second, from the first publish until the last delivery finishes.
+    published_to_delivered_per_second: float | None
     steady: SteadyRateResults | None
     one_endpoint: DrainBenchmarkResults | None
     called: Mapping[str, PublishBenchmarkResults]
@@ -240,7 +245,8 @@ class BenchmarkResults:
     receiver: str
     receiver_per_second: float  # the receiver's own request rate, measured without Fencepost
     server: Mapping[str, str]  # PostgreSQL's version and durability settings
-    broken: Mapping[str, Sequence[object]] = field(default_factory=dict)  # violations by invariant
+    # The rows that break each of the invariants that ``fencepost verify`` checks.
+    broken: Mapping[str, Sequence[object]] = field(default_factory=dict)
     timeline: Sequence[str] = ()  # the timeline of a random delivery
 
     @property
@@ -352,7 +358,7 @@ def _round_to_tenth(value: float | None) -> float | None:
     return None if value is None else round(value, 1)
 
 
-# Samples
+# Samples of progress, CPU time and memory during a run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -483,7 +489,7 @@ def _read_proc_stat(pid: int) -> list[str] | None:
     return text.rpartition(")")[2].split()
 
 
-# Measurements from the trail. ``since`` is in database time.
+# Measurements from the trail. The functions' ``since`` argument is a time on the database's clock.
 
 
 def read_timeline_for_spot_check(

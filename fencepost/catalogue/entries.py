@@ -92,7 +92,7 @@ class EventTypeWithUsage(EventType):
     has_schema: bool = False
     last_published_at: datetime | None = None
     mismatches: int = 0  # retained events that broke the schema; counted up to a limit
-    findings: Sequence[Any] = ()  # the newest mismatches, from the store's list_findings
+    findings: Sequence[Any] = ()  # the newest schema violations, from the store's list_findings
 
 
 @dataclass(frozen=True, slots=True)

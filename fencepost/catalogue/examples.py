@@ -34,7 +34,8 @@ def make_example_payload(schema: object) -> object:
         return None
     for variant in range(_MAX_UNION_BRANCHES_TRIED):
         for depth in (_MAX_OPTIONAL_FIELD_DEPTH, 2, 0):
-            # Skip a failed try: a schema may be contradictory, endless or use unsupported keywords.
+            # On an error, try the next ``depth`` or ``variant``: a schema may be contradictory,
+            # endless or use unsupported keywords.
             with suppress(
                 InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
                 ValueError, re.error,
@@ -102,7 +103,8 @@ class _ExampleGenerator:
             schema[keyword] for keyword in ("example", "default") if keyword in schema
         ]
         listed_examples = schema["examples"] if isinstance(schema.get("examples"), list) else []
-        # The last try, at depth 0, ignores the schema's examples, which may be invalid.
+        # Ignore the schema's own examples once ``depth`` is used up. They may be invalid, so
+        # ``make_example_payload`` falls back to starting at depth 0.
         examples = [*listed_examples, *single_examples] if depth > 0 else []
         if "const" in schema:
             return schema["const"]

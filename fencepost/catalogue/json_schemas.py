@@ -38,7 +38,7 @@ def compile_schema(schema: object) -> Validator:
         )
     except jsonschema_rs.ValidationError as error:
         reason = error.message
-        if error.kind.name == "anyOf":  # the meta-schema's own message would confuse users
+        if error.kind.name == "anyOf":  # the validator's message about anyOf would confuse users
             reason = f"{json.dumps(error.instance, default=str)} is not allowed here"
         if error.instance_path:
             reason = f"{_format_json_path(error.instance_path)}: {reason}"
@@ -86,7 +86,9 @@ def find_schema_violation(
 
 
 def _error_path_with_keys_masked(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
-    for step in error.instance_path:  # the validator reports a numeric key as an int, like an index
+    # The validator reports an object's key "7" as the int 7, like a list index. So the type of
+    # ``value``, not of ``step``, tells keys from indexes.
+    for step in error.instance_path:
         if isinstance(value, list):
             yield step
             value = value[int(step)]

@@ -121,7 +121,7 @@ def demo_command(seconds: float | None) -> None:
                     on_interval=demo.advance_scenarios,
                     interval_seconds=_DEMO_LOOP_INTERVAL_SECONDS,
                 )
-            services.drain()  # wait for requests in flight
+            services.drain()  # stop the worker and dashboard, once their requests have ended
             saw_retry_and_dead_letter = demo.print_and_check_results()
     _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
@@ -238,7 +238,9 @@ class LiveDemo:
         self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
         self._published_count = 0
-        self._first_worker_ids: set[str] | None = None  # set when the second worker is started
+        # The ids of the workers that ran before the demo started its second worker; None until
+        # then.
+        self._first_worker_ids: set[str] | None = None
         self._connections: dict[DatabaseRole, Connection[Any]] = {}
         self._started_at = read_database_time(self._connection_for_db_role())
         self._scenario_factories: list[Callable[[], Generator[None, None, None]]] = [
@@ -261,7 +263,7 @@ class LiveDemo:
             except DatabaseUnavailableError as error:
                 print_to_stderr(f"{error} Trying again.")
                 self._close_db_connections()
-                # A generator that has raised cannot be resumed.
+                # Restart the scenario, because a generator that has raised cannot be resumed.
                 self._scenarios[position] = self._scenario_factories[position]()
 
     def close(self) -> None:

@@ -205,8 +205,8 @@ def _check_single_database(
     environments = environment.read_accepted_environments(conn, settings.environment)
     yield from check_environment_name(environments)
     if environments is None or (environments.mismatch_message and not environments.is_sending):
-        # The database may be a clone from another environment. Further checks would only report
-        # symptoms of that, and ask for the original database's keys.
+        # The database may be a clone from another environment, such as production. Further checks
+        # would only report symptoms of that, and ask for the original's encryption keys.
         return
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
     yield from check_workers_and_queue(conn)
@@ -524,7 +524,7 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
 
 
-# Keys
+# Encryption keys
 
 
 def check_encryption_keys(

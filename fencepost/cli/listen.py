@@ -77,8 +77,8 @@ def _parse_header_options(
         raise click.BadParameter("expected 'Name: value'")
     pairs = (line.split(":", 1) for line in lines)
     headers = {name.strip(): value.strip() for name, value in pairs}
-    # check_custom_headers forbids proxy headers such as Host.
-    # Rename them, so only their values count.
+    # check_custom_headers forbids Host, Cookie and the Forwarded headers, which this command
+    # allows. Prefix their names with "-" for the check, so that it still validates their values.
     renamed: dict[str, str] = {}
     for name, value in headers.items():
         checked_name = f"-{name}" if _EXTRA_ALLOWED_HEADERS_PATTERN.fullmatch(name) else name
@@ -347,7 +347,7 @@ class EventForwarder:
         now = int(time.time())
         secrets = [self._signing_secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
-        # Use defaults for the response fields that a Fencepost 0.4.0 server does not return.
+        # A Fencepost 0.4.0 server leaves some fields out of ``poll``, so read them with defaults.
         options: Mapping[str, Any] = sub or poll.get("signature", {})
         templated = templates.render_headers(
             options.get("header_templates", ()),

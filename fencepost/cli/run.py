@@ -249,7 +249,8 @@ def up_command(*, show_logs: bool | None) -> None:
     from any shell with the same settings.
     """
     if show_logs is None:
-        show_logs = not sys.stderr.isatty()  # a script or service manager collects printed logs
+        # Without a terminal, print the logs, so that a script or service manager can collect them.
+        show_logs = not sys.stderr.isatty()
     settings = Settings.load(os.environ)
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
@@ -357,8 +358,8 @@ def issue_and_print_credentials(
     with open_cli_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
         fleet = read_fleet(conn)
-        # Only the fleet's owner issues credentials. A token issued on another node would revoke
-        # the token that the owner printed at its start.
+        # Only the fleet's owner issues the login link and API token. A token issued on another node
+        # would revoke the one that `fencepost up` printed on the owner.
         if fleet and not fleet.connected_node.is_owner:
             click.echo(
                 f"\nDashboard  {services.dashboard_browser_url}\n"

@@ -123,7 +123,7 @@ class Session(OperationContext):
             try:
                 yield
             except ConflictError:
-                stack.close()  # commit, to keep the refusal in the audit log
+                stack.close()  # commit, so that the audit log keeps the refused command
                 raise
 
     @property

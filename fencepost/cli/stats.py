@@ -108,7 +108,7 @@ def _print_stats(stats: Stats) -> None:
         waits = [
             replace(one, kind=f"waiting for {one.kind}")
             for one in figures.percentiles_by_wait_reason()
-            if one.kind != WaitReason.PAUSED  # the segment "held" already shows paused time
+            if one.kind != WaitReason.PAUSED  # the table's row "held" already shows paused time
         ]
         click.echo()
         print_table(

@@ -228,7 +228,8 @@ def _merge_headers_and_oauth2(
         )
         fields["oauth2"] = {**old.oauth2, **fields["oauth2"], "parameters": parameters}
     elif "oauth2" in fields and not any((fields["oauth2"] or {}).values()):
-        fields["oauth2"] = None  # --clear named OAuth2 parts, but there is no OAuth2 client
+        # --clear named subfields such as oauth2.scope, but the subscription has no OAuth2 settings.
+        fields["oauth2"] = None
     return fields
 
 

@@ -58,7 +58,7 @@ from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
 
 _MAX_FOREGROUND_ERASE_BATCHES: Final = (
-    20  # batches that `tenant remove` erases itself; workers do the rest
+    20  # batches of a tenant's events that `tenant remove` erases itself; workers do the rest
 )
 _NO_LIMIT_KEYWORD: Final = "none"
 _PROGRESS_INTERVAL_SECONDS: Final = 5

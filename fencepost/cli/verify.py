@@ -90,7 +90,8 @@ def verify_command(
             result.add_node_result(node, check(db.conn, node))
         elif fleet:
             result, nodes = _verify_nodes(db.connect_to_all_nodes(), check)
-            # Every fleet rule except "nodes" compares with the owner, so it needs the owner.
+            # Of FLEET_INVARIANTS, only "nodes" (every node answers) can be checked while the owner
+            # is unreachable. The others compare each node with the owner.
             has_owner = fleet.owner.name in nodes
             rules |= FLEET_INVARIANTS if has_owner else {"nodes": FLEET_INVARIANTS["nodes"]}
         else:

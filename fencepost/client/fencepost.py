@@ -91,8 +91,8 @@ class Fencepost:
         event = make_event(
             event_type, body, content_type, idempotency_key, tenant, refs, subscription
         )
-        # Use the batch route to keep refs, and a type with a slash, out of the URL: proxies would
-        # log the refs, and a type such as customers/erase would match the erase route.
+        # Publish as a batch, to keep references and a type with a slash out of the URL: proxies
+        # would log the references, and a type like customers/erase would match the erase route.
         if "/" in event.event_type or refs:
             return self.publish_many([event])[0]
         headers = {

@@ -20,14 +20,15 @@ def join_transaction(connection: AnyConnection, *, in_transaction: bool) -> Stat
     from psycopg2 import extensions  # noqa: PLC0415 - not a dependency
 
     def run_statement(statement: str, parameters: NamedSqlParameters) -> ResultRows:
-        # The caller may have chosen cursors that return dictionaries.
+        # Ask for a plain cursor: the connection's default cursor may return rows as dictionaries.
         with connection.cursor(cursor_factory=extensions.cursor) as cursor:
             cursor.execute(*translate_for_psycopg2(statement, parameters))
             rows: ResultRows = cursor.fetchall()
             return rows
 
     if in_transaction and connection.autocommit and _is_outside_transaction(connection):
-        # Inside `with conn:`, psycopg2 sends BEGIN with the first statement.
+        # Inside `with conn:`, psycopg2 sends BEGIN only with the first statement. Run one to find
+        # out whether the caller is in such a block.
         run_statement("SELECT 1", {})
         if _is_outside_transaction(connection):
             raise NotInTransactionError(

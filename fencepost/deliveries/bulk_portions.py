@@ -28,7 +28,8 @@ def merge_into_fleet_action(
     """
     nodes = next((each.nodes for each in portions_by_node.values() if each.nodes), None)
     counts = nodes or {name: each.eligible for name, each in portions_by_node.items()}
-    # Ignore the portion of a node without a recorded count: it may have been drafted too late.
+    # Ignore the portion of a node for which the draft recorded no count. That node may have made
+    # its portion after drafting gave up on it, so the portion is not part of the bulk action.
     parts = [
         each for name, each in sorted(portions_by_node.items()) if counts.get(name) is not None
     ]
@@ -72,8 +73,8 @@ def _fleet_wide_action_state(
 
 def _combine_portion_fields(parts: Sequence[BulkActionT]) -> BulkActionT:
     """Return a portion whose counts, filters and times are combined from all portions."""
-    # Prefer a started portion with a reason: a tenant can read the bulk action's reason only on
-    # the node that logged the start.
+    # Take the other fields from a started portion that has ``reason`` set: a tenant can read the
+    # reason given for a bulk action only on the node that wrote its start to the audit log.
     first = min(parts, key=lambda each: (each.started_at is None, each.reason is None))
 
     def nonempty_field_values(name: str) -> list[Any]:

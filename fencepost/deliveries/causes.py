@@ -57,7 +57,7 @@ class FailureCause:
     dead: int
     retrying: int
     subscription_ids: frozenset[UUID]
-    began: Mapping[str | None, datetime]  # when each host began to fail
+    began: Mapping[str | None, datetime]  # when the endpoints began to fail, by their URL's host
     last_at: datetime
     is_replayable: bool  # whether any of the dead letters can be sent again
 

@@ -166,7 +166,7 @@ FILTER_OR_TRANSFORM_ERRORS: Final = frozenset(
     {ErrorClass.FILTER_FAILED, ErrorClass.TRANSFORM_FAILED}
 )
 _MASKED_OPERATOR_NAME: Final = (
-    "an operator"  # tenants' views show this instead of an operator's name
+    "an operator"  # what customers are shown instead of an operator's name
 )
 
 
@@ -308,7 +308,8 @@ def _outcome_text_and_advice(last: TrailRow) -> tuple[str, str]:
     elif last.state == Fact.RELEASED:
         _, advice = TEXT_AND_FIX_BY_RELEASE_REASON.get((last.detail or {}).get("reason"), ("", ""))
     state = describe_trail_row(last)
-    # Error messages are safe to quote: a tenant's view shows only those about its own endpoint.
+    # ``error_message`` is safe to quote: customers read the trail through an SQL view that shows
+    # only messages about their own endpoint.
     quotable_errors = {*FILTER_OR_TRANSFORM_ERRORS, ErrorClass.TOKEN_UNAVAILABLE}
     if last.error_message and (last.state == Fact.RELEASED or error in quotable_errors):
         state = f"{state}: {escape_to_one_line(last.error_message)}"

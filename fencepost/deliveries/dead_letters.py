@@ -36,9 +36,9 @@ class DeadGroup:
     first_at: datetime  # when the group's oldest dead letter entered the DLQ
     last_at: datetime
     sample_id: UUID  # the group's newest dead letter, shown as an example
-    said: str | None  # the last error message of the example dead letter
+    said: str | None  # the last error message of the dead letter ``sample_id``
     is_removed: bool  # the subscription was removed
-    tenant: str | None = None  # the tenant of the example dead letter
+    tenant: str | None = None  # the tenant of the dead letter ``sample_id``
 
     @property
     def obstacle(self) -> str | None:

@@ -113,9 +113,9 @@ class SendingConditions:
     tenant_rate: float | None = None
     is_bound: bool = False  # the caller sees only one tenant, and gets the wording for customers
     slowdown: EndpointThrottling | None = (
-        None  # the endpoint's slowdown, loaded only for due deliveries
+        None  # why workers send the endpoint fewer requests at a time; only for due deliveries
     )
-    backlog: str = ""  # describes the subscription's backlog; shown only during a slowdown
+    backlog: str = ""  # describes the subscription's backlog; shown only if ``slowdown`` is set
 
     @property
     def is_subscription_removed(self) -> bool:
@@ -659,7 +659,8 @@ def _describe_failure_row(row: TrailRow, detail: Mapping[str, object]) -> str:
     if row.http_status_code is not None:
         message = row.error_message or ""
         code = str(row.http_status_code)
-        # A message that starts with the status code adds the reason phrase or redirect target.
+        # Prefer the message if it starts with the status code: it then also has the reason phrase
+        # or the redirect's target.
         answer = message if message.startswith(code) else code
         return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}"
     why = f": {row.error_message}" if row.error_message else ""

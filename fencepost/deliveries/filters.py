@@ -358,7 +358,7 @@ def parse_time_bound(name: str, text: str | None) -> datetime | timedelta | None
     if _RELATIVE_TIME_REGEX.fullmatch(text):
         return timedelta(**{_TIME_UNIT_BY_SUFFIX[text[-1]]: int(text[1:-1])})
     try:
-        # Converting to UTC can overflow on the first or last representable day.
+        # OverflowError comes from converting a time on 0001-01-01 or 9999-12-31 to UTC.
         at = datetime.fromisoformat(_OFFSET_PLUS_AS_SPACE_REGEX.sub(r"\1+\2", text))
         at = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
     except (ValueError, OverflowError):
@@ -668,7 +668,8 @@ class AuditLogFilter:
     actor: str | None = None  # who acted, such as "user dana" or "token ci"
     action: str | None = None  # such as "delivery.replay", or "delivery" for all "delivery.*"
     target: str | None = None
-    outcome: str | None = None  # "done", "denied" (wrong role) or "refused" (wrong state)
+    # "done", "denied" (the actor's role forbids it) or "refused" (the target's state forbids it).
+    outcome: str | None = None
     since: datetime | timedelta | None = None
     until: datetime | timedelta | None = None
 

@@ -21,7 +21,7 @@ REFUSED_URL_ERRORS: Final = frozenset({ErrorClass.ADDRESS_FORBIDDEN, ErrorClass.
 class ResponsibleParty(StrEnum):
     """Who can fix the problem."""
 
-    RECEIVER = "receiver"  # the endpoint's owner
+    RECEIVER = "receiver"  # whoever runs the server behind the endpoint
     SENDER = "sender"  # the operator; customers learn only that the problem is not theirs
     NOBODY = "nobody"  # nothing is broken: the cause is intentional, such as a pause or a limit
 
@@ -38,7 +38,7 @@ class EffectOnDelivery(StrEnum):
 class WhereDetected(StrEnum):
     """Where a reason is detected."""
 
-    FAILURE = "failure"  # the error class of a failed attempt or a refusal
+    FAILURE = "failure"  # the error class of a failed attempt, or of an unsendable request
     RELEASE = "release"  # a worker releases the delivery, and records why
     QUEUE = "queue"  # no worker claims the delivery; see store/health/diagnoses.sql
     PAUSE = "pause"
@@ -310,8 +310,8 @@ _ALL_REASONS: Final = (
         "no running worker knows one of its options",
         "upgrade a worker, or remove the option",
     ),
-    # Workers send the alerts, so an alert for "no_worker" or "kms_away" arrives only after they
-    # recover. Until then, only Prometheus can page anyone.
+    # Workers send the alerts, so an alert for "no_worker" or "kms_away" arrives only once a worker
+    # runs and can reach KMS again. Until then, only Prometheus can page anyone.
     Reason(
         "no_worker",
         ResponsibleParty.SENDER,

@@ -40,8 +40,8 @@ class PartOfTimeBetweenRows(StrEnum):
     """A part of the time between two trail rows."""
 
     WHOLE = "whole"
-    UNTIL_DUE = "until_due"  # from the first row to the due time; none if it was already due
-    SINCE_DUE = "since_due"  # from the due time to the next row; none if that row came earlier
+    UNTIL_DUE = "until_due"  # from the earlier row to the due time; none if already due by then
+    SINCE_DUE = "since_due"  # from the due time to the later row; none if not yet due by then
 
 
 class SegmentKindRule(NamedTuple):
@@ -202,7 +202,9 @@ def build_timeline(
         if row.state == State.ATTEMPTED:
             attempts += 1
         if row.state in _FACT_ROW_STATES:
-            continue  # a fact ends a segment; the following row starts the next one
+            # A row such as FAILED, which only explains a transition, ends a segment. The row after
+            # it starts the next segment.
+            continue
         if ending is None and (row.state == State.DELIVERED or not page.is_last):
             break  # the last row starts no segment if it is DELIVERED or another page follows
         waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)

@@ -61,7 +61,7 @@ class HistoryInputs:
     keyring: Keyring
     endpoint_keyring: Keyring
     lease_seconds: float
-    is_down: bool  # False if the user repaired the broken endpoint in an earlier run
+    is_down: bool  # False if the user repaired DOWN_ENDPOINT in an earlier run of the demo
 
 
 def insert_generated_history(conn: Connection[Any], installation: HistoryInputs) -> None:

@@ -56,7 +56,8 @@ class ReceiverServer(ThreadingHTTPServer):
         except OSError:
             super().__init__(("127.0.0.1", 0), _ReceiverRequestHandler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.back_url = "/"  # the repair page's link back to the broken endpoint's incident
+        # The link from the page that repairs DOWN_ENDPOINT back to its incident in the dashboard.
+        self.back_url = "/"
         self.stopping = threading.Event()
         self._lock = threading.Lock()
         self._rolls = {endpoint: evenly_spread_fractions() for endpoint in ENDPOINTS}

@@ -17,8 +17,8 @@ from fencepost.deliveries.states import State
 from fencepost.models import Delivery
 from fencepost.store.history.deliveries import list_event_deliveries, read_fenced_writes
 
-# The frozen worker is woken after this long even if the delivery has not succeeded, as happens if
-# the user pauses or breaks the slow endpoint.
+# The demo freezes a worker during a request. It wakes the worker after this long even if no other
+# worker has completed the delivery, as happens if the user pauses or breaks SLOW_ENDPOINT.
 _MAX_FREEZE_SECONDS: Final = 60.0
 
 

@@ -125,7 +125,8 @@ class Keyring:
         each worker's check values, or None if unknown. Raise KeyUnavailableError if no key matches.
         """
         if self._local_sealing_key is None or not rows or any(checks is None for (checks,) in rows):
-            # Nothing to compare: the workers' keys are unknown, or come from the database (KMS).
+            # Nothing to compare: the workers' keys are unknown, or this keyring seals with a
+            # KMS-wrapped key, which workers read from the database.
             return self
         worker_checks = {check for (checks,) in rows for check in checks}
         for first in self._keys:

@@ -37,10 +37,11 @@ _TOTAL_CALL_TIMEOUT_SECONDS: Final = (
     10  # includes fetching credentials from AWS STS or another program
 )
 _KEY_REFRESH_INTERVAL_SECONDS: Final = 300.0  # how often to check for a rotated key
-# After a failure, KMS is not called for this long, so that not every page and batch waits for it.
+# After a failure, KMS is not called for this long. Otherwise every dashboard page and every batch
+# of a worker would wait for a failing call.
 _FAILURE_BACKOFF_SECONDS: Final = 5.0
 _PREFETCH_RETRY_TIMEOUT_SECONDS: Final = (
-    1.0  # how long ``prefetch`` waits when it retries a failed key
+    1.0  # how long ``prefetch_keys`` waits when it retries a key that failed to load
 )
 
 _HINT_BY_REFUSAL_CODE: Final = MappingProxyType(
@@ -244,10 +245,10 @@ class KmsKeyCache:
         self._clock = clock
         self._lock = threading.RLock()
         self._unwrapped_keys: dict[str, bytes] = {}
-        # Ids of unwrapped keys that the first KMS key wraps.
+        # Ids of the loaded keys that were wrapped by ``kms_keys[0]``. Only they may seal.
         self._primary_key_ids: set[str] = set()
         self._sealing_key: StoredWrappedKey | None = (
-            None  # the sealing key: the first KMS key's newest
+            None  # the key that seals: the newest one wrapped by ``kms_keys[0]``
         )
         self._refresh_at = clock()
         self._prefetching: Future[None] | None = None

@@ -179,7 +179,8 @@ def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> byte
     try:
         return AESGCM(derive_key(key, aad)).decrypt(blob[start:nonce_end], blob[nonce_end:end], aad)
     except InvalidTag:
-        # A few flipped bits in the check value mean corruption, not a different key.
+        # The nonce starts with a check value that identifies the key. If it differs from this key's
+        # in only a few bits, the blob is damaged, rather than sealed with another key.
         key_check = int.from_bytes(key_check_value(key)[:_KEY_CHECK_VALUE_BYTES], "big")
         blob_check = int.from_bytes(blob[start : start + _KEY_CHECK_VALUE_BYTES], "big")
         if (key_check ^ blob_check).bit_count() <= _MAX_BIT_FLIPS_IN_CHECK_VALUE:

@@ -153,7 +153,8 @@ def _infer_loop_result_types(node: Node, variables: Mapping[str, CelTypeSet]) ->
 def _infer_map_types(node: Node, types: tuple[CelTypeSet, ...]) -> CelTypeSet:
     literal_keys = set()
     for key, key_types in zip(node.parts[::2], types[::2], strict=True):
-        # Refuse uint keys in a map, because the CEL library treats 1u and 1 as different keys.
+        # Refuse computed uint keys too, because the CEL library treats 1u and 1 as different keys.
+        # A uint literal passes: it counts as an int here, and is rewritten to one.
         if not key_types & {"string", "int", "bool"}:
             raise advice.operand_value_error(node._replace(at=key.start))
         if key.kind == "literal":

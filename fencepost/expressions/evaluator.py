@@ -237,7 +237,8 @@ def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
 
     The CEL library cannot be interrupted, but a new fork is ready within a millisecond or two.
     """
-    for number in (signal.SIGINT, signal.SIGTERM):  # ignored: a stopping worker needs results
+    # Ignore the stop signals: a worker that is shutting down still needs this process's results.
+    for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     for limit, maximum in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
         with suppress(ValueError, OSError):  # fails if the existing limit is already lower

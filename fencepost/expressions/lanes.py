@@ -39,7 +39,7 @@ QUICK_BATCH_BUDGET_SECONDS = 0.01
 
 _MIN_JOB_COST_SECONDS: Final = 0.00002
 _BODY_WRITE_BYTES_PER_SECOND: Final = (
-    50_000_000  # the assumed rate of encrypting and storing a body
+    50_000_000  # the assumed rate of encrypting and storing a transformation's result
 )
 _COST_DECAY_FACTOR: Final = 0.75
 _MAX_COST_ESTIMATES_KEPT: Final = 20_000
@@ -62,7 +62,7 @@ class CpuCostEstimator:
     """
 
     def __init__(self) -> None:
-        # The estimated seconds for each expression and each owner, least recently run first.
+        # The estimated seconds for each expression and each tenant, least recently run first.
         self._estimates: dict[object, float] = {}
 
     def estimate_seconds(self, job: EvaluationJob) -> float:

@@ -21,15 +21,15 @@ def with_cel_bug_workarounds(node: Node, *, has_large: bool = False) -> str:
     ``has_large`` is for a payload with wrapped integers, which the library cannot compare.
     """
     parts = {part.start: with_cel_bug_workarounds(part, has_large=has_large) for part in node.parts}
-    # Convert to int: the CEL library treats keys 1u and 1 as different.
+    # Convert uint literals used as map keys to int: the CEL library treats 1u and 1 as different.
     for key in uint_literal_map_keys(node):
         parts[key.start] = (
             f"({key.source_text} <= 9223372036854775807u ? int({key.source_text}) :"
             f" {key.source_text})"
         )
     if has_large and node.kind in {"call", "operator"} and node.name in {"+", "size", "bytes"}:
-        # An integer beyond 64 bits is passed as bytes, which +, size() and bytes() would accept.
-        # Force an error with 1 / 0 instead.
+        # An integer beyond 64 bits reaches the CEL library as bytes, which +, size() and bytes()
+        # would wrongly accept. Force an error with 1 / 0 instead.
         parts = {
             part.start: _text_evaluating_value_once(
                 part, parts[part.start], lambda v: f"_is_large({v}) ? 1 / 0 : {v}"

@@ -204,7 +204,7 @@ def _read_openapi_types(
             yield link, fields
     for link in _openapi_callbacks(root, warnings):
         for fields in _openapi_webhook_to_types(link, names, warnings):
-            # Several operations may share a callback, so yield each name only once.
+            # Several OpenAPI operations may share a callback, so yield each event type only once.
             first = fields_by_name.setdefault(str(fields["name"]), fields)
             if first is fields:
                 yield link, fields
@@ -247,7 +247,8 @@ def _openapi_webhook_to_types(
             why = "is not JSON" if content and not media else "has no schema in a requestBody"
             warnings.append(f"{link}: {why}, so it gets no schema")
         keys = [link.key_or_file_stem.strip("/"), operation["operationId"].as_string_or_empty()]
-        if len(items) > 1:  # the items share the callback's name, so prefer the operationId
+        # A callback's path items would all get its name, so prefer each one's operationId.
+        if len(items) > 1:
             keys.reverse()
         if not (name := names.choose_name(operation, keys, schema)):
             raise link.make_error(

@@ -189,7 +189,8 @@ class _SchemaBundler:
         """Turn OpenAPI's ``discriminator`` into if/then rules, since alternatives often overlap."""
         if not (rule := node["discriminator"]):
             return schema
-        is_name_only = isinstance(rule.value, str)  # AsyncAPI 2 gives only the property's name
+        # In AsyncAPI 2, ``discriminator`` is not an object but just the name of the property.
+        is_name_only = isinstance(rule.value, str)
         field = (
             rule.as_string_or_empty() if is_name_only else rule["propertyName"].as_string_or_empty()
         )
@@ -286,7 +287,8 @@ class _SchemaBundler:
             scope = self._nodes_by_schema_id[id_]
         target = scope.resolve_pointer(ref)
         if re.match(r"#[^/]", ref) or (target and scope is self._root):
-            return ref  # an anchor, or a pointer into the root schema, is still valid in the copy
+            # An anchor, or a pointer into the root schema, is still valid in the bundled schema.
+            return ref
         if not target:
             target = scope = node.resolve_ref()
         # A schema that extends a base through allOf inherits its rules, but not its discriminator.
