@@ -83,7 +83,7 @@ class FailureSubcategory(StrEnum):
     NOT_HTTP = "not_http"
     DEADLINE = "deadline"
     TOKEN_REFUSED = "token_refused"  # noqa: S105 - the token server's response had no token
-    # The worker aborted the request; tenants see only that the sender was at fault.
+    # The worker aborted the request; tenants see only that the fault was on Fencepost's side.
     ABORTED = "aborted"
 
 
@@ -160,7 +160,8 @@ class AttemptResult:
 
     status: int | None  # the HTTP status, 100 to 999, or None if no status line arrived
     error: ErrorClass | None = None  # why the request got no HTTP status
-    # The error text. If a response arrived, it describes a faulty body or an early close instead.
+    # The error text. If a response arrived, it says that its body was faulty or that the connection
+    # closed early.
     message: str | None = None
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = field(default=b"", repr=False)  # the response body's first 4 KiB, not decoded
@@ -218,7 +219,7 @@ class Tenant:
     # record.
     node: str | None = None
     contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses that get its notices
-    # Features give the tenant access to private event types.
+    # Names that give the tenant access to the event types whose ``feature`` is one of them.
     features: Sequence[str] = field(default=(), hash=False)
 
     @property
@@ -342,9 +343,9 @@ class BulkAction(ABC):
     state: str
     filter: Mapping[str, list[str]]  # the list filter, with absolute times and explicit states
     reason: str | None
-    matched: int  # deliveries that matched the filter when drafted
+    matched: int  # deliveries that matched the list filter when the action was drafted
     eligible: int  # matched deliveries that can be acted on
-    skipped: int  # eligible deliveries that changed state before they were reached
+    skipped: int  # eligible deliveries left alone, mostly because their state had changed
     failure: str | None
     created_by: str
     created_at: datetime
@@ -399,14 +400,16 @@ class Replay(BulkAction):
     is_newest_first: bool
     rate_per_second: float | None  # deliveries per second for each subscription; None: no limit
     already_delivered: int  # eligible deliveries that were already delivered when drafted
-    # How many matching deliveries cannot be replayed, by reason: removed, erased, discarded, held,
-    # waiting or replayed.
+    # How many matching deliveries cannot be replayed, by reason: removed (the subscription), erased
+    # (the event), discarded, held (leased), waiting (not yet attempted) or replayed (already due).
     not_eligible: Mapping[str, int]
     requeued: int
     # The counts ``delivered``, ``failed`` and ``passed_on`` can lag by a second under load.
     delivered: int
     failed: int  # requeued deliveries that are back in the DLQ
-    passed_on: int  # requeued deliveries that another replay took over, or that a filter left out
+    # Requeued deliveries that another replay took over, that the subscription's filter left out, or
+    # that moved to another node with their tenant.
+    passed_on: int
     first_failures: Sequence[UUID]  # the first few requeued deliveries with a failed attempt
     paused_reason: str | None  # why the replay paused itself; None unless it has
 
@@ -532,7 +535,7 @@ class Worker:
     trouble_since: datetime | None
     leases: int
     oldest_at: datetime | None  # when the worker's oldest leased delivery last changed state
-    overdue: int  # leases that have expired but are not yet reaped
+    overdue: int  # leases that have expired, but whose deliveries are not yet taken back
     fenced_last_hour: int
     fenced_last_day: int
 

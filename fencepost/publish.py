@@ -47,7 +47,8 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 _SQL: Final = load_named_statements("publishing/publish.sql")
 _SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 _MAX_EVENTS_PER_STATEMENT: Final = 1000
-# How long a producer caches which keys the workers have. Workers may get new keys at any time.
+# How long a producer caches which encryption keys the workers have. They may get new keys at any
+# time.
 _WORKER_KEYS_TTL_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_CACHED_VALIDATORS: Final = 10_000
@@ -490,7 +491,7 @@ class _JsonSchemaCache:
     def check(self, event: NewEvent) -> StatementGenerator[None]:
         """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
         payload = bytes(event.payload)
-        # Reread the schema: a stale cache must not reject an event.
+        # Reread the event type's JSON Schema: a stale cache must not reject an event.
         validator = yield from self.load_validator(event.event_type)
         mismatch = validator and json_schemas.find_schema_violation(
             validator, payload, may_quote_keys=True
@@ -504,7 +505,8 @@ class _JsonSchemaCache:
                 parameters,
             )
             if is_used:
-                # An idempotent retry returns the original id, even if the schema has changed since.
+                # A repeated publish returns the first event's id, even if the JSON Schema has
+                # changed since.
                 return
         raise PayloadMismatchError(
             "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"

@@ -29,7 +29,8 @@ def check_expression(purpose: ExpressionKind, text: str) -> None:
         raise InvalidInputError(
             purpose, f"{purpose} must be at most {MAX_EXPRESSION_LENGTH} characters long"
         )
-    # Charge each expression's time to its own owner, so that a slow check cannot starve others.
+    # The scheduler shares out time by `owner`, usually a tenant. Give each expression its own, so
+    # that a slow check cannot starve others.
     trial = EvaluationJob(purpose, text, _SAMPLE_EVENT, owner=str(hash(text)))
     check = trial._replace(purpose="check filter" if purpose == "filter" else "check transform")
     for job in (check, trial):

@@ -95,7 +95,8 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
         AlertKind.QUEUE_OLD: ThresholdRule(
             60, _5_MIN, _5_MIN, "A delivery has been due for {time}"
         ),
-        # This alert opens when an incident's notice is due, and closes when the incident does.
+        # This alert opens when an incident has lasted long enough to tell the customer, and closes
+        # when the incident does.
         AlertKind.SUBSCRIPTION_FAILING: ThresholdRule(
             0,
             NOTIFY_AFTER_FAILING_FOR,

@@ -255,7 +255,7 @@ class Incident:
             self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
-        # Open at once: retries cannot fix an expression.
+        # Open the incident at once: retries cannot fix a filter or a transform.
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
 
@@ -263,8 +263,8 @@ class Incident:
         """Count successes, and end the failure streak unless they predate it."""
         self._add_to_minute_counts(successes.at, delivered=successes.attempts)
         if self.cause in FILTER_OR_TRANSFORM_ERRORS:
-            # Expressions fail without a request, so an older event can still succeed afterwards.
-            # Only a newer delivery shows that the expression works again.
+            # A filter or transform fails before any request, so an older delivery's request can
+            # still succeed afterwards. Only a newer delivery shows that the expression works again.
             if not successes.delivery_id or successes.delivery_id < self.last_failure_id:
                 return
         elif self.failing_since and successes.at < self.failing_since:
@@ -382,7 +382,7 @@ class Incident:
         """Record that the subscription was paused. An automatic pause always opens the incident."""
         if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
             return
-        # Do not record the pause until the outcomes from before it have been processed.
+        # Do not record the pause until the attempts from before it have been counted.
         if endpoint.paused_at > now:
             return
         self.paused_at = endpoint.paused_at
@@ -423,7 +423,7 @@ class Incident:
         self.recovered_at = at
         self.set_outcomes_per_minute(
             []
-        )  # failures from before the recovery must not cause a relapse
+        )  # failures from before the recovery must not reopen the incident
         if self.relapses < MAX_RELAPSES_IN_HISTORY:
             self._add_history_step(at, HistoryStepKind.RECOVERED)
 
@@ -455,7 +455,8 @@ class Incident:
                 or (has_expression_error and self.streak > 0)
             )
             return HealthStatus.FAILING if is_stopped else HealthStatus.DEGRADED
-        # After an expression fails, stay degraded until the dead letters are replayed or discarded.
+        # After a filter or transform fails, the subscription stays degraded until its dead letters
+        # are replayed or discarded.
         if has_expression_error and self.opened_at:
             return HealthStatus.DEGRADED
         return self._health_while_not_open()
@@ -486,7 +487,8 @@ class Incident:
             yield self.last_failure_at + RECOVERED_AFTER_NO_FAILURE_FOR
         if self.recovered_at:
             yield self.recovered_at + RELAPSE_WINDOW
-        # A pause is due: review again at once, in case a row lock delays it.
+        # An automatic pause is due. Evaluate the incident again at once, because the pause is
+        # skipped while the subscription's row is locked.
         if self.auto_pause_reason_if_due:
             yield now
 

@@ -348,7 +348,7 @@ class _IncidentTimelineBuilder:
             yield IncidentTimelineEntry(step.at, step.kind, "An alert was published")
         elif endpoints:
             yield IncidentTimelineEntry(step.at, step.kind, f"A notice went to {tenant}'s {others}")
-        elif is_mailed or step.note is None:  # release 0.4.0 did not record the recipients
+        elif is_mailed or step.note is None:  # 0.4.0 did not record who got a notice
             yield IncidentTimelineEntry(step.at, step.kind, f"A notice for {tenant} was published")
         else:
             why = "No other endpoint got a notice, and e-mail needs contacts and a mail server."

@@ -184,7 +184,7 @@ class EmbeddedServer:
         ):
             query = "SELECT current_setting('listen_addresses'), current_setting('port')"
             ((host, port),) = conn.execute(query)
-            if not host:  # an older release started the server, without a TCP port
+            if not host:  # an older Fencepost started the server, without a TCP port
                 return self.url()
             password = read_or_create_secret(
                 self._home / "database_password", lambda: token_hex(16)
@@ -282,7 +282,7 @@ def _ensure_role_and_database(url: str) -> None:
         row = conn.execute(query, [OWNER_ROLE_NAME]).fetchone()
         if row is None:
             conn.execute(f"CREATE ROLE {OWNER_ROLE_NAME} LOGIN CREATEROLE CREATEDB NOSUPERUSER")
-        elif row == (False,):  # an earlier release created the role without CREATEDB
+        elif row == (False,):  # an older Fencepost created the role without CREATEDB
             conn.execute(f"ALTER ROLE {OWNER_ROLE_NAME} CREATEDB")
         # ADMIN OPTION lets a migration grant pg_read_all_stats to other roles: see
         # fencepost/store/installation/rights.py.
@@ -394,7 +394,8 @@ class PostgresCluster:
         port = self.port.choose_free_port() if self.port else None
         self._write_configuration(port)
         self.socket.remove_stale_sockets()
-        # PostgreSQL names its socket after the port. Link the default name, which our URLs use.
+        # PostgreSQL names its socket after the port. Our socket URLs expect the default port's
+        # name, so link that name to the real socket.
         if port:
             (self.socket.path / _SOCKET_FILE_NAME).symlink_to(f".s.PGSQL.{port}")
         sizes = {path: path.stat().st_size for path in self._list_log_files()}

@@ -18,10 +18,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-# Each client holds a shared lock on this file, so an exclusive lock means that no client is left.
+# Each process that uses the server holds a shared lock on this file, so getting an exclusive lock
+# means that none is left.
 IN_USE_LOCK_FILE = "in-use.lock"
 START_STOP_LOCK_FILE = "start.lock"  # locked exclusively while the server starts or stops
-CLEAN_STOP_PIPE_MESSAGE = b"stopped"  # sent by a client to its watcher after a clean stop
+# A process that uses the server sends this to its watcher, which runs this script, after a clean
+# stop.
+CLEAN_STOP_PIPE_MESSAGE = b"stopped"
 
 _MAX_STOP_TRIES = 20
 _SERVER_STOP_POLL_SECONDS = 0.1
@@ -80,7 +83,7 @@ def _stop_server_by_signal(data: Path, failure: str, say: Callable[[str], object
     """Request a fast shutdown and wait for the server to exit."""
     pid = running_server_pid(data)
     if pid is None:
-        return  # the command failed because the server had already exited
+        return  # the stop command failed because the server had already exited
     say(f"PostgreSQL was not stopped by pg_ctl ({failure}); sending SIGINT")
     os.kill(pid, signal.SIGINT)
     deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS

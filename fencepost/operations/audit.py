@@ -21,7 +21,8 @@ from fencepost.operations.context import OperationContext
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import list_actions
 
-# The position of a node that the cursor does not list, so that it is read from its newest entry.
+# Stands in for the entry id of a node that the page cursor does not list, so that this node is read
+# from its newest entry.
 _MAX_AUDIT_ENTRY_ID: Final = 2**63 - 1
 
 

@@ -129,8 +129,8 @@ def _publish_across_nodes(
         committed.update(zip(indexes, published, strict=True))
 
     try:
-        # Take connections in the same order as dashboard pages do, because a deadlock between
-        # connection pools would go undetected.
+        # Take the nodes' connections in the same order as dashboard pages do, owner first, because
+        # a deadlock between connection pools would go undetected.
         publish_in_nested_transactions(sorted(set(homes.values()), key=_owner_first_sort_key))
     except Exception as error:
         if not committed:

@@ -38,8 +38,8 @@ from fencepost.store.sending import bulk
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 T = TypeVar("T")
 DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
-# The statement timeout for drafts that count everything since a given time. It is shorter than
-# the 15 s that the dashboard's dialog waits.
+# The statement timeout for drafting a backfill, or a replay of everything that failed since a given
+# time, and for redrafting. It is shorter than the 15 s that the dashboard's dialog waits.
 SLOW_DRAFT_STATEMENT_TIMEOUT: Final = "12 s"
 _PAST_TENSE_BY_VERB: Final = {
     "start": "started",

@@ -251,11 +251,12 @@ class OperationContext(ABC):
                     )
                 subjects = edits.list_ids_edited_in_transaction(conn) if is_fleet_edit else []
         except WrongNodeError:
-            raise  # the caller retries on the right node
+            raise  # not audited as a refusal, because the request is retried on the right node
         except ConflictError as error:
             self.audit_refused_action(action, target, str(error), request_params)
             raise
-        # Propagate even an edit that changed nothing: it may repeat one that a node still lacks.
+        # Propagate even an edit that changed nothing: it may repeat an earlier edit that a node
+        # still lacks.
         if is_fleet_edit:
             self.warn_of_lagging_nodes(self.propagate_edits(subjects or [str(target)]))
 

@@ -101,7 +101,8 @@ def _tenant_if_only_one(tenants: Collection[str | None]) -> str | None:
 def _tenants_presumed_unreachable(
     ctx: OperationContext, tenants: Collection[str | None]
 ) -> Collection[str | None]:
-    # A tenant-bound caller cannot look up its node, so if any node is unreachable, assume its own.
+    # A tenant-bound caller cannot look up its tenant's node, so if any node is unreachable, assume
+    # that it is that one.
     if ctx.unreachable_node_names and not ctx.may_see_node_names:
         return tenants
     return find_unreachable_tenants(ctx, tenants)

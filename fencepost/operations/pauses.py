@@ -129,7 +129,7 @@ def _discard_backlog(ctx: OperationContext, scope: DeliveryFilter, max_wait_seco
 def _run_or_await_discard_batch(ctx: OperationContext, action: Discard) -> Discard:
     if ctx.caller.tenant is None:
         return bulk.run_discard_batch(ctx, action)
-    # Wait for a worker to run the discard's batches: a tenant's database role cannot, because it
-    # lacks the right to set locked deliveries aside.
+    # Wait for a worker to run the discard's batches. A tenant's database role cannot run them,
+    # because it may not record which locked deliveries a batch has to leave for later.
     threading.Event().wait(_DISCARD_POLL_INTERVAL_SECONDS)
     return bulk.get_merged_action(ctx, Discard, action.id)

@@ -189,7 +189,8 @@ def default_endpoint_name(ctx: OperationContext, url: str, *, own_id: UUID | Non
             own_id
         }
         urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, namesake_ids).values()
-        # Keep a taken name if the URL matches too, so that the endpoint is refused as a duplicate.
+        # If a new endpoint has the URL of one with this name, keep the name, so that the new
+        # endpoint is refused as a duplicate.
         if not namesake_ids or (own_id is None and url in urls):
             return name
         name = f"{host_of_url(url)} ({next(numbers)})"

@@ -25,7 +25,8 @@ This covers the gap between an INSERT taking its id and its transaction showing 
 """
 
 FULL_SWEEP_INTERVAL_SECONDS: Final = 5.0
-_MAX_SWEEP_TIME_FRACTION: Final = 0.02  # the largest fraction of time spent on sweeps
+# The largest fraction of time spent on sweeps, which reread the outbox table from its beginning.
+_MAX_SWEEP_TIME_FRACTION: Final = 0.02
 
 
 class OutboxCursor:

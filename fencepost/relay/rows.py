@@ -208,7 +208,8 @@ def event_type_if_valid(row: Row) -> str | None:
     return row.event_type
 
 
-# The column ``encrypted``. Keep its format stable: rows written by any release must decrypt.
+# The column ``encrypted`` of a source's outbox table. Keep its format stable: rows written by any
+# version must decrypt.
 
 
 def encrypt_payload_and_refs(row: Row, keyring: Keyring) -> bytes:
@@ -253,7 +254,8 @@ def _encryption_context(row: Row) -> tuple[str, ...]:
     return "outbox", str(row.event_id), json.dumps(texts)
 
 
-# Refused rows, which are stored encrypted in Fencepost's database
+# Rows that the relay refused to turn into events. They are stored encrypted in Fencepost's
+# database.
 
 
 def seal_refused_row(row: Row, keyring: Keyring) -> bytes:

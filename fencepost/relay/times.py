@@ -32,7 +32,8 @@ def estimate_publish_time(
     estimate = read.ours - min(read.theirs - published_at, _ROW_AGE_CLAMP_SECONDS)
     if caught_up is not None:
         second_estimate = caught_up.ours + (published_at - caught_up.theirs)
-        # The second estimate is right unless the source's clock was adjusted between caught_up and
-        # the row's insert. The third is caught_up itself: the row was committed after that read.
+        # caught_up is the last read that emptied the backlog. second_estimate is right unless the
+        # source's clock was adjusted between that read and the row's insert. The time of that read
+        # is a third estimate, because the row was committed after it.
         estimate = max(estimate, second_estimate, caught_up.ours)
     return min(estimate, read.ours)

@@ -639,7 +639,9 @@ def _build_webhook_header_settings(get: Callable[[str], Any]) -> InstallationCon
     prefix = get("header_prefix")
     signature = {name: get(name) for name in signing.SIGNATURE_OPTION_NAMES if get(name)}
     if get("signature_scheme") in signing.STANDARD_WEBHOOKS_SCHEMES:
-        signature.pop("standard_signature", None)  # these schemes always send that signature
+        # The schemes standard and ed25519 always send the Standard Webhooks signature, so the
+        # option that adds it is redundant.
+        signature.pop("standard_signature", None)
     is_default_prefix = prefix == DEFAULT_HEADER_PREFIX
     default_agent = DEFAULT_CONVENTIONS.user_agent if is_default_prefix else "Webhooks"
     return InstallationConventions(

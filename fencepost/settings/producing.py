@@ -25,7 +25,7 @@ PRODUCER_SETTING_NAMES: Final = frozenset(
 _DATABASE_URL_ENV_VAR: Final = ENV_PREFIX + "DATABASE_URL"
 _SETTING_NAME_PATTERN: Final = re.compile(rf"{ENV_PREFIX}\w+")
 _HIGHEST_BATCH_LIMIT_ENV: Final = {
-    # MAX_PAYLOAD_BYTES must not exceed the batch limit, so set the highest possible batch limit.
+    # MAX_PAYLOAD_BYTES must not exceed MAX_BATCH_BYTES, so give the latter its highest value.
     ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),
 }
 

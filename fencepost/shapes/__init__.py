@@ -147,7 +147,7 @@ __all__ = [
     "Workers",
 ]
 
-# The names that 0.3.0 had for these.
+# Aliases for the class names of version 0.3.0.
 Because = Reason
 TokenWish = TokenRequest
 Heard = PollResult

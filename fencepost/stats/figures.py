@@ -32,7 +32,7 @@ class DurationKind(IntEnum):
     """The kind of duration that a cell counts."""
 
     INGEST = 1
-    WAITING = 2  # a wait with no recorded reason, because an operator ended it
+    WAITING = 2  # a due delivery's wait with no recorded reason, as when an operator ends it
     WAITING_WORKER = 3
     WAITING_SLOT = 4
     WAITING_RATE = 5

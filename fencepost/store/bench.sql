@@ -1,4 +1,4 @@
--- Statements that a benchmark runs on its own database, as the owner.
+-- Statements that a benchmark runs on its own database, as the owner of the tables.
 
 -- name: add_waiting
 -- Insert waiting deliveries whose due times are spread randomly over an hour, as those of retries are.
@@ -107,8 +107,8 @@ events AS (
     SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
 ),
 keys AS (
-    -- Store the idempotency keys without a MAC, like newly published keys. With longer rows, every index page would be left with room
-    -- for one new key, which would skew the benchmark.
+    -- Store the idempotency keys without a MAC of the event, like newly published keys. With longer rows, every index page would
+    -- be left with room for one new key, which would skew the benchmark.
     INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)

@@ -69,8 +69,8 @@ _TLS_FILE_ERROR_REPLACEMENT: Final = (
     r"\1; check that this process's user can read it, and that it is valid PEM"
 )
 
-# Keepalives detect a dead network within seconds. The URL may set other limits: a database that
-# sleeps while idle takes longer to accept a connection.
+# Keepalives detect a dead network within seconds. The database URL may override these options, for
+# example because a database that sleeps while idle takes longer to accept a connection.
 _TCP_OPTIONS: Final[Mapping[str, Any]] = {
     "connect_timeout": 3,
     "keepalives_idle": 10,

@@ -31,8 +31,8 @@ COPY webhook_delivery_attempts (delivery_id, seq, state, created_at, worker_id, 
 COPY webhook_responses (delivery_id, attempt, sealed, created_at) FROM STDIN
 
 -- name: end_history
--- Backdate the subscriptions, tenants and rollup progress to the start of the history, so that workers count the generated trail in
--- the statistics.
+-- Backdate the subscriptions, the tenants and the start of the statistics (webhook_rollup_progress) to the start of the history,
+-- so that workers count the generated trail in the statistics.
 WITH
 subscriptions AS (
     UPDATE webhook_subscriptions s SET created_at = %(since)s WHERE s.id = ANY (%(subs)s) AND s.created_at > %(since)s

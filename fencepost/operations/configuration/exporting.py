@@ -48,7 +48,7 @@ def export_sections(
             )
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
-    # Write the section `sources` only if there are sources, because earlier releases reject it.
+    # Write the section `sources` only if there are sources, because older versions reject it.
     del sections["sources"]
     if stored := sources.list_sources(ctx.conn):
         sections["sources"] = [_export_source(ctx, source, recipient) for source in stored]

@@ -102,7 +102,8 @@ class ConfigFile:
 
     def __init__(self, data: bytes, name: str, folder: Path, unseal: Callable[[str], str]) -> None:
         self.sections: dict[str, list[SectionEntry]] = {}
-        # The name or id, and the tenant, of each object in the section x-left-out.
+        # The name or id, and the tenant, of each object that an import from another system could
+        # not convert. The file lists them in the section x-left-out.
         self.not_imported: set[tuple[str, str | None]] = set()
         self._name = name
         self._folder = folder

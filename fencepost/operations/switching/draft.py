@@ -134,7 +134,7 @@ class ConfigFileDraft:
         """Yield the configuration file in chunks. With ``seal``, its secrets are encrypted."""
         yield _FILE_HEADER_COMMENT.encode()
         for name, entries in self.sections.items():
-            # Omit an empty section: with --prune, it would remove every object of its kind.
+            # Omit an empty section: `fencepost apply --prune` would remove everything of its kind.
             if entries:
                 yield f"\n{name}:\n".encode()
             for start in range(0, len(entries), _ENTRIES_PER_YAML_DUMP):

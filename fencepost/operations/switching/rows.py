@@ -57,7 +57,8 @@ def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
     for number, (line, next_line) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
         cells = line.split("|")
         continues = [cell.endswith("+") for cell in cells]
-        # psql does not pad the last cell, so a final + may be data: check the next line too.
+        # A + at the end of a cell continues it on the next line. psql does not pad the last cell,
+        # so there a + may be data: check the next line too.
         continues[-1] &= next_line.lstrip().startswith("|")
         rows.append(
             [_strip_psql_cell_padding(*each) for each in zip(cells, continues, strict=True)]
@@ -117,7 +118,8 @@ def quotes_are_part_of_values(text: str) -> bool:
         rows = list(read_delimited_rows(text, "\t", is_strict=True))
     except SettingsError:
         return True
-    # Quotes in two different rows would make one cell of everything between them.
+    # A cell with both a tab and a newline suggests that literal quotes in two different rows were
+    # read as a pair, which made one cell of everything between them.
     if any("\t" in cell and "\n" in cell for _, cells in rows for cell in cells):
         return True
     are_urls_quoted = re.search(r'(^|\t)"https?://', text, re.MULTILINE)

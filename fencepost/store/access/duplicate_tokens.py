@@ -11,7 +11,8 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access.accounts import list_tokens
 
-# An identical token created within this time is an accident. Later, it counts as a replacement.
+# A token that is identical to one created within this time counts as an accident. After that, it
+# counts as a deliberate replacement.
 _DUPLICATE_DETECTION_PERIOD: Final = timedelta(hours=1)
 
 

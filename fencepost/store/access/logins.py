@@ -232,7 +232,7 @@ class LoginResult:
     session: str | None = field(default=None, repr=False)
     wait_seconds: int = 0
     tenant: str | None = None
-    role: str | None = None  # set only for a guest
+    role: str | None = None  # set only for a guest, who came by a portal link
     return_url: str | None = None
 
 
@@ -299,8 +299,8 @@ def check_name_and_password(
     if not password_matches(password, password_hash):
         return PasswordCheckResult()
     with transactions() as conn:
-        # On success, reset the failure count of the name or device, and remove only this attempt
-        # from the network's count.
+        # On success, reset the failure count of the user name or the known browser (device). From
+        # the count of the client's subnet, remove only this login attempt.
         conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
         for subject, *_ in limits[:-1]:
             conn.execute(_SQL.take_back, {"subject": subject})

@@ -12,8 +12,9 @@ SELECT name, description, group_name AS "group", example, schema, validation, de
  ORDER BY name
 
 -- name: list_entries
--- Limit the number of uncatalogued types listed, because a producer that puts ids into its type names creates any number of types.
--- BETWEEN and ORDER BY make the planner count schema findings with the index, even if one type has all the findings.
+-- Limit the number of uncatalogued types listed, because a producer that puts ids into its type names creates any number of
+-- types. BETWEEN and ORDER BY make the planner use the index to count the events that broke their JSON Schema
+-- (webhook_schema_findings), even if they all have one type.
 SELECT * FROM (
     SELECT name, t.description, t.group_name AS "group", t.validation, t.deprecated, t.updated_at, t.internal, t.feature, t.label,
            true AS described,

@@ -1,5 +1,6 @@
--- KMS-wrapped keys (one per rotation), and rewrapping in batches by primary key. Only the first 98 bytes of a sealed
--- value (sealing.MAX_BLOB_HEADER_BYTES) are read and replaced, so payloads never leave the server.
+-- KMS-wrapped keys (one per rotation), and rewrapping: encrypting the data key of each sealed value with the new key, in batches
+-- by primary key. Only the first 98 bytes of a sealed value (sealing.MAX_BLOB_HEADER_BYTES) are read and replaced, so payloads
+-- never leave the server.
 
 -- name: read_wrapped_keys
 SELECT id, number, kms_key, wrapped

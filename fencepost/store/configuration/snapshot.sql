@@ -1,7 +1,8 @@
--- Extra statements for `fencepost apply` and `fencepost export`.
+-- The statements that only `fencepost apply` and `fencepost export` need.
 
 -- name: be_patient
--- Raise the timeouts, because another `fencepost apply` may hold the lock, and planning a large file takes a while.
+-- Raise the timeouts, because another `fencepost apply` may hold the advisory lock that serializes them, and working out the
+-- changes for a large file takes a while.
 SELECT set_config(name, '2min', true)
   FROM unnest(ARRAY['lock_timeout', 'statement_timeout', 'idle_in_transaction_session_timeout']) AS name
 

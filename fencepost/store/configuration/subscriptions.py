@@ -360,7 +360,8 @@ def pause_subscription(
     if paused is None:
         return previous
     _audit_change(conn, "pause", paused, actor, reason=why)
-    # The fetched row hid the reason from a tenant, who may see it only once it is in the audit log.
+    # A tenant may read a pause's reason only once it is in the audit log. The row was fetched
+    # before that, so put the reason back.
     return replace(paused, paused_reason=why)
 
 
@@ -385,7 +386,8 @@ def turn_off_subscription(
     )
     if turned_off is None:
         return previous
-    # Audit turning off as a pause: that entry decides who may read the reason, and who is notified.
+    # Audit turning off as a pause, because the audit entry of a pause decides who may read the
+    # reason, and who is notified.
     _audit_change(conn, "pause", turned_off, actor, reason=why, off=True)
     return replace(turned_off, paused_reason=why)
 

@@ -41,11 +41,13 @@ SELECT {columns} FROM webhook_subscriptions
 SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: lock_name
--- Serialize adding subscriptions with the same name. A unique index cannot prevent duplicates, because the URLs are sealed.
+-- Serialize adding subscriptions with the same name. A unique index cannot prevent duplicates (the same name, tenant and URL),
+-- because the URLs are sealed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
 
 -- name: lock_allowance
--- Lock a tenant's quota in a statement of its own, so that the count that follows sees what the previous lock holder committed.
+-- Serialize the checks of a tenant's limits on endpoints and test events. The lock is a statement of its own, so that the count
+-- that follows sees what the previous lock holder committed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
 -- name: count_endpoints
@@ -110,7 +112,8 @@ UPDATE webhook_subscriptions
        certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        former_signatures = %(former_signatures)s,
-       -- Keep a needs_revision above this release's revision: a newer release set it, for an option that this statement does not touch.
+       -- Keep a needs_revision above the newest revision that this code knows: a newer version set it, for an option that this
+       -- statement does not touch.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
@@ -152,7 +155,7 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: rotate_secret
--- The two newest old secrets stay valid for the overlap, and the rest expire now.
+-- Add a signing secret. The two newest old secrets stay valid for at most the period `overlap`, and the rest expire now.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 old AS MATERIALIZED (

@@ -149,7 +149,8 @@ def create_tenant(
         current = _place_tenant_on_node(conn, tenant, node)
     if current.removed_at is not None:
         require_erasure_scan_done(conn, tenant)
-        # Do not restore the tenant during a move, because its erasure resumes after the move.
+        # Do not restore a removed tenant during a move, because the erasure of its events resumes
+        # after the move.
         if fetch_value(conn, _SQL.is_moving, {"id": tenant}):
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
         conn.execute(_SQL.restore, {"id": tenant})

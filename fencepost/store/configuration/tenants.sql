@@ -41,7 +41,8 @@ SELECT {columns}
  LIMIT %(limit)s
 
 -- name: read_activity
--- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the rollups give its minute or hour.
+-- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the statistics
+-- (webhook_rollups) give its minute or hour.
 WITH
 subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
 recent AS MATERIALIZED (
@@ -76,7 +77,8 @@ SELECT count(*)
 INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
 
 -- name: has_data
--- Whether a tenant has events or refused rows. It may have them without a row of its own, because publishing creates none.
+-- Whether a tenant has events, or rows that the relay refused. It may have them without a row in webhook_tenants, because
+-- publishing creates none.
 SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
     OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
 

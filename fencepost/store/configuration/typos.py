@@ -23,7 +23,8 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     checked_patterns = [
         pattern for pattern in patterns if pattern != "*" and not pattern.startswith("fencepost.")
     ]
-    # A connection that is bound to a tenant sees only the event types that are described.
+    # A connection that is bound to a tenant sees only the event types that were added to the
+    # catalogue, not those that were merely published.
     entries = list_catalogue_entries(conn) if checked_patterns else []
     if not any(entry.described for entry in entries):
         return {}

@@ -147,7 +147,8 @@ def report_row_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -
     This also writes a new replication mark. Both connections are in autocommit mode. A report that
     is sent twice changes nothing.
     """
-    # Only the owner writes a mark. Its address may lead to another database if it says localhost.
+    # Only the owner can write a replication mark, so None means that this is another database. That
+    # can happen if the owner's address says localhost.
     if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:

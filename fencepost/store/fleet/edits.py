@@ -47,13 +47,15 @@ class EditKind(StrEnum):
     TENANT = "tenant"
     # The removal of a tenant. A lagging node refuses the tenant's events.
     REMOVAL = "removal"
-    # An edit of a token. A lagging node leaves it to the owner to accept that token.
+    # An edit of an API token. A lagging node leaves it to the owner to authenticate that token.
     TOKEN = "token"  # noqa: S105 - a token: only the owner accepts it
-    # An edit of a user's or tenant's sessions. A lagging node leaves accepting them to the owner.
+    # An edit of a user's or tenant's sessions. A lagging node leaves it to the owner to
+    # authenticate them.
     LOGIN = "login"
-    # A new token, user or session. A lagging node holds nothing, because the owner accepts it.
+    # A new token, user or session. A lagging node holds nothing, because the owner authenticates
+    # it.
     GRANT = "grant"
-    # Any other edit, such as an event schema or a new tenant. A lagging node works on without it.
+    # Any other edit, such as an event schema or a new tenant. A lagging node carries on as before.
     OTHER = "other"
 
 

@@ -252,7 +252,8 @@ def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[C
             conn, "SET search_path = {}, pg_temp; SET lock_timeout = 0", _sql_identifier(in_schema)
         )
         with _explain_missing_rights(conn, url, is_owner=is_owner):
-            # Read the revision only to raise InsufficientPrivilege, which the schema check hides.
+            # Read the revision only so that a login without rights raises InsufficientPrivilege.
+            # check_schema_compatible would turn that into a SchemaError.
             schema.current_revision(conn)
             try:
                 schema.check_schema_compatible(conn)
@@ -405,7 +406,8 @@ def _start_replication(
     )
     node.execute(_SQL.stop_logging)
     try:
-        # Try subscribing and roll back, to find any error before the old slot is dropped.
+        # Try CREATE SUBSCRIPTION and roll back, to find any error before the node's old replication
+        # slot is dropped.
         with node.transaction(force_rollback=True):
             subscribe(name=_sql_identifier(f"{slot}_trial"))
     except psycopg.errors.ConnectionFailure as error:
@@ -420,7 +422,8 @@ def _start_replication(
         ) from error
     is_member = bool(read_fleet(node))
     if is_member:
-        # Commit the triggers now, so that their table locks do not block producers during the copy.
+        # Commit the triggers now, so that their table locks do not block producers while the
+        # owner's tables are copied.
         ddl.run_transaction_with_retries(node, partial(_add_fleet_triggers, node))
     _stop_replication(node, fleet, _SQL.disable)
     _drop_replication_slot(owner, slot)
@@ -537,7 +540,8 @@ def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> 
     if unfinished := fetch_column(node, _SQL.find_unfinished):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _stop_replication(node, fleet)
-    # Erase the tenants' endpoints now, because removing a tenant later would not reach this node.
+    # Erase the tenants' endpoints now, because a tenant's later removal would not reach a node that
+    # has left.
     for tenant in fetch_column(node, _SQL.list_subscribed_tenants):
         node.execute(
             load_named_statements("configuration/tenants.sql").erase_endpoints, {"id": tenant}
@@ -581,7 +585,8 @@ def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
             owner.execute(_SQL.stop_sender, {"slot": slot})
-        # A running node may reconnect before the slot is dropped. The loop then tries again.
+        # A running node may reconnect before its replication slot is dropped. The loop then tries
+        # again.
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
             owner.execute(_SQL.drop_slot, {"slot": slot})
             return

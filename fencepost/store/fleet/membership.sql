@@ -1,4 +1,4 @@
--- Joining and leaving a fleet, as an administrator.
+-- Joining and leaving a fleet. These statements run as a database administrator.
 
 -- name: list_missing_rights
 -- The GRANT statements for the rights that the login lacks. They are used only to explain an error, not as a check, because hosted
@@ -60,7 +60,8 @@ CREATE OR REPLACE TRIGGER webhook_fleet_admit BEFORE INSERT ON webhook_tenant_ou
 CREATE OR REPLACE TRIGGER webhook_fleet_note AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION webhook_note_edit()
 
 -- name: guard
--- Guard a copied table against local edits. The owner role is exempt, because migrations and Fencepost's own functions run as it.
+-- Guard a replicated table against changes on this node. The role fencepost_owner is exempt, because migrations and Fencepost's
+-- own functions run as it.
 CREATE OR REPLACE TRIGGER webhook_fleet_guard BEFORE INSERT OR UPDATE OR DELETE ON {table}
     FOR EACH ROW WHEN (current_user <> 'fencepost_owner') EXECUTE FUNCTION webhook_guard_copy({learned})
 
@@ -110,7 +111,7 @@ INSERT INTO {table} ({columns}) SELECT {columns} FROM {copied} ON CONFLICT (id) 
 
 -- name: forget_unknown
 -- Remove the subscriptions and tenants that the owner lacks, which happens only if a failover or a restore lost them. A tenant is
--- deleted outright, or its row would conflict when the owner creates it again.
+-- deleted instead of marked as removed, or its row would conflict when the owner creates it again.
 UPDATE webhook_subscriptions s SET removed_at = fencepost_now(), config_version = config_version + 1
  WHERE s.removed_at IS NULL AND NOT EXISTS (SELECT FROM copied_webhook_subscriptions c WHERE c.id = s.id);
 WITH

@@ -11,8 +11,8 @@ SELECT l.subscription_id, l.since, l.last_id, s.tenant
    FOR UPDATE OF l SKIP LOCKED
 
 -- name: wait_for_fan_out
--- Wait for a running fan-out, which may have begun before the subscription arrived. Also block retention, which could delete an
--- event without seeing its new deliveries.
+-- Wait for a running fan-out, which may have begun before the subscription was replicated to this node. Also block retention,
+-- which could delete an event without seeing the deliveries that this transaction adds to it.
 SELECT FROM webhook_retention FOR SHARE; SELECT pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0))
 
 -- name: make_up

@@ -76,7 +76,8 @@ class _TableMoveRule:
 
 _EVENT_IDS_CONDITION: Final = "event_id = ANY (%(events)s::uuid[])"
 _DELIVERY_IDS_CONDITION: Final = "delivery_id = ANY (%(deliveries)s::uuid[])"
-# Clear a moved row's transaction id, so that the target's readers of new rows skip the row.
+# Clear a moved row's transaction id. Statistics, incidents and listeners find new rows by that id,
+# and must not take a moved row for a new one.
 _NULL_XID_COLUMN_OVERRIDE: Final[Mapping[str, LiteralString]] = {"written_in": "NULL"}
 _ON_CONFLICT_DO_NOTHING: Final = "ON CONFLICT DO NOTHING"
 _IDEMPOTENCY_KEYS_TABLE: Final = "webhook_tenant_idempotency_keys"
@@ -108,7 +109,7 @@ EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
             "replay_id": "CASE WHEN r.next_attempt_at IS NULL THEN r.replay_id END",
         },
     ),
-    # Ignore duplicates: if the tenant lived on the target before, its older trail rows are there.
+    # Ignore duplicates: if the tenant lived on the new node before, its older trail rows are there.
     _TRAIL_TABLE: _TableMoveRule(
         _DELIVERY_IDS_CONDITION, _NULL_XID_COLUMN_OVERRIDE, _ON_CONFLICT_DO_NOTHING
     ),
@@ -291,8 +292,9 @@ class TenantMover:
                 self._write_audit_entry(self.owner_connection, move.tenant, params, affected=0)
                 return
         else:
-            # One of the move's two nodes was lost. The survivor keeps the tenant's rows if it is
-            # the tenant's home, and otherwise sends them there.
+            # One of the move's two nodes was lost. If the owner lists the tenant on the surviving
+            # node, that node keeps the tenant's rows. Otherwise it sends them to the node that is
+            # listed.
             survivor = move.source or move.target or home
             transfer = SingleTenantMove(self, move.tenant, survivor, home)
             transfer.reopen_source_node()
@@ -307,7 +309,8 @@ class TenantMover:
         for phase in transfer.run_remaining_steps(self.check_lock_still_held):
             transfer.phase = phase
             yield transfer
-            # Do not abort while switching nodes: neither node would accept the tenant's events.
+            # Do not abort after the old node has stopped accepting the tenant's events and before
+            # the new node has started: neither would accept them.
             if phase is not MovePhase.SWITCHING:
                 self.check_lock_still_held()
         if transfer.source not in self._cleaned_source_nodes:
@@ -368,13 +371,14 @@ class SingleTenantMove:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
         owner.execute(_SQL.register, self.params)
         self._wait_for_replication()
-        # Create the deliveries that late-replicated subscriptions missed. Only the source can.
+        # Create the deliveries that a subscription missed because it was replicated late. Only the
+        # node that the tenant is leaving can do that.
         while missed.backfill_late_subscription(self._source_connection, self.tenant):
             pass
         if obstacle := fetch_value(self._source_connection, _SQL.find_obstacle, self.params):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
-        # If the tenant was removed once, let the target finish scanning for its events to erase.
-        # Otherwise that scan would erase the events that this move brings.
+        # If the tenant was removed in the past, let the new node finish scanning for its events to
+        # erase. Otherwise that scan would erase the events that this move brings.
         erase_tenant_data_batch(self._target_connection, self.tenant)
         if is_erasure_scan_running(self._target_connection, self.tenant):
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
@@ -430,7 +434,7 @@ class SingleTenantMove:
             self._delete_tenant_rows(source, _HEALTH_TABLE_MOVE_RULES)
             self._set_residency_state(source, "gone")
             source.execute(_SQL.start_sending, self.params)
-        # If the tenant was removed, let its erasure finish on the source.
+        # If the tenant was removed, let its erasure finish on the node that it has left.
         erase_tenant_data_batch(self._source_connection, self.tenant)
         yield MovePhase.HISTORY
 
@@ -720,7 +724,8 @@ class SingleTenantMove:
     def _apply_edits_made_during_move(self, conn: Connection[Any] | None = None) -> None:
         """Apply the edits (ordering, removal) that were made while the rows were between nodes."""
         conn = conn or self._target_connection
-        # Take and release the fan-out's lock, to wait for an edit that marks deliveries as ordered.
+        # Take and release the fan-out's lock. An edit that makes a subscription ordered holds it
+        # while it marks the deliveries, so this waits for such an edit.
         with _move_step_transaction(conn):
             conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
         for statement in (_SQL.catch_up_order, _SQL.catch_up_removal):

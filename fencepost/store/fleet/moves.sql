@@ -13,8 +13,8 @@ SELECT set_config(name, setting, true)
 SELECT pg_try_advisory_xact_lock('webhook_moves'::regclass::oid::integer, hashtext(%(tenant)s))
 
 -- name: limit_lock
--- Set timeouts that release the move's lock if its command freezes or its machine dies. Because this statement has no parameters,
--- it also releases the transaction's snapshot.
+-- Set timeouts that release the move's lock if the process that runs the move freezes or its machine dies. Because this statement
+-- has no parameters, it also releases the transaction's snapshot.
 SET LOCAL idle_in_transaction_session_timeout = '5min';
 SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SET LOCAL tcp_keepalives_count = 3
 
@@ -54,8 +54,8 @@ SELECT what FROM (VALUES
        ('workers have not yet found all that its removal must erase',
         EXISTS (SELECT FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant
                  WHERE r.tenant = %(tenant)s AND r.last_id IS NOT NULL AND t.removed_at IS NULL)),
-       -- Deliveries from before the subscription had a tenant cannot move, because their events have no tenant. Newer events on the
-       -- target would overtake them.
+       -- Deliveries from before the subscription had a tenant cannot move, because their events have no tenant. Newer events on
+       -- the tenant's new node would overtake them.
        ('a subscription has unfinished deliveries from before it was given to the tenant',
         EXISTS (SELECT FROM webhook_subscriptions s JOIN webhook_deliveries d ON d.subscription_id = s.id
                  WHERE s.tenant = %(tenant)s AND s.tenant_since IS NOT NULL AND s.removed_at IS NULL
@@ -85,8 +85,8 @@ VALUES (%(tenant)s, %(state)s, CASE (SELECT name FROM webhook_this_node) WHEN %(
     ON CONFLICT (tenant) DO UPDATE SET state = excluded.state, peer = excluded.peer
 
 -- name: wait_for_producers
--- Wait for producers' open transactions, which lock the tenant's row FOR KEY SHARE. Updating the row under this lock also fails the
--- producers whose older snapshot still shows the tenant on this node.
+-- Wait for producers' open transactions, which lock the tenant's row in webhook_residents FOR KEY SHARE. Updating the row under
+-- this lock also fails the producers whose older snapshot still shows the tenant on this node.
 SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: stop_sending
@@ -116,7 +116,7 @@ SELECT json_agg(k)::text FROM webhook_tenant_idempotency_keys k
  WHERE k.tenant = %(tenant)s AND age(k.xmin) BETWEEN 0 AND age(%(horizon)s::xid)
 
 -- name: forget_stray_keys
--- Delete the idempotency keys whose events stayed on the other node, or expired there.
+-- Delete the idempotency keys that were copied to this node, but whose events stayed on the other node or expired there.
 DELETE FROM webhook_tenant_idempotency_keys k
  WHERE k.tenant = %(tenant)s AND (SELECT true FROM webhook_events e WHERE e.id = k.event_id) IS NULL
 
@@ -127,8 +127,9 @@ SELECT last_value FROM webhook_outbox_id_seq
 SELECT pg_advisory_xact_lock(hashtextextended(%(lock)s, 0))
 
 -- name: pass_position
--- Advance the outbox sequence past the source node's, because moved deliveries keep their positions and new ones must sort after
--- them. The extra million covers producers that draw ids between the WHERE test and setval.
+-- Advance the outbox sequence past that of the tenant's old node. A delivery's position in the sending order comes from this
+-- sequence, and new deliveries must sort after the moved ones, which keep their positions. The extra million covers producers
+-- that draw ids between the WHERE test and setval.
 SELECT setval('webhook_outbox_id_seq', %(position)s + 1000000) FROM webhook_outbox_id_seq WHERE last_value <= %(position)s
 
 -- name: renumber_outbox
@@ -159,8 +160,9 @@ SELECT NOT EXISTS (SELECT FROM {arrivals}
                     WHERE (SELECT s.config_version >= a.config_version FROM webhook_subscriptions s WHERE s.id = a.id) IS NOT TRUE)
 
 -- name: align_arrivals
--- A subscription is replicated to each node at a different time. Use the earlier node's created_at, so that the fan-out does not
--- skip the moved events, and the later updated_at, so that fencepost verify expects no delivery that the source never made.
+-- A subscription is replicated to each node at a different time. Keep the earlier of the two nodes' created_at, so that the
+-- fan-out does not skip the moved events. If the tenant's old node got the latest edit later, and had events in between, take its
+-- updated_at, so that fencepost verify expects no delivery that the old node never made.
 UPDATE webhook_subscriptions s
    SET created_at = least(s.created_at, a.created_at), tenant_since = least(s.tenant_since, a.tenant_since),
        updated_at = CASE WHEN a.missed_at >= s.updated_at + %(grace)s THEN a.updated_at ELSE s.updated_at END
@@ -192,8 +194,8 @@ INSERT INTO {table} AS old ({columns}) SELECT {values} FROM json_populate_record
 SELECT FROM webhook_tenant_outbox WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: list_urgent
--- List the events that a newer one could overtake on the target: those in the outbox, and those that an ordered subscription for
--- every tenant still has to get.
+-- List the events that a newer one could overtake on the tenant's new node: those in the outbox, and those that an ordered
+-- subscription to all tenants still has to get.
 SELECT o.event_id FROM webhook_tenant_outbox o WHERE o.tenant = %(tenant)s
 UNION
 SELECT d.event_id
@@ -238,7 +240,7 @@ SELECT ARRAY(SELECT true FROM webhook_references r WHERE r.event_id = ANY (ARRAY
        ARRAY(SELECT id FROM e)::text, ARRAY(SELECT id FROM d)::text, EXISTS (SELECT FROM d WHERE d.worker_id IS NOT NULL)
 
 -- name: list_ready
--- List the events that can move now: all their deliveries are locked by this transaction, and counted in this node's rollups.
+-- List the events that can move now: all their deliveries are locked by this transaction, and counted in this node's statistics.
 WITH
 p AS MATERIALIZED (SELECT upto, pending FROM webhook_rollup_progress),
 d AS MATERIALIZED (SELECT d.id, d.event_id FROM webhook_deliveries d WHERE d.event_id = ANY (%(events)s::uuid[])),
@@ -259,8 +261,8 @@ SELECT (SELECT count(*) FROM ready), ARRAY(SELECT id FROM ready)::text,
        ARRAY(SELECT d.id FROM d WHERE (d.event_id IN (SELECT id FROM ready)) IS TRUE)::text
 
 -- name: note_departures
--- Record the unfinished deliveries that leave this node, and count them as passed on in their bulk replay. The replay stays on this
--- node, and would otherwise wait for their outcomes forever.
+-- Record the unfinished deliveries that leave this node, and add them to the count passed_on of their bulk replay. The replay
+-- stays on this node, and would otherwise wait for their outcomes forever.
 WITH
 d AS MATERIALIZED (
     SELECT d.id, d.seq, d.replay_id FROM webhook_deliveries d

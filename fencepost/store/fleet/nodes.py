@@ -133,8 +133,9 @@ class NodeHealth:
             )
         if slot and slot.state in {"lost", "missing"}:
             return {NodeProblemKind.SLOT_LOST: f"replication slot is {slot.state}{hold_note}"}
-        # Only workers ask the owner for new replication marks, so on a node without workers an old
-        # mark does not mean that replication lags.
+        # mark_age is the age of the newest replication mark: a number that the owner commits and
+        # that replicates to the node. Only workers ask for new marks, so on a node without workers
+        # an old mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
         if hold_note or (mark_age >= REPLICATION_LAG_WARN_SECONDS and not is_idle):
             return {

@@ -20,8 +20,8 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
 -- name: retries_high
--- The fraction of attempts that ended in a retry, from the latest rollups. Rollups written by version 0.2 also count Fencepost's
--- own events, in the last entries of their cells array, so those counts are subtracted.
+-- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups). Those written by version 0.2
+-- also count Fencepost's own events, and repeat these counts at the end of the arrays cells and counts, so they are subtracted.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
   FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
           FROM webhook_rollups r
@@ -148,8 +148,9 @@ SELECT lower(g.gap) AS since, upper(g.gap) AS until
  LIMIT 1
 
 -- name: follow
--- Update the alerts from the current readings. A problem gets a row at its first reading. Its alert opens once it has lasted for
--- opens_after, and closes once it has been absent for closes_after. A problem that clears before its alert opens is deleted.
+-- Update the alerts from the problems that this evaluation found. A problem gets a row when it is first found. Its alert opens
+-- once it has lasted for opens_after, and closes once it has been absent for closes_after. A problem that clears before its alert
+-- opens is deleted.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 rule AS MATERIALIZED (
