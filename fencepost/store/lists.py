@@ -148,8 +148,8 @@ def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWi
     elif scope.code:
         any_status = sql.SQL(" OR ").join(map(_http_status_condition, scope.code))
         yield sql.SQL("({})").format(any_status), {}
-        # A subscription may accept other statuses as success. A filter that asks for DELIVERED must
-        # find those, so it cannot use the index of failures.
+        # A subscription may count statuses other than 2xx as success. A list filter that asks for
+        # DELIVERED must find those deliveries, so it cannot use the index of failed ones.
         is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
             yield sql.SQL(_SQL.failed), {}

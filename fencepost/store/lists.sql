@@ -1,5 +1,5 @@
 -- SQL fragments for delivery lists: one per DeliveryFilter field, joined with AND, then those for keyset pagination. No index
--- includes the state, so a filter on states also tests the indexed columns that those states imply.
+-- includes the state, so a list filter on states also tests the indexed columns that those states imply.
 
 -- name: read_clock
 SELECT fencepost_now();
@@ -61,8 +61,8 @@ d.dead_at >= %(f_since)s
 d.dead_at < %(f_until)s
 
 -- name: code_one
--- code_one and err_one use the same expressions as the index that groups dead letters, so that a filter on one subscription can use
--- that index.
+-- code_one and err_one use the same expressions as the index that groups dead letters, so that a list of one subscription's dead
+-- letters can use that index.
 coalesce(d.last_status, 0) = %(f_code)s
 
 -- name: code
@@ -129,8 +129,8 @@ AND d.dead_reason IS DISTINCT FROM 'filtered'
 (SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
 
 -- name: counted
--- Matches deliveries with a trail row that the rollups counted in a statistic. As in rollups.sql, row a is counted at its own time,
--- and row b is the one before it.
+-- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
+-- statistics/rollups.sql, that row's own time decides which period it belongs to. Row b is the one before it.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
 AND (SELECT true
        FROM webhook_delivery_attempts a

@@ -46,7 +46,7 @@ def unpartition_trail(conn: Connection[Any]) -> None:
         if not name.endswith("_default")
     )
     if rows < MAX_TRAIL_ROWS_TO_COPY:
-        # If the trail is locked, the next migration tries again.
+        # If the trail is locked, the next `fencepost migrate` tries again.
         with suppress(ddl.TableLockedError):
             ddl.run_transaction_with_retries(
                 conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)

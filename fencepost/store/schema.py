@@ -72,7 +72,7 @@ def migrate(
         SchemaError: the migration cannot run; the message explains why.
     """
     with connect_with_migration_lock(url, schema, patience) as conn:
-        # Check for obstacles before any role or schema is created.
+        # Check that a first installation can go ahead, before any role or schema is created.
         if not _has_alembic_version_table(conn, schema):
             _check_can_upgrade(conn, schema, None, despite_subscribers=despite_subscribers)
         rights.create_roles_and_schemas(conn, schema)
@@ -489,7 +489,7 @@ def triggers() -> Iterator[str]:
         " + (NEW.current_state = 'LEASED' AND OLD.current_state <> 'LEASED')::int"
         " OR NEW.attempt_count <> OLD.attempt_count"
         " + (NEW.current_state = 'ATTEMPTED' AND OLD.current_state <> 'ATTEMPTED')::int"
-        # worker_id may be set or cleared, but never replaced. With a NULL, <> is not true.
+        # worker_id may be set or cleared, but never replaced: <> is true only if neither is NULL.
         " OR NEW.worker_id <> OLD.worker_id",
     )
     immutable_columns = ("id", "event_id", "subscription_id", "event_type", "created_at")

@@ -31,8 +31,9 @@ SELECT worker_id, version FROM webhook_workers
  ORDER BY worker_id
 
 -- name: list_subscribers
--- The slots of PostgreSQL subscribers that may replicate our schema, recognized by a connection that is named after its slot. Tools
--- such as Debezium, which follow schema changes by themselves, do not match. Our own fleet's slots are excluded by name.
+-- The replication slots of PostgreSQL subscribers that may replicate our schema, recognized by a connection that is named after
+-- its slot. Tools such as Debezium, which follow schema changes by themselves, do not match. Our own fleet's slots are excluded
+-- by name.
 SELECT s.slot_name::text
   FROM pg_replication_slots s
   JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = s.slot_name

@@ -57,7 +57,7 @@ _COMMON_QUERY_PARAMS: Final[dict[str, Any]] = {
     "late": diagnosis.WAIT_PROBLEM_THRESHOLD,
     "fresh": 3 * RELEASE_REASON_WRITE_INTERVAL,
     "newest": 10,  # how many of a subscription's recent dead letters to examine
-    "maximum": 1_000,  # how many rows of the outbox, and of webhook_set_aside, to examine
+    "maximum": 1_000,  # the most outbox rows, and rows set aside after errors, to examine
 }
 
 

@@ -1,5 +1,6 @@
 -- Reads what health/diagnosis.py needs to decide a subscription's health: its incident, and why its deliveries wait. No statement
--- reads more than a few deliveries per subscription, and idle subscriptions add nothing to the cost of a survey.
+-- reads more than a few deliveries per subscription, and idle subscriptions add nothing to the cost of finding the unhealthy
+-- ones.
 
 -- name: read_signs
 SELECT s.id, s.name, s.tenant,
@@ -34,8 +35,8 @@ SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id
  ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
 
 -- name: read_troubled
--- Return a row for each of the worst subscriptions of each health status. For the rest, return one example per status and cause,
--- with the number of subscriptions that it stands for in the first column.
+-- For each health status, return a row for each of the subscriptions with the most dead letters and failures. For the rest,
+-- return one example per status and cause, with the number of subscriptions that it stands for in the first column.
 WITH ranked AS MATERIALIZED (
     SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C") > %(named)s AS is_other
       FROM ({troubled}) i
@@ -110,7 +111,8 @@ awaited AS MATERIALIZED (
      GROUP BY s.id, s.tenant, u.refusal
 ),
 behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
--- Give every overdue delivery a reason. If nothing else explains it, the workers are busy.
+-- Give a reason for each overdue delivery, fan-out or expired lease. If nothing else explains the delay, the reason is busy
+-- workers.
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
@@ -127,8 +129,9 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
- -- A recorded release reason still applies while its example delivery waits or is being tried again, and is not overdue. Workers
- -- record only some releases, so a recent record also applies if its example delivery has been released again since.
+ -- webhook_releases keeps one released delivery (example_id) per subscription and reason. The reason still applies while that
+ -- delivery waits or is being tried again, and is not overdue. Workers record only some releases, so a recent record also applies
+ -- if its delivery has been released again since.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
    AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
 UNION ALL
@@ -140,14 +143,14 @@ SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.t
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
--- A dead letter that was not the receiver's fault is a problem, however many other deliveries succeed.
+-- A recent dead letter that was not the receiver's fault makes its subscription unhealthy, however many other deliveries succeed.
 SELECT s.id, d.last_error, d.dead_at, NULL, d.id
   FROM subs s
  CROSS JOIN LATERAL (
        SELECT DISTINCT ON (d.last_error) d.*
          FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at, d.event_type FROM webhook_deliveries d
                 WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s
-                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- coalesce keeps the planner off the failure index
+                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- coalesce avoids the index of failed deliveries
                 ORDER BY d.dead_at DESC LIMIT %(newest)s) d
         WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.test%%'
         ORDER BY d.last_error, d.dead_at DESC) d
@@ -174,7 +177,7 @@ SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
 -- with rare reasons come first. The rest are in hash order, so that any part of the list is a fair sample.
 WITH RECURSIVE
 {stuck},
--- A skip scan finds the head of each lane that is not empty.
+-- Skip through the index to find the first delivery of each lane that is not empty.
 head AS (
     (SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
@@ -242,8 +245,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
 -- name: note_releases
--- Store each released delivery as the example for its subscription and reason. The column since, the start of the problem, is kept
--- if the release comes soon after the previous example was due. After a longer gap it is reset.
+-- For each subscription and release reason, keep the latest released delivery as an example. The column since, when these
+-- releases began, is kept if this one comes soon after the previous example was due. After a longer gap it is reset.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)

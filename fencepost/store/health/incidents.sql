@@ -1,4 +1,4 @@
--- Reads incidents. A row without opened_at does not count as an incident yet.
+-- Reads incidents. A row without opened_at tracks failures that have not reached the threshold for an incident.
 
 -- name: get_incident
 SELECT {columns} FROM webhook_incidents i WHERE i.id = %(id)s AND i.opened_at IS NOT NULL
@@ -50,8 +50,8 @@ SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail
  WHERE f.delivery_id = %(delivery_id)s AND f.seq = %(seq)s AND f.state = 'FAILED'
 
 -- name: list_replays
--- Also limit the id, so that the primary key can be used: a replay's id contains the time when it was drafted, and it starts within
--- minutes of that.
+-- The bound on the id lets the planner use the primary key: a replay's id contains the time when it was drafted, and the replay
+-- starts within minutes of that.
 SELECT r.id FROM webhook_replays r
  WHERE r.id >= fencepost_uuid7_floor(%(since)s - interval '1 hour')
    AND r.started_at BETWEEN %(since)s AND coalesce(%(until)s::timestamptz, 'infinity')

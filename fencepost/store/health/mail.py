@@ -35,7 +35,7 @@ GIVE_UP_ON_MAIL_AFTER: Final = timedelta(days=3)
 """How long a failing message is retried."""
 UNCLAIMED_TEST_MAIL_TTL: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
-# How long a worker has to send a claimed message, before another worker may claim it.
+# How long a worker has to send an e-mail that it took from the queue, before another may take it.
 _MESSAGE_LEASE_DURATION: Final = timedelta(minutes=5)
 _FIRST_RETRY_DELAY = timedelta(minutes=1)
 _MAX_RETRY_DELAY = timedelta(hours=1)
@@ -52,7 +52,7 @@ class QueuedMessage:
     items: Sequence[MailItem]
     attempts: int
     created_at: datetime
-    is_wanted: bool  # false if the recipient is no longer a contact
+    is_wanted: bool  # false if the recipient is no longer among the tenant's contact addresses
     is_test: bool = False
 
 

@@ -4,7 +4,8 @@
 SELECT contacts FROM webhook_tenants WHERE id = %(tenant)s
 
 -- name: take_turn
--- Serialize changes to the operators' mail, because alerts and notices queue it from separate transactions.
+-- Serialize changes to the e-mail queued for operators, because alerts and notices about endpoints add to it in separate
+-- transactions.
 SELECT pg_advisory_xact_lock('webhook_mail'::regclass::oid::integer, 0)
 
 -- name: lock_waiting
@@ -20,8 +21,8 @@ SELECT m.id, m.recipient, m.items FROM webhook_mail m
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 
 -- name: add
--- Schedule a new message for when the minimum gap since the recipient's last one has passed, and the daily limit allows it. A
--- message about a problem skips the gap if the earlier ones had only good news.
+-- Schedule a new message for when the minimum gap since the recipient's last one has passed, and the daily limit allows it. For a
+-- message about a problem, the gap counts only from the last message that also reported a problem.
 WITH
 earlier AS MATERIALIZED (
     SELECT coalesce(m.sent_at, m.created_at) AS at, strpos(m.items::text, '"is_good": false') > 0 AS is_bad FROM webhook_mail m
@@ -38,8 +39,8 @@ SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p
 INSERT INTO webhook_mail (recipient, items, next_attempt_at, is_test) VALUES (%(recipient)s, %(items)s, fencepost_now(), true) RETURNING id
 
 -- name: claim
--- Each recipient's messages are sent in order, so while the mail server is down, new items collect in the second message. Test
--- messages skip the queue.
+-- Each recipient's messages are sent in order. So while the mail server is down, only the first is retried, and new alerts and
+-- notices are added to the one behind it. Test messages skip the queue.
 UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now() + %(lease)s
  WHERE id = (SELECT m.id FROM webhook_mail m
               WHERE m.next_attempt_at <= (SELECT fencepost_now())
@@ -59,8 +60,8 @@ UPDATE webhook_mail
  WHERE id = %(id)s AND attempts = %(attempts)s
 
 -- name: hasten
--- A test message has shown that the mail server works again, so retry the failed messages now. One that is due within a lease is
--- left alone, because a worker may be sending it.
+-- A test message has shown that the mail server works again, so retry the failed messages now. One that is due within the time
+-- that a worker gets for sending ("lease") is left alone, because a worker may be sending it.
 UPDATE webhook_mail SET next_attempt_at = fencepost_now()
  WHERE id IN (SELECT m.id FROM webhook_mail m
                WHERE m.next_attempt_at > fencepost_now() + %(lease)s AND m.last_error IS NOT NULL FOR UPDATE SKIP LOCKED)
@@ -69,7 +70,7 @@ UPDATE webhook_mail SET next_attempt_at = fencepost_now()
 DELETE FROM webhook_mail WHERE id = %(id)s
 
 -- name: forget_mail
--- Unclaimed test messages are deleted early, because they would keep workers that have no mail server from going idle.
+-- Test messages that no worker has tried are deleted early: they would keep workers that have no mail server from going idle.
 DELETE FROM webhook_mail m
  WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
     OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)

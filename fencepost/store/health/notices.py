@@ -40,7 +40,7 @@ from fencepost.subscriptions.conventions import InstallationConventions
 _SQL = load_named_statements("health/notices.sql")
 
 _NOTICE_CLAIM_PARAMS: Final = {
-    "limit": 200,  # the most notices of each kind that one run claims
+    "limit": 200,  # the most notices that one statement returns and marks as sent
     "max_told": MAX_RECIPIENT_ENDPOINTS,
     "warning": CERTIFICATE_WARNING_PERIOD,
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),

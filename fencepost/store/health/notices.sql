@@ -1,13 +1,14 @@
--- Claims the notices that are due. Each claim marks its notices as sent, returns the columns of a Notice, and runs under the lock
--- of take_incidents. Notices about incidents are marked on the incident. Those about pauses and certificates are marked in
--- webhook_notices, which workers of 0.4.0 also use.
+-- Finds the notices (messages to customers about their endpoints) that are due. Each claim_ statement marks its notices as sent,
+-- returns the columns of an EndpointNotice, and runs under the lock of take_incidents in tracking.sql. Notices about incidents
+-- are marked on the incident. Those about pauses and certificates are marked in webhook_notices, which workers of 0.4.0 also use.
 
 -- name: endpoint
 fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
 s.endpoint_origin AS origin
 
 -- name: recipients
--- Send an ordered endpoint only the notices that it subscribes to: if it rejected one, its later events would wait.
+-- The tenant's other subscriptions, which get the notice about subscription s as an event. One that delivers in order gets only
+-- the notices that it subscribes to: if its receiver rejected one, its later events would wait.
 ARRAY(SELECT o.id FROM webhook_subscriptions o
        WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
          AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
@@ -36,7 +37,8 @@ SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS inc
  WHERE NOT n.was_told_by_0_4
 
 -- name: claim_reminders
--- Claim the reminders that a subscription will soon be paused automatically. Each scheduled pause time gets one reminder.
+-- Return the due reminders that a subscription will soon be paused automatically, and mark them as sent. Each scheduled pause
+-- time gets one reminder.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
@@ -53,8 +55,8 @@ SELECT {endpoint}, 'reminder' AS kind, 'failing' AS reason, n.failing_since AS s
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
 
 -- name: claim_recoveries
--- Announce a recovery only once the incident is closed, because an open one can relapse. A customer who was never told of the
--- incident gets this notice only if many events were lost.
+-- Announce a recovery only once the incident is closed, because until then the failures can resume. A customer who was never told
+-- of the incident gets this notice only if it left many dead letters.
 WITH
 told AS (
     UPDATE webhook_incidents i SET is_end_told = true
@@ -73,8 +75,9 @@ SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' EL
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
 
 -- name: claim_pauses
--- Claim the notices of new pauses. The column reason is the pause's free text, or empty if the subscription was turned off. That
--- text is not meant for customers, so the caller replaces it with a code.
+-- Return the notices of new pauses, and mark them as sent. The column reason is the pause's free text, or empty if the
+-- subscription was turned off (a pause in which it gets no new events). That text is not meant for customers, so the caller
+-- replaces it with a code.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
@@ -110,8 +113,9 @@ SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
 DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
 
 -- name: end_notices
--- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each. A
--- resume during an announced incident gets the reason 'withdrawn', because the incident's recovery is announced instead.
+-- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each.
+-- If the customer was told of an incident that is still open, a resume gets the reason 'withdrawn' and is not announced: the
+-- incident's recovery will be.
 WITH
 over AS (
     DELETE FROM webhook_notices n
@@ -132,8 +136,8 @@ SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_ex
  WHERE n.kind <> 'failing'
 
 -- name: claim_certificates
--- Notify once per certificate and warning stage. The row in webhook_notices that records this has the kind 'certificate DAYS', and
--- holds the expiry time in its column since.
+-- Notify once per certificate for each number of days before its expiry in "stages". The row in webhook_notices that records this
+-- has the kind 'certificate DAYS', and holds the expiry time in its column since.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 told AS (

@@ -1,8 +1,8 @@
 -- Updates the incidents from the trail. Writers hold the lock of take_incidents.
 
 -- name: take_incidents
--- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed. Workers of 0.4.0
--- take the same lock for their notices.
+-- Take the lock on updating incidents in a statement of its own, so that later statements see what the previous lock holder
+-- committed. Workers of 0.4.0 take the same lock to notify customers about their endpoints.
 SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
@@ -21,7 +21,8 @@ SELECT p.upto, p.pending,
   FROM webhook_incident_progress p
 
 -- name: read_outcomes
--- Read each new trail row once, by its transaction id, as rollups.py explains. A discard is returned with a count of 0 attempts.
+-- Read each new trail row once, by its transaction id, as statistics/rollups.py explains. A discard is returned with a count of 0
+-- attempts.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -40,7 +41,8 @@ ends AS MATERIALIZED (
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
 ),
 progress AS (
-    -- Save the read position only if there were outcomes or it has advanced far, so that an idle database is not written to.
+    -- Save how far the trail was read only if there were outcomes or that point has advanced far, to avoid writes to an idle
+    -- database.
     UPDATE webhook_incident_progress p SET upto = r.upto, pending = r.pending
       FROM reach r
      WHERE EXISTS (SELECT FROM ends) OR r.upto > p.upto + 100 OR r.upto = %(stop)s
@@ -74,8 +76,8 @@ others AS MATERIALIZED (
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
-       -- Wrap the id in an array, because uuid has no max(). Skip events addressed to one subscription, such as notices, because
-       -- they bypass its filter.
+       -- The newest delivery that went through its subscription's filter or transformation. Events addressed to one subscription
+       -- are skipped, because they bypass its filter. The id is wrapped in an array, because uuid has no max().
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
        NULL, NULL, 0, false, false
@@ -86,7 +88,8 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
 SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergejoin, enable_sort}'::text[]) AS name
 
 -- name: list_to_review
--- The subscriptions whose open incident may have changed without an attempt: by a timeout, a pause, a resume or an edit.
+-- The subscriptions whose open incident may have changed without an attempt: by time passing (review_at), a pause, a resume or an
+-- edit.
 SELECT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -173,8 +176,8 @@ SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text, jsonb_build
 RETURNING target::uuid
 
 -- name: forget_incidents
--- An incident is kept while any of its events is missing, unless its subscription was removed. Also delete the incidents of removed
--- tenants, and those that a tenant move by 0.4.0 left behind.
+-- An incident is kept until all its events are delivered or discarded, unless its subscription was removed. Also delete the
+-- incidents of removed tenants, and those that version 0.4.0 left behind when it moved a tenant to another node.
 DELETE FROM webhook_incidents i
  WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
         AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)

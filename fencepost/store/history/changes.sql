@@ -1,12 +1,12 @@
--- Finds new trail rows by transaction id, as the rollups do, but read-only.
+-- Finds new trail rows by transaction id, as statistics/rollups.py does, but without writing anything.
 
 -- name: pin_plan
 -- Disable sequential scans, so that the planner uses the index on written_in even if the statistics are stale.
 SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, jit}'::text[]) AS name
 
 -- name: read_changes
--- One snapshot yields both the new rows and the next position. The upper bound excludes rows restored from another
--- cluster, whose transaction ids may lie in the future.
+-- One snapshot yields both the new trail rows and the transaction id at which the next poll starts. The upper bound on written_in
+-- excludes rows restored from another cluster, whose transaction ids may lie in the future.
 WITH
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
 new AS MATERIALIZED (

@@ -484,7 +484,8 @@ def _exact_and_prefix_hits(
     params: dict[str, object] = {"limit": MAX_SEARCH_HITS, "tenant": tenant, "text": text}
     exact: list[SearchHit] = []
     if keyring is not None:
-        # Search the outbox first. Otherwise an event that is fanned out in between would be missed.
+        # Search the outbox before the references' hashes. In the other order, an event that is
+        # fanned out between the two searches would be missed.
         params["waiting"] = find_in_outbox_by_ref(conn, keyring, text, tenant)
         params["hashes"] = list(hash_ref(conn, keyring, text))
         exact += fetch_all(conn, SearchHit, _SQL.by_ref, params)
@@ -495,7 +496,7 @@ def _exact_and_prefix_hits(
             conn, SearchHit, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]}
         )
     if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
-        # The text matched an encrypted reference. Stop here, because the next queries could fail on
+        # Return the exact matches now: the next queries send the text itself, and could fail on
         # characters that the database's encoding cannot represent.
         return exact, []
     hits: list[SearchHit] = []
@@ -508,7 +509,7 @@ def _exact_and_prefix_hits(
     return list(unique.values()), prefix_hits
 
 
-# Scan limits for filters that no index covers
+# Scan limits for list filters that no index covers
 
 
 def find_last_row_to_scan(

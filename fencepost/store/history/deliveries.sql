@@ -1,6 +1,6 @@
--- Lists use keyset pagination and sort by time only: an index on duration or attempts would be rewritten by every
--- attempt. Each part of a search is one index range. Replays and discards write state and trail in one statement. No worker
--- has leased these rows, so instead of a fencing token they are guarded by the state that is read under the row lock.
+-- Lists use keyset pagination and sort by time only: an index on duration or attempts would be rewritten by every attempt. Each
+-- lookup of a search reads one index range. Replays and discards write state and trail in one statement. They change only
+-- deliveries that are not leased, so instead of a fencing token they are guarded by the state that is read under the row lock.
 
 -- name: columns
 -- A delivery's columns, with the lease and a discard's reason hidden from tenants. The tenants' view cannot hide them, because
@@ -213,7 +213,7 @@ judged AS MATERIALIZED (
      CROSS JOIN t
       LEFT JOIN webhook_subscriptions s ON s.id = f.subscription_id
       LEFT JOIN webhook_events e ON e.id = f.event_id AND e.erased_at IS NOT NULL
-      -- Detects a double click: the delivery was just replayed and is waiting for a worker.
+      -- Detects a repeated request, such as a double click: the delivery was just replayed and is waiting for a worker.
       LEFT JOIN LATERAL (
            SELECT a.seq, a.detail, a.created_at
              FROM webhook_delivery_attempts a
@@ -232,7 +232,7 @@ moved AS (
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
-           is_ordered = d.is_ordered OR j.ordered,     -- in an ordered subscription, the delivery keeps its original position
+           is_ordered = d.is_ordered OR j.ordered,     -- an ordered subscription sends it at its original place in the order
            dead_at = NULL, dead_reason = NULL, discarded_at = NULL,
            replay_id = coalesce(%(replay_id)s, d.replay_id),
            moved_in = pg_current_xact_id(), updated_at = t.now

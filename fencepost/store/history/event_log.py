@@ -125,7 +125,7 @@ def build_logged_events(
         deliveries[delivery.event_id].append(delivery)
     params = {"ids": ids, "maximum": MAX_DELIVERIES_SHOWN_PER_EVENT}
     for id_, sub, *rest in conn.execute(_SQL.list_filtered, params):
-        # A later backfill may have created a delivery for a subscription that was filtered out.
+        # A subscription whose filter rejected the event may have got it from a later backfill.
         if all(each.subscription_id != sub for each in deliveries[id_]):
             filtered[id_].append(FilterRejection(sub, *rest))
     unsent = [one for one in rows if not (deliveries[one.id] or filtered[one.id])]

@@ -45,7 +45,7 @@ SELECT i.id, f.*
 
 -- name: explain_unsent
 -- Return why each event has no delivery. If a matching subscription existed when the event was published, and the event type was
--- ever private, assume that it was private then.
+-- ever private (hidden from some or all tenants), assume that it was private then.
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
             WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'

@@ -101,7 +101,7 @@ def erase_event(
     return get_event(conn, event_id)
 
 
-# Schema findings. Requests that are bound to a tenant see none.
+# Payloads that failed the check against their type's schema. Requests bound to a tenant see none.
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class StoredRefs:
     event_id: UUID
     clear: dict[str, str] | None = field(repr=False)
     sealed: bytes | None = field(repr=False)
-    # True if the fan-out could not index the references, because its worker lacked their key.
+    # True if the fan-out could not index the references, as its worker lacked their encryption key.
     was_missed: bool = False
 
     def decrypt(self, keyring: Keyring) -> dict[str, str]:
@@ -233,8 +233,8 @@ class RefsIndexUpdate:
     """
 
     key: RefHashKey | None = None
-    # The reference rows to update, by event id: the new ciphertext, or None if only the row's retry
-    # time changes.
+    # The webhook_references rows to update, by event id: the new ciphertext, or None if only
+    # retry_at, the time of the next try at indexing them, changes.
     changed: dict[UUID, bytes | None] = field(default_factory=dict)
     missed: list[UUID] = field(default_factory=list)
     hashes: list[tuple[UUID, bytes]] = field(default_factory=list)

@@ -80,8 +80,8 @@ SELECT r.event_id, r.clear, r.sealed
                                 ORDER BY o.id DESC LIMIT %(maximum)s))
 
 -- name: read_unhashed
--- Reads the given events' references, plus a batch of those that could not be indexed for lack of a key. That batch is locked,
--- so that an erasure cannot delete the references before their hashes are stored.
+-- Reads the given events' references, plus a batch of those that could not be indexed for lack of their encryption key. That
+-- batch is locked, so that erasing an event cannot delete its references before their hashes are stored.
 WITH missed AS MATERIALIZED (
     SELECT r.event_id FROM webhook_references r WHERE r.retry_at <= (SELECT fencepost_now())
      ORDER BY r.retry_at LIMIT %(batch)s FOR NO KEY UPDATE SKIP LOCKED

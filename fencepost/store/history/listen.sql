@@ -2,7 +2,7 @@
 
 -- name: look
 -- Disable sorts and sequential scans, so that the planner must use the index on written_in. That index is empty until somebody
--- listens, so its statistics are often stale.
+-- runs `fencepost listen`, so its statistics are often stale.
 SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xmax,
        ARRAY(SELECT x::text::bigint FROM pg_snapshot_xip(s) AS x) AS running,
        set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true), set_config('jit', 'off', true)
@@ -12,8 +12,9 @@ SELECT date_part('epoch', now()) AS now, pg_snapshot_xmax(s)::text::bigint AS xm
 SELECT webhook_listen(%(upto)s::bigint, %(xmax)s::bigint);
 
 -- name: wanted
--- Match events as the fan-out does: an event addressed to one subscription ignores its patterns, and '*' does not match Fencepost's
--- own events. IS NOT DISTINCT FROM keeps the planner off the index by tenant, which would scan the tenant's whole history.
+-- Match events as the fan-out does: an event addressed to one subscription ignores that subscription's event type patterns, and
+-- the pattern '*' does not match Fencepost's own events. IS NOT DISTINCT FROM keeps the planner off the index by tenant, which
+-- would scan the tenant's whole history.
     (%(tenant)s::text IS NOT DISTINCT FROM '*' OR e.tenant IS NOT DISTINCT FROM %(tenant)s::text)
 AND CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = coalesce(%(sub)s::uuid, e.only_subscription_id)
          WHEN e.event_type LIKE 'fencepost.%%' THEN e.event_type LIKE ANY (%(own_patterns)s::text[])

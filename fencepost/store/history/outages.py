@@ -52,7 +52,8 @@ def _find_backlog_start(
     ):
         start = oldest_created_at
         if not is_first_sample:
-            # The backlog is longer than one sample, so double the distance back from the success.
+            # More deliveries were waiting than one query reads, so go back twice as far from
+            # last_success_at.
             start = max(_UNIX_EPOCH, oldest_created_at - (last_success_at - oldest_created_at))
         is_first_sample = False
     return start

@@ -20,8 +20,8 @@ SELECT greatest(
               ORDER BY d.id DESC LIMIT %(sample)s) n))
 
 -- name: last_success
--- The start of the last minute or hour with a success before the failure. A request that times out can fail after the
--- receiver has recovered, so successes less than one request deadline before the failure do not count.
+-- The start of the last minute or hour with a success before the subscription's latest failure. A request that times out can fail
+-- after the receiver has recovered, so successes less than one request deadline before that failure do not count.
 WITH failure AS MATERIALIZED (SELECT coalesce(%(failure)s::timestamptz, fencepost_now()) AS at)
 SELECT max(r.starts_at), s.created_at
   FROM webhook_subscriptions s
@@ -36,7 +36,8 @@ SELECT max(r.starts_at), s.created_at
  GROUP BY s.created_at
 
 -- name: received_earlier
--- Samples the failed deliveries received just before "edge". Returns the creation time of the oldest that failed after "success".
+-- Reads the last few failed deliveries created before the time "edge". Returns the creation time of the oldest of them that
+-- failed after the time "success".
 SELECT min(n.created_at)
   FROM (SELECT d.created_at, coalesce(d.dead_at, d.updated_at) AS failed_at FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s AND d.last_error IS NOT NULL

@@ -1,4 +1,4 @@
--- Trails and context for delivery timelines.
+-- Reads what a delivery's timeline shows: its trail, and the state of the workers and the tenant, which may explain a wait.
 
 -- name: read_excerpt
 -- Read one page of a trail, plus the next row, whose time ends the page's last timeline segment.
@@ -30,7 +30,7 @@ SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
          WHERE d.id = %(id)s AND d.is_ordered AND head.id <> d.id) AS behind
   FROM (SELECT count(*) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') AS workers,
                max(beat_at) AS last_beat,
-               -- Report the workers' trouble only if every running worker has some.
+               -- "trouble" is why a worker cannot claim deliveries. Report it only if no running worker can.
                CASE WHEN bool_and(trouble IS NOT NULL) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
                     THEN max(trouble) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') END AS trouble
           FROM webhook_workers) w

@@ -1,6 +1,6 @@
--- Invariants. A rule's first comment line is shown to users, and its query returns the violations. Each batch is one
--- read-only statement with one snapshot, so concurrent changes cause no false alarms. Slowness is not a violation;
--- `fencepost doctor` reports that.
+-- The invariants that stored data must satisfy. A rule's first comment line is shown to users, and its query returns the
+-- violations. Each batch of deliveries or events is checked in one read-only statement with one snapshot, so concurrent changes
+-- cause no false alarms. Slowness is not a violation; `fencepost doctor` reports that.
 
 -- name: all_between
 {id} > %(after)s AND {id} <= %(last)s
@@ -165,7 +165,8 @@ met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook
 
 -- name: event_met
 -- a fanned-out event has a delivery for every matching subscription, unless a filter left it out
--- Skips subscriptions that changed after the event, and types that were ever private: who matched at the time is unknown.
+-- Skips subscriptions that changed after the event, and event types that were ever private (hidden from some or all tenants):
+-- which subscriptions matched at the time is unknown.
 SELECT e.id AS event_id, e.subscription_id
   FROM (SELECT e.*, m.id AS subscription_id
           FROM e
@@ -179,7 +180,8 @@ SELECT e.id AS event_id, e.subscription_id
  WHERE e.only_subscription_id IS NULL
    AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
         <= e.created_at - %(grace)s::interval
-        -- If the subscription was replicated to this node late, its event types count from when they were set on the owner.
+        -- If the subscription was replicated to this node late, it should have the events published since the owner node set its
+        -- event types.
         OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l WHERE l.subscription_id = e.subscription_id)
            AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s WHERE s.id = e.subscription_id) IS NOT TRUE
            AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))
@@ -189,7 +191,7 @@ SELECT e.id AS event_id, e.subscription_id
 
 -- name: event_tenants
 -- no delivery crosses from one tenant to another
--- A subscription that was given a tenant keeps its earlier deliveries, which belong to no tenant.
+-- A subscription that was assigned to a tenant after its creation keeps its earlier deliveries, which belong to no tenant.
 SELECT e.id AS event_id, d.subscription_id, e.tenant AS of_event, s.tenant AS of_subscription, d.tenant AS of_delivery
   FROM e
   JOIN met d ON d.event_id = e.id
@@ -224,7 +226,7 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- Claims from before the subscription's last change may exceed the limit.
+-- Deliveries that were leased before the subscription's last change may exceed its current limit.
 SELECT d.subscription_id, count(*) AS in_flight,
        least(s.max_in_flight, CASE WHEN s.ordered THEN 1 END) AS allowed
   FROM webhook_deliveries d
@@ -243,7 +245,7 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
          FROM webhook_delivery_attempts a
         WHERE a.delivery_id = f.delivery_id AND a.worker_id = f.worker_id AND a.fencing_token = f.fencing_token
           AND a.state IN ('DELIVERED', 'FAILED', 'RELEASED')
-          -- A failover that loses commits can issue the same token again, for a new lease after the refusal.
+          -- A failover that loses commits can issue the same fencing token again, for a new lease after the write was fenced.
           AND NOT EXISTS (SELECT FROM webhook_delivery_attempts l
                            WHERE l.delivery_id = f.delivery_id AND l.fencing_token = f.fencing_token
                              AND l.state = 'LEASED' AND l.created_at > f.noted_at)

@@ -133,7 +133,7 @@ SELECT r.slot_name::text AS name, k.bytes
  ORDER BY k.bytes DESC;
 
 -- name: list_fleet_triggers
--- List the triggers that are enabled in the right mode: those for replicated rows must be REPLICA or ALWAYS.
+-- List the fleet's triggers that are enabled in the right mode: those for replicated rows must be REPLICA or ALWAYS.
 SELECT c.relname || '.' || t.tgname
   FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
  WHERE starts_with(t.tgname, 'webhook_fleet_') AND c.relnamespace = current_schema()::regnamespace

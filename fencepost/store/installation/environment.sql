@@ -1,4 +1,4 @@
--- Which environment the database belongs to.
+-- Which environments (values of FENCEPOST_ENVIRONMENT) may send from this database.
 
 -- name: is_ours
 -- Whether the database accepts the worker's environment. Every statement that claims work checks this, because a restore can
@@ -24,8 +24,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS 
        (SELECT count(*) FROM webhook_mail WHERE next_attempt_at IS NOT NULL) AS mails
 
 -- name: detach
--- Remove the subscriptions instead of pausing them, because one click would undo a pause. Workers then move their waiting
--- deliveries to the DLQ.
+-- Stops a clone of the database from contacting customers. Its subscriptions are removed instead of paused, because one click
+-- would undo a pause. Workers then move their waiting deliveries to the DLQ.
 UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE removed_at IS NULL;
 DELETE FROM webhook_signing_secrets;

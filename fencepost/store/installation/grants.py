@@ -88,8 +88,8 @@ def restore_object_ownership(
     Each change locks its table, so each has its own transaction. Publishing works in between.
     """
     misowned = list_misowned_objects(objects)
-    # Change the version table's owner last, because list_objects uses that owner to tell
-    # Fencepost's functions from the application's.
+    # Change the owner of fencepost_schema_version last, because list_objects uses that owner to
+    # tell Fencepost's functions from the application's.
     misowned.sort(
         key=lambda obj: (_ALTER_OWNER_KIND_ORDER.index(obj.kind), obj.name == ALEMBIC_VERSION_TABLE)
     )

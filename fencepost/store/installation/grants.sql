@@ -29,7 +29,8 @@ SELECT l.oid::regrole::text AS name,
  ORDER BY 1
 
 -- name: list_locked_out_readers
--- Default privileges cover only the tables that one role creates, and fencepost_owner creates ours.
+-- The roles that default privileges let read new tables, but that cannot read Fencepost's. Default privileges cover only the
+-- tables that one role creates, and fencepost_owner creates ours.
 SELECT a.grantee::regrole::text
   FROM pg_default_acl d
  CROSS JOIN LATERAL aclexplode(d.defaclacl) a

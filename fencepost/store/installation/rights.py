@@ -120,7 +120,8 @@ def _iter_setup_steps(conn: Connection[Any], login: str, schema: str) -> Iterato
             right,
             _IS_ROLE_MEMBER_SQL,
             (member, role, membership_kind),
-            # The other roles are granted only so that a small installation can use a single login.
+            # The roles besides these two are granted only so that a small installation can use a
+            # single login.
             is_required=role in {OWNER_ROLE, TENANT_ROLE},
         )
     for name, users in ((schema, roles[1:]), (views_of(schema), (TENANT_ROLE,))):
@@ -128,8 +129,8 @@ def _iter_setup_steps(conn: Connection[Any], login: str, schema: str) -> Iterato
         yield _SetupStep(
             _sql_with_identifiers("CREATE SCHEMA {}", name), right, _SCHEMA_EXISTS_SQL, (name,)
         )
-        # If the login owns the schema, or it is missing, a grant can fail only because an earlier
-        # statement was refused. Then there is no further right to ask for.
+        # If the login owns the schema, or the schema is missing, a grant can fail only because an
+        # earlier statement was refused. Then there is no further right to ask for.
         right = ""
         if _query_returns_row(conn, _SCHEMA_NOT_OWNED_SQL, (name,)):
             right = f"ownership of the schema {name}"

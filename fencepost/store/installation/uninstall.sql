@@ -12,7 +12,7 @@ SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
 LOCK TABLE webhook_events, webhook_deliveries IN SHARE MODE
 
 -- name: list_callers
--- Find the application's functions that publish by searching their source, because PostgreSQL records no dependencies for a
+-- Find the application's functions that publish by searching their text, because PostgreSQL records no dependencies for a
 -- function's body.
 SELECT p.pronamespace::regnamespace || '.' || quote_ident(p.proname)
   FROM pg_proc p

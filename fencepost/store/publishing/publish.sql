@@ -13,8 +13,8 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: read_rights
--- Whether the login may call webhook_worker_keys and webhook_refusing_schema. Older schemas lack them, and some logins are only
--- allowed to publish.
+-- Whether the login may call webhook_worker_keys and webhook_refusing_schema. A database at an older revision lacks them, and
+-- some logins are only allowed to publish.
 SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
        has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE');
 
@@ -34,8 +34,8 @@ SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
 -- name: node
--- The node argument of the publishing functions. It also stores the traceparent in a transaction-local setting: as part of an
--- argument, set_config runs before the function does.
+-- The publishing functions' argument "node", which is the producer's host name. It also stores the traceparent in a
+-- transaction-local setting: inside an argument, set_config runs before the publishing function does.
 CASE WHEN %(traceparent)s::text IS NULL OR set_config('fencepost.traceparent', %(traceparent)s::text, true) IS NOT NULL
      THEN %(node)s::text END
 
@@ -93,7 +93,8 @@ SELECT {schema}.webhook_publish_own(
            %(sealed)b::bytea[], %(node)s::text);
 
 -- name: read_published
--- For tests. The outbox is in publishing order, but a worker may already have removed some rows.
+-- Lists the published events, for an application's tests. Outbox ids give the publishing order. Events that a worker has already
+-- fanned out have no outbox row, and come first.
 SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::text, r.sealed, e.tenant, e.only_subscription_id::text
   FROM {schema}.webhook_events e
   LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id

@@ -18,7 +18,7 @@ SELECT c.relname::text
    AND c.relowner = 'fencepost_owner'::regrole   -- the application may have tables in this schema
    AND (c.relname = 'webhook_events'
         OR EXISTS (SELECT FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attname IN ('event_id', 'delivery_id')))
- ORDER BY c.relname = 'webhook_erasures', c.relname;   -- erasures go last: emptying an outbox can queue more
+ ORDER BY c.relname = 'webhook_erasures', c.relname;   -- last, as triggers on the outboxes can add rows to it
 
 -- name: disable_guards
 ALTER TABLE webhook_deliveries DISABLE TRIGGER webhook_deliveries_legal_end;

@@ -27,8 +27,8 @@ concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::re
 SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m WHERE m.source_id = %(source_id)s
 
 -- name: raise_token
--- Stores the lease's fencing token on a node, so that the node refuses earlier lease holders. Waits if an earlier holder is still
--- writing a batch.
+-- Stores on a node the fencing token of a worker's lease on a source, so that the node refuses the source's earlier lease
+-- holders. Waits if an earlier holder is still writing a batch.
 INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(source_id)s, %(fencing_token)s)
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
@@ -39,8 +39,8 @@ RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intac
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
 
 -- name: publish
--- Writes a batch of events. Returns no row if the node refuses the lease. Otherwise returns at least one row: one for each refused
--- event and each idempotency key that was already used.
+-- Writes a batch of events. Returns no row if the node refuses the worker's lease on the source. Otherwise returns at least one
+-- row: one for each refused event and each idempotency key that was already used.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s

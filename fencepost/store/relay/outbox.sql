@@ -18,9 +18,10 @@ SELECT event_id::text, event_type, tenant, content_type, refs::text, subscriptio
  ORDER BY id
 
 -- name: begin
--- Sent in the same message as each of the relay's statements, so that the two share one transaction: a frozen worker cannot leave it
--- open, and no setting leaks through a pooler. The planner settings force use of the primary key, because the statistics usually say
--- that the table is empty. Asynchronous commit is safe: rows whose write is lost are read again and recognised as duplicates.
+-- Sent in the same protocol message as each of the relay's statements, so that the two share one transaction: a frozen worker
+-- cannot leave it open, and no setting leaks through a pooler. The planner settings force use of the primary key, because the
+-- statistics usually say that the table is empty. Asynchronous commit is safe: if deleting a row or marking it as relayed is
+-- lost, the row is read again and recognised as a duplicate.
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchronous_commit', 'off', true),
        set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
@@ -39,8 +40,9 @@ SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
   LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = 'fencepost_outbox'
 
 -- name: read
--- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row carries the
--- snapshot. Text is returned as bytes in the server's encoding, because one value that cannot be converted would fail the batch.
+-- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row also
+-- carries the statement's snapshot. Text is returned as bytes in the server's encoding, because one value that cannot be
+-- converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
        r.id, r.event_id, date_part('epoch', r.published_at), r.size, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,

@@ -98,7 +98,7 @@ class OversizedSourceRow(NamedTuple):
     id: UUID
     row_id: int
     is_retrying: bool
-    published: float  # on the clock of ``Row.published``
+    published: float  # when it was published, on this process's monotonic clock
 
 
 def list_oversized_rows(

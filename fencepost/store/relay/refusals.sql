@@ -79,7 +79,8 @@ UPDATE webhook_source_refusals SET state = 'retrying' WHERE {chosen}
 UPDATE webhook_source_refusals SET state = 'discarded', sealed = NULL, refused_at = fencepost_now() WHERE {chosen}
 
 -- name: erase
--- Discards the refused rows of removed tenants. If a tenant was created again, only rows published before that are discarded.
+-- Discards the refused rows of removed tenants. If a removed tenant was created again, only rows published before its new
+-- creation are discarded.
 UPDATE webhook_source_refusals r SET state = 'discarded', sealed = NULL, code = 'tenant_removed', reason = %(reason)s
   FROM webhook_removals m JOIN webhook_tenants t ON t.id = m.tenant
  WHERE r.tenant = t.id AND r.state <> 'discarded' AND (t.removed_at IS NOT NULL OR r.published_at < t.created_at)

@@ -32,7 +32,7 @@ UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_no
  WHERE id = %(id)s AND (paused_at IS NOT NULL) <> %(is_paused)s
 
 -- name: lock
--- Locks the source before its removal, which waits for any relay that is storing refused rows.
+-- Locks a source that is about to be removed. Taking the lock waits for any worker that is storing the source's refused rows.
 SELECT FROM webhook_sources WHERE id = %(id)s FOR UPDATE
 
 -- name: remove
@@ -42,8 +42,8 @@ DELETE FROM webhook_sources WHERE id = %(id)s
 SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 
 -- name: take
--- Leases a free source. The new fencing token is at least the time in milliseconds, so that even after a restore it exceeds the tokens
--- that other nodes remember.
+-- Leases a source that no worker is relaying. The new fencing token is at least the time in milliseconds, so that even after this
+-- database is restored it exceeds the tokens that other nodes have stored for the source.
 WITH free AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])

@@ -40,7 +40,7 @@ SELECT f.subscription_id, s.name, f.condition
  LIMIT %(limit)s;
 
 -- name: list_samples
--- Sample events to try expressions on. Event types are not indexed, so only the newest events are searched.
+-- Sample events to try a filter or transformation on. Event types are not indexed, so only the newest events are searched.
 SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
   FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {whose} ORDER BY e.id DESC LIMIT %(searched)s) e
          WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {kind}

@@ -351,7 +351,8 @@ def start_action(
     started = _update_action(
         conn, action, _SQL.start, {"state": "RUNNING", **overrides}, actor=actor
     )
-    # Fill in started_by and reason: queries hide both from a tenant until the start is audited.
+    # Fill in started_by and reason: queries hide both from a tenant until the start is in its audit
+    # log, and that entry is not written yet.
     started = replace(started, started_by=actor, reason=requested_action.reason)
     audited_action = replace(
         started, filter=whole.filter, eligible=whole.eligible, nodes=whole.nodes
@@ -625,8 +626,9 @@ def redraft_replay(
         states: tuple[State, ...] = tuple(
             state for state in scope.state if state is not State.DELIVERED
         )
-        # An empty list of states would mean the DLQ, and for the DLQ alone the time range applies
-        # to when deliveries entered it. Adding RECEIVED avoids both, and matches no delivery.
+        # In a DeliveryFilter, no states means the DLQ, and with the DLQ as the only state the time
+        # range applies to when deliveries entered it. Adding RECEIVED avoids both, and matches no
+        # further delivery.
         is_ambiguous = states in ((), (State.DLQ,))
         if is_ambiguous:
             states = (State.RECEIVED, *states)
@@ -660,7 +662,7 @@ def check_can_redraft(replay: Replay) -> None:
 
 def is_redraft(action: BulkAction) -> bool:
     """Return whether a replay is a redraft, which copies its original's snapshot and created_at."""
-    if action.nodes:  # in a fleet, the time in the id may come from another node's clock
+    if action.nodes:  # in a fleet, the id's time and created_at may come from different clocks
         return action.expires_at - action.created_at > DRAFT_LIFETIME
     return action.created_at < uuid7_timestamp(action.id)
 
@@ -775,8 +777,9 @@ def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = 
     scope = _delivery_filter_of(replay)
     period = replay.filter.get(FAILED_SINCE_FILTER_KEY, ())
     conditions, params = _filter_and_period_to_sql(scope, period)
-    # With a failed_since period, bound the scan by all conditions. It can then use the indexes of
-    # failed deliveries, instead of reading everything that was delivered.
+    # If the replay is limited to deliveries that failed in a period, bound the scan by all its
+    # conditions. It can then use the indexes of failed deliveries, instead of reading everything
+    # that was delivered.
     scan_conditions = conditions if period else filter_to_sql(_filter_for_index_scan(scope))[0]
     guard = unchanged_since_draft_sql(Replay)
     select_sql = sql.SQL(_SQL.pick_to_replay).format(
@@ -1059,7 +1062,7 @@ def start_portion(conn: Connection[Any], started: BulkAction) -> bool:
     if portion.state != "DRAFT":
         return False
     _check_tenant_not_moving(conn, portion)
-    # The reason is None if a tenant reads an action that an operator started.
+    # The reason may be None, because a tenant cannot see that of an action an operator started.
     values: dict[str, object] = {"state": "RUNNING", "reason": started.reason or "resumed"}
     if isinstance(started, Replay):
         values["rate_per_second"] = started.rate_per_second

@@ -1,5 +1,5 @@
--- Bulk replays and discards. A draft fixes the scope and counts, then workers run it in batches. A batch locks the
--- action's row: other workers skip it, and a pause or cancel waits for the batch to end.
+-- Bulk replays and discards. A draft fixes which deliveries the action covers and counts them, then workers run it in batches. A
+-- batch locks the action's row: other workers skip it, and a pause or cancel waits for the batch to end.
 
 -- name: failure
 CASE WHEN fencepost_tenant() IS NULL OR {0} IS NULL THEN {0} ELSE 'there was a problem on our side' END AS failure
@@ -51,15 +51,16 @@ UPDATE {table}
  WHERE id = %(id)s AND state = 'RUNNING'
 
 -- name: unmoved_since_draft
--- The delivery's last transition must be visible in the draft's snapshot, so an action never exceeds its confirmed count.
+-- The delivery's last transition must be visible in the draft's snapshot, so an action never exceeds the count in its draft.
 -- Restoring a dump into a cluster with a lower transaction counter adds two cases:
--- - A restored row's moved_in is higher than its xmin, the restoring transaction. A draft made after the restore includes the row.
+-- - A restored row's moved_in (the transaction of its last transition) is higher than its xmin, the restoring transaction.
+--   A draft made after the restore includes the row.
 -- - A new transition may have a transaction id that an older draft's snapshot includes, so it is excluded by time. The extra
 --   minute allows for clocks that were set back.
 (CASE WHEN pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))
       THEN d.updated_at < (SELECT r.created_at + interval '1 minute' FROM {table} r WHERE r.id = {id})
       ELSE d.updated_at < (SELECT r.created_at FROM {table} r WHERE r.id = {id})
-       -- Compare the ages of the two transaction ids, because xmin has only the lower 32 bits.
+       -- Whether moved_in is higher than xmin. Compare their ages, because xmin has only the lower 32 bits of a transaction id.
        AND (SELECT n.id - d.moved_in::text::bigint < ((n.id - d.xmin::text::bigint) & 4294967295)
               FROM (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS id) n) END)
 
@@ -243,7 +244,7 @@ SELECT p.subscription_id, s.name, p.eligible, p.requeued, p.next_batch_at IS NUL
   FROM webhook_replay_parts p
   LEFT JOIN webhook_subscriptions s ON s.id = p.subscription_id
  WHERE p.replay_id = %(id)s
- ORDER BY round(p.eligible / p.fraction) DESC, p.subscription_id   -- the fleet-wide size, so that every node has the same order
+ ORDER BY round(p.eligible / p.fraction) DESC, p.subscription_id   -- the part's size in the whole fleet, so all nodes sort alike
  LIMIT %(limit)s
 
 -- name: measure_parts
@@ -267,7 +268,8 @@ SELECT {columns}
    FOR NO KEY UPDATE OF r SKIP LOCKED
 
 -- name: read_work
--- A replay's unstarted part is due at -infinity. greatest() replaces that time, because PostgreSQL before 17 cannot subtract from it.
+-- A replay's unstarted part is due at -infinity. greatest() replaces that with now, because PostgreSQL before 17 cannot subtract
+-- infinite times.
 SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
           FROM webhook_replays r
          CROSS JOIN LATERAL (
@@ -344,8 +346,9 @@ part AS (
     UPDATE webhook_replay_parts p
        SET requeued = p.requeued + b.requeued,
            last_at = coalesce(b.last_at, p.last_at), last_id = coalesce(b.last_id, p.last_id),
-           -- Schedule the next batch by the replay's rate. Make up for a lag of up to a second, but not for a pause or an outage.
-           -- Without a rate, the next batch is due now, so subscriptions take turns.
+           -- Schedule the next batch by the replay's rate. If this batch ran up to a second late, catch up. After a longer gap,
+           -- such as a pause or an outage, count from now. Without a rate, the next batch is due now, so subscriptions take
+           -- turns.
            next_batch_at = CASE WHEN b.is_last THEN NULL
                                 WHEN b.is_at_end THEN t.now + interval '1 second'
                                 WHEN r.rate_per_second IS NULL THEN t.now
@@ -436,7 +439,8 @@ AND e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour')
 AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
 
 -- name: wanted
--- The events that a backfill may send. Their types must match both the draft's patterns and the subscription's current ones.
+-- The events that a backfill may send. Their types must match the subscription's event type patterns, both as they were when the
+-- backfill was drafted and as they are now.
 SELECT e.id
   FROM webhook_backfill_events e
  WHERE {range} AND (%(tenant)s::text IS NOT NULL OR e.tenant IS NULL)
@@ -470,11 +474,13 @@ part AS (
 SELECT {columns} FROM drafted
 
 -- name: hold_retention
--- Block retention during a backfill's batch: it could delete an event without seeing the deliveries that the batch adds.
+-- Block the deletion of old events during a backfill's batch: it could delete an event without seeing the deliveries that the
+-- batch adds.
 SELECT FROM webhook_retention FOR SHARE
 
 -- name: hold_subscription
--- NOWAIT avoids a deadlock: a backfill locks its replay and then the subscription, and a tenant's removal locks in the opposite order.
+-- NOWAIT avoids a deadlock: a backfill locks its webhook_replays row and then the subscription, and a tenant's removal locks them
+-- in the opposite order.
 SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAIT
 
 -- name: postpone_backfill
@@ -486,7 +492,8 @@ UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 se
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
--- End each range of events on a millisecond boundary, because ids within one millisecond are in random order.
+-- The last event id that this batch scans. It is rounded up to the end of its millisecond, because ids within one millisecond are
+-- in random order.
 edge AS MATERIALIZED (
     SELECT (left(e.id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id
       FROM webhook_events e
@@ -494,8 +501,8 @@ edge AS MATERIALIZED (
      ORDER BY e.id
     OFFSET %(looks)s - 1 LIMIT 1
 ),
--- Scan the range's events in publishing order. An event's position in that order comes from its deliveries to other subscriptions,
--- because the outbox row that held the position is gone.
+-- Scan this batch's events in publishing order. An event's position in that order comes from its deliveries to other
+-- subscriptions, because the outbox row that held the position is gone.
 looked AS MATERIALIZED (
     SELECT e.id, own.subscription_id IS NULL AS is_missing, row_number() OVER published AS place,
            max(own.position) OVER published AS behind
@@ -524,7 +531,8 @@ held AS MATERIALIZED (
                            FROM webhook_events e WHERE e.id = p.id FOR SHARE NOWAIT) e
      WHERE e.erased_at IS NULL
 ),
--- An ordered subscription sends by position, then id. A new delivery gets the same position as the delivery that it must follow.
+-- An ordered subscription sends by position, then id. So a backfilled delivery gets the position of the delivery that it must
+-- follow. Find the highest position among those that precede this batch.
 earlier AS MATERIALIZED (
     SELECT greatest(0,
            (SELECT max(d.position)
@@ -579,8 +587,8 @@ SELECT subscription_id, eligible FROM webhook_replay_parts WHERE replay_id = %(i
 SELECT DISTINCT CASE WHEN tenant_since IS NULL THEN nullif(tenant, '*') END FROM webhook_subscriptions WHERE id = ANY (%(subs)s)
 
 -- name: join_portion
--- Stores the other nodes' counts and sets the portion's real expiry. A portion is drafted as already expired, so that it cannot start
--- before it has those counts.
+-- Stores the other nodes' delivery counts, and sets when this portion's draft really expires. A portion is drafted as already
+-- expired, so that it cannot start before it has those counts.
 UPDATE {table} SET nodes = %(nodes)s, expires_at = expires_at + %(life)s WHERE id = %(id)s RETURNING {columns}
 
 -- name: set_fractions

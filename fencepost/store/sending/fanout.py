@@ -83,7 +83,7 @@ class OutboxRow:
     is_for_one: bool  # the event is addressed to one subscription
     was_refused: bool
     is_checked: bool  # the event's type has schema validation turned on
-    may_be_filtered: bool  # a subscription of the event's tenant, or of *, has a filter
+    may_be_filtered: bool  # a subscription of the event's tenant, or for all tenants, has a filter
 
     @property
     def must_load_payload(self) -> bool:
@@ -340,7 +340,7 @@ class FanOutResult:
     another transaction has ``locked`` an outbox row, or the deliveries would be ``too_many``.
     """
 
-    last_silent: int | None  # the id of the last transaction that published without NOTIFY
+    last_silent: int | None  # the id of the last transaction that left NOTIFY to another producer
     outcome: Literal["done", "taken", "locked", "too_many"]
     deliveries: int
     now: datetime
@@ -419,7 +419,7 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
     return payload
 
 
-# Notifications: see OutboxPollScheduler in worker/fanout.py for the protocol
+# NOTIFY from producers: OutboxPollScheduler in worker/fanout.py explains the protocol
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,9 @@
--- Turns outbox rows into deliveries. Notifications only reduce latency; worker/fanout.py explains the protocol. Arrays are wrapped in
--- subqueries to hide their length from the planner, which then keeps one plan instead of planning every batch.
+-- Turns outbox rows into deliveries. A producer's NOTIFY only reduces latency; worker/fanout.py explains the protocol. Arrays are
+-- wrapped in subqueries to hide their length from the planner, which then keeps one plan instead of planning every batch.
 
 -- name: fall_asleep
--- Set the time until which producers must NOTIFY, and only then take a transaction id. The CTE enforces that order.
+-- Set the time until which producers must NOTIFY, and only then take a transaction id, so that any producer that missed the
+-- request has a lower id. The CTE enforces that order.
 WITH marked AS MATERIALIZED (
     SELECT setval('webhook_asleep_until', extract(epoch FROM fencepost_now())::bigint + %(seconds)s)
 )
@@ -26,7 +27,7 @@ SELECT EXISTS (SELECT FROM webhook_outboxes o WHERE o.id >= (SELECT first_id FRO
 SELECT 'webhook_outbox_' || 'webhook_outbox'::regclass::oid AS name;
 
 -- name: ring
--- A test notification on the producers' channel.
+-- A test NOTIFY on the channel with which producers wake workers.
 SELECT pg_notify('webhook_outbox_' || 'webhook_outbox'::regclass::oid, 'test');
 
 -- name: count_matches
@@ -39,8 +40,8 @@ SELECT r.place, r.subscription_id, r.tenant, r.filter FROM webhook_recipients(%(
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_fan_out', 0)) AS is_ours, {give_way};
 
 -- name: held
--- On a node of a fleet, a tenant's events are held until a configuration edit reaches the node. Scans start at the first event
--- that is not held.
+-- On a node of a fleet, a tenant's events are held until the edits that concern the tenant have reached the node. Scans of the
+-- outbox start at the first event that is not held.
 held AS MATERIALIZED (
     SELECT h.tenants,
            CASE h.tenants WHEN '{}' THEN 0 ELSE webhook_first_unheld() END AS first_id,
@@ -60,7 +61,8 @@ AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
 SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {is_ready}
 
 -- name: describe
--- Turns outbox rows into OutboxRows. A large payload is returned empty, and read later if the batch needs it.
+-- Adds to each outbox row what the fan-out needs to know of its event. A large payload is returned empty, and read later if the
+-- batch needs it.
 WITH {held}
 SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
@@ -128,8 +130,9 @@ SELECT * FROM (
  WHERE o.id <> ALL (%(known)s::bigint[])
 
 -- name: fan_out
--- If any delivery is leased, the commit is asynchronous. Recording the attempts makes the fan-out durable before any request is sent. A
--- crash in between undoes the deliveries and their leases. They are created again under new ids, so no fencing token is issued twice.
+-- The fan-out may lease its new deliveries to this worker, and then it commits asynchronously. Recording their attempts makes it
+-- durable before any request is sent. A crash in between undoes the deliveries and their leases. They are created again under new
+-- ids, so no fencing token is issued twice.
 SELECT pg_sequence_last_value('webhook_silent_commits'), f.*,
        CASE WHEN f.id IS NOT NULL THEN set_config('synchronous_commit', 'off', true) END
   FROM webhook_fan_out(

@@ -59,7 +59,7 @@ _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
-    # OFFSET 0 forces lookups by key. Otherwise each claim would hash thousands of subscriptions.
+    # OFFSET 0 forces lookups by key. Otherwise each claim could hash-join all the subscriptions.
     by_key="OFFSET 0",
     is_open=_SQL.is_open,
     is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
@@ -109,8 +109,8 @@ ClaimCursor = SubscriptionOrTenantId | TwoPartClaimCursor
 class FirstLiveDeliveryPosition:
     """Where a subscription's live (newly published) deliveries begin, after its backlog."""
 
-    due_at: datetime | None = None  # no live delivery is due earlier; None before the first search
-    position: int | None = None  # outbox position of the first live delivery, if one was found
+    due_at: datetime | None = None  # no new delivery is due earlier; None before the first search
+    position: int | None = None  # the first new delivery's place in publishing order, if found
 
 
 @dataclass(slots=True)
@@ -242,9 +242,10 @@ def claim_due_deliveries(
     try:
         summary, rows = run_claim(None)
         unsearched_tenants = summary.get("may_have_more")
-        # The worker sleeps after an empty claim, so first finish searching the tenants that may
-        # have more due deliveries. If they all have open requests, leave that to the next claims:
-        # a full search of a thousand hanging endpoints would slow down every claim.
+        # A claim examines only some of each tenant's subscriptions, and the worker sleeps after an
+        # empty one. So first examine all those of the tenants that may have more due. If all these
+        # tenants have requests in flight, leave that to the next claims: examining a thousand
+        # hanging endpoints would slow down every claim.
         if not rows and unsearched_tenants:
             if room.tenant_rooms.keys() >= set(unsearched_tenants):
                 summary["due_in"] = 0.0
@@ -264,8 +265,9 @@ def claim_due_deliveries(
             raise
     accepted = _skip_unleasable_deliveries(conn, list(subscription_by_delivery), run_claim)
     claim_result = _parse_claim_result(run_claim(accepted), worker_id, room, cursor, visits)
-    # Deliveries that the database refused used up their subscription's turn, and more may be due
-    # behind them. So advance the cursor, and have the worker claim again at once.
+    # The deliveries that the database refused to lease took the place of others that may be due. So
+    # move the cursor past the subscriptions or tenants that this claim tried, and have the worker
+    # claim again at once.
     if tenant := dry_run_summary.get("picked_tenant"):
         after_subscription, _ = _unpack_claim_cursor(claim_result.cursor)
         return replace(
@@ -472,7 +474,8 @@ def _parse_claim_result(
         if is_late:
             # The key is an int, because hashing a UUID is slow.
             behind[delivery.subscription_id.int] = delivery.subscription_id
-        # Suspects are leased out of turn, so they must not advance the claim's cursor.
+        # Suspects are leased ahead of the round-robin order, so they must not affect where the next
+        # claim starts.
         if not delivery.is_suspect:
             served[turn] = delivery.tenant or delivery.subscription_id
     is_full = len(claimed) == capacity.slots
@@ -480,8 +483,9 @@ def _parse_claim_result(
     if summary["has_tenants"]:
         claimed_without_tenant = sum(delivery.tenant is None for delivery in claimed)
         is_tenantless_full = claimed_without_tenant == capacity.common_room
-    # Whether the claim ran out of slots, so that its further visits were wasted. If only the
-    # subscriptions without a tenant are full, visits that went on to the tenants were not wasted.
+    # Whether the worker's capacity ran out, so that the next claim can examine fewer subscriptions.
+    # Using up only the capacity for subscriptions without a tenant does not count if the claim got
+    # through all of those and went on to the tenants.
     is_used_up = is_full or (is_tenantless_full and not summary["is_walk_over"])
     kept_back = dict(zip(summary["subscriptions"] or (), summary["reasons"] or (), strict=True))
     kept_back.update(
@@ -604,7 +608,8 @@ def record_attempt_starts(
             )
             for id_, error in errors.items()
         ]
-    # The written rows go last, to override check_attempts, which reports them as already recorded.
+    # ``rows`` goes last to override ``missed``, in which check_attempts reports the attempts that
+    # were just written as repeats.
     return {row.id: row for row in missed + rows}
 
 

@@ -14,8 +14,9 @@
 -- write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or after a failure on our side.
 
 -- name: attempt_many
--- Check and renew each lease, and record its attempt, before the request is sent. "details" holds the trail row's JSON for each
--- endpoint, written as for attempt 1. "endpoints" gives each delivery's index into "details".
+-- Check and renew each lease, and record its attempt, before the request is sent. "details" holds one JSON value per endpoint for
+-- the trail's column detail, with the attempt number 1, which is replaced for later attempts. "endpoints" gives each delivery's
+-- index into "details".
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
@@ -117,8 +118,9 @@ SELECT i.id, i.token
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
 -- name: find_expired
--- Finds expired leases. A running worker's lease expires if its row was locked or if the worker abandoned it. Only that worker knows
--- which, so other workers leave the lease alone. SKIP LOCKED leaves out the rows that reap_expired could not lock either.
+-- Finds expired leases. A running worker's lease expires if the delivery's row was locked during renewals, or if the worker
+-- abandoned the delivery. Only that worker knows which, so other workers leave the lease alone. SKIP LOCKED leaves out the rows
+-- that reap_expired could not lock either.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -138,8 +140,8 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
        e.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset
   FROM expired e
   LEFT JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = e.subscription_id OFFSET 0) s ON true
-  -- Count the crashes among the leases that expired since the last outcome. A later heartbeat or a fenced write proves that
-  -- a lease's holder did not crash.
+  -- Count how many of the delivery's leases since its last outcome expired because their worker crashed. A later heartbeat or a
+  -- fenced write proves that a lease's holder did not crash.
  CROSS JOIN LATERAL (
        SELECT count(*) AS crashes
          FROM (SELECT a.worker_id, a.fencing_token, a.created_at FROM webhook_delivery_attempts a
@@ -202,17 +204,19 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: claim_due
--- Lease due deliveries. Subscriptions and tenants take turns, so that no backlog delays the others. "The claim" in
--- docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a tenant's turn. The CTEs
--- visited, able and summary each have a cheaper variant for installations without tenants.
+-- Lease due deliveries. Each subscription without a tenant, and then each tenant, gets a turn, so that no backlog delays the
+-- others. "The claim" in docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a
+-- tenant's turn. "slots" is how many more requests the worker can start. The CTEs visited, able and summary each have a cheaper
+-- variant for installations without tenants.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
     SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
 ),
 {visited},
--- Skip paused subscriptions. A removed subscription's deliveries are claimed regardless of due time, limits and order, since
--- they only go to the DLQ. The webhook_flows row is read only for a subscription that is ordered or has its own limit.
+-- Skip paused subscriptions. A removed subscription's deliveries are claimed regardless of due time, limits and order, since they
+-- only go to the DLQ. The webhook_flows row, through which workers share a subscription's limits, is read only if the
+-- subscription is ordered or has its own limit.
 visitable AS MATERIALIZED (
     SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
@@ -226,8 +230,8 @@ visitable AS MATERIALIZED (
        AND {is_our_environment}
        AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- skip those whose latest edit has not reached this node
 ),
--- Find each subscription's free slots and its next deliveries. An ordered subscription can start only its head, the oldest unfinished
--- delivery.
+-- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room"). An ordered
+-- subscription can start only its oldest unfinished delivery ("head").
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
@@ -248,7 +252,7 @@ open AS MATERIALIZED (
       LEFT JOIN LATERAL (
            SELECT d.lane FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = v.subscription_id
-              AND d.lane >= 1    -- lane 0 holds live deliveries, which this lookup must not scan
+              AND d.lane >= 1    -- only the replayed (1) and suspect (2) lanes: do not scan the live lane (0)
             ORDER BY d.lane DESC, d.next_attempt_at DESC LIMIT 1) top ON true
       LEFT JOIN LATERAL (
            SELECT d.next_attempt_at AS due_at FROM webhook_deliveries d
@@ -274,8 +278,8 @@ flows AS MATERIALIZED (
            SELECT f.version, f.tokens, f.refilled_at FROM webhook_flows f
             WHERE f.subscription_id = o.subscription_id
               FOR NO KEY UPDATE OF f SKIP LOCKED) f
-      -- The token bucket holds half a second of tokens (at least two), so a burst exceeds the rate by at most a twentieth
-      -- over ten seconds.
+      -- The rate limit's token bucket holds half a second of tokens (at least two), so a burst exceeds the rate by at most a
+      -- twentieth over ten seconds.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN o.rate IS NOT NULL THEN
                        least(greatest(2, o.rate / 2),
@@ -313,8 +317,9 @@ suspects AS MATERIALIZED (
             WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
      WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, max_expiries - %(suspect_from)s)))
 ),
--- Reserve a fifth of a subscription's free slots for old work (replays, retries and backlog), and give the rest to live deliveries.
--- With fewer than five slots, old work gets its fifth on average over several turns. It also gets any slots that stay unused.
+-- Of the requests that a subscription may start, reserve a fifth for replays, retries and backlog, and give the rest to newly
+-- published deliveries. If it may start fewer than five, that fifth is an average over several claims. What new deliveries leave
+-- unused goes to the older ones too.
 rooms AS MATERIALIZED (
     SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
            o.head_id, o.live_at, o.live_position,
@@ -322,7 +327,7 @@ rooms AS MATERIALIZED (
       FROM able o
      WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
 ),
--- Lock the due deliveries. Ordered subscriptions without a tenant come last, and get the slots that are left.
+-- Lock the due deliveries. Ordered subscriptions without a tenant come last, and get what is left of the worker's capacity.
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
@@ -334,7 +339,8 @@ due AS (
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
                      AND d.lane = 0 AND l.head_id IS NULL AND l.live_at IS NOT NULL
                      AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
-                     -- Both tests are in one CASE, so that statistics on current_state cannot make sorting the range look cheap.
+                     -- The tests of state and position share one CASE, so that statistics on current_state cannot make a sort
+                     -- look cheaper than reading the index in order.
                      AND CASE WHEN d.current_state = 'ENCRYPTED'
                               THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
                      AND d.id NOT IN (SELECT id FROM refused)
@@ -447,7 +453,8 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
-              -- An empty "only" is a dry run: nothing is leased, and this column lists what would have been.
+              -- If "only", the ids that may be leased, is empty, this is a dry run: this column lists what would have been
+              -- leased.
               CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
                    SELECT ARRAY[d.id, p.subscription_id] FROM picked p JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
@@ -499,8 +506,8 @@ d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenan
 coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
 
 -- name: visited_with_tenants
--- Walk the subscriptions that have waiting deliveries. Those that belong to a tenant are marked is_owned, and are served in their
--- tenant's turn instead.
+-- Step through the subscriptions that have waiting deliveries, in id order. Those that belong to a tenant are marked is_owned,
+-- and are handled with that tenant's other subscriptions in "circled" instead.
 walked AS (
     SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at, false AS is_owned, 0 AS n
     UNION ALL
@@ -523,7 +530,7 @@ walked AS (
                   >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) owned ON owned.subscription_id = f.subscription_id
-     WHERE v.n <= %(visits)s + v.is_owned::int    -- go one step past the limit, to learn whether the walk has ended
+     WHERE v.n <= %(visits)s + v.is_owned::int    -- read one subscription past the limit, to learn whether any are left
 ),
 walked_tenants AS (
     SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id, NULL::timestamptz AS first_due_at, max(n) AS n
@@ -560,8 +567,8 @@ tenants AS MATERIALIZED (
         ON h.tenant = v.tenant
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
--- A tenant's turn goes round-robin through its subscriptions. It stops after a full circle, after "depth" subscriptions with something
--- due, or after "skips" with nothing due. A tenant without free slots is skipped, so its many subscriptions cost nothing.
+-- Go round-robin through each tenant's subscriptions. Stop after a full circle, after "depth" subscriptions with something due,
+-- or after "skips" with nothing due. A tenant that may start no more requests is skipped, so its many subscriptions cost nothing.
 circled AS (
     SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
            NULL::timestamptz AS due_at, false AS is_due, 0 AS k, 0 AS skipped
@@ -576,8 +583,8 @@ circled AS (
               AND (d.tenant, d.subscription_id) > (v.tenant, v.subscription_id) AND v.subscription_id IS NOT NULL
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f ON f.tenant = v.tenant
-      -- If a subscription got its tenant later (tenant_since), its older deliveries are missing from the index by tenant and may
-      -- be due earlier. So such a subscription always counts as due.
+      -- If a subscription was assigned to its tenant after its creation (tenant_since), its older deliveries are missing from the
+      -- index by tenant and may be due earlier. So such a subscription always counts as due.
      CROSS JOIN LATERAL (
            SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
                   s.removed_at IS NOT NULL OR {is_open}
@@ -585,7 +592,7 @@ circled AS (
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
      WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
 ),
--- The tenants whose turn ended because it skipped too many subscriptions with nothing due. Their next turn resumes at the
+-- The tenants for which "circled" gave up, after too many subscriptions with nothing due. The next claim resumes at the
 -- subscription where this one stopped, so every subscription is still reached.
 stopped AS MATERIALIZED (
     SELECT v.tenant, v.n, v.k, v.subscription_id,
@@ -594,8 +601,8 @@ stopped AS MATERIALIZED (
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
--- The subscriptions with something due. For a tenant in "stopped", add the subscriptions of its oldest and newest due deliveries, in an
--- order that is shuffled for each turn.
+-- The subscriptions with something due. If "circled" gave up on a tenant, add the subscriptions of the tenant's oldest and newest
+-- due deliveries, in an order that changes from claim to claim.
 found AS (
     SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
     UNION ALL
@@ -618,7 +625,7 @@ visited AS (
     SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
       FROM walked v
      WHERE n BETWEEN 1 AND %(visits)s AND NOT is_owned
-       -- A tenant's pause also holds back the deliveries that were created before the subscription got that tenant.
+       -- A tenant's pause also stops the deliveries that were created before the subscription was assigned to that tenant.
        AND (SELECT (SELECT p.paused_reason FROM webhook_tenants p WHERE p.id = s.tenant AND p.removed_at IS NULL)
               FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
     UNION ALL
@@ -631,7 +638,7 @@ visited AS (
 )
 
 -- name: able_with_tenants
--- "wanted" is how many deliveries a subscription could start if its tenant had unlimited slots.
+-- "wanted" is how many deliveries a subscription could start if nothing limited its tenant.
 wanting AS MATERIALIZED (
     SELECT o.*,
            CASE WHEN o.is_ordered
@@ -646,8 +653,9 @@ wanting AS MATERIALIZED (
                        WHERE l.is_open) END AS wanted
       FROM allowed o
 ),
--- Lock the tenant's webhook_tenant_flows row, to spend its allowance or to record where its turn ended. The free slots are
--- divided by one more than the number of tenants with work (by at most eight), so that some remain for the next tenant.
+-- Lock the tenant's webhook_tenant_flows row, to count this claim against its limits or to record which of its subscriptions the
+-- claim got to. The worker's free capacity is divided by one more than the number of tenants with work (by at most eight), so
+-- that some remains for a tenant whose work comes later.
 turns AS MATERIALIZED (
     SELECT v.tenant, f.version IS NOT NULL AS is_locked,
            CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
@@ -664,7 +672,8 @@ turns AS MATERIALIZED (
               AND f.version = v.version                -- guard: nobody has taken from the tenant since
               FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
 ),
--- Each subscription gets the slots of its tenant that the subscriptions visited before it have left.
+-- A tenant's subscriptions share the number of requests that it may start: each gets what those before it in this claim have
+-- left.
 able AS MATERIALIZED (
     SELECT o.*,
            greatest(0, least(o.own_allowance, coalesce(u.room, %(common_room)s::bigint) + o.wanted
@@ -686,8 +695,8 @@ tenants_left AS MATERIALIZED (
       FROM tenants v
       LEFT JOIN tenants_taken m ON m.tenant = v.tenant
 ),
--- Store each tenant's rate-limit tokens, and the subscription where its turn ended. That position also advances if the turn leased
--- nothing although slots were free, so that the next turn starts after the subscriptions that could not send.
+-- Store each tenant's rate-limit tokens, and the subscription after which the next claim resumes ("served"). That also advances
+-- if nothing was leased for the tenant although the worker had capacity, to get past the subscriptions that could not send.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
@@ -714,9 +723,9 @@ summary AS MATERIALIZED (
 )
 
 -- name: find_live
--- For each subscription with overdue deliveries, returns its first live delivery, or else where to continue the search. A delivery is
--- live if it was never claimed, and its event was published after the subscription and its tenant were last resumed and after the
--- worker began to claim. Nothing is written, however large the backlog.
+-- For each subscription with overdue deliveries, returns the first delivery that may overtake them ("live"), or else where to
+-- continue the search. Such a delivery was never claimed, and its event was published after the subscription and its tenant were
+-- last resumed and after the worker began to claim. Nothing is written, however large the backlog.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
   FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)
@@ -741,8 +750,9 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED'
           AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
         ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
-  -- The due time at which the next search for a live delivery starts. A fan-out that is still running can add deliveries that are due
-  -- before a retry seen here, so retries from the last five seconds are ignored. Fan-outs themselves commit in due-time order.
+  -- The due time at which the next search for a newly published delivery starts. A fan-out that is still running can add
+  -- deliveries that are due before a retry seen here, so retries from the last five seconds are ignored. Fan-outs themselves
+  -- commit in due-time order.
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d
