@@ -94,7 +94,7 @@ class BulkReplayStep:
             with conn.transaction():
                 set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
                 before = bulk.lock_due_replay(conn)
-                if before is None:  # another worker is running this batch
+                if before is None:  # another worker has taken the due replay
                     return IDLE_POLL_SECONDS
                 after = run_next_batch(conn, before, bulk.run_replay_batch)
         if after.state == "RUNNING" and after.rate_per_second is None:
@@ -135,7 +135,7 @@ class BulkDiscardStep:
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
                 before = bulk.lock_running_discard(conn)
-                if before is None:  # another worker is running this batch
+                if before is None:  # another worker has taken the running discard
                     return IDLE_POLL_SECONDS
                 after = run_next_batch(conn, before, bulk.run_discard_batch)
         if after.state == "DONE":

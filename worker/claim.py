@@ -130,7 +130,8 @@ class SubscriptionBacklogTracker:
     ) -> Mapping[UUID, FirstLiveDeliveryPosition]:
         """Return where each backlogged subscription's live deliveries start, searching if due."""
         if self._backlog_ends and self._claiming_since and self._clock() >= self._next_search_at:
-            # Search the first subscriptions and move them to the end, so that each gets its turn.
+            # Search the backlogs of only the first few subscriptions, and move those to the end of
+            # the dict, so that each gets its turn.
             ids = list(islice(self._backlog_ends, MAX_BACKLOGS_PER_LIVE_SEARCH))
             starts = {id_: self._backlog_ends.pop(id_) for id_ in ids}
             self._backlog_ends |= find_first_live_positions(
@@ -185,7 +186,8 @@ class ClaimStep:
         self._has_tenants = False
         self._pass_is_idle = True
         self._claims_in_pass = 0
-        # How many tenants (key True) or subscriptions without a tenant (key False) a claim visits.
+        # How many tenants (key True) or subscriptions without a tenant (key False) one claim
+        # searches for due deliveries.
         self._visit_limits = {False: SUBSCRIPTIONS_PER_CLAIM, True: SUBSCRIPTIONS_PER_CLAIM}
         self._due_at = math.inf
         self._claim_lock = threading.Lock()
@@ -254,10 +256,11 @@ class ClaimStep:
         ):
             return _NO_CAPACITY
         capacity = self._available_capacity(MAX_DELIVERIES_PER_CLAIM)
-        # Leave half of the slots to the claim step if older deliveries may be waiting for them.
+        # The fan-out leases only new deliveries. If older ones may be waiting, leave half of the
+        # requests that the worker can still start to the next claim.
         slots = capacity.slots if self._has_claimed_everything else capacity.slots // 2
-        # Cap the slots that the fan-out may fill, because its SQL limits neither all tenants
-        # together nor the subscriptions without a tenant.
+        # The fan-out's SQL limits each tenant's requests, but neither their total nor the requests
+        # of subscriptions without a tenant. So cap its total at what those subscriptions may start.
         if self._has_tenants:
             slots = min(slots, self._in_flight.tenantless_free_slot_count)
         return replace(capacity, slots=slots)
@@ -286,8 +289,8 @@ class ClaimStep:
         if capacity.slots == 0:
             self._backlogs.record_worker_can_claim()
             return (), NO_FREE_SLOT_WAIT_SECONDS
-        # While the subscriptions without a tenant may start no more requests, the claim skips them,
-        # and its cursor keeps its position among them.
+        # While the subscriptions without a tenant may start no more requests, claims skip them, and
+        # later continue with the one at which they had stopped.
         is_stuck = self._has_tenants and capacity.common_room == 0
         if self._is_new_pass:
             self._reset_subscription_scan(is_stuck=is_stuck)
@@ -317,8 +320,9 @@ class ClaimStep:
         self._claims_in_pass += 1
         self._is_rate_limited |= claims.ready_in is not None
         if claims.kept_back or (claims.claimed and self._in_flight.has_recently_hit_limit):
-            # For a while, claim again after every finished request. A claim could wrongly look
-            # idle: it does not report a shared limit whose row another worker has locked.
+            # For a while, claim again after every finished request, even if a claim finds nothing.
+            # A claim does not report deliveries that wait for a rate, concurrency or order limit
+            # while another worker has locked that limit's row.
             self._claim_eagerly_until = self._clock() + BACKOFF_PER_EMPTY_CLAIM_SECONDS
         self._visit_limits[is_among_tenants] = next_claim_subscription_limit(claims)
         if claims.due_in is not None:

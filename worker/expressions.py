@@ -97,10 +97,11 @@ class ExpressionQueue:
         self._wake = wake
         self._on_done = on_done
         self._clock = clock
-        # The deliveries that wait for an expression. The thread that removes a delivery from here
-        # becomes responsible for it.
+        # The deliveries that wait for their filter or transformation to be evaluated. The thread
+        # that removes a delivery from here must see that it is sent or its lease is ended.
         self._waiting_by_job: dict[QueuedJob, _DeliveryAwaitingResult] = {}
-        # For each lane (True: slow), the transformed bodies that a row lock kept from being stored.
+        # For the slow (True) and the quick (False) evaluation queue: the finished transformations
+        # whose body could not be stored, because the delivery's row was locked.
         self._jobs_with_locked_rows: dict[bool, list[QueuedJob]] = {False: [], True: []}
         self._results: list[PreparedDelivery | LeaseOutcome] = []
         self._lock = threading.Lock()
@@ -287,7 +288,8 @@ class ExpressionQueue:
             elif error := errors.get(claimed.lease.delivery_id):
                 outcomes[task] = _release_after_store_error(held.prepared, error)
             elif self._clock() - held.since > LOCKED_ROW_TIMEOUT_SECONDS:
-                # Release the delivery with no delay: writing the release waits for the lock anyway.
+                # The delivery's row is still locked. Release it with no delay: writing the release
+                # waits for that lock anyway.
                 outcomes[task] = settlement_for_release(claimed, "locked", delay=timedelta())
         return outcomes
 

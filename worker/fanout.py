@@ -122,12 +122,13 @@ class FanOutStep:
         """Fan out one batch and return the seconds until the next."""
         with self._db.borrow() as conn:
             if self._db.opened != self._connection_count:
-                # After a reconnect, ask producers for NOTIFY again: a crash loses that request.
+                # After a reconnect, ask producers for NOTIFY again: a database crash loses the
+                # record that they were asked.
                 self._idle_wait.mark_notify_request_stale()
                 self._connection_count = self._db.opened
                 self._last_poll = None
-            # After a notification, reuse the last poll of the outbox instead of polling again. A
-            # stale poll can only delay the next sleep.
+            # After a notification, reuse the last poll of the outbox instead of polling again. At
+            # worst, the stale result makes the worker poll for longer before it relies on NOTIFY.
             poll = self._last_poll if self._idle_wait.consume_notification() else None
             if poll is None:
                 poll = self._last_poll = fanout.poll_outbox(conn)
@@ -139,7 +140,8 @@ class FanOutStep:
                 if (wait := self._fan_out_in_one_write(conn, poll)) is not None:
                     return wait
             except psycopg.Error as error:
-                # Wake the claim step, which resumes any deliveries that were already leased.
+                # The fan-out may have leased deliveries before the error. Wake the thread that
+                # claims, which goes on to send them.
                 self._on_new()
                 is_server_error = refused_rows.is_server_or_network_error(conn, error)
                 if is_server_error or isinstance(error, ERRORS_NEEDING_RECONNECT):
@@ -181,8 +183,8 @@ class FanOutStep:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""
 
         def write_sub_batch(part: Sequence[OutboxRow]) -> list[FanOutResult]:
-            # Forget the cached key for hashing references: it may have caused the failure, or been
-            # rolled back with a failed part of the batch.
+            # Forget the cached key for hashing references: it may be why the batch failed, or its
+            # creation may have been rolled back with a failed part of the batch.
             self._hash_key = None
             retried = [row.event_id for row in part if row.was_refused]
             refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
@@ -458,7 +460,9 @@ class OutboxPollScheduler:
             return POLL_WITHOUT_LISTEN_SECONDS
         now = self._clock()
         if not poll.is_marked and now - self._notify_requested_at >= POLL_WHILE_LISTENING_SECONDS:
-            self._on_work()  # a busy worker cancelled the request for NOTIFY, so there is work
+            # Another worker has told producers to stop sending NOTIFY. It does so when many events
+            # arrive, so there is work.
+            self._on_work()
             self.mark_notify_request_stale()
         if self._request_transaction_id is None or poll.last_silent != self._last_skipped_notify:
             self._last_skipped_notify = poll.last_silent
@@ -588,8 +592,8 @@ class NotifyListener:
     def _send_test_notify_if_due(self) -> None:
         now = self._clock()
         if now - self._test_sent_at >= NOTIFY_TEST_INTERVAL_SECONDS:
-            # Record the time before sending the test NOTIFY, so that a failing test is not repeated
-            # at once and does not keep the fan-out in backoff.
+            # Record the time before sending the test NOTIFY. Otherwise a failing test would be
+            # repeated on every call, and its errors would keep the fan-out backing off.
             self._test_sent_at = now
             with self._notifier.borrow() as conn:
                 fanout.send_test_pg_notify(conn)

@@ -62,7 +62,8 @@ class ReportToOwnerStep:
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
                     report_count = fleet.report_row_changes_to_owner(conn, owner)
-                    # The owner node is upgraded last, so it may lack a table that this check reads.
+                    # The owner node is upgraded last, so it may lack a table that this query for
+                    # missing edits reads.
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
             except DatabaseUnavailableError as error:

@@ -95,7 +95,8 @@ class UpdateAlertsStep:
         with self._db.borrow() as conn:
             if self._producer.keyring.can_seal and alerts.is_evaluation_due(conn):
                 self._incidents.update_incidents(conn)
-                # Query the other nodes before taking the alerts' lock, because it can take seconds.
+                # Querying the other nodes can take seconds, so do it before taking the lock for
+                # evaluating alerts.
                 node_problems = self._read_node_problems(conn)
                 with conn.transaction():
                     set_short_lock_timeout(conn)
@@ -159,7 +160,7 @@ class SendNoticesStep:
         if not self._producer.keyring.can_seal:
             return alerts.EVALUATION_INTERVAL.total_seconds()
         # If a tenant starts moving to another node meanwhile, the transaction rolls back, and the
-        # new node sends that tenant's notices.
+        # node that it moves to sends its notices about failing endpoints.
         with suppress(WrongNodeError), translate_database_errors(), self._db.borrow() as conn:
             if not self._incidents.update_incidents(conn):
                 return INCIDENT_POLL_SECONDS

@@ -95,8 +95,8 @@ class HeartbeatStep:
                     self._abort(lease)
         self._last_heartbeat_at = began
         hooks.run_hook("beat", None)
-        # Wait a third of the timeout, so that two heartbeats may fail before a lease expires or the
-        # worker counts as gone.
+        # Wait a third of the lease or of the heartbeat timeout, whichever is shorter, so that two
+        # heartbeats may fail before a lease expires or the worker counts as gone.
         return min(self._lease, WORKER_HEARTBEAT_TIMEOUT).total_seconds() / 3
 
     def _renew_leases(self, conn: Connection[Any], leases: Sequence[Lease]) -> list[Lease]:
@@ -143,8 +143,8 @@ class RecordSlowedSubscriptionsStep:
         current = self._in_flight.slowed_down_subscriptions()
         if current != self._stored_slowdowns:
             written = self._stored_slowdowns or {}
-            # Treat the stored slowdowns as unknown until the write succeeds, because a write that
-            # raises may still have committed.
+            # Until the write succeeds, it is unknown which subscriptions the database lists as
+            # slowed down, because a write that raises may still have committed.
             self._stored_slowdowns = None
             changed = dict(current.items() - written.items())
             with self._db.borrow() as conn:

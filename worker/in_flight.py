@@ -121,7 +121,8 @@ class HeldLeaseRegistry:
         self, *, concurrency: int, share: int | None, backlog: int, clock: Callable[[], float]
     ) -> None:
         self._concurrency = concurrency
-        # One subscription gets at most 3/4 of the slots, so a hanging receiver cannot block all.
+        # One subscription gets at most 3/4 of the worker's concurrent requests, so that a hanging
+        # receiver cannot block all other subscriptions.
         maximum = min(share or MAX_UNBOOSTED_CONCURRENCY, concurrency - concurrency // 4)
         self._shares = AdaptiveConcurrencyLimits(maximum=maximum, concurrency=concurrency)
         self._boosts = ConcurrencyBoosts(slots=0 if share else concurrency // 2, clock=clock)
@@ -324,7 +325,8 @@ class HeldLeaseRegistry:
         """
         unwritten_outcomes = len(self._leases) - self._open_requests - self._deferred_outcomes
         if 2 * unwritten_outcomes > self._max_unwritten_outcomes:
-            return False  # so many outcomes are unwritten that claiming will soon stop
+            # Write it now: claims stop when too many outcomes are unwritten, and that is near.
+            return False
         if is_delivered and not self._limit_hit_until:
             return True
         with self._lock:
@@ -684,7 +686,8 @@ class ConcurrencyBoosts:
         if latency_ms > limit or boost.share > 2 * boost.used:
             boost.share = max(MAX_UNBOOSTED_CONCURRENCY, boost.share - 0.5)
         elif boost.used >= MAX_UNBOOSTED_CONCURRENCY and boost.claimed_at >= boost.barred_until:
-            # Grow the share faster if even twice this latency would not count as queueing.
+            # Grow the share faster if even twice this latency would be within the limit, above
+            # which the receiver is assumed to be queueing requests.
             may_double = 2 * latency_ms <= limit
             increment = 1 if may_double else 0.25
             boost.share = min(MAX_BOOSTED_CONCURRENCY, boost.share + increment)

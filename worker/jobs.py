@@ -43,7 +43,7 @@ class BackgroundJobSupervisor:
         )
         if hold and hold != self.hold:
             log.error("worker.held reason=%r advice=%r", hold, ENVIRONMENT_MISMATCH_ADVICE)
-            self.failing.clear()  # jobs on hold do not run, so they could never clear their errors
+            self.failing.clear()  # paused jobs do not run, so they could never clear their errors
         elif self.hold and not hold:
             log.info("worker.released")
         self.hold = hold

@@ -72,7 +72,8 @@ class StepLoopThread:
         self.name = name
         self.listen: Callable[[float], float] = lambda pause: pause
         """Called with the pause after each step. May wait for NOTIFY; returns the time left."""
-        self.turns = 0  # counts calls of the step, so that the watchdog can see a stuck loop
+        # Counts the calls of ``step``. If it stops rising, systemd's watchdog is no longer pinged.
+        self.turns = 0
         self.outage: str | None = None
         """Why the database is unreachable, or None once the step has succeeded again."""
         self._step = step

@@ -112,12 +112,14 @@ class _TokenCacheEntry:
     asks_at: float = -math.inf  # when to request a token next, as a renewal or a retry
     is_asking: bool = False
     answered_at: float = -math.inf
-    # From this time on, a test, a replay or a last attempt may request a token despite the backoff.
+    # From this time on, a test event, a replay or a delivery's last attempt may request a token
+    # without waiting for ``asks_at``.
     urgent_at: float = math.inf
 
     issued_at: float = -math.inf
     is_refused: bool = False  # an endpoint has rejected the token
-    kept_for: float = 0.0  # the minimum age at which a rejected token is replaced
+    # A token that an endpoint has rejected stays in use until it is this many seconds old.
+    kept_for: float = 0.0
 
     failure: AttemptResult | None = None  # set if the latest token request failed
     failing_since: float | None = None
@@ -142,7 +144,8 @@ class TokenCache:
         self._on_answer = on_answer
         self._clock = clock
         self._token_states: dict[object, _TokenCacheEntry] = {}  # least recently used first
-        # The lock is reentrant, because a closed transport may call back in the calling thread.
+        # The lock is reentrant, because a closed transport may call ``_on_token_response`` at once,
+        # in the thread that holds the lock to request a token.
         self._lock = threading.RLock()
         # The deliveries that wait for a token, each with the time at which it began to wait.
         self.waiting: list[tuple[PreparedDelivery, float]] = []
@@ -332,7 +335,7 @@ def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResu
         detail: dict[str, object] = {"proxy": True} if "proxy" in reply.detail else {}
         return AttemptResult(None, reply.error, reply.message, detail=detail)
     detail = {"cause": reply.status or reply.error}
-    # Tenants see only this summary, because the full message may name addresses.
+    # Tenants see only the summary or code set here, because ``message`` may name network addresses.
     if reply.status is None:
         detail["summary"] = _describe_no_token_response(reply)
     else:

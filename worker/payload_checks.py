@@ -81,7 +81,7 @@ class PayloadSchemaCheckStep:
         for (event, _), (result, _) in zip(self._claimed_events, results, strict=False):
             if result is CPU_LIMIT_EXCEEDED_RESULT and not self._is_second_try:
                 slow_event_ids.append(event.id)
-            # Postponed checks stay queued and are retried.
+            # A check that could not run for a temporary reason stays queued and is retried.
             elif not isinstance(result, EvaluationPostponed):
                 checked.append((event, _describe_check_failure(result)))
         del self._claimed_events[: len(results)]

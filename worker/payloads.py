@@ -30,7 +30,8 @@ MAX_BYTES_PER_QUERY: Final = 1024 * 1024
 class _DeliveryNeedingMemory:
     claimed: ClaimedDelivery
     size: int
-    # The delivery also holds a transformed body, which is assumed to be as large as the payload.
+    # Whether the delivery also keeps a transformed body in memory, which is assumed to be as large
+    # as the payload.
     has_own_body: bool
 
 

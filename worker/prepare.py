@@ -101,7 +101,8 @@ class PreparedDelivery:
     named_tenant: str | None = None  # the event's tenant, if the subscription is for every tenant
     # The values for the subscription's header templates.
     header_parts: Mapping[str, str] | None = field(default=None, repr=False)
-    # The delivery waited for an OAuth2 token, so its subscription may have been edited since.
+    # Whether the delivery waited for an OAuth2 token. If so, its subscription may have been edited
+    # meanwhile.
     has_waited: bool = False
     failure: AttemptResult | None = None  # set if the attempt fails before any request is sent
     jobs: list[EvaluationJob] = field(default_factory=list, repr=False)
@@ -195,8 +196,8 @@ class DeliveryPreparer:
         self._endpoint_keyring = endpoint_keyring
         self._key_backoff = KeyOrProxyOutageBackoff(clock)
         self._decrypted_endpoints: dict[UUID, DecryptedEndpoint] = {}
-        # The release reasons already logged. The set stays small: one entry for each missing key
-        # or unknown signature scheme.
+        # The release reasons already logged. The set stays small: one entry for each missing
+        # encryption key or unknown signature scheme.
         self._logged_reasons: set[tuple[str | None, str | None]] = set()
 
     def prepare_deliveries(
@@ -513,7 +514,9 @@ class KeyOrProxyOutageBackoff:
         now = self._clock()
         first, last = self._failure_times.get(reason, (now, now))
         if now - last > 2 * MAX_MISSING_KEY_DELAY.total_seconds():
-            first = now  # a long gap means that the key was available, so restart the backoff
+            # After so long without a failure, the encryption key or proxy must have worked in
+            # between, so restart the backoff.
+            first = now
         self._failure_times[reason] = (first, now)
         delay = timedelta(seconds=(now - first) / 4)
         return max(MIN_MISSING_KEY_DELAY, min(MAX_MISSING_KEY_DELAY, delay))

@@ -44,7 +44,8 @@ class ReleaseReasonRecorder:
             if not is_local_or_release or outcome.was_aborted or not subscription_id:
                 continue
             if outcome.reason == "locked" and not outcome.delay:
-                # Do not record a release for a brief row lock, which is usually another claim's.
+                # Do not record this reason: the delivery's row was locked only briefly, usually by
+                # another claim.
                 continue
             reason = outcome.reason or ErrorClass.LOCAL_ERROR
             if (subscription_id, reason) in self._recorded_reasons:

@@ -238,7 +238,8 @@ class DeliverySender:
         claimed = prepared.claimed
         self._in_flight.free_slot_of_lease(claimed.lease)
         if attempted.is_locked:
-            # Release the delivery with no delay: writing the release waits for the lock anyway.
+            # The delivery's row is locked. Release it with no delay: writing the release waits for
+            # that lock anyway.
             self._settle(settlement_for_release(claimed, "locked", delay=timedelta()))
         else:
             self._settle(
@@ -300,7 +301,8 @@ class DeliverySender:
             or type_test_event_is_sent_as(claimed.event_type)
         ):
             return
-        # A hanging OAuth2 or DNS server also ties up request slots, so it counts as a timeout too.
+        # A hanging OAuth2 or DNS server uses up the worker's concurrent requests just as a hanging
+        # receiver does, so it counts as a timeout too.
         timed_out = ErrorClass.TIMEOUT in (settlement.error, settlement.detail.get("cause"))
         failure = None
         if timed_out or settlement.cause in (Cause.RETRY, Cause.EXHAUST):
@@ -427,7 +429,7 @@ def _decide_retry_or_dead_letter(
         floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
     attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
-        # Local errors do not use up an attempt.
+        # An error on the worker's side does not use up an attempt.
         return Cause.RETRY, policy.delay_with_jitter(attempts_used, rng), "local_error"
     delay = policy.next_delay_unless_exhausted(
         attempts_used,

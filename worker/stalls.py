@@ -39,10 +39,11 @@ class ProcessFreezeDetector:
     def mark_as_worker_fault_if_stalled(self, failure: LeaseOutcome) -> LeaseOutcome:
         """Return a new failure, marked as the worker's fault if its request overlapped a stall."""
         now = self._clock()
-        # Date the request slightly earlier: it may have been signed before a stall and sent after.
+        # Date the request slightly earlier: it may have been signed before the process froze, and
+        # sent afterwards.
         began_at = now - (failure.latency_ms or 0) / 1000 - STALL_CHECK_INTERVAL_SECONDS
-        # Also check how long ago the detector last ran: right after a stall, this thread may run
-        # before the detector's thread has recorded the stall.
+        # Also check how long ago ``__call__`` last ran: right after the process unfreezes, this
+        # thread may run before the thread that calls it has recorded the freeze.
         has_stalled = (
             now - self._checked_at > MIN_PROCESS_FREEZE_SECONDS or self._stall_ended_at >= began_at
         )

@@ -59,7 +59,8 @@ class SealedEndpointCache:
                 conn, versions.keys() - endpoints.keys()
             ).items():
                 endpoints[id_] = sealed
-                # Do not cache a tenant's pause: resuming the tenant does not change the version.
+                # Do not cache the endpoint of a paused tenant: resuming the tenant does not change
+                # the subscription's version, which is part of the cache key.
                 if not sealed.is_tenant_paused:
                     self._endpoints[id_, versions[id_]] = sealed
         return endpoints
@@ -71,7 +72,8 @@ class _LeasedDeliveryBatch:
 
     taken: Sequence[ClaimedDelivery] = ()
     ready: list[PreparedDelivery] = field(default_factory=list)
-    until: float = 0.0  # local time up to which the unprepared deliveries' leases are renewed
+    # The monotonic time up to which the leases of the deliveries in ``taken`` are renewed.
+    until: float = 0.0
 
 
 class DeliveryStarter:
@@ -113,7 +115,7 @@ class DeliveryStarter:
         self._clock = clock
         self._endpoints = SealedEndpointCache()
         self._interrupted_batches: deque[_LeasedDeliveryBatch] = deque()
-        # Guards the preparer, payloads, expressions and tokens.
+        # Guards ``_preparer``, ``_payloads``, ``_expressions`` and ``_tokens`` (OAuth2 tokens).
         self._prepare_lock = threading.Lock()
 
     @property

@@ -165,7 +165,7 @@ class DeleteOldDeliveriesStep:
                     "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
                 )
             if not expired.is_over:
-                # Pause for as long as the batch took, to leave half of the time to live traffic.
+                # Pause for as long as the batch took, to leave half of the time for sending.
                 return self._clock() - began
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
@@ -188,8 +188,9 @@ class TenantErasureStep:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
             has_more = tenants.erase_tenant_data_batch(conn, tenant)
-        # Pause for twice as long as the batch took, to leave time for live traffic. Otherwise pause
-        # briefly, so as not to spin while another worker has the lock.
+        # If more data remains, pause for twice as long as the batch took, to leave time for
+        # sending. Otherwise pause briefly, so as not to spin while another worker is erasing this
+        # tenant.
         return 2 * (self._clock() - began) if has_more else 0.5
 
 

@@ -556,8 +556,8 @@ class Worker:
         return 0
 
     def _make_step_thread(self, name: str, step: StepFunction) -> StepLoopThread:
-        # Cap the retry backoff: after a database outage, outcomes and heartbeats must be written
-        # before other workers start reclaiming expired leases.
+        # Cap the pause after a step fails: after a database outage, outcomes and heartbeats must be
+        # written before other workers start ending this worker's expired leases.
         max_backoff = min(MAX_BACKOFF_SECONDS, self._settings.lease_seconds / 6)
         return StepLoopThread(name, step, rng=self._rng, longest_pause=max_backoff)
 

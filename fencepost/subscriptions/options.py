@@ -158,7 +158,7 @@ class NumberType(OptionType):
     def accepts(self, value: object) -> TypeGuard[float]:
         if isinstance(value, bool) or not isinstance(value, int | float):
             return False
-        # NaN fails these comparisons.
+        # This also rejects NaN, for which every comparison is false.
         is_in_range = value > 0 and self.lowest <= value <= self.highest
         return is_in_range and (isinstance(value, int) or not self.is_whole)
 

@@ -371,7 +371,8 @@ def _parse_signature_fields(
     if former_fields := (old.former_signatures or {}).get(scheme):
         return dict(former_fields) | requested_fields
     inherited_names = ["standard_signature"]
-    # Only the stripe and prefixed schemes keep the current name of the signature header.
+    # When the signature scheme changes, the signature header keeps its name only if the new scheme
+    # is stripe or prefixed.
     if scheme in {"stripe", "prefixed"}:
         inherited_names.append("signature_header")
     inherited_fields = {

@@ -42,7 +42,8 @@ _LOOPBACK_NAMES: Final = {
 _CLOUD_METADATA_HOSTS: Final = frozenset({"metadata.google.internal", "metadata.goog"})
 
 # Ports that no endpoint may use: those that browsers block (fetch.spec.whatwg.org), then those of
-# data stores and control planes that could act on an HTTP request. None is ephemeral (from 32768).
+# data stores and control planes that could act on an HTTP request. All are below 32768, where the
+# ports that the system assigns to servers at random begin.
 # fmt: off
 _FORBIDDEN_PORTS: Final = frozenset({
     1, 7, 9, 11, 13, 15, 17, 19, 20, 21, 22, 23, 25, 37, 42, 43, 53, 69, 77, 79, 87, 95, 101, 102,

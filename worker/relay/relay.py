@@ -42,7 +42,8 @@ log = logging.getLogger(__name__)
 
 BUSY_POLL_SECONDS: Final = 0.03
 IDLE_POLL_SECONDS: Final = 0.2
-_FAST_POLL_DURATION_SECONDS: Final = 2.0  # how long after the last row the faster polling continues
+# For how long after the last relayed row the source is polled every BUSY_POLL_SECONDS.
+_FAST_POLL_DURATION_SECONDS: Final = 2.0
 _RETRY_AFTER_ERROR_SECONDS: Final = 1.0
 _MAINTENANCE_INTERVAL_SECONDS: Final = 2.0
 _MEASURE_BACKLOG_EVERY_SECONDS: Final = 1.0
@@ -93,7 +94,8 @@ class Relay:
             self._caught_up = LocalAndSourceTime(
                 context.clock() - lease.caught_up_ago, lease.caught_up_by_source
             )
-        # The number of waiting rows, their lag, and when both were measured.
+        # The number of rows that await the relay, the oldest one's age in seconds, and when both
+        # were measured.
         self._backlog: tuple[int, float, float] | None = None
         self._first_held_row_id: int | None = None
         # The scan for relayed rows that are old enough to delete continues after this id. It is
@@ -296,8 +298,8 @@ class Relay:
             self._is_first_maintenance = False
         has_retried = self._retry_refused_rows()
         with self._source.borrow_outbox() as outbox:
-            # Check the outbox table again: if row-level security has been turned on since, it would
-            # hide rows without any error.
+            # Check the outbox table again: if row-level security has been turned on since the last
+            # check, it would hide rows without any error.
             outbox.check_usable()
         has_retried |= self._discard_or_retry_oversized()
         return self._delete_rows_past_retention(now) or has_retried

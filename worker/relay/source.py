@@ -18,7 +18,8 @@ from fencepost.store.relay.outbox import (
 from fencepost.worker.relay.link import AbortableConnection
 
 _MAX_STATEMENT_TIMEOUT_SECONDS: Final = 160.0
-_CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0  # extra time for the server to report its own timeout
+# How much longer than the statement timeout to wait, so that PostgreSQL can report that timeout.
+_CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
 
 
 class SourceConnection:

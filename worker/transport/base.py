@@ -62,7 +62,8 @@ include our work on the rest of the batch.
 
 _MIN_TIMEOUT_SCAN_INTERVAL_SECONDS: Final = 0.01  # minimum time between two scans for timeouts
 # The longest that a request waits for its TLS context to load. This wait is not part of the
-# request's deadline, so it must be less than the margin by which leases outlast deadlines.
+# request's deadline, so it must be less than OUTCOME_WRITE_GRACE_SECONDS, for which the lease is
+# still renewed after the deadline.
 _TLS_LOAD_TIMEOUT_SECONDS: Final = 5.0
 # How often to poll a socket's send queue: no event signals that it is empty.
 _SOCKET_SEND_QUEUE_POLL_SECONDS: Final = 0.02
@@ -417,7 +418,7 @@ class Transport(ABC):
 
     def _start_dns_lookup(self, call: HttpExchange, host: str) -> None:
         on_resolved = partial(self._run_step_or_fail_request, self._continue_if_dns_answered, call)
-        # A lookup of the proxy's own name counts against no tenant's quota.
+        # A lookup of the proxy's own name counts against no tenant's limit on concurrent lookups.
         tenant = call.outgoing.tenant if call.phase is RequestPhase.LOOK_UP else None
         call.lookup = call.zone.resolver.start_lookup(
             host, partial(self.call_soon_threadsafe, on_resolved), tenant=tenant
@@ -427,7 +428,8 @@ class Transport(ABC):
         on_resolved()
 
     def _continue_if_dns_answered(self, call: HttpExchange) -> None:
-        # Ignore the callback unless the current DNS lookup has ended: an earlier one may call too.
+        # Go on only if the current DNS lookup has ended: a lookup that this request started earlier
+        # may also call this method when it ends.
         if call.lookup and call.lookup.is_answered.is_set():
             self._connect_after_dns_lookup(call)
 

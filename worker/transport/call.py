@@ -34,7 +34,7 @@ from fencepost.worker.transport.resolver import DnsLookup, DnsResolver
 from fencepost.worker.transport.tls import TlsContextWithSessions
 
 MAX_RESPONSE_BODY_READ_BYTES: Final = 64 * 1024
-# How long a connection is reused, so that DNS changes take effect.
+# A connection older than this is not reused, so that DNS changes take effect.
 MAX_CONNECTION_AGE_SECONDS: Final = 120.0
 _RECEIVER_CLOSED_EARLY_MESSAGE: Final = (
     "the receiver closed the connection without reading the whole request"
@@ -103,7 +103,7 @@ class HttpExchange:
     target: str  # the path and query for the HTTP request line
     addresses: list[str]  # the addresses not tried yet, or the host name if the proxy resolves it
     key: ConnectionPoolKey
-    ends_at = inf  # the deadline, which is set when the call starts looking for a connection
+    ends_at = inf  # the deadline, set when the request starts looking for a connection
     proxy: Proxy | None = None
     proxy_addresses: list[str]  # the proxy's addresses not tried yet
     tls: TlsContextWithSessions  # the TLS context, set only if the request opens a new connection

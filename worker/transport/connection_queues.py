@@ -30,7 +30,7 @@ class PerHostRequestQueues(Generic[_RequestT]):
 
     _running: dict[Hashable, int] = field(default_factory=dict)
     _waiting: dict[Hashable, deque[_RequestT]] = field(default_factory=dict)
-    # By host, the recent peak of a request's duration, in seconds.
+    # By host, the longest recent time to a response's first byte, in seconds.
     _took: dict[Hashable, float] = field(default_factory=dict)
 
     def record_request_start(self, host: Hashable) -> None:

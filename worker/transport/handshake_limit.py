@@ -15,9 +15,10 @@ BURST_BUDGET_THREAD_SECONDS: Final = (
     0.1  # TLS handshakes worth this much thread time may start at once
 )
 # The longest that a request waits for permission to start a TLS handshake. This wait is not part of
-# the request's deadline, so it is well below the margin by which leases outlast deadlines.
+# the request's deadline, so it is well below OUTCOME_WRITE_GRACE_SECONDS, for which the lease is
+# still renewed after the deadline.
 MAX_WAIT_FOR_HANDSHAKE_SECONDS: Final = 4.0
-_MOVING_AVERAGE_WEIGHT: Final = 0.05  # weight of the latest handshake in the moving average
+_MOVING_AVERAGE_WEIGHT: Final = 0.05  # the latest handshake's weight in the average duration
 
 
 @dataclass(slots=True)
@@ -27,7 +28,7 @@ class HandshakeRateLimiter:
     It measures wall-clock time, so handshakes become rarer while other work competes for the CPU.
     """
 
-    _cost: float = 0.0  # moving average of a handshake's duration, in seconds
+    _cost: float = 0.0  # moving average of the seconds that a handshake occupies the thread
     _empty_at: float = 0.0
 
     def record_handshake_duration(self, seconds: float) -> None:

@@ -69,7 +69,8 @@ class _NativeHttpClient:
         self._response_reader: ResponseReader | None = None  # set while a response is being read
         self._offered_session = False
         self._handshake_seconds = 0.0  # time that this thread has spent on the handshake
-        # True from the TLS handshake until the first response shows whether the session works.
+        # True from the TLS handshake until the first response shows whether the TLS session should
+        # be kept for resumption.
         self._is_session_unproven = False
 
     def start_request(self, call: HttpExchange) -> None:

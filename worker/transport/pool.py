@@ -18,10 +18,11 @@ from fencepost.caches import put_with_eviction
 
 MAX_IDLE_CONNECTIONS = 800
 POOL_NEARLY_FULL_CONNECTIONS = 200
-# Close idle connections before 60 s, when many proxies do. Firewalls also drop them silently.
+# Close idle connections before 60 s, when many proxies close them. Firewalls also drop idle
+# connections without telling either side.
 MAX_CONNECTION_IDLE_SECONDS: Final = 55.0
-# The keep-alive timeout assumed for an unknown host, which allows reuse for 1.5 s. Of common
-# servers, gunicorn closes first, after 2 s.
+# The keep-alive timeout assumed for a host that announces none. Less a safety margin, it allows
+# reuse after 1.5 s of idleness. Of common servers, gunicorn has the shortest timeout: 2 s.
 _ASSUMED_KEEP_ALIVE_SECONDS: Final = 2.5
 # If a host closes a connection after less idle time than this, the cause is not its idle timeout.
 _MIN_HOST_IDLE_TIMEOUT_SECONDS: Final = 0.1
@@ -49,18 +50,20 @@ class _IdleConnectionEntry(NamedTuple):
     host: Hashable
     since: float
     until: float
-    assumed_pause: float  # how long reuse counts as safe, until the host's timeout is measured
+    # How long it may be idle and still be reused, until the host's idle timeout has been measured.
+    assumed_pause: float
 
 
 @dataclass(slots=True)
 class IdleConnectionPool(Generic[_ConnectionT]):
     """Holds idle connections by host. The caller closes the connections that it discards."""
 
-    # Longest idle first.
+    # Ordered by how long they have been idle, longest first.
     _idle: dict[_ConnectionT, _IdleConnectionEntry] = field(default_factory=dict)
     _by_host: dict[Hashable, dict[_ConnectionT, None]] = field(default_factory=dict)
     _safe_pause: dict[Hashable, float] = field(default_factory=dict)
-    # By host: the longest idle time after which a connection is reused, and when that cap expires.
+    # By host: a cap on how long a connection may be idle and still be reused, and when the cap
+    # expires.
     _pause_cap: dict[Hashable, tuple[float, float]] = field(default_factory=dict)
 
     def add(

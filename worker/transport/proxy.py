@@ -86,7 +86,8 @@ class ProxyResponseClassifier:
     def __init__(self, proxy: Proxy | None) -> None:
         self._has_login = bool(proxy and proxy.login)
         self._tunnel_count = 0  # the number of tunnels opened so far
-        # By target: how many tunnels had been opened when its CONNECT last failed ambiguously.
+        # By CONNECT target: the value of ``_tunnel_count`` at its last failure that could have been
+        # either the proxy's fault or a denial of that target.
         self._tunnel_count_at_failure: dict[str, int] = {}
 
     def classify_connect_response(

@@ -20,7 +20,7 @@ from fencepost.worker.transport.errors import DnsLookupError, TransportError, Wo
 SLOW_LOOKUP_SECONDS = 2.0
 """A lookup that takes longer has probably waited for an unresponsive name server."""
 
-_REMEMBER_SLOW_HOST_SECONDS: Final = 300.0  # how long a host counts as slow after a timeout
+_REMEMBER_SLOW_HOST_SECONDS: Final = 300.0  # how long to remember that a host's lookup hung
 _MAX_CACHED_HOSTS: Final = 4096
 
 
@@ -59,7 +59,8 @@ class DnsResolver:
 
     rules: EndpointEgressRules
     budget: float = 60.0  # seconds until a DNS query is abandoned, if no deadline comes first
-    # The most concurrent DNS lookups. Slow hosts may use half of them, and one tenant a quarter.
+    # The most concurrent DNS lookups. Hosts whose lookup recently hung may use half of them, and
+    # one tenant a quarter.
     max_lookups: int = 512
     remember: float = 2.0  # seconds for which a failed lookup is cached
     keep: float = 60.0  # seconds for which a slow lookup's result is cached

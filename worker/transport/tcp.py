@@ -20,8 +20,8 @@ def are_all_bytes_acknowledged(sock: socket.socket) -> bool:
     try:
         if sys.platform == "darwin":
             return not sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
-        # Try TCP_INFO before the TIOCOUTQ ioctl: it covers the usual case, and does not release the
-        # GIL as the ioctl does.
+        # Try TCP_INFO before the TIOCOUTQ ioctl: it suffices if the connection is open and all
+        # bytes are acknowledged, as is usual, and unlike the ioctl it does not release the GIL.
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_STRUCT.size)
         if (
             len(info) == _TCP_INFO_STRUCT.size

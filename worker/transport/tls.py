@@ -141,7 +141,8 @@ def create_tls_context(
         trust.load_default_ca_certs(context)
     if settings.certificate:
         load_client_certificate(context, *settings.certificate)
-    # Let TLS 1.3 servers request a client certificate after the handshake, for certain paths only.
+    # Let TLS 1.3 servers request a client certificate after the handshake, as those do that need
+    # one only for certain URL paths.
     context.post_handshake_auth = True
     context.set_alpn_protocols(["http/1.1"])
     # Ignore an unexpected EOF, or OpenSSL 3 stops writing to a server that has shut down only its

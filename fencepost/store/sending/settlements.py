@@ -209,7 +209,8 @@ def record_missing_encryption_keys(conn: Connection[Any], reasons: Mapping[UUID,
         conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [reasons[id_] for id_ in ids]})
         return ids
 
-    # Ignore any record that the database refuses: the delivery's trail also names the missing key.
+    # Skip any row that the database refuses to write: the delivery's trail also names the missing
+    # encryption key.
     write_batch_bisecting(conn, list(reasons), write_batch)
 
 

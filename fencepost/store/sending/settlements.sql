@@ -2,7 +2,8 @@
 -- a write that slipped past the fencing check would be visible in the trail.
 
 -- name: deliver_many
--- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the "numbers" of the rows it wrote.
+-- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the positions in the batch (the
+-- parameter "numbers") of the outcomes that it wrote.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
@@ -67,7 +68,7 @@ moved AS (
            seq = d.seq + CASE WHEN h.fact IS NULL THEN 1 ELSE 2 END,
            next_attempt_at = t.now + make_interval(secs => h.delay),
            budget_start = d.budget_start + h.refund,
-           -- Time lost to a release or a local failure does not count toward the retry schedule.
+           -- Time lost to a release, or to a failure on the worker's side, does not count toward the retry schedule.
            first_attempt_at = d.first_attempt_at + greatest(
                t.now + make_interval(secs => h.delay)
                - CASE WHEN h.from_state = 'LEASED' THEN d.next_attempt_at WHEN h.refund = 1 THEN d.updated_at END, '0'),
@@ -129,12 +130,13 @@ noted AS (
            jsonb_build_object('reason', p.paused_reason), 1, 'done'
       FROM paused p
 ),
--- The outcomes that were not written. Match the fencing token too: after a freeze, one batch can end two leases on the same delivery.
+-- The outcomes that were not written. Match the fencing token too: after a worker froze, its batch can hold the outcomes of both
+-- a stale and a current lease on one delivery.
 missed AS MATERIALIZED (
     SELECT i.* FROM i WHERE (i.id, i.token) NOT IN (SELECT id, token FROM moved)
 ),
--- An unwritten outcome whose lease is still ours in this snapshot was skipped because its row was locked. If the lease was lost just
--- now, the retry finds that out.
+-- An unwritten outcome whose lease is still ours in this snapshot was skipped because its delivery's row was locked. If the lease
+-- was lost after the snapshot, the next try at writing the outcome finds that out.
 locked AS MATERIALIZED (
     SELECT i.id, i.token
       FROM missed i
@@ -150,8 +152,8 @@ fenced AS (
            jsonb_strip_nulls(jsonb_build_object('status', i.status, 'latency_ms', i.latency, 'error', i.error)), t.now
       FROM missed i
      CROSS JOIN t
-      -- Do not record a fenced write if an earlier try committed this outcome. Look for the trail row that explains the outcome (such
-      -- as FAILED), because this worker also writes RETRIED and DLQ rows when it reclaims expired leases.
+      -- Do not record a fenced write if an earlier try at writing this outcome has committed. Look for the trail row that
+      -- explains the outcome (such as FAILED), because this worker also writes RETRIED and DLQ rows when it ends expired leases.
       LEFT JOIN LATERAL (
            SELECT true AS is_ours FROM webhook_delivery_attempts a
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
@@ -202,8 +204,9 @@ SELECT s.id
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
 -- name: note_keyless
--- Records that deliveries lack an encryption key. A record is valid until its delivery's seq advances. One more claim and release adds
--- three trail rows, so "since" is kept if seq grew by at most three.
+-- Records that deliveries lack an encryption key. A record is valid until its delivery's seq (its count of trail rows) advances.
+-- One more claim and release adds three rows, so "since", the start of the wait for the key, is kept if seq grew by at most
+-- three.
 INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted_at)
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
@@ -215,19 +218,20 @@ ON CONFLICT (delivery_id) DO UPDATE
        since = CASE WHEN excluded.seq <= k.seq + 3 THEN k.since ELSE excluded.since END;
 
 -- name: read_keyless
--- Counts the deliveries that wait for each missing key. It checks only a sample of the records, and scales up to the whole table.
+-- Counts the deliveries that wait for each missing encryption key. It checks only a sample of webhook_keyless_deliveries, and
+-- scales the counts up to the whole table.
 SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint AS count,
        min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(maximum)s) k
  CROSS JOIN LATERAL (
-       -- seq + 1 covers a delivery that was just claimed and is about to be released again.
+       -- Allow one more trail row (seq + 1), for a delivery that was just claimed and is about to be released again.
        SELECT FROM webhook_deliveries d WHERE d.id = k.delivery_id AND d.seq BETWEEN k.seq AND k.seq + 1 OFFSET 0) d
  GROUP BY k.why
  ORDER BY count(*) DESC, k.why
  LIMIT %(few)s;
 
 -- name: forget_keyless
--- A delivery that still waits for its key is recorded again within minutes, so old records are obsolete.
+-- A delivery that still waits for its encryption key has its row here refreshed within minutes, so old rows are obsolete.
 DELETE FROM webhook_keyless_deliveries
  WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
                         WHERE k.noted_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);

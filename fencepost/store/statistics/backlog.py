@@ -428,8 +428,8 @@ def count_fenced_writes(
     fenced_writes = cast(
         "FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params)
     )
-    # The query caps all fenced writes before it filters them. If that cap was reached, the filtered
-    # count may be too low, so consult the rollups too.
+    # The query reads a limited number of fenced writes, and only then filters them by subscription
+    # or tenant. If it reached the limit, the count may be too low, so consult the rollups too.
     if (sub or tenant) and count_fenced_writes(conn).count > COUNT_CAP_PER_SUBSCRIPTION:
         now = read_database_time(conn)
         rollup_count = read_counters_and_histograms(

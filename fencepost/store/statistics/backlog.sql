@@ -120,8 +120,8 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
  LIMIT %(maximum)s
 
 -- name: describe
--- For each group's example delivery: its last error message, and whether its subscription still exists. The ids are repeated so that
--- the planner can prune the trail's daily partitions.
+-- For the example delivery of each dead letter group: its last error message, and whether its subscription still exists. The
+-- trail lookup repeats the list of ids so that the planner can prune the trail's daily partitions.
 SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
   FROM webhook_deliveries d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
@@ -145,8 +145,8 @@ SELECT s.tenant
 d.subscription_id = %(sub)s
 
 -- name: of_many
--- A tenant's deliveries, without those from before their subscription had a tenant. The coalesce keeps that test from affecting the
--- choice of index.
+-- A tenant's deliveries, without those from before their subscription had a tenant. The coalesce keeps the condition on d.tenant
+-- from affecting the choice of index.
 d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
 -- name: of_tenant
@@ -171,8 +171,8 @@ SELECT following.*
         LIMIT 1) following
 
 -- name: tenant_lanes
--- The per-tenant counterpart of busy_lanes. The per-tenant index has no lanes, so each subscription is one range, with the tenant
--- in place of the lane.
+-- The per-tenant counterpart of busy_lanes. The per-tenant index has the tenant in place of the lane, so this returns one row for
+-- each subscription, with the tenant in the column lane.
 SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
   FROM unnest(%(subs)s::uuid[]) AS s(id)
  CROSS JOIN LATERAL (
@@ -385,7 +385,8 @@ SELECT o.id, f.began_at AS failing_since,
                 LIMIT 5) d) recent
 
 -- name: count_waiting
--- Counts each subscription's due deliveries. The counts are capped and so often equal; then the longest wait comes first.
+-- Counts each subscription's due deliveries. The counts are capped and so often tie; then the subscription whose delivery has
+-- been due for longest comes first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes})
@@ -404,8 +405,8 @@ SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.nex
 
 -- name: count_retrying
 -- Group the deliveries that are being retried by subscription and error. Search all waiting deliveries if there are few, and
--- otherwise the newest failed ones. Failures from before a replay are ignored. Local errors and expired leases always count,
--- because they may have used no attempt.
+-- otherwise the newest failed ones. Failures from before a replay are ignored. Errors on the worker's side (local_error) and
+-- expired leases always count, because they may have used no attempt.
 WITH
 waiting AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d

@@ -221,8 +221,8 @@ def _rollup_window_sql_params(
     first, last = window.since, window.until
     since, until = figures.round_down_to_period(first, HOUR), figures.round_up_to_period(last, HOUR)
     summed_upto = since
-    # Sums of days and weeks cannot be split, so use hours if a subscription joined its tenant
-    # within the window.
+    # A daily or weekly rollup cannot be split at the time when a subscription joined its tenant, so
+    # use hourly rollups if one joined within the window.
     if last - first > figures.DAY and not any(at and at > since for at in sources.values()):
         coverage = read_rollup_coverage(conn, sources)
         summed_upto = coverage.summed_upto
@@ -364,7 +364,7 @@ def _rolled_up_part_of_window(
     sources = read_rollup_ids_for_scope(conn, sub, tenant)
     coverage = read_rollup_coverage(conn, sources)
     begun_at = max([coverage.begun_at, *filter(None, sources.values())])
-    # Hourly rollups outlive their deliveries by up to a day and an hour.
+    # Skip the oldest day and hour of rollups: retention may already have deleted their deliveries.
     kept_from = (coverage.kept_from or coverage.begun_at) + MINUTE_ROLLUP_RETENTION + HOUR
     since = figures.round_up_to_period(max(window.since, begun_at, kept_from), HOUR)
     until = figures.round_down_to_period(

@@ -29,7 +29,8 @@ SELECT coalesce(sum(r.written_in), 0)::bigint FROM {runs} CROSS JOIN LATERAL ({r
 r.xmin::text::bigint AS written_in
 
 -- name: activity
--- A tenant's views have no xmin, so their checksum uses the sum of the counters, which also rises with every change.
+-- The database views through which a tenant reads rollups have no xmin. So for a tenant, the checksum in read_pulse sums the
+-- counters instead, which also rise with every change.
 r.received::bigint + r.attempts + r.ended + r.failed + r.lease_expiries + r.replayed + r.discarded + r.fenced AS written_in
 
 -- name: read_sources
@@ -59,8 +60,8 @@ greatest(date_bin(%(step)s, r.starts_at, %(begins_at)s), %(begins_at)s)
 SELECT unnest(r.cells) AS cell, unnest(r.counts) AS count
 
 -- name: some_cells
--- A rollup's cell numbers are sorted, so a binary search (width_bucket) finds the cells to read: the DLQ reasons at the start, and the
--- histogram buckets of the requested durations.
+-- A rollup's cells are numbered counters: first the DLQ reasons, then one histogram for each kind of duration. The numbers are
+-- sorted, so a binary search (width_bucket) finds the DLQ reasons and the requested histograms.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:c.reasons] || r.cells[c.first:c.last]) AS cell,
                unnest(r.counts[:c.reasons] || r.counts[c.first:c.last]) AS count
@@ -69,14 +70,14 @@ SELECT u.cell, u.count
  WHERE u.cell < {width} OR u.cell / {width} = ANY (%(measures)s::integer[])
 
 -- name: reasons_alone
--- Read only the counts of DLQ reasons, which are the first few cells of a rollup's arrays.
+-- Read only the counts of DLQ reasons, which are the first few elements of a rollup's arrays.
 SELECT u.cell, u.count
   FROM (SELECT unnest(r.cells[:{reasons}]) AS cell, unnest(r.counts[:{reasons}]) AS count) u
  WHERE u.cell < {width}
 
 -- name: read_figures
--- Sums the rollups' counters and histograms by key. The cells are unpacked by two unnest() calls in a SELECT list, which cost half as
--- much as one in FROM.
+-- Sums the rollups' counters and histograms, grouped by the caller's expression (key), such as the subscription. The histogram
+-- arrays are unpacked by two unnest() calls in a SELECT list, which cost half as much as one in FROM.
 WITH
 r AS MATERIALIZED (
     SELECT {key} AS key, r.*

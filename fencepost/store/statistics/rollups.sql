@@ -8,8 +8,8 @@ SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
 -- name: is_restored
--- Whether progress row p was restored from a cluster with higher transaction ids: its position, or an uncounted trail row, is ahead
--- of this cluster's current transaction id.
+-- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id that it
+-- would count (upto), or the id of an uncounted trail row, is ahead of this cluster's current transaction id.
 (p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
  OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
       WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
@@ -38,8 +38,9 @@ SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
 -- name: restart_after_restore
--- After counting the trail rows restored from another cluster, continue with this cluster's transaction ids. New ids will repeat those
--- of restored rows, so begun_at is advanced to keep the restored rows from being counted again.
+-- After counting the trail rows restored from another cluster, continue with this cluster's transaction ids. New ids will repeat
+-- those of restored rows, so advance begun_at, the time before which no row is counted, to keep the restored rows from counting
+-- twice.
 UPDATE webhook_rollup_progress p
    SET upto = %(noted_in)s, pending = '{}',
        begun_at = greatest(p.begun_at, %(ran_at)s, (
@@ -89,8 +90,8 @@ concerned AS NOT MATERIALIZED (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- Histogram counts for plain trails (successes at the first attempt): the time from each new row's predecessor to that row, and the
--- total time. Rows that earlier runs counted are looked up.
+-- Histogram counts for plain trails (successes at the first attempt): the time from each new row's predecessor to that row, and
+-- the total time. If the predecessor or the first row is not among the new rows, its time is read from the trail.
 plain AS MATERIALIZED (
     SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute, {cell} AS cell, count(*) AS count
       FROM concerned c
@@ -111,7 +112,8 @@ plain AS MATERIALIZED (
      WHERE c.is_plain AND g.finish >= %(begun_at)s AND g.begin IS NOT NULL
      GROUP BY 1, 2, 3
 ),
--- For all other trails, such as those with a failure: their new rows, and the earlier rows needed to compute durations.
+-- For trails that depart from a success at the first attempt, such as those with a failure: their new rows, and the earlier rows
+-- needed to compute durations.
 told AS MATERIALIZED (
     SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
@@ -257,7 +259,8 @@ g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
 
 -- name: add
--- If the rollup exists, add to its counters but replace its histogram cells, which the statement has already merged with the old ones.
+-- If the rollup exists, add to its counters but replace its histogram arrays (cells, counts): the statement that includes this
+-- clause has already merged them with the old ones.
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = r.received + EXCLUDED.received, attempts = r.attempts + EXCLUDED.attempts,
        ended = r.ended + EXCLUDED.ended, retries = r.retries + EXCLUDED.retries,
@@ -332,7 +335,8 @@ written AS (
       LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.hour = c.hour
     {add}
 ),
--- If late data has changed an hour of a day that was already summed, have the sums redone from that day on.
+-- If trail rows that were counted late have changed an hour of a day that was already summed, have the sums of days and longer
+-- periods redone from that day on.
 late AS (
     UPDATE webhook_rollup_progress p SET summed_upto = date_bin('24 hours', c.first, 'epoch')
       FROM (SELECT min(c.hour) AS first FROM counted c) c
@@ -412,8 +416,8 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
 UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
 
 -- name: take_halves
--- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours. The range ends at
--- least a minute before as_of, because most trail rows are counted within a minute.
+-- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours. The range
+-- ends at least a minute before the rollups last caught up (as_of), because most trail rows are counted within a minute.
 WITH
 due AS MATERIALIZED (
     SELECT greatest(p.halves_upto, p.folded_upto) AS since, p.folded_upto,
@@ -430,8 +434,8 @@ UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING du
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s
 
 -- name: note_types
--- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets has no
--- trail. The events are scanned several times, each with a longer lag, to find those that committed late.
+-- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets
+-- has no trail. Several scans follow each other, each further behind the present (lag), to find the events that committed late.
 WITH
 passes AS MATERIALIZED (
     SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop FROM webhook_type_passes p
