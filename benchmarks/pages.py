@@ -126,10 +126,10 @@ Query = Mapping[str, str]
 Nodes = Sequence[Connection[Any]]  # the owner first
 
 _NOT_MEASURED: Final = {
-    "assets.file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
-    "live.stream": "never ends", "session.link": "reads nothing",
+    "assets.static_file": "a file", "assets.favicon": "a file", "assets.robots": "a file",
+    "live.stream": "never ends", "session.login_link_page": "reads nothing",
     "session.start_sso": "waits for the provider", "session.finish_sso": "waits for the provider",
-    "deliveries.download": "see tenants.py", "subscriptions.test_result": "see tenants.py",
+    "deliveries.download_payload": "see tenants.py", "subscriptions.test_result": "see tenants.py",
 }  # fmt: skip
 _LISTS: Final = frozenset({"deliveries.index", "dlq.index", "api.list_deliveries"})
 _WINDOWED: Final = frozenset({
@@ -155,7 +155,7 @@ _QUERIES: Final[Mapping[str, Mapping[str, Query]]] = {
     },
     "tenants.index": {"sort waiting": {"sort": "waiting"}},
     "events.index": {"type": {"type": "invoice.*"}, "no such type": {"type": "nothing.like.this"}},
-    "overview.waiting": {"live": {"live": "1"}},
+    "overview.longest_waiting": {"live": {"live": "1"}},
 }
 _ACTIONS: Final = {"deliveries": "replay", "tenants": "pause"}  # to confirm, by section
 _REGION: Final = re.compile(r'hx-get="(/_f/[^"]+)"')
@@ -298,7 +298,7 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "mail_id": {},  # and no mail
         "number": {"": ["1"]},
         "name": {"tenants": ["tenant"], "subscriptions": ["sub"]}
-        if rule.endpoint == "choices.find"
+        if rule.endpoint == "choices.list_choices"
         else {"": [_ACTIONS.get(rule.rule.split("/")[1], "test")]},
     }
     unknown = rule.arguments - set(kinds)
@@ -338,7 +338,7 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
                 f"since the last success of {name}",
                 {"sub": str(ids[0]), "from": SINCE_LAST_SUCCESS_CHOICE},
             )
-    if endpoint == "overview.waiting":
+    if endpoint == "overview.longest_waiting":
         yield "of the largest", {"sub": largest}
     if endpoint == "api.read_stats":
         yield "of the largest", {"sub": largest}

@@ -341,7 +341,7 @@ class _NodeChangePoller:
         threading.Thread(target=run, name=f"live {self._node.name}", daemon=True).start()
         return poll
 
-    def collect_result(self) -> PollResult | None:
+    def pop_finished_poll_result(self) -> PollResult | None:
         """Return the started poll's result, or None if it is still running or has failed."""
         if self._poll is None or not self._poll.done():
             return None
@@ -393,7 +393,9 @@ class FleetPoller:
             return replace(self._single_database_poller.poll_changes(query), has_gap=bool(before))
         fresh = self._poll_nodes(replace(query, since=None))
         polls = [
-            poll for follower in self._node_pollers.values() if (poll := follower.collect_result())
+            poll
+            for follower in self._node_pollers.values()
+            if (poll := follower.pop_finished_poll_result())
         ]
         return PollResult(
             now=fresh[0].now if fresh else None,

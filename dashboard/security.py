@@ -150,7 +150,9 @@ def _check_csrf_token() -> None:
 
 def _is_redeeming_portal_link() -> bool:
     return (
-        is_portal_request() and request.endpoint == "session.use_link" and request.method == "POST"
+        is_portal_request()
+        and request.endpoint == "session.log_in_by_link"
+        and request.method == "POST"
     )
 
 

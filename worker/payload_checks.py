@@ -93,12 +93,12 @@ class PayloadSchemaCheckStep:
     def _claim_unchecked_events(self) -> bool:
         """Take the next unchecked events and create their jobs. Return whether there were any."""
         with self._db.borrow() as conn:
-            events = payload_checks.claim_unchecked_events(
+            events = payload_checks.claim_events_for_schema_check(
                 conn, EVENTS_PER_CHECK_BATCH, is_slow=False
             )
             self._is_second_try = not events
             if not events:
-                events = payload_checks.claim_unchecked_events(conn, 1, is_slow=True)
+                events = payload_checks.claim_events_for_schema_check(conn, 1, is_slow=True)
             if not events:
                 return False
             schemas = payload_checks.read_payload_schemas(

@@ -136,7 +136,10 @@ def _apply_audited_user_change(
 
 
 def _user_with_login_url(user: User, link: str) -> shapes.UserWithLogin:
-    return {**user_json(user), "login_url": url_for("session.link", token=link, _external=True)}
+    return {
+        **user_json(user),
+        "login_url": url_for("session.login_link_page", token=link, _external=True),
+    }
 
 
 @blueprint.get("/tokens")

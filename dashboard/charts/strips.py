@@ -56,7 +56,7 @@ class DeliveryTimelineStrip:
 
 
 @dataclass(frozen=True, slots=True)
-class DeliveryStripChart:
+class EventDeliveriesChart:
     """The strips by delivery id, and their shared axis."""
 
     of: Mapping[UUID, DeliveryTimelineStrip]
@@ -68,7 +68,7 @@ class DeliveryStripChart:
 
 def lay_out_delivery_strips(
     timelines: Mapping[UUID, Timeline], *, is_compressed: bool = False
-) -> DeliveryStripChart:
+) -> EventDeliveriesChart:
     """Lay out deliveries on one axis, from the first receipt to the last outcome.
 
     Periods in which every delivery is parked (finished, unless it is replayed) are always
@@ -92,7 +92,7 @@ def lay_out_delivery_strips(
     parked, idle = _parked_and_idle_periods(spans, end)
     cuts = idle if is_compressed else parked
     axis = WaterfallTimeAxis(0, end, cuts)
-    return DeliveryStripChart(
+    return EventDeliveriesChart(
         of={
             id_: _lay_out_strip(timelines[id_], segments, axis)
             for id_, segments in offset_segments.items()

@@ -45,7 +45,7 @@ class FilterDropdownState:
 @blueprint.get("/_f/choices/<any(tenant, sub):name>")
 @requires_role("viewer")
 @also_in_portal
-def find(name: str) -> str:
+def list_choices(name: str) -> str:
     """List the choices of a picker."""
     return str(
         get_template_attribute("_filters.html", "found")(build_filter_dropdown(name, is_open=True))

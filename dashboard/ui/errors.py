@@ -272,4 +272,4 @@ def login_url() -> str:
         return_path = root + home_page_path()
     target = safe_redirect_path(return_path, root)
     is_home = target == root + home_page_path()
-    return url_for("session.login", next=None if is_home else target)
+    return url_for("session.login_form", next=None if is_home else target)

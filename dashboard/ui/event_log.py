@@ -81,7 +81,7 @@ def load_log_template_context(
         "older": next_cursor and url_for("events.index", **params, after=next_cursor),
         "log_params": params,
         "log_url": url_for(
-            "events.log_region",
+            "events.refresh_event_log",
             **params,
             after=cursor,
             loaded=loaded_at,

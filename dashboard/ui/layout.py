@@ -335,7 +335,7 @@ class HashedStaticFiles:
 
     def url(self, name: str) -> str:
         """Return a file's URL, without a login's prefix. Raises KeyError for an unknown file."""
-        url = url_for("assets.file", name=self.names[name])
+        url = url_for("assets.static_file", name=self.names[name])
         return portal_or_dashboard_path() + url.removeprefix(request.script_root)
 
     def content_by_hashed_name(self, hashed: str) -> bytes | None:
@@ -354,7 +354,7 @@ def register_asset_routes(app: Flask, added: Mapping[str, bytes]) -> HashedStati
 @blueprint.get("/static/<path:name>")
 @requires_no_login
 @also_in_portal
-def file(name: str) -> Response:
+def static_file(name: str) -> Response:
     """Serve a static file as immutable."""
     content = _hashed_static_files().content_by_hashed_name(name)
     if content is None:
@@ -372,7 +372,7 @@ def file(name: str) -> Response:
 @portal_only
 def embed_script() -> Response:
     """Serve the portal's embed script at a stable URL, without a content hash."""
-    response = file(_hashed_static_files().names["embed.js"])
+    response = static_file(_hashed_static_files().names["embed.js"])
     response.headers["Cache-Control"] = "public, max-age=600"
     del response.headers["Expires"], response.headers["Content-Disposition"]
     return response

@@ -63,7 +63,7 @@ def export() -> Response:
 @blueprint.get("/_f/deliveries/rows")
 @requires_role("viewer")
 @also_in_portal
-def rows() -> Response:
+def refresh_rows() -> Response:
     """Refresh the visible rows by id, so that none moves or disappears when its state changes."""
     scope = read_delivery_filter()
     packed_ids = request.args.get("ids", "")
@@ -92,7 +92,7 @@ def rows() -> Response:
 @blueprint.get("/_f/deliveries/new")
 @requires_role("viewer")
 @also_in_portal
-def new_rows() -> Response:
+def count_new_rows() -> Response:
     """Count the deliveries received since the list was loaded."""
     scope = read_delivery_filter()
     news = count_rows_since_load(scope)

@@ -197,8 +197,8 @@ def _transformed_body_context(body: TransformedBody) -> dict[str, Any]:
 @blueprint.get("/deliveries/<delivery_id>/payload")
 @requires_role("viewer")
 @also_in_portal
-def download(delivery_id: str) -> Response:
-    """Download the payload in the portal, where viewers may read it. Operators use ``reveal``."""
+def download_payload(delivery_id: str) -> Response:
+    """Download the payload in the portal, as viewers may. Operators use ``reveal_payload``."""
     if not is_portal_request():
         abort(404)
     return _download_payload_or_body(
@@ -217,7 +217,7 @@ def timeline_region(delivery_id: str) -> Response:
 @blueprint.get("/_f/deliveries/<delivery_id>/answer")
 @requires_role("viewer")
 @portal_only
-def answer_part(delivery_id: str) -> Response:
+def show_last_response(delivery_id: str) -> Response:
     """Show a delivery's last response and its payload inside the event log."""
     # Locate the delivery before getting a connection, because that may switch the request's node.
     id_ = parse_delivery_and_switch_node(delivery_id)
@@ -249,14 +249,14 @@ def _troubleshooting_hints(details: DetailedDelivery) -> Sequence[str]:
 
 @blueprint.get("/_f/deliveries/<delivery_id>/head")
 @requires_role("viewer")
-def head_region(delivery_id: str) -> Response:
+def refresh_summary(delivery_id: str) -> Response:
     """Refresh the delivery's summary, on the tabs other than the timeline."""
     return _load_and_render_region(delivery_id, "deliveries/_tab.html", "head")
 
 
 @blueprint.get("/_f/deliveries/<delivery_id>/panel")
 @requires_role("viewer")
-def panel(delivery_id: str) -> Response:
+def side_panel(delivery_id: str) -> Response:
     """Show or refresh a delivery beside its list."""
     tab = read_enum_query_param("tab", tuple(SIDE_PANEL_TAB_LABELS))
     context = read_delivery_page_context(
@@ -323,7 +323,7 @@ def as_csv(delivery_id: str) -> Response:
 @blueprint.get("/deliveries/<delivery_id>/attempts/<number>")
 @requires_role("viewer")
 @also_in_portal
-def attempt(delivery_id: str, number: str) -> Response:
+def show_attempt(delivery_id: str, number: str) -> Response:
     """Show one attempt's request, response and timings."""
     attempt_number = parse_attempt_number(number)
     id_ = parse_delivery_and_switch_node(delivery_id)
@@ -557,7 +557,7 @@ def replay_api_command(base_url: str, delivery_id: object) -> str:
 @blueprint.get("/deliveries/<delivery_id>/confirm/<name>")
 @requires_role("operator")
 @also_in_portal
-def confirm(delivery_id: str, name: str) -> Response:
+def confirm_action(delivery_id: str, name: str) -> Response:
     """Ask for confirmation before replaying or discarding a delivery."""
     return _render_confirmation(parse_delivery_and_switch_node(delivery_id), name)
 
@@ -565,7 +565,7 @@ def confirm(delivery_id: str, name: str) -> Response:
 @blueprint.post("/deliveries/<delivery_id>/<any(replay, discard):name>")
 @requires_role("operator")
 @also_in_portal
-def act(delivery_id: str, name: str) -> BaseResponse:
+def replay_or_discard(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = parse_delivery_and_switch_node(delivery_id)
     if is_portal_request() and (
@@ -594,7 +594,7 @@ def act(delivery_id: str, name: str) -> BaseResponse:
 
 @blueprint.post("/deliveries/<delivery_id>/payload/reveal")
 @requires_role("operator")
-def reveal(delivery_id: str) -> Response:
+def reveal_payload(delivery_id: str) -> Response:
     """Show or download the payload and any transformed body, after recording the access."""
     id_ = parse_delivery_and_switch_node(delivery_id)
     try:

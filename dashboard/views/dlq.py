@@ -56,7 +56,7 @@ from fencepost.store.statistics.figures import (
 
 blueprint = Blueprint("dlq", __name__)
 
-_FLAT_LIST_PARAMS: Final = {"group": "none"}
+_SHOW_UNGROUPED_QUERY: Final = {"group": "none"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING_DISCARDS_SHOWN: Final = 20
 RECENT_DEAD_LETTER_WINDOW: Final = timedelta(hours=1)
@@ -79,7 +79,10 @@ def index() -> Response:
 
 def _render_flat_list() -> Response:
     listing = read_delivery_list_page(
-        current_request_connection(), "dlq.index", is_dlq=True, preserved_params=_FLAT_LIST_PARAMS
+        current_request_connection(),
+        "dlq.index",
+        is_dlq=True,
+        preserved_params=_SHOW_UNGROUPED_QUERY,
     )
     return render_list_and_push_url(
         "dlq/list.html",
@@ -91,7 +94,7 @@ def _render_flat_list() -> Response:
         ),
         past=None if listing.rows else read_recent_dlq_activity(),
         params=listing.params,
-        kept=_FLAT_LIST_PARAMS,
+        kept=_SHOW_UNGROUPED_QUERY,
         **_common_template_context(listing.params),
         pinned_url=listing.pinned_url,
     )
@@ -163,7 +166,7 @@ def export() -> Response:
 @blueprint.get("/_f/dlq/totals")
 @requires_role("viewer")
 @coalesce_identical_requests
-def totals() -> Response:
+def refresh_totals() -> Response:
     """Refresh the totals in the heading."""
     counts = read_dlq_totals()
     return render_block_or_304("dlq/_page.html", "totals", version=counts, totals=counts)
@@ -172,7 +175,7 @@ def totals() -> Response:
 @blueprint.get("/_f/dlq/groups")
 @requires_role("viewer")
 @coalesce_identical_requests
-def groups() -> Response:
+def refresh_groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
     before = read_displayed_group_hashes()
     context = _grouped_view_context(_read_list_filter(), before)
@@ -186,10 +189,10 @@ def groups() -> Response:
 
 @blueprint.get("/_f/dlq/new")
 @requires_role("viewer")
-def new_rows() -> Response:
+def count_new_rows() -> Response:
     """Count the dead letters added since the list was loaded."""
     news = count_rows_since_load(narrow_to_dead_letters(_read_list_filter()))
-    params = {**_read_list_filter().to_params(), **_FLAT_LIST_PARAMS}
+    params = {**_read_list_filter().to_params(), **_SHOW_UNGROUPED_QUERY}
     return render_block_or_304("dlq/list.html", "new_rows", version=news, news=news, params=params)
 
 

@@ -125,7 +125,7 @@ def add() -> BaseResponse:
 
 @blueprint.post("/event-types/<path:event_type>/update")
 @requires_role("admin")
-def change(event_type: str) -> BaseResponse:
+def save_changes(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
         with ctx.audited_transaction("event_type.update", event_type) as (conn, actor):
@@ -140,7 +140,7 @@ def change(event_type: str) -> BaseResponse:
 
 @blueprint.get("/event-types/<path:event_type>/~remove")
 @requires_role("admin")
-def confirm(event_type: str) -> Response:
+def confirm_removal(event_type: str) -> Response:
     """Ask for confirmation before removing an event type."""
     entry = event_types.get_event_type(current_request_connection(), event_type)
     event_types.refuse_removal_if_private(entry)

@@ -112,7 +112,7 @@ def _render_publish_form(
 @blueprint.get("/_f/events")
 @requires_role("viewer")
 @portal_only
-def log_region() -> Response:
+def refresh_event_log() -> Response:
     """Refresh the lines of the portal's event log."""
     row_count = LOG_PREVIEW_ROWS if "short" in request.args else ROWS_PER_PAGE
     context = load_log_template_context(row_count)
@@ -142,7 +142,7 @@ def show(event_id: str) -> Response:
 @blueprint.get("/_f/events/<event_id>/payload")
 @requires_role("viewer")
 @portal_only
-def payload_part(event_id: str) -> Response:
+def show_inline_payload(event_id: str) -> Response:
     """Show an event's payload inside another page. ``line`` keeps the element ids unique."""
     line = zlib.crc32(request.args.get("line", "").encode())
     return render_page_or_fragment(
@@ -159,7 +159,7 @@ def _payload_context(event_id: UUID) -> dict[str, Any]:
 
 @blueprint.post("/events/<event_id>/payload/reveal")
 @requires_role("operator")
-def reveal(event_id: str) -> Response:
+def reveal_payload(event_id: str) -> Response:
     """Show or download the payload, after recording the access."""
     id_ = parse_event_and_switch_node(event_id)
     event = events.get_event(current_request_connection(), id_)

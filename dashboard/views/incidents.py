@@ -89,7 +89,7 @@ def region(incident_id: str) -> Response:
 @blueprint.post("/incidents/<incident_id>/send-missing")
 @requires_role("operator")
 @also_in_portal
-def send_missing(incident_id: str) -> BaseResponse:
+def send_missing_events(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = parse_path_id(incident_id, "incident")
     ops.incidents.send_missing_events(ctx, id_)

@@ -33,7 +33,7 @@ def index() -> Response:
 @blueprint.get("/_f/nodes")
 @requires_role("viewer")
 @coalesce_identical_requests
-def table() -> Response:
+def refresh_table() -> Response:
     """Refresh the list of nodes."""
     context = _read_nodes_page_context()
     return render_block_or_304("nodes/index.html", "table", version=context, **context)
@@ -42,7 +42,7 @@ def table() -> Response:
 @blueprint.get("/_f/away")
 @requires_role("viewer")
 @also_in_portal
-def banner() -> Response:
+def unreachable_banner() -> Response:
     """Refresh the banner of unreachable nodes. ``partial`` means the page lacks a node's data."""
     away = fleet.unreachable_node_names()
     response = render_block_or_304(

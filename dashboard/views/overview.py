@@ -113,7 +113,7 @@ def index() -> Response:
 
 @blueprint.get("/overview/waiting")
 @requires_role("viewer")
-def waiting() -> Response:
+def longest_waiting() -> Response:
     """List the deliveries that have been due the longest, except those that are held."""
     period = read_period()
     is_live = bool(names.read_enum_query_param("live", ("", "1")))
@@ -145,7 +145,7 @@ def waiting() -> Response:
 @blueprint.get("/_f/overview/tiles")
 @requires_role("viewer")
 @coalesce_identical_requests
-def tiles() -> Response:
+def refresh_tiles() -> Response:
     """Refresh the status line, the key metrics and the list of problems."""
     period = read_period()
     context = _metric_tiles_context(period)
@@ -185,7 +185,7 @@ def charts() -> Response:
 @blueprint.get("/_f/overview/tables")
 @requires_role("viewer")
 @coalesce_identical_requests
-def tables() -> Response:
+def refresh_tables() -> Response:
     """Refresh the tables of workers and subscriptions."""
     period = read_period()
     context = _tables_context(period)
@@ -211,7 +211,7 @@ def tables() -> Response:
 @blueprint.get("/_f/nav")
 @requires_role("viewer")
 @coalesce_identical_requests
-def nav_count() -> Response:
+def refresh_dlq_count() -> Response:
     """Refresh the DLQ count in the navigation bar."""
     nav = NavigationBarData()
     return render_block_or_304("layout.html", "nav_count", version=nav.dead_letter_count, nav=nav)
@@ -674,7 +674,7 @@ _PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     AlertKind.RETRIES_HIGH: AlertLink(
         "Retry rates", "subscriptions.index", {"sort": "retry_rate", "from": "-15m"}
     ),
-    AlertKind.QUEUE_OLD: AlertLink("Oldest waiting", "overview.waiting", {"live": "1"}),
+    AlertKind.QUEUE_OLD: AlertLink("Oldest waiting", "overview.longest_waiting", {"live": "1"}),
     AlertKind.SUBSCRIPTION_FAILING: AlertLink("Incidents", "incidents.index", {"unsettled": "1"}),
     AlertKind.DELIVERIES_BLOCKED: AlertLink("Subscriptions", "subscriptions.index"),
     AlertKind.JOB_FAILING: AlertLink("Workers", "workers.index"),

@@ -42,7 +42,7 @@ def subscribe() -> BaseResponse:
 
 @blueprint.post("/practice/status")
 @requires_role("operator")
-def set_status() -> BaseResponse:
+def set_response_status() -> BaseResponse:
     """Set the HTTP status that the practice receiver returns from now on."""
     port = _practice_port_or_404()
     statuses = {str(status): status for status in practice.OUTCOME_BY_HTTP_STATUS}

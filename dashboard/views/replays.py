@@ -183,7 +183,7 @@ def progress(replay_id: str) -> Response:
 @blueprint.get("/_f/replays/running")
 @also_in_portal
 @requires_role("viewer")
-def running() -> Response:
+def running_banner() -> Response:
     """Refresh the banner of running replays."""
     nav = NavigationBarData()
     version = [(row.id, row.state, row.requeued, row.skipped) for row in nav.running_replays]
@@ -192,7 +192,7 @@ def running() -> Response:
 
 @blueprint.get("/_f/replays/<replay_id>/estimate")
 @requires_role("operator")
-def estimate_of(replay_id: str) -> Response:
+def estimate_duration(replay_id: str) -> Response:
     """Estimate how long a drafted replay would take at the rate that the user is typing."""
     parts = ops.bulk.summarize_replay_parts(ctx, bulk_pages.find_bulk_action(Replay, replay_id))
     try:
@@ -224,7 +224,7 @@ def confirm_cancel(replay_id: str) -> Response:
 @blueprint.post("/replays/<replay_id>/<any(pause, resume, cancel):verb>")
 @also_in_portal
 @requires_role("operator")
-def move(replay_id: str, verb: bulk.PauseResumeOrCancel) -> BaseResponse:
+def pause_resume_or_cancel(replay_id: str, verb: bulk.PauseResumeOrCancel) -> BaseResponse:
     """Pause, resume or cancel a replay."""
     return bulk_pages.pause_resume_or_cancel(Replay, replay_id, verb)
 

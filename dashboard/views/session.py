@@ -67,7 +67,7 @@ _MAX_CLAIM_VALUES_LOGGED: Final = 20
 @blueprint.get("/login")
 @requires_no_login
 @also_in_portal
-def login() -> BaseResponse:
+def login_form() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
     if auth.actor_from_session() is not None:
         return redirect(_url_after_login(auth.read_session_cookie()), 303)
@@ -156,7 +156,7 @@ def finish_sso() -> BaseResponse:
 @blueprint.get("/login/<token>")
 @requires_no_login
 @also_in_portal
-def link(token: str) -> BaseResponse:
+def login_link_page(token: str) -> BaseResponse:
     """Show a one-time link's confirmation page, so that link previews do not use it up.
 
     In a frame, a script confirms automatically.
@@ -174,7 +174,7 @@ def link(token: str) -> BaseResponse:
 @blueprint.post("/login/<token>")
 @requires_no_login
 @also_in_portal
-def use_link(token: str) -> BaseResponse:
+def log_in_by_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
     fleet.pin_request_to_owner()
     if is_portal_request():
@@ -195,7 +195,7 @@ def use_link(token: str) -> BaseResponse:
 @also_in_portal
 def logout() -> BaseResponse:
     """End the session."""
-    response = make_response(redirect(url_for("session.login"), 303))
+    response = make_response(redirect(url_for("session.login_form"), 303))
     try:
         fleet.pin_request_to_owner()
         with fleet.using_node(current_node()):

@@ -37,7 +37,7 @@ def index() -> Response:
 @blueprint.get("/_f/sources")
 @requires_role("viewer")
 @coalesce_identical_requests
-def table() -> Response:
+def refresh_table() -> Response:
     """Refresh the list of sources."""
     sources = ops.sources.list_all_sources(ctx)
     return render_block_or_304("sources/list.html", "table", version=sources, sources=sources)
@@ -53,7 +53,7 @@ def show(name: str) -> Response:
 @blueprint.get("/_f/sources/<name>")
 @requires_role("viewer")
 @coalesce_identical_requests
-def region(name: str) -> Response:
+def refresh_page(name: str) -> Response:
     """Refresh a source's page."""
     context = _read_source_page_context(name)
     version = (context, str(g.actor.role))
@@ -91,7 +91,7 @@ def confirm_discard(name: str) -> Response:
 
 @blueprint.post("/sources/<name>/<any(retry, discard):verb>")
 @requires_role("operator")
-def decide(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
+def retry_or_discard(name: str, verb: Literal["retry", "discard"]) -> BaseResponse:
     """Retry or discard one of a source's refused rows, or all of them."""
     row = request.form.get("row")
     selection = RefusedRowSelection(

@@ -41,7 +41,7 @@ _DEFAULT_SECRET_OVERLAP_SECONDS: Final = f"{signing.DEFAULT_ROTATION_OVERLAP.tot
 @blueprint.get("/subscriptions/<subscription_id>/confirm/<name>")
 @requires_role("operator")
 @also_in_portal
-def confirm(subscription_id: str, name: str) -> Response:
+def confirm_action(subscription_id: str, name: str) -> Response:
     """Ask for confirmation of an action on a subscription."""
     return _render_action_confirmation(parse_path_id(subscription_id, "subscription"), name)
 
@@ -49,7 +49,7 @@ def confirm(subscription_id: str, name: str) -> Response:
 @blueprint.post("/subscriptions/<subscription_id>/<any(pause, resume):name>")
 @requires_role("operator")
 @also_in_portal
-def act(subscription_id: str, name: str) -> BaseResponse:
+def pause_or_resume(subscription_id: str, name: str) -> BaseResponse:
     """Pause a subscription or turn it off, or resume it."""
     id_ = parse_path_id(subscription_id, "subscription")
     is_off = bool(request.form.get("off"))
@@ -87,7 +87,7 @@ def send_test(subscription_id: str) -> BaseResponse:
 @blueprint.post("/subscriptions/<subscription_id>/reveal-secret")
 @requires_role("admin")
 @also_in_portal
-def reveal(subscription_id: str) -> Response:
+def reveal_secret(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
     id_ = parse_path_id(subscription_id, "subscription")
     with ctx.audited_transaction("subscription.reveal_secret", id_) as (conn, actor):
@@ -105,7 +105,7 @@ def reveal(subscription_id: str) -> Response:
 @blueprint.post("/subscriptions/<subscription_id>/rotate-secret")
 @requires_role("admin")
 @also_in_portal
-def rotate(subscription_id: str) -> Response:
+def rotate_secret(subscription_id: str) -> Response:
     """Create a new signing secret and show it."""
     id_ = parse_path_id(subscription_id, "subscription")
     seconds = request.form.get("overlap_seconds", _DEFAULT_SECRET_OVERLAP_SECONDS)
@@ -131,7 +131,7 @@ def rotate(subscription_id: str) -> Response:
 @blueprint.post("/subscriptions/<subscription_id>/<any('revoke-secret', remove):name>")
 @requires_role("admin")
 @also_in_portal
-def administer(subscription_id: str, name: str) -> BaseResponse:
+def revoke_secrets_or_remove(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
     id_ = parse_path_id(subscription_id, "subscription")
     with ctx.audited_transaction(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
@@ -222,7 +222,7 @@ def edit(subscription_id: str) -> Response:
 @blueprint.post("/subscriptions/<subscription_id>/update")
 @requires_role("admin")
 @also_in_portal
-def change(subscription_id: str) -> BaseResponse:
+def save_changes(subscription_id: str) -> BaseResponse:
     """Save the fields that the user changed, or only preview the filter and transformation."""
     id_ = parse_path_id(subscription_id, "subscription")
     if "try" in request.form:

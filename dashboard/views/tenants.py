@@ -151,7 +151,7 @@ def show(tenant: str) -> Response:
 
 @blueprint.get("/_f/tenants/<tenant:tenant>")
 @requires_role("viewer")
-def region(tenant: str) -> Response:
+def refresh_page(tenant: str) -> Response:
     """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
     context = _read_tenant_page_context(tenant)
     version = ({**context, "period": None}, str(g.actor.role))
@@ -198,14 +198,14 @@ def _read_tenant_page_context(id_: str) -> dict[str, Any]:
 
 @blueprint.get("/tenants/<tenant:tenant>/confirm/<any(pause, resume):name>")
 @requires_role("operator")
-def confirm(tenant: str, name: str) -> Response:
+def confirm_pause_or_resume(tenant: str, name: str) -> Response:
     """Ask for confirmation before pausing or resuming a tenant."""
     return _render_action_confirmation(tenant, name)
 
 
 @blueprint.post("/tenants/<tenant:tenant>/<any(pause, resume):name>")
 @requires_role("operator")
-def act(tenant: str, name: str) -> BaseResponse:
+def pause_or_resume(tenant: str, name: str) -> BaseResponse:
     """Pause or resume a tenant."""
     reason = request.form.get("reason", "").strip() or None
     try:
@@ -233,7 +233,7 @@ def edit(tenant: str) -> Response:
 
 @blueprint.post("/tenants/<tenant:tenant>/update")
 @requires_role("admin")
-def change(tenant: str) -> BaseResponse:
+def save_limits(tenant: str) -> BaseResponse:
     """Set a tenant's limits. An empty field removes its limit."""
     limits = {
         name: field_text_to_api_value(name, request.form.get(name, "").strip())
@@ -250,7 +250,7 @@ def change(tenant: str) -> BaseResponse:
 
 @blueprint.get("/tenants/<tenant:tenant>/confirm/portal")
 @requires_role("admin")
-def portal(tenant: str) -> Response:
+def portal_access_dialog(tenant: str) -> Response:
     """Offer to create a portal link, or to end the tenant's sessions."""
     return render_page_or_fragment(
         "tenants/portal.html", tenant=tenants.get_tenant(current_request_connection(), tenant).id
@@ -259,7 +259,7 @@ def portal(tenant: str) -> Response:
 
 @blueprint.post("/tenants/<tenant:tenant>/portal-link")
 @requires_role("admin")
-def create_link(tenant: str) -> Response:
+def create_portal_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
     with ctx.audited_transaction("tenant.portal_link", tenant) as (conn, actor):
         link = accounts.make_portal_link(

@@ -71,7 +71,7 @@ def reset_password(user_id: str) -> Response:
 
 @blueprint.post("/<user_id>/<any('set-role', disable, enable, 'end-sessions'):name>")
 @requires_role("admin")
-def change(user_id: str, name: str) -> BaseResponse:
+def change_role_or_status(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = parse_path_id(user_id, "user")
     with ctx.audited_transaction(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
@@ -103,5 +103,5 @@ def _render_user_list(*, faults: Mapping[str, str] | None = None, status: int = 
 
 
 def _render_login_link(user: User, link: str, *, is_new: bool) -> Response:
-    url = url_for("session.link", token=link, _external=True)
+    url = url_for("session.login_link_page", token=link, _external=True)
     return render_page_or_fragment("settings/link.html", user=user, url=url, is_new=is_new)

@@ -33,7 +33,7 @@ def index() -> Response:
 @blueprint.get("/_f/workers")
 @requires_role("viewer")
 @coalesce_identical_requests
-def table() -> Response:
+def refresh_tables() -> Response:
     """Refresh the tables of workers and fenced writes."""
     context = _read_workers_page_context(g.now)
     return render_block_or_304("workers/index.html", "table", version=context, **context)

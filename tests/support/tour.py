@@ -28,15 +28,15 @@ Tour = dict[str, list[str]]
 
 NO_PAGES: Final = frozenset(
     {
-        "assets.file", "assets.favicon", "assets.robots", "health.healthz", "health.readyz",
+        "assets.static_file", "assets.favicon", "assets.robots", "health.healthz", "health.readyz",
         "health.metrics", "live.stream", "overview.home", "deliveries.as_json",
-        "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download",
+        "deliveries.as_csv", "dlq.export", "openapi.read_document", "deliveries.download_payload",
         "session.start_sso", "session.finish_sso", "deliveries.export", "assets.embed_script",
         "incidents.latest",
     }
 )  # fmt: skip
 """Endpoints that answer with something else: files, figures, streams, redirects."""
-FOR_STRANGERS: Final = frozenset({"session.login", "session.link"})
+FOR_STRANGERS: Final = frozenset({"session.login_form", "session.login_link_page"})
 """Endpoints whose pages show themselves to those who are not logged in."""
 INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
@@ -95,7 +95,7 @@ def tour(records: Records) -> Tour:
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
         "overview.index": ["/overview", f"/overview?tenant={TENANT}"],
-        "overview.waiting": ["/overview/waiting"],
+        "overview.longest_waiting": ["/overview/waiting"],
         "deliveries.index": [
             "/deliveries", f"/deliveries?sub={sub.id}&state=dlq&code=404",
             "/deliveries?q=nothing-like-it",
@@ -107,8 +107,8 @@ def tour(records: Records) -> Tour:
             f"/deliveries/{dead}", f"/deliveries/{theirs}",
             f"/deliveries/{played['failed']}", f"/deliveries/{played['filtered']}",
         ],
-        "deliveries.attempt": [f"{shown}/attempts/1", f"{shown}/attempts/2"],
-        "deliveries.confirm": [
+        "deliveries.show_attempt": [f"{shown}/attempts/1", f"{shown}/attempts/2"],
+        "deliveries.confirm_action": [
             f"/deliveries/{dead}/confirm/replay", f"/deliveries/{dead}/confirm/discard",
             f"{shown}/confirm/replay",
         ],
@@ -124,7 +124,7 @@ def tour(records: Records) -> Tour:
         "event_types.new": ["/event-types/~new"],
         "event_types.choose_file": ["/event-types/~import"],
         "event_types.edit": ["/event-types/invoice.paid/~edit"],
-        "event_types.confirm": ["/event-types/invoice.paid/~remove"],
+        "event_types.confirm_removal": ["/event-types/invoice.paid/~remove"],
         "events.index": ["/events", "/events?type=nothing.like-it"],
         "events.new": ["/events/new"],
         "events.show": [f"/events/{event}", f"/events/{fresh}"],
@@ -138,8 +138,8 @@ def tour(records: Records) -> Tour:
         "replays.show": [f"/replays/{each.id}" for each in (draft, nothing, running, cancelled)],
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "search.index": ["/search", f"/search?q={str(waiting)[:8]}", "/search?q=nothing-like-it"],
-        "session.login": ["/login"],
-        "session.link": [f"/login/{records.link('a stranger')}"],
+        "session.login_form": ["/login"],
+        "session.login_link_page": [f"/login/{records.link('a stranger')}"],
         "settings.index": ["/settings"],
         "people.index": ["/settings/users"],
         "people.show": [f"/settings/users/{who}"],
@@ -148,7 +148,7 @@ def tour(records: Records) -> Tour:
         "subscriptions.new": ["/subscriptions/new"],
         "subscriptions.edit": [f"/subscriptions/{picky}/edit"],
         "subscriptions.show": [f"/subscriptions/{each}" for each in (sub.id, paused.id, picky)],
-        "subscriptions.confirm": [
+        "subscriptions.confirm_action": [
             *(f"{confirm}/{name}" for name in ("pause", "turn-off", "test", "rotate-secret")),
             f"{confirm}/remove",
             f"/subscriptions/{paused.id}/confirm/resume",
@@ -156,9 +156,9 @@ def tour(records: Records) -> Tour:
         "subscriptions.test_result": [f"/subscriptions/{sub.id}/tests/{event}"],
         "tenants.index": ["/tenants"],
         "tenants.show": [tenant],
-        "tenants.confirm": [f"{tenant}/confirm/pause"],
+        "tenants.confirm_pause_or_resume": [f"{tenant}/confirm/pause"],
         "tenants.edit": [f"{tenant}/confirm/update"],
-        "tenants.portal": [f"{tenant}/confirm/portal"],
+        "tenants.portal_access_dialog": [f"{tenant}/confirm/portal"],
         "workers.index": ["/workers"],
         "sources.index": ["/sources"],
         "sources.show": ["/sources/billing", f"/sources/{FAILING_SOURCE}"],
@@ -227,7 +227,9 @@ def portal_tour(records: Records) -> Tour:
         "subscriptions.new": ["/subscriptions/new"],
         "subscriptions.show": [shown, f"/subscriptions/{paused}", f"/subscriptions/{picky}"],
         "subscriptions.edit": [f"/subscriptions/{picky}/edit"],
-        "subscriptions.confirm": [f"{shown}/confirm/{name}" for name in ("test", "rotate-secret")],
+        "subscriptions.confirm_action": [
+            f"{shown}/confirm/{name}" for name in ("test", "rotate-secret")
+        ],
         "subscriptions.test_result": [f"{shown}/tests/{event}"],
         "events.index": ["/events", "/events?show=failed", "/events?q=nothing-like-it"],
         "events.show": [f"/events/{event}"],
@@ -236,16 +238,16 @@ def portal_tour(records: Records) -> Tour:
         "own_tokens.index": ["/tokens"],
         "deliveries.index": ["/deliveries"],
         "deliveries.show": [f"/deliveries/{each}" for each in (failed, held, *played.values())],
-        "deliveries.attempt": [f"/deliveries/{sent}/attempts/2"],
-        "deliveries.confirm": [f"/deliveries/{sent}/confirm/replay"],
+        "deliveries.show_attempt": [f"/deliveries/{sent}/attempts/2"],
+        "deliveries.confirm_action": [f"/deliveries/{sent}/confirm/replay"],
         "replays.index": ["/replays"],
         "replays.new": ["/replays/new"],
         "replays.backfill": [f"{shown}/backfill"],
         "replays.show": [f"/replays/{each.id}" for each in (draft, running)],
         "replays.confirm_cancel": [f"/replays/{running.id}/confirm/cancel"],
         "docs.index": ["/docs", "/docs?type=invoice.paid"],
-        "session.login": ["/login"],
-        "session.link": [portal_link(records, expires_in=86400).removeprefix("/portal")],
+        "session.login_form": ["/login"],
+        "session.login_link_page": [portal_link(records, expires_in=86400).removeprefix("/portal")],
     }
     return {name: [f"/portal{path}" for path in paths] for name, paths in found.items()}
 

@@ -280,7 +280,7 @@ class Transport(ABC):
         elif call.phase is RequestPhase.LOAD:
             raise errors.WorkerSideError("this worker was still loading endpoints' certificates")
         elif now >= call.ends_at and call.phase is RequestPhase.PROXY:
-            raise proxy.broken_proxy_error("could not be reached: no answer")
+            raise proxy.make_proxy_failure_error("could not be reached: no answer")
         elif now >= call.ends_at:
             raise errors.deadline_exceeded_error(f"the total deadline passed while {call.phase}")
         elif dial := self._dialers.get(call):
@@ -454,7 +454,7 @@ class Transport(ABC):
                 resolver.addresses_without_egress_check(lookup)
             )
         except TransportError as error:
-            raise proxy.broken_proxy_error(f"could not be reached: {error}") from None
+            raise proxy.make_proxy_failure_error(f"could not be reached: {error}") from None
         self._start_dialer(call)
 
     def _connect_directly_or_by_proxy(self, call: HttpExchange, addresses: list[str]) -> None:

@@ -194,7 +194,7 @@ class HappyEyeballsDialer:
         else:
             failure = AddressConnectFailure(os.strerror(code))
         if self._proxy_ip:
-            raise proxy.broken_proxy_error(f"could not be reached: {failure.reason}")
+            raise proxy.make_proxy_failure_error(f"could not be reached: {failure.reason}")
         if code == errno.ECONNREFUSED:
             self._refused = address, failure
         self._abandon_address(address, failure)
@@ -214,7 +214,7 @@ class HappyEyeballsDialer:
         address, failure = self._refused or (address, failure)
         reason = failure.reason
         if call.phase is RequestPhase.PROXY:
-            return proxy.broken_proxy_error(f"could not be reached: {reason}")
+            return proxy.make_proxy_failure_error(f"could not be reached: {reason}")
         self._record_ip_in_attempt_detail(address)
         if failure.says and not call.zone.rules.is_discreet:
             reason += f": {failure.says}"

@@ -62,7 +62,7 @@ class Proxy:
         return f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n".encode()
 
 
-def broken_proxy_error(problem: str) -> WorkerSideError:
+def make_proxy_failure_error(problem: str) -> WorkerSideError:
     """Create the error for a proxy that does not work. The endpoint is not to blame."""
     return WorkerSideError(f"the proxy {problem}; check FENCEPOST_OUTGOING_PROXY")
 
@@ -110,12 +110,12 @@ class ProxyResponseClassifier:
             return None
         error_text = next(filter(None, map(header, _PROXY_ERROR_HEADERS)), "")
         if status == HTTPStatus.TOO_MANY_REQUESTS or header("x-envoy-overloaded"):
-            raise broken_proxy_error(f"is overloaded ({status})")
+            raise make_proxy_failure_error(f"is overloaded ({status})")
         is_worker_denied = _SMOKESCREEN_UNKNOWN_CLIENT in error_text or (
             _TINYPROXY_CLIENT_DENIED.match(raw) and "tinyproxy" in header("server")
         )
         if is_worker_denied:
-            raise broken_proxy_error(f"does not serve this worker ({status})")
+            raise make_proxy_failure_error(f"does not serve this worker ({status})")
         if self._is_proxy_auth_failure(status, header):
             return self._classify_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
@@ -150,5 +150,5 @@ class ProxyResponseClassifier:
             limit=_MAX_TRACKED_TUNNEL_TARGETS,
         )
         if previous_count == self._tunnel_count:
-            raise broken_proxy_error(proxy_problem)
+            raise make_proxy_failure_error(proxy_problem)
         return AddressConnectFailure(f"the proxy refuses it ({symptom})")

@@ -33,7 +33,7 @@ class UncheckedEvent:
     sealed: bytes | None = field(repr=False)
 
 
-def claim_unchecked_events(
+def claim_events_for_schema_check(
     conn: Connection[Any], batch_size: int, *, is_slow: bool
 ) -> list[UncheckedEvent]:
     """Return the oldest unchecked events, and hide them from other workers for a minute."""
