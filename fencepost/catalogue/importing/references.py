@@ -242,7 +242,8 @@ class _SchemaBundler:
             )
             values = _allowed_property_values(target, field)
             if not values and {"$ref": copy.get("$ref")} not in mapped.values():
-                are_all_known = False  # guess the discriminator value from the schema's name
+                are_all_known = False
+                # This option gives no discriminator value, so assume that it is the schema's name.
                 values = [] if target is option else [target.key_or_file_stem]
             for value in values:
                 if value not in mapped:

@@ -90,8 +90,8 @@ VALUES (%(tenant)s, %(state)s, CASE (SELECT name FROM webhook_this_node) WHEN %(
 SELECT FROM webhook_residents WHERE tenant = %(tenant)s FOR UPDATE
 
 -- name: stop_sending
--- Claims skip a tenant that has no row in webhook_tenant_flows. The fan-out still leases deliveries that are neither rate-limited
--- nor ordered.
+-- Delete the tenant's rate limit state, since claims skip a tenant that has none. So two nodes never apply its limits or order at
+-- once. The fan-out still leases the new deliveries that have neither, which is harmless.
 DELETE FROM webhook_tenant_flows WHERE tenant = %(tenant)s
 
 -- name: start_sending

@@ -626,9 +626,9 @@ def redraft_replay(
         states: tuple[State, ...] = tuple(
             state for state in scope.state if state is not State.DELIVERED
         )
-        # In a DeliveryFilter, no states means the DLQ, and with the DLQ as the only state the time
-        # range applies to when deliveries entered it. Adding RECEIVED avoids both, and matches no
-        # further delivery.
+        # Removing DELIVERED must not change how the filter is read: a replay with no states, or the
+        # DLQ alone, selects dead letters by when they died. So pad the list with RECEIVED, a state
+        # that no delivery stays in.
         is_ambiguous = states in ((), (State.DLQ,))
         if is_ambiguous:
             states = (State.RECEIVED, *states)

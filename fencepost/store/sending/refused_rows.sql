@@ -32,8 +32,8 @@ SELECT r.step, r.error, 1 AS count, r.since, r.id AS example, r.is_locked
 DELETE FROM webhook_refused_rows WHERE step = %(step)s AND id = ANY (%(ids)s::uuid[]);
 
 -- name: forget_refused
--- Deletes obsolete refusals. One whose retry_at is long past is obsolete, because being refused again would have advanced it.
--- Bulk actions and retention do not retry at retry_at, so their refusals stay for a week, or until the delivery has changed state
+-- Deletes the obsolete records of writes that the database refused. A retry_at long past means that the write has since worked.
+-- Bulk actions and retention do not retry at retry_at, so their records stay for a week, or until the delivery has changed state
 -- or the event is deleted.
 DELETE FROM webhook_refused_rows
  WHERE (step, id) IN (
