@@ -443,7 +443,7 @@ class OutboxPollScheduler:
         )
         self._counted_at = now
         if self._is_event_rate_high:
-            self.stop_producer_notifications(conn, poll)
+            self.tell_producers_not_to_notify(conn, poll)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
             return min(POLL_WITHOUT_LISTEN_SECONDS, BUSY_POLL_SECONDS * published / events)
@@ -480,7 +480,7 @@ class OutboxPollScheduler:
         self._poll_seconds = min(POLL_WHILE_LISTENING_SECONDS, 2 * self._poll_seconds)
         return self._poll_seconds
 
-    def stop_producer_notifications(self, conn: Connection[Any], poll: OutboxPollResult) -> None:
+    def tell_producers_not_to_notify(self, conn: Connection[Any], poll: OutboxPollResult) -> None:
         """Cancel the request for NOTIFY (the sleep mark), so that producers stop notifying."""
         self.mark_notify_request_stale()
         if poll.is_marked:

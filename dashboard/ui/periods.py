@@ -92,7 +92,7 @@ class StatisticsPageParams:
         return read.format_time_bound(self.since)[0]
 
     @property
-    def in_words(self) -> str:
+    def time_range_label(self) -> str:
         """The period's label."""
         if self.until is None and self.start_as_url_param in PRESET_RANGE_LABELS:
             return PRESET_RANGE_LABELS[self.start_as_url_param]

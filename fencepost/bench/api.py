@@ -61,7 +61,7 @@ def run_api_benchmarks(
             fields = {"name": name, "url": url, "event_types": [f"bench.{name}"], **tenant}
             caller.post_and_wait("subscriptions", json.dumps(fields).encode())
         run = _ApiBenchmark(plan, receivers, programs, caller, conn)
-        return {part: run.run_benchmark_part(part) for part in parts}
+        return {part: run.warm_up_and_measure(part) for part in parts}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class _ApiBenchmark:
     caller: ApiCaller
     conn: Connection[Any]
 
-    def run_benchmark_part(self, part: BenchmarkName) -> PublishBenchmarkResults:
+    def warm_up_and_measure(self, part: BenchmarkName) -> PublishBenchmarkResults:
         """Warm up, measure, and check that the database has every event and outcome."""
         warm_up, _ = self._publish_and_await_workers(
             part, self.plan.seconds * _WARM_UP_FRACTION, start=0

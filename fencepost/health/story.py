@@ -203,7 +203,7 @@ def build_incident_timeline(
     entries = [
         *builder.entries_for_config_edits(),
         *builder.failure_entries(),
-        *builder.history_step_entries(),
+        *builder.entries_from_stored_history(),
     ]
     entries += [
         *builder.entries_for_emails(),
@@ -275,7 +275,7 @@ class _IncidentTimelineBuilder:
             description = failure.message or reason_for_code(failure.error or "failed").detail
         return IncidentTimelineEntry(failure.at, kind, f"{label}: {description}", failure=failure)
 
-    def history_step_entries(self) -> Iterator[IncidentTimelineEntry]:
+    def entries_from_stored_history(self) -> Iterator[IncidentTimelineEntry]:
         for step in self._report.steps:
             if step.kind == HistoryStepKind.TOLD:
                 yield from self._entries_for_notice_events(step)

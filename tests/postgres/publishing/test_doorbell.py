@@ -91,7 +91,7 @@ class Sleeper:
         seen = fanout.poll_outbox(self._conn)
         if not seen.is_waiting:
             return self._idle_wait.wait_seconds_when_idle(self._conn, seen)
-        self._idle_wait.stop_producer_notifications(self._conn, seen)
+        self._idle_wait.tell_producers_not_to_notify(self._conn, seen)
         return None
 
     def fall_asleep(self) -> None:
