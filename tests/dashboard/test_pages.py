@@ -191,8 +191,8 @@ def test_a_shared_region_differs_only_in_its_form_tokens(
             assert all(own[1::2])
             assert set(own[1::2]).isdisjoint(others[1::2])
             with_forms |= {view.__name__} if own[1:] else set()
-    assert shared >= {"tiles", "nav_count", "state_region"}
-    assert "groups" in with_forms
+    assert shared >= {"refresh_tiles", "refresh_dlq_count", "state_region"}
+    assert "refresh_groups" in with_forms
 
 
 def test_a_region_without_a_login_leads_to_it_and_back(app: Flask) -> None:
