@@ -38,9 +38,8 @@ MAX_RESULT_BYTES: Final = 1024 * 1024
 _MAX_LOAD_OR_DIAGNOSE_SECONDS: Final = 5.0
 """The separate time limit for loading a large payload, and for finding the cause of a failure."""
 _REPLY_TIMEOUT_SECONDS: Final = 60.0
-_MAX_BATCH_PAYLOAD_BYTES: Final = (
-    4 * 1024 * 1024
-)  # payload bytes sent to the evaluator in one batch
+# Payload bytes sent to the evaluator in one batch.
+_MAX_BATCH_PAYLOAD_BYTES: Final = 4 * 1024 * 1024
 _LOW_PRIORITY_NICENESS: Final = 10
 
 _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {

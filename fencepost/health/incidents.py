@@ -421,9 +421,8 @@ class Incident:
 
     def _mark_recovered(self, at: datetime) -> None:
         self.recovered_at = at
-        self.set_outcomes_per_minute(
-            []
-        )  # failures from before the recovery must not reopen the incident
+        # Failures from before the recovery must not reopen the incident.
+        self.set_outcomes_per_minute([])
         if self.relapses < MAX_RELAPSES_IN_HISTORY:
             self._add_history_step(at, HistoryStepKind.RECOVERED)
 
