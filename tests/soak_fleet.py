@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import random
 import signal
 import subprocess
@@ -18,6 +19,7 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import NamedTuple
 
 import psycopg
@@ -451,13 +453,17 @@ def _grouped(items, key):
     return groups
 
 
-def soak(count, seed, folder, *, report=lambda _: None):
+def soak(count, seed, folder, *, report=lambda _: None, niceness=0):
     """Make at least ``count`` deliveries under faults, and account for them.
 
     The servers' data and all logs stay in ``folder``, which PostgreSQL's system user must reach.
+    All but the receiver runs at ``niceness``. It stands for servers with processors of their own:
+    with only a fair share of two cores, it finishes no TLS handshake before its client gives up.
     """
     keys, endpoint_keys = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     with ExitStack() as stack:
+        url, receiver = stack.enter_context(flaky_receiver(folder, seed))
+        os.nice(niceness)
         template = make_template(folder / "servers" / "template")
         keyrings = map(Keyring.parse, (keys, endpoint_keys))
         servers = stack.enter_context(Servers(template, keyrings, keep_in=folder / "servers"))
@@ -467,7 +473,6 @@ def soak(count, seed, folder, *, report=lambda _: None):
         for name in FIRST_FAULTS:
             servers.start(name, **CONFIGURATION)
         servers.join("b", "c")
-        url, receiver = stack.enter_context(flaky_receiver(folder, seed))
         run = Run(servers, url, keys, endpoint_keys, folder)
         homes = _add_tenants(run, min(TENANTS, max(12, count // 50)))
         rng, troubles, shops = random.Random(seed), run.troubles, []
@@ -635,4 +640,4 @@ def read_nodes(run, requests):
 
 
 if __name__ == "__main__":
-    sys.exit(main(soak, __doc__))
+    sys.exit(main(partial(soak, niceness=15), __doc__))
