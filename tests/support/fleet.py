@@ -18,7 +18,7 @@ from fencepost.store import fleet
 from fencepost.store.fleet import membership
 from fencepost.store.schema import migrate
 from support import leftovers
-from support.postgres import data_folder, halt
+from support.postgres import halt, postmaster
 from support.records import Records
 from support.waiting import LIMIT, eventually
 
@@ -84,7 +84,7 @@ class Node:
     @contextmanager
     def frozen(self):
         """Stop the server's processes. Its kernel still accepts connections and data."""
-        pid = int((data_folder(self.server) / "postmaster.pid").read_text().split()[0])
+        pid = postmaster(self.server).pid
         pids = [pid, *(each for (each,) in self.rows("SELECT pid FROM pg_stat_activity"))]
 
         def send(number):

@@ -77,13 +77,19 @@ def data_folder(server: EmbeddedServer) -> Path:
     return Path(row[0])
 
 
+def postmaster(server: EmbeddedServer) -> psutil.Process:
+    """Return the server's main process."""
+    pid_file = data_folder(server) / "postmaster.pid"
+    return psutil.Process(int(pid_file.read_text().split()[0]))
+
+
 def halt(server: EmbeddedServer, mode: signal.Signals) -> None:
     """Stop the server and wait for it to exit. ``server.start()`` restarts it.
 
     SIGINT is a clean shutdown. SIGQUIT is like a power failure, except that the disk cache
     survives.
     """
-    pid = int((data_folder(server) / "postmaster.pid").read_text().split()[0])
+    pid = postmaster(server).pid
     os.kill(pid, mode)
     eventually(lambda: not psutil.pid_exists(pid))
 
@@ -150,8 +156,7 @@ def following(primary: EmbeddedServer, folder: Path) -> Iterator[Standby]:
     """Start a standby from a copy of a running server."""
     host = str(psycopg.conninfo.conninfo_to_dict(primary.superuser_url())["host"])
     data = data_folder(primary)
-    pid = (data / "postmaster.pid").read_text().split()[0]
-    programs = Path(psutil.Process(int(pid)).exe()).parent
+    programs = Path(postmaster(primary).exe()).parent
     folder.mkdir(mode=0o711)
     copy, user = folder / "data", choose_server_os_user(data)
     os.chown(folder, user.uid, user.gid)
@@ -187,8 +192,7 @@ def restore_dump(url: str, server: EmbeddedServer) -> None:
     """Copy the database and roles at the superuser ``url`` into ``server``'s empty database."""
     source = psycopg.conninfo.conninfo_to_dict(url)
     data = data_folder(server)
-    pid = (data / "postmaster.pid").read_text().split()[0]
-    programs = Path(psutil.Process(int(pid)).exe()).parent
+    programs = Path(postmaster(server).exe()).parent
     of = ["-h", str(source["host"]), "-U", "postgres"]
     into = shlex.join([
         str(programs / "psql"), "-q", "-h", _host(server), "-U", "postgres", "-d", "fencepost"
