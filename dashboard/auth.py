@@ -145,7 +145,7 @@ class Actor:
 
 
 class TenantConverter(PathConverter):
-    """Matches any text as a tenant's id, for ``authorize`` to check."""
+    """Matches any text as a tenant's id, for ``authorize_request`` to check."""
 
     # Do not match the action suffixes of tenant routes, such as /pause, as part of the id. A tenant
     # id that really ends in such a suffix is hex-encoded in URLs.
@@ -168,7 +168,7 @@ def resolve_acting_tenant(requested_tenant: str | None, actor: Actor | None = No
 
 
 def requires_role(role: str) -> Callable[[ViewFunctionT], ViewFunctionT]:
-    """Declare a route's role. ``authorize`` enforces it, so decorator order does not matter."""
+    """Declare a route's role. ``authorize_request`` enforces it, in any order of decorators."""
     needed = Role(role)
 
     def decorator(view: ViewFunctionT) -> ViewFunctionT:

@@ -202,16 +202,16 @@ def publish_event_batch(
         producer, run, connections.database_cache_key(connection)
     )
     _validate_events(events, producer, run)
-    are_plain = all(map(_can_use_simple_sql, events))
+    use_simple_sql = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
-    if not are_plain and len(events) > _MAX_EVENTS_PER_STATEMENT:
+    if not use_simple_sql and len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(
             _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
             _tenant_and_subscription_params(events),
         ):
             _raise_if_event_refused(row, total=len(events))
-    template = _SQL.publish_sealed_many if are_plain else _SQL.publish_sealed_many_for
+    template = _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_for
     statement = _qualify_sql_with_schema(template, producer.schema)
     published: list[Published] = []
     for start in range(0, len(events), _MAX_EVENTS_PER_STATEMENT):

@@ -25,7 +25,7 @@ UNFINISHED_MOVE_POLL_SECONDS: Final = 5.0
 """How often to check for tenant moves that were interrupted."""
 
 
-class ReportToOwnerStep:
+class SyncWithOwnerNodeStep:
     """Reports this node's changes to copied rows to the owner, and checks the copy for lag.
 
     It writes a mark on the owner, whose arrival here shows that the copy is current. If the copy

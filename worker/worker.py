@@ -32,7 +32,7 @@ from fencepost.worker.bulk import BulkDiscardStep, BulkReplayStep
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
-from fencepost.worker.fleet import RecoverTenantMovesStep, ReportToOwnerStep
+from fencepost.worker.fleet import RecoverTenantMovesStep, SyncWithOwnerNodeStep
 from fencepost.worker.heartbeat import (
     ExpiredLeaseReaper,
     HeartbeatStep,
@@ -326,7 +326,7 @@ class Worker:
             self._jobs.make_supervised_step("notices", notices),
             self._jobs.make_supervised_step("slowdowns", slowdowns),
             self._make_job_that_slows_when_idle(
-                "fleet reports", ReportToOwnerStep(db, url=url, schema=settings.schema)
+                "fleet reports", SyncWithOwnerNodeStep(db, url=url, schema=settings.schema)
             ),
             self._make_job_that_slows_when_idle("moves", moves),
             self._jobs.track_failures("idle check", self._idle_detector),

@@ -2,8 +2,8 @@
 
 A request's own node is the owner, which has the configuration and takes edits. While the owner is
 unreachable ("away"), it is any other node. In code that this module runs on a given node,
-``connection()``, ``transaction()`` and ``db.session`` use that node. On a single database, the code
-just runs there.
+``current_request_connection()``, ``request_transaction()`` and ``db.session`` use that node. On a
+single database, the code just runs there.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None)
     """Run ``work`` on each reachable node of ``among`` or of this request; list the results.
 
     The calls run concurrently, so ``work`` must not change shared state, and needs its own
-    ``transaction()`` to write. Raises NodeUnreachableError if no node responds.
+    ``request_transaction()`` to write. Raises NodeUnreachableError if no node responds.
     """
     among = nodes_for_request() if among is None else among
     if not among:

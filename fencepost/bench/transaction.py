@@ -231,7 +231,7 @@ class TransactionalPublishBenchmark:
     def publish_and_await_webhooks(
         self, way: PublishMethod, seconds: float, rate: float | None, **order: object
     ) -> dict[int, float]:
-        """Commit for ``seconds``, wait for the webhooks, and return what ``commit`` returns."""
+        """Commit for ``seconds``, await the webhooks, and return each event's seconds to COMMIT."""
         if rate is None:
             committed = self.app.commit_at_full_speed(way, seconds)
         else:

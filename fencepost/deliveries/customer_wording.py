@@ -278,7 +278,7 @@ def describe_trail_row_with_error(row: TrailRow) -> str:
 def explain_delivery_to_customer(
     delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> Explanation:
-    """Explain a delivery's state and next step to a customer. ``causes`` holds advice."""
+    """Explain a delivery's state and next step to a customer, with advice as its ``causes``."""
     outcome_rows = (row for row in reversed(timeline.rows) if row.state in {*Fact, State.DELIVERED})
     last = next(outcome_rows, None)
     result = delivery.last_status, delivery.last_error

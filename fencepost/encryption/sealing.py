@@ -110,7 +110,7 @@ def seal_blob(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes)
 
 
 def unseal_blob(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
-    """Decrypt the result of ``seal``, or raise UndecryptableError or WrongKeyError."""
+    """Decrypt the result of ``seal_blob``, or raise UndecryptableError or WrongKeyError."""
     key_id = key_id_of_blob(blob)
     start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
     if len(blob) < start + _NONCE_BYTES + _GCM_TAG_BYTES:

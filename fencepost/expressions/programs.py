@@ -37,7 +37,7 @@ def check_syntax_and_parse(text: str) -> Node:
 
 
 def compile_subexpression(node: Node, *, has_large: bool = False) -> cel.Program:
-    """Compile a subexpression, after ``rewrite`` has worked around the library's bugs."""
+    """Compile a subexpression, rewritten to work around the CEL library's bugs."""
     try:
         return _cached_cel_compile(with_cel_bug_workarounds(node, has_large=has_large))
     except ValueError:

@@ -60,7 +60,7 @@ class Row:
         published: when it was published, on this process's monotonic clock.
         size: the bytes of all its columns.
         is_left: the row is too large to copy and stays in the outbox; its content was not read.
-        was_encrypted: ``publish`` encrypted the row, and ``decrypt`` has decrypted it.
+        was_encrypted: ``publish`` encrypted the row, and the relay has decrypted it.
     """
 
     event_id: UUID

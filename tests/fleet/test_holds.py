@@ -17,7 +17,7 @@ from fencepost.store.fleet import missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from fencepost.worker.fleet import ReportToOwnerStep
+from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support import dashboard
@@ -221,7 +221,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
             )
         assert id_ in claimable(shared.b)
         db = ReconnectingDbConnection(shared.b.url, name="test")
-        ReportToOwnerStep(db, url=shared.b.url, schema="public")()
+        SyncWithOwnerNodeStep(db, url=shared.b.url, schema="public")()
         db.close()
         assert id_ not in claimable(shared.b)
 

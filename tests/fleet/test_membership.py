@@ -13,7 +13,7 @@ from fencepost.store.connections import connect
 from fencepost.store.fleet import report_row_changes_to_owner
 from fencepost.store.fleet.membership import REPLICATED_TABLES
 from fencepost.store.sending import bulk
-from fencepost.worker.fleet import ReportToOwnerStep
+from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.commands import Commands
@@ -32,7 +32,7 @@ def admin(servers, environ):
 def report(node):
     db = ReconnectingDbConnection(node.url, name="test")
     try:
-        ReportToOwnerStep(db, url=node.url, schema="public")()
+        SyncWithOwnerNodeStep(db, url=node.url, schema="public")()
     finally:
         db.close()
 

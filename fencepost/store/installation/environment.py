@@ -106,7 +106,10 @@ def count_subscriptions_and_unsent(conn: Connection[Any]) -> SubscriptionAndUnse
 
 
 def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> None:
-    """Accept an environment name, as the owner role. With ``is_only``, forget all other names."""
+    """Let workers whose ``FENCEPOST_ENVIRONMENT`` is ``name`` send from this database.
+
+    With ``is_only``, no other name stays accepted. It needs the owner role.
+    """
     conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
 
 

@@ -50,7 +50,7 @@ def delete_all_events_in_test_db(url: str, schema: str) -> None:
 
 
 def install_outbox(url: str, schema: str) -> None:
-    """Create the outbox table if it is missing, and mark it for tests by ``install``'s rule."""
+    """Create a missing outbox table. Mark it for tests if new, or in a database named for tests."""
     with connect_without_role(url) as conn, conn.transaction():
         conn.execute(_SQL.take_turn)
         is_new = not fetch_value(conn, _SQL.has_outbox, {"schema": schema})
