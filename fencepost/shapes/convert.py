@@ -268,17 +268,6 @@ def _encode_base64url(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def subscription_with_secret_json(
-    sub: models.Subscription,
-    secret: str,
-    *,
-    url: str | None = None,
-    diagnosis: HealthDiagnosis | None = None,
-) -> shapes.SubscriptionWithSecret:
-    """Convert a subscription with its secret, which is shown only on creation and rotation."""
-    return {**subscription_json(sub, url=url, diagnosis=diagnosis), "secret": secret}
-
-
 def tenant_json(tenant: models.Tenant, diagnosis: HealthDiagnosis | None = None) -> shapes.Tenant:
     """Convert a tenant."""
     return _put_node_last_or_omit(

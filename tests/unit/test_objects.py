@@ -47,7 +47,7 @@ def test_a_moment_is_utc_to_the_microsecond() -> None:
     assert convert.format_rfc3339(None) is None
 
 
-def test_a_subscription_shows_no_secret_but_once() -> None:
+def test_a_subscription_shows_no_secret() -> None:
     shown = convert.subscription_json(SUBSCRIPTION)
     names = """id name url event_types signature_scheme signature_header headers max_attempts
         backoff_base_seconds backoff_cap_seconds retry_preset retry_statuses no_retry_statuses
@@ -55,7 +55,6 @@ def test_a_subscription_shows_no_secret_but_once() -> None:
     assert set(names.split()) <= shown.keys()
     assert "secret" not in shown
     assert shown["headers"] == {"X-A": "••••"}
-    assert convert.subscription_with_secret_json(SUBSCRIPTION, "s")["secret"] == "s"
     json.dumps(shown)
 
 
