@@ -129,10 +129,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             "tenant": delivery.tenant or None,
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _describe_state_and_attempts(delivery),
-            "received": next(
-                (row.created_at for row in timeline.rows if row.state == "RECEIVED"),
-                delivery.created_at,
-            ),
+            "received": details.received_at,
             "next attempt": delivery.next_attempt_at,
             "why": details.explanation.state,
             "next": details.explanation.next,

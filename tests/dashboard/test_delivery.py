@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from typing import Any
 from uuid import UUID
 
@@ -42,6 +43,15 @@ def test_the_page_says_why_and_what_next(viewer: FlaskClient, delivery: UUID) ->
     assert "Its last attempt ended with 503, which is retried." in page
     assert "Attempt 2 is due at" in page
     assert 'data-seg="sleeping"' in page
+
+
+def test_received_is_the_trails_first_row_when_the_fan_out_was_late(viewer, records, delivery):
+    records.conn.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER USER")
+    records.conn.execute("UPDATE webhook_deliveries SET created_at = created_at + '1 hour'")
+    page = viewer.get(f"/deliveries/{delivery}").text
+    shown = re.search(r'<dt>Received</dt>.*?datetime="([^"]+)"', page, re.DOTALL)[1]
+    first = records.value("SELECT created_at FROM webhook_delivery_attempts WHERE seq = 1")
+    assert abs(datetime.fromisoformat(shown) - first) < timedelta(milliseconds=1)
 
 
 def test_explanations_follow_the_readers_zone(viewer: FlaskClient, delivery: UUID) -> None:

@@ -53,6 +53,12 @@ class DetailedDelivery:
     explanation: Explanation
 
     @property
+    def received_at(self) -> datetime:
+        """When the trail begins. That precedes the delivery's creation by the wait for fan-out."""
+        created_at = self.delivery.created_at
+        return min(self.timeline.origin or created_at, created_at)
+
+    @property
     def older_trail_cursor(self) -> int | None:
         """The ``before`` value for the page of older rows, if there is one."""
         rows = self.timeline.rows
