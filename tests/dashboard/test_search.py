@@ -56,6 +56,13 @@ def test_a_key_leads_to_its_event_in_whole_and_by_its_beginning(
     assert found(viewer, "ordX88") is None  # the underscore is no wildcard
 
 
+def test_an_event_found_by_its_key_has_its_time(viewer, records, event):
+    for text in ("ord-1", "ord-2"):
+        key(records, text, event)
+    page = viewer.get("/search?q=ord-").text
+    assert len(re.findall(r'data-label="Created">\s*<time', page)) == 2
+
+
 def test_the_whole_key_comes_before_those_that_go_on(
     viewer: FlaskClient, records: Records, event: UUID
 ) -> None:

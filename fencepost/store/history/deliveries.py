@@ -363,6 +363,7 @@ class SearchHit:
     label: str
     at: datetime | None
     tenant: str | None = None
+    is_by_key: bool = False  # found by its idempotency key, or the beginning of it
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,8 +461,10 @@ def _merge_search_hits(parts: Iterable[Sequence[SearchHit]]) -> list[SearchHit]:
     for hit in chain(*parts):
         unique.setdefault((hit.kind, hit.id), hit)
     hits = unique.values()
-    newest = sorted((hit for hit in hits if hit.at), key=lambda hit: hit.id, reverse=True)
-    keys = sorted((hit for hit in hits if not hit.at), key=lambda hit: hit.label)
+    newest = sorted(
+        (hit for hit in hits if not hit.is_by_key), key=lambda hit: hit.id, reverse=True
+    )
+    keys = sorted((hit for hit in hits if hit.is_by_key), key=lambda hit: hit.label)
     groups = [
         *_group_hits_by_kind(newest, "delivery", "event", "replay"),
         [hit for hit in keys if hit.tenant is None],

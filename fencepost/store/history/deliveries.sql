@@ -116,12 +116,13 @@ UNION ALL
 
 -- name: by_key
 -- Idempotency keys are printable ASCII and sort in byte order, so a prefix search is an index range even in a generic plan.
-(SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label, NULL::timestamptz AS at, NULL AS tenant
+(SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label,
+        (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id) AS at, NULL AS tenant, true AS is_by_key
    FROM webhook_idempotency_keys k
   WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND %(tenant)s::text IS NULL
   ORDER BY k.key LIMIT %(limit)s)
 UNION ALL
-(SELECT 'event', k.event_id::text, k.key, NULL, k.tenant
+(SELECT 'event', k.event_id::text, k.key, (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id), k.tenant, true
    FROM webhook_tenant_idempotency_keys k
   WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND (%(tenant)s::text IS NULL OR k.tenant = %(tenant)s)
   ORDER BY k.key LIMIT %(limit)s)
