@@ -244,6 +244,11 @@ def test_a_table_means_the_same_however_it_was_saved(from_csv, written, how):
         (PLAIN.partition("\n")[2], (), "no row names a column of URLs"),
         (PLAIN.replace("tenant", "shop"), (), "--column tenant=HEADING"),
         (PLAIN.replace("event_types", "wants"), (), "--column event_types=HEADING"),
+        (
+            "tenant,url\nacme,https://acme.example/in\n",
+            (),
+            "--column secret=HEADING --column event_types=HEADING",
+        ),
         (PLAIN.replace("secret", "account"), (), "'tenant' and 'account' could be tenant"),
         (PLAIN, ("--ignore-column", "notes"), "no column 'notes' to ignore"),
         (PLAIN.replace('"', ""), (), "line 2 has 5 values"),

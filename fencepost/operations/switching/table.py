@@ -269,6 +269,7 @@ def _find_heading_row(text: str, options: TableImportOptions) -> tuple[str, int,
 def _column_index_by_field(headings: list[str], options: TableImportOptions) -> dict[str, int]:
     """Return each field's column index. Raise if a column is ambiguous, or needed and missing."""
     column_by_field = {}
+    missing = []
     for name in HEADING_PATTERN_BY_FIELD:
         columns = _find_columns_for_field(name, headings, options)
         chosen_heading = options.columns.get(name)
@@ -283,11 +284,19 @@ def _column_index_by_field(headings: list[str], options: TableImportOptions) -> 
         if columns:
             column_by_field[name] = columns[0]
         elif chosen_heading or (is_needed and chosen_heading is None):
-            raise SettingsError(
-                f"no column is {name}, among {', '.join(each[:40] for each in headings)}; pass"
-                f" --column {name}=HEADING, or --column {name}= if there is none"
-            )
+            missing.append(name)
+    if missing:
+        raise _missing_columns_error(missing, headings)
     return column_by_field
+
+
+def _missing_columns_error(missing: list[str], headings: list[str]) -> SettingsError:
+    present = ", ".join(heading[:40] for heading in headings)
+    flags = " ".join(f"--column {name}=HEADING" for name in missing)
+    return SettingsError(
+        f"no column is {' or '.join(missing)}, among {present};"
+        f" pass {flags}, with nothing after = if there is none"
+    )
 
 
 def _find_unknown_columns(
