@@ -27,7 +27,7 @@ from fencepost.text import bracket_if_ipv6
 def database_url_command(*, jdbc: bool) -> None:
     """Print the URL of the database, with its password.
 
-    The embedded database listens on 127.0.0.1 while `fencepost up` or `fencepost demo` runs. Only
+    The embedded database listens on 127.0.0.1 while a command such as `fencepost up` uses it. Only
     you can read its password.
     """
     settings = Settings.load(program="command")

@@ -453,7 +453,9 @@ def check_delivery_health(
             if count := getattr(totals, code):
                 reason = REASON_BY_CODE[code]
                 verb = "is" if count == 1 else "are"
-                message = f"{count:,} {verb} paused: {reason.detail}"
+                message = (
+                    f"{count:,} {verb} paused: {reason.detail} (see: fencepost subscription list)"
+                )
                 yield DoctorFinding("warning", "subscriptions", message, reason.advice)
     if not survey.found:
         yield DoctorFinding("ok", "subscriptions", "none is failing or late")

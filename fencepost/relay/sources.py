@@ -116,7 +116,7 @@ class Source:
         lag = format_duration(self.lag_seconds * 1000)
         match self.state:
             case SourceState.PAUSED:
-                return f"it is paused, and rows have waited for up to {lag}"
+                return f"it is paused, and any rows have waited for up to {lag}"
             case SourceState.FAILING:
                 return str(self.problem)
             case SourceState.UNREAD:
