@@ -63,8 +63,8 @@ class ErrorClass(StrEnum):
     def stored_error_class(self) -> ErrorClass:
         """The value that is stored in ``last_error``.
 
-        TOKEN_UNAVAILABLE is stored as HTTP_5XX, which is what release 0.4.0 searches for. The SQL
-        function ``webhook_error`` reverses this mapping.
+        TOKEN_UNAVAILABLE is stored as HTTP_5XX, like the rows that exist: with two forms, a group
+        of dead letters would be counted as two. The SQL function ``webhook_error`` reverses this.
         """
         return ErrorClass.HTTP_5XX if self is ErrorClass.TOKEN_UNAVAILABLE else self
 

@@ -174,9 +174,8 @@ class SendNoticesStep:
     def _send_due_notices(self, conn: Connection[Any]) -> None:
         if due := self._drop_customer_pause_notices(conn, notices.claim_due_notices(conn)):
             notices.publish_notices(conn, due, self._producer, self._conventions)
-        notices_to_mail = [*notices.claim_unmailed_v0_4_notices(conn), *due]
-        if notices_to_mail and self._operators is not None:
-            notices.queue_notice_mail(conn, notices_to_mail, self._operators)
+        if due and self._operators is not None:
+            notices.queue_notice_mail(conn, due, self._operators)
         for notice in due:
             if notice.is_about_certificate and notice.due_at:
                 log.warning(

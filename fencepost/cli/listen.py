@@ -347,7 +347,7 @@ class EventForwarder:
         now = int(time.time())
         secrets = [self._signing_secret(signature.scheme)]
         signed = signature.sign(secrets, message_id=event["event_id"], timestamp=now, body=body)
-        # A Fencepost 0.4.0 server leaves some fields out of ``poll``, so read them with defaults.
+        # Without a subscription, the server leaves out the options that have their default.
         options: Mapping[str, Any] = sub or poll.get("signature", {})
         templated = templates.render_headers(
             options.get("header_templates", ()),

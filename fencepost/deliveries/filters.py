@@ -617,7 +617,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "incident",
             "an incident that delayed or lost it",
             is_in_portal=True,
-            since="0099",
         ),
         FilterParameter(
             "worker",
@@ -650,7 +649,6 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             "a figure that counted it between from and to, such as delivered or in_flight",
             needs_scan=True,
             is_for_dlq=False,
-            since="0099",
         ),
     )
 }

@@ -396,11 +396,11 @@ class SendingOptions:
     )] = None
     header_templates: Annotated[Sequence[str], OptionDefinition(
         HeaderTemplatesType(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
-        FormFieldLayout(), flag="--header-template", since="0102",
+        FormFieldLayout(), flag="--header-template",
     )] = ()
     http_method: Annotated[str, OptionDefinition(
         ChoiceType(HTTP_METHODS), "The method of its requests.",
-        FormFieldLayout("request", "Method"), by_customers=True, since="0102",
+        FormFieldLayout("request", "Method"), by_customers=True,
     )] = "POST"
 
     @property
@@ -442,7 +442,7 @@ class SubscriptionOptions(SendingOptions):
     )] = False
     off_when_gone: Annotated[bool, OptionDefinition(
         BooleanType(), "Let a 410 turn it off, instead of pausing it.",
-        FormFieldLayout("success", "A 410 turns it off"), since="0103",
+        FormFieldLayout("success", "A 410 turns it off"),
     )] = False
 # fmt: on
 

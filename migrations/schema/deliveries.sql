@@ -326,7 +326,7 @@ CREATE VIEW public_fencepost_tenant.webhook_responses AS
 GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_responses TO fencepost_tenant;
 
 
--- Returns a delivery's error class. token_unavailable is stored as http_5xx without a status, which is what 0.4.0 searches for.
+-- Returns a delivery's error class. token_unavailable is stored as http_5xx without a status.
 CREATE FUNCTION webhook_error(last_error text, last_status integer) RETURNS text
     LANGUAGE sql IMMUTABLE PARALLEL SAFE
     AS $$ SELECT CASE WHEN last_error = 'http_5xx' AND coalesce(last_status, 0) = 0 THEN 'token_unavailable' ELSE last_error END $$;

@@ -380,18 +380,6 @@ REVOKE ALL ON FUNCTION webhook_recipients(event_ids uuid[]) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_recipients(event_ids uuid[]) TO fencepost_worker;
 
 
--- Declines every batch. Workers of 0.4.0 call it, and then fan out with statements of their own.
-CREATE FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) RETURNS TABLE(outcome text, events integer, newest bigint, deliveries bigint, made_at timestamp with time zone, id uuid, fencing_token bigint, event_id uuid, event_type text, subscription_id uuid, max_attempts integer, tenant text, endpoint_version text, content_type text, traceparent text, sealed bytea)
-    LANGUAGE plpgsql
-    AS $$
-BEGIN
-    outcome := 'declined';
-    RETURN NEXT;
-END $$;
-REVOKE ALL ON FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_fan_out_and_lease(worker text, lease interval, most_events bigint, most_deliveries bigint, slots bigint, room bigint, subscriptions uuid[], rooms bigint[], tenant_room bigint, tenants text[], tenant_rooms bigint[]) TO fencepost_worker;
-
-
 -- Returns the subscriptions to an event type that belong to no single tenant.
 CREATE FUNCTION webhook_shared_subscribers(types_with_tenant text[], types_without_tenant text[]) RETURNS TABLE(event_type text, has_tenant boolean, id uuid, created_at timestamp with time zone, max_attempts integer, ordered boolean, tenant text, tenant_since timestamp with time zone, filter text, types_since timestamp with time zone)
     LANGUAGE plpgsql STABLE ROWS 10

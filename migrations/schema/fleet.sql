@@ -258,9 +258,6 @@ BEGIN
     END IF;
     NEW.updated_at := CASE WHEN NEW.config_version = OLD.config_version THEN greatest(NEW.updated_at, OLD.updated_at)
                            ELSE fencepost_now() END;
-    IF NEW.resumed_at IS DISTINCT FROM OLD.resumed_at THEN
-        DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = NEW.id;
-    END IF;
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_copy_subscription() FROM PUBLIC;
@@ -288,9 +285,6 @@ BEGIN
             DELETE FROM webhook_tenant_idempotency_keys k WHERE k.tenant = NEW.id;
             UPDATE webhook_events e SET idempotency_key = NULL WHERE e.tenant = NEW.id AND e.idempotency_key IS NOT NULL;
         END IF;
-    END IF;
-    IF NEW.resumed_at IS DISTINCT FROM OLD.resumed_at THEN
-        DELETE FROM webhook_failing_subscriptions f USING webhook_subscriptions s WHERE s.tenant = NEW.id AND f.subscription_id = s.id;
     END IF;
     RETURN NEW;
 END $$;

@@ -48,7 +48,6 @@ CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree 
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
-CREATE TRIGGER webhook_incidents_mirror AFTER INSERT OR DELETE OR UPDATE ON webhook_incidents FOR EACH ROW EXECUTE FUNCTION webhook_mirror_incident();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
 GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at)
@@ -476,34 +475,7 @@ ALTER TABLE ONLY webhook_notices
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_notices TO fencepost_worker;
 
 
--- Keeps what programs of 0.4.0 read in step with the incidents.
-CREATE FUNCTION webhook_mirror_incident() RETURNS trigger
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    IF TG_OP = 'DELETE' OR NEW.closed_at IS NOT NULL THEN
-        IF TG_OP <> 'INSERT' AND OLD.closed_at IS NULL THEN
-            DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = OLD.subscription_id;
-            DELETE FROM webhook_notices n WHERE n.subscription_id = OLD.subscription_id AND n.kind = 'failing';
-        END IF;
-        RETURN NULL;
-    END IF;
-    IF NEW.failing_since IS NULL OR NEW.last_failure_at <= NEW.resumed_at THEN
-        DELETE FROM webhook_failing_subscriptions f WHERE f.subscription_id = NEW.subscription_id;
-    ELSE
-        INSERT INTO webhook_failing_subscriptions AS f VALUES (NEW.subscription_id, greatest(NEW.failing_since, NEW.resumed_at))
-            ON CONFLICT (subscription_id) DO UPDATE SET since = excluded.since WHERE f.since <> excluded.since;
-    END IF;
-    IF NEW.told_at IS NOT NULL AND NEW.tenant IS NOT NULL THEN
-        INSERT INTO webhook_notices VALUES (NEW.subscription_id, 'failing', NEW.began_at) ON CONFLICT DO NOTHING;
-    END IF;
-    RETURN NULL;
-END $$;
-REVOKE ALL ON FUNCTION webhook_mirror_incident() FROM PUBLIC;
-
-
--- For 0.4.0: the subscriptions that have failed since their last success.
+-- Empty. Programs of 0.5.0 delete from it when they resume a subscription or a tenant.
 CREATE TABLE webhook_failing_subscriptions (
     subscription_id uuid NOT NULL,
     since timestamp with time zone NOT NULL
@@ -529,30 +501,7 @@ CREATE VIEW public_fencepost_tenant.webhook_failing_subscriptions AS
 GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_failing_subscriptions TO fencepost_tenant;
 
 
--- For 0.4.0: when a subscription's last long run of failures ended.
-CREATE TABLE webhook_recoveries (
-    subscription_id uuid NOT NULL,
-    at timestamp with time zone NOT NULL
-);
-ALTER TABLE ONLY webhook_recoveries
-    ADD CONSTRAINT webhook_recoveries_pkey PRIMARY KEY (subscription_id);
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_recoveries TO fencepost_worker;
-GRANT SELECT ON TABLE webhook_recoveries TO fencepost_dashboard;
-GRANT UPDATE (at)
-    ON TABLE webhook_recoveries TO fencepost_worker;
-
--- What a tenant sees of it.
-CREATE VIEW public_fencepost_tenant.webhook_recoveries AS
- SELECT subscription_id,
-    at
-   FROM webhook_recoveries r
-  WHERE ( SELECT true
-           FROM public_fencepost_tenant.webhook_subscriptions s
-          WHERE (s.id = r.subscription_id));
-GRANT SELECT ON TABLE public_fencepost_tenant.webhook_recoveries TO fencepost_tenant;
-
-
--- For 0.4.0: what a tenant's contacts should know of an endpoint. Newer workers take it over.
+-- Empty. Workers of 0.5.0 look in it for notices to mail.
 CREATE TABLE webhook_news (
     subscription_id uuid NOT NULL,
     topic text NOT NULL,

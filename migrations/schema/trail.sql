@@ -98,25 +98,6 @@ BEGIN
 END $$;
 
 
--- Does nothing. Workers of 0.4.0 call it.
-CREATE FUNCTION webhook_ensure_partitions(days_ahead integer DEFAULT 3) RETURNS integer
-    LANGUAGE plpgsql
-    AS $$ BEGIN RETURN 0; END $$;
-REVOKE ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_ensure_partitions(days_ahead integer) TO fencepost_worker;
-
-
--- Drops the daily partition that a move of 0.4.0 has just made.
-CREATE FUNCTION webhook_attach_partition(part text, low uuid, high uuid) RETURNS void
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    EXECUTE format('DROP TABLE %I', part);
-END $$;
-REVOKE ALL ON FUNCTION webhook_attach_partition(part text, low uuid, high uuid) FROM PUBLIC;
-
-
 -- Returns what a tenant may read of a message from a worker before 0077, whose rows have no failure code.
 CREATE FUNCTION fencepost_summary_without_code(state text, status integer, class text, message text) RETURNS text
     LANGUAGE sql IMMUTABLE PARALLEL SAFE

@@ -14,7 +14,7 @@ import requests
 
 from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.store.health import alerts
-from fencepost.store.schema import migrate
+from fencepost.store.schema import head_revision, migrate
 from support.commands import Commands
 from support.dashboard import form_token, portal_link, start, stop
 from support.ports import free_port
@@ -57,7 +57,6 @@ class Installation:
     def __init__(self, running, url, superuser_url, environ, folder):
         self.running, self.url, self.folder = running, url, folder
         self.today = lambda **chosen: environ(url, **chosen)
-        self.command = Commands(environ, url).run
         self.before = self.today(lease_seconds=6) | of_release(PREVIOUS, self.today())
         migrate_as(self.before, folder / "migrate.log")
         self.db = running.enter_context(psycopg.connect(superuser_url, autocommit=True))
@@ -65,6 +64,12 @@ class Installation:
     def old_command(self, *arguments):
         command = [sys.executable, "-P", "-m", "fencepost", *arguments, "--json"]
         return json.loads(subprocess.check_output(command, env=self.before))
+
+    def ask_old_doctor(self):
+        command = [sys.executable, "-P", "-m", "fencepost", "doctor"]
+        result = subprocess.run(command, env=self.before, capture_output=True, check=False)
+        assert b"Traceback" not in result.stderr
+        return result.stdout.decode()
 
     def worker(self, name, environ, **fault):
         program = Program(environ, self.folder / f"{name}.log", name=name, **fault)
@@ -168,8 +173,9 @@ def check_rights(site, old_url, new_url, records, customer):
 
 
 def check_gate(site):
-    """The old worker sends nothing for a subscription that has a new option, or is off."""
-    site.command("subscription", "edit", "own", "--http-method=PUT")
+    """The old worker sends nothing for a subscription that needs a newer one, or is off."""
+    query = "UPDATE webhook_subscriptions SET needs_revision = %s WHERE name = 'own'"
+    site.db.execute(query, (head_revision(),))
     to_the_one_that_is_off = site.publish("invoice.paid", "hooli")
     skipped = site.publish("invoice.paid")
     for _ in range(2):
@@ -178,6 +184,13 @@ def check_gate(site):
     assert not site.has("webhook_deliveries WHERE event_id = %s", to_the_one_that_is_off)
     with site.worker("newer", site.today()):
         site.wait_for_delivery(skipped)
+
+
+def pause_and_resume(site, old, admin):
+    (own,) = site.db.execute("SELECT id FROM webhook_subscriptions WHERE name = 'own'").fetchone()
+    for path in (f"/api/v1/subscriptions/{own}", "/api/v1/tenants/acme"):
+        for action in ("pause", "resume"):
+            old.ask(f"{path}/{action}", "POST", token=admin, json={})
 
 
 def run_bulk_actions(site, old, token):
@@ -232,12 +245,14 @@ def test_the_release_before_goes_on_beside_all_that_is_new(
         customer = store_what_is_new(site, new, admin, receiver)
         read_everything(site, old, records, admin)
         check_rights(site, old.url, new.url, records, customer)
+        pause_and_resume(site, old, admin)
 
         site.db.execute("UPDATE webhook_alerts_evaluated SET at = NULL")
         with site.worker("old again", site.before) as worker:
             publish_as_before()
             eventually(lambda: site.has("webhook_alerts_evaluated WHERE at IS NOT NULL"))
             check_gate(site)
+            assert "objects are missing" not in site.ask_old_doctor()
             assert worker.is_running
         for name in ("old", "old again", "old dashboard"):
             log = (tmp_path / f"{name}.log").read_text()

@@ -186,7 +186,7 @@ def test_an_older_worker_must_stop_first_and_its_producers_go_on(
     assert sorted(got.header("webhook-id") for got in receiver.requests) == sorted(published)
 
 
-@pytest.mark.parametrize("release", ["0.2.0", PREVIOUS])
+@pytest.mark.parametrize("release", ["0.2.0", "0.4.0", PREVIOUS])
 def test_a_database_that_a_release_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
     release, server, fresh_database, environ, tmp_path
 ):

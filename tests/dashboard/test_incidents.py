@@ -5,14 +5,17 @@ from __future__ import annotations
 import html
 import re
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
+from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.history import events
+from fencepost.store.schema import head_revision
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -224,14 +227,17 @@ def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_
     assert command.json("incident", "send-missing", incident) == sent
 
 
-def test_an_old_worker_is_given_no_filter_that_it_does_not_know(app, records, incident):
+def test_an_old_worker_is_given_no_filter_that_it_does_not_know(
+    app, records, incident, monkeypatch
+):
+    newer = replace(FILTER_PARAMETERS["incident"], since=head_revision())
+    monkeypatch.setitem(FILTER_PARAMETERS, "incident", newer)
     api = Api(app.test_client(), {"admin": records.token("admin")})
     draft = partial(api.call, "POST", "/replays", json={"filter": {"incident": str(incident)}})
     assert draft(status=201).json["eligible"] == 3
     records.beat()
-    records.conn.execute("UPDATE webhook_workers SET revision = '0085'")
+    records.conn.execute("UPDATE webhook_workers SET revision = '0103'")
     assert "filter incident" in draft(status=409).json["detail"]
-    assert api.post(f"/incidents/{incident}/send-missing")["replay"]["eligible"] == 4
 
 
 def test_a_replay_that_fails_again_is_on_the_timeline(operator, post, records, incident):

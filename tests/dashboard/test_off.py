@@ -81,7 +81,7 @@ def test_turning_it_off_again_changes_nothing_and_counts_as_no_pause(api, record
     assert diagnoses.count_total_and_paused(records.conn).paused == 0
 
 
-def test_a_resume_by_the_release_before_turns_it_on(api, records):
+def test_any_statement_that_resumes_it_turns_it_on(api, records):
     sub = api.subscribe(tenant="acme", event_types=["a_b.*"])["id"]
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     records.conn.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")

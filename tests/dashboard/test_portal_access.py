@@ -192,7 +192,7 @@ def test_a_frame_that_cannot_store_cookies_uses_no_link_up(app, records):
     assert f'href="{link}"' in refusal.text
     assert 'name="probe"' in client.get(link).text
     assert client.post(link, data={"probe": ""}).status_code == 303
-    assert client.post(portal_link(records)).status_code == 303  # 0.4.0's page has no probe
+    assert client.post(portal_link(records)).status_code == 303  # a form without a probe
 
 
 def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records):

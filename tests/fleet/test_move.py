@@ -227,13 +227,9 @@ def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
     def seen(node):
         conn = node.records.conn
         rows = [deliveries.get_delivery(conn, id_) for id_ in ids(node, tenant)]
-        failing = node.rows(
-            "SELECT f.since, n.since FROM webhook_failing_subscriptions f"
-            " JOIN webhook_notices n USING (subscription_id) WHERE subscription_id = %s",
-            sub.id,
-        )
+        told = node.rows("SELECT told_at FROM webhook_incidents WHERE subscription_id = %s", sub.id)
         timeline = timelines.read_timelines(conn, rows, datetime(2100, 1, 1, tzinfo=UTC))
-        return contents(node, tenant), timeline, failing
+        return contents(node, tenant), timeline, told
 
     before = seen(a)
     assert all(before[0].values())

@@ -33,7 +33,11 @@ def old_fleet(release, node_template, environ, endpoint_keyring, keyring, tmp_pa
 
 @pytest.mark.parametrize(
     ("release", "stored_limits", "stored_state"),
-    [("0.3.0", {"free": 0, "two": -2}, "PAUSED"), (PREVIOUS, {"free": None, "two": 2}, "RUNNING")],
+    [
+        ("0.3.0", {"free": 0, "two": -2}, "PAUSED"),
+        ("0.4.0", {"free": None, "two": 2}, "RUNNING"),
+        (PREVIOUS, {"free": None, "two": 2}, "RUNNING"),
+    ],
 )
 def test_limits_and_a_running_replay_come_through(
     release, stored_limits, stored_state, old_fleet, environ, settings, tmp_path
@@ -46,7 +50,7 @@ def test_limits_and_a_running_replay_come_through(
     run_old("node", "join", "b", b.superuser_url, "--owner-name=a", url=a.superuser_url)
     run_old("tenant", "create", "acme", "--node=b")
     with Receiver(404) as receiver:
-        add = ("subscription", "add", "--tenant=acme", "--json")
+        add = ("subscription", "add", "--tenant=acme")
         run_old(*add, "free", receiver.url)
         run_old(*add, "two", receiver.url, "--max-in-flight=2", "--event-type=none")
         old_fleet.catch_up()

@@ -13,7 +13,7 @@ from fencepost.store.installation import environment
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.fan_outs import fan_out_and_lease
 from support.host import as_login, pay, run
-from support.programs import PREVIOUS, migrate_as, of_release
+from support.programs import migrate_as, of_release
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 
@@ -127,7 +127,7 @@ def test_an_unnamed_installation_can_get_a_name_and_its_copy_cannot(db_url, copy
 
 
 def test_an_upgraded_installation_keeps_all_its_names(guest, empty_url, environ, tmp_path, copy_of):
-    migrate_as(of_release(PREVIOUS, environ(empty_url)), tmp_path / "log")
+    migrate_as(of_release("0.4.0", environ(empty_url)), tmp_path / "log")
     guest.command(empty_url, "migrate")
     assert all(accepts(empty_url, name) for name in ("eu", "", "us"))
     with copy_of(empty_url) as copy:

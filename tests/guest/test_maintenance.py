@@ -1,5 +1,6 @@
 """The administrator's maintenance and ours, while the application commits."""
 
+import signal
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -67,21 +68,24 @@ def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
 ):
     monkeypatch.setattr(repairs, "MAX_TRAIL_ROWS_TO_COPY", 1)
     url = empty_url
-    previous = of_release(PREVIOUS, environ(url))
-    migrate_as(previous, tmp_path / "log")
+    oldest, previous = (of_release(release, environ(url)) for release in ("0.4.0", PREVIOUS))
+    migrate_as(oldest, tmp_path / "log")  # the last release that made daily partitions
     run(url, INVOICES)
     subscribe = ("subscription", "add", "shop", guest.receiver.url, "--tenant", "acme")
-    command_as(previous, tmp_path / "log", *subscribe)
-    with Program(previous, tmp_path / "log", name="old"):
-        with Application(url), ThreadPoolExecutor() as pool, psycopg.connect(url) as long:
+    command_as(oldest, tmp_path / "log", *subscribe)
+    with Application(url), ThreadPoolExecutor() as pool, psycopg.connect(url) as long:
+        with Program(oldest, tmp_path / "log", name="oldest") as worker:
             guest.receiver.wait_for(1)
-            long.execute(PAY, (uuid.uuid4(),))
-            long.execute("SELECT 1")  # as an idle transaction, it holds locks but no snapshot
-            with pytest.raises(SchemaError, match="blocking the migration"):
-                migrate(url, patience=timedelta(seconds=2))
-            migrating = pool.submit(migrate, url)
-            long.commit()
-            assert migrating.result() == head_revision()
+            worker.send(signal.SIGTERM)
+            assert worker.wait() == 0
+        long.execute(PAY, (uuid.uuid4(),))
+        long.execute("SELECT 1")  # as an idle transaction, it holds locks but no snapshot
+        with pytest.raises(SchemaError, match="blocking the migration"):
+            migrate(url, patience=timedelta(seconds=2))
+        migrating = pool.submit(migrate, url)
+        long.commit()
+        assert migrating.result() == head_revision()
+    with Program(previous, tmp_path / "log", name="previous"):
         guest.wait_until_delivered(url)
 
     move_clock(url, 40 * 24)

@@ -47,11 +47,12 @@ def test_migrate_restores_when_each_trigger_fires(guest, db_url):
 
 
 @pytest.mark.release
-def test_that_of_the_release_before_can_be_migrated(
-    guest, db_url, empty_url, restore, fresh_database, environ, tmp_path
+@pytest.mark.parametrize("release", ["0.4.0", PREVIOUS])
+def test_that_of_an_earlier_release_can_be_migrated(
+    release, guest, db_url, empty_url, restore, fresh_database, environ, tmp_path
 ):
     with fresh_database("template0") as old:
-        migrate_as(of_release(PREVIOUS, environ(old)), tmp_path / "log")
+        migrate_as(of_release(release, environ(old)), tmp_path / "log")
         restore(old, empty_url, *AS_RAILS_DOES)
     guest.command(empty_url, "migrate")
     assert filled(empty_url) == filled(db_url)

@@ -27,6 +27,19 @@ class Fault(NamedTuple):
 
 
 FAULTS: Final = [
+    *(
+        Fault(
+            f"after an upgrade from 0.4.0, {what}",
+            "migrations/sql/0104_leftovers.sql",
+            right,
+            wrong,
+            ("tests/postgres/health/test_incident_upgrade.py",),
+        )
+        for what, right, wrong in (
+            ("a customer is told of an incident again", "n.since >= i.began_at", "false"),
+            ("a notice is mailed again", "n.reason <> coalesce(n.told, 'recovered')", "true"),
+        )
+    ),
     Fault(
         "a shared commit accepts a revoked token",
         "migrations/sql/0058_publish_calls.sql",

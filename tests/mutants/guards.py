@@ -164,7 +164,6 @@ _WATCHES: Final = {
     "webhook_sequence": ("tests/guest/test_catalogue.py",),
     "webhook_operator_actions_doorbell": ("tests/guest/test_costs.py",),
     "webhook_tenants_forget_answers": ("tests/api/test_idempotency_keys.py",),
-    "webhook_incidents_mirror": ("tests/postgres/health/test_incident_upgrade.py",),
 }
 
 

@@ -190,7 +190,7 @@ FAULTS: Final = read("""
   chaos/bloat: dead rows go and indexes stay under twice their size
 27 is not vacuumed | likewise: vacuum removes nothing that a snapshot may see
   chaos/bloat: dead rows go and indexes stay under twice their size
-28 is migrated while workers run | by every revision since 0.4.0; a column changes its type
+28 is migrated while workers run | by every revision since 0.5.0; a column changes its type
   chaos/upgrade: an earlier worker goes on and either takes over from the other
   postgres/sending/worker_faults: a column that changes its type is taken as it is
 29 knows more than an older worker | a signature scheme and a payload of a later version

@@ -127,9 +127,8 @@ def test_a_custom_header_stays_literal():
 @pytest.mark.parametrize(
     "option", [{"header_templates": ["X-A: b"]}, {"http_method": "PUT"}, {"off_when_gone": True}]
 )
-def test_only_a_subscription_with_a_new_option_needs_a_new_worker(option):
-    assert required_worker_revision(spec_of().terms) is None
-    assert required_worker_revision(spec_of(**option).terms) > "0085"
+def test_every_supported_worker_knows_these_options(option):
+    assert required_worker_revision(spec_of(**option).terms) is None
 
 
 def test_the_setting_is_split_only_in_front_of_a_name():

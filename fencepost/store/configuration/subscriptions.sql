@@ -138,9 +138,6 @@ UPDATE webhook_subscriptions
 RETURNING {columns}
 
 -- name: resume_subscription
--- Also delete the failure streak that workers of 0.4.0 read, so that they do not pause the subscription again.
-WITH
-forgotten AS (DELETE FROM webhook_failing_subscriptions WHERE subscription_id = %(id)s)
 UPDATE webhook_subscriptions
    SET state = 'active', paused_reason = NULL, resumed_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s

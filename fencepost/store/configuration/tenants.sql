@@ -106,11 +106,6 @@ UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_sec
 UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
 
 -- name: resume
--- Also delete the failure streaks that workers of 0.4.0 read, so that the pause does not count as time spent failing.
-WITH forgotten AS (
-    DELETE FROM webhook_failing_subscriptions f USING webhook_subscriptions s
-     WHERE s.tenant = %(id)s AND f.subscription_id = s.id
-)
 UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WHERE id = %(id)s
 
 -- name: erase_endpoints

@@ -69,11 +69,6 @@ def claim_due_notices(conn: Connection[Any]) -> Sequence[EndpointNotice]:
     return due + _claim_notices_by_query(conn, _SQL.claim_certificates)
 
 
-def claim_unmailed_v0_4_notices(conn: Connection[Any]) -> Sequence[EndpointNotice]:
-    """Claim the notices that workers of version 0.4.0 have published, but not mailed yet."""
-    return _claim_notices_by_query(conn, _SQL.take_over_news)
-
-
 def _claim_notices_by_query(
     conn: Connection[Any], statement: LiteralString
 ) -> list[EndpointNotice]:

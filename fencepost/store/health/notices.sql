@@ -1,6 +1,6 @@
 -- Finds the notices (messages to customers about their endpoints) that are due. Each claim_ statement marks its notices as sent,
 -- returns the columns of an EndpointNotice, and runs under the lock of take_incidents in tracking.sql. Notices about incidents
--- are marked on the incident. Those about pauses and certificates are marked in webhook_notices, which workers of 0.4.0 also use.
+-- are marked on the incident. Those about pauses and certificates are marked in webhook_notices.
 
 -- name: endpoint
 fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
@@ -18,9 +18,7 @@ ARRAY(SELECT o.id FROM webhook_subscriptions o
 -- name: claim_failing
 WITH
 due AS MATERIALIZED (
-    SELECT i.id,
-           (SELECT true FROM webhook_notices n
-             WHERE n.subscription_id = s.id AND n.kind = 'failing' AND n.since >= i.began_at) IS TRUE AS was_told_by_0_4
+    SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
      WHERE i.told_at IS NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
@@ -29,12 +27,11 @@ due AS MATERIALIZED (
 ),
 told AS (
     UPDATE webhook_incidents i SET told_at = fencepost_now() FROM due WHERE i.id = due.id
-    RETURNING i.*, due.was_told_by_0_4, 'failing' AS kind
+    RETURNING i.*, 'failing' AS kind
 )
 SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
- WHERE NOT n.was_told_by_0_4
 
 -- name: claim_reminders
 -- Return the due reminders that a subscription will soon be paused automatically, and mark them as sent. Each scheduled pause
@@ -121,8 +118,7 @@ over AS (
     DELETE FROM webhook_notices n
      WHERE (SELECT CASE split_part(n.kind, ' ', 1)
                    WHEN 'paused' THEN s.state = 'paused' AND s.paused_at = n.since
-                   WHEN 'certificate' THEN s.certificate_expires_at = n.since
-                   ELSE (SELECT true FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL) END
+                   WHEN 'certificate' THEN s.certificate_expires_at = n.since END
               FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
     RETURNING *
 )
@@ -133,7 +129,6 @@ SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_ex
             THEN 'manual' ELSE 'withdrawn' END AS reason
   FROM over n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id AND s.tenant <> '*'
- WHERE n.kind <> 'failing'
 
 -- name: claim_certificates
 -- Notify once per certificate for each number of days before its expiry in "stages". The row in webhook_notices that records this
@@ -158,18 +153,6 @@ SELECT {endpoint}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expir
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
  CROSS JOIN t
-
--- name: take_over_news
--- Take over the unmailed notices that workers of 0.4.0 keep in webhook_news. Skip a recovery that claim_recoveries will announce.
-WITH taken AS (DELETE FROM webhook_news RETURNING *)
-SELECT {endpoint}, split_part(n.reason, ' ', 1) AS kind, coalesce(nullif(split_part(n.reason, ' ', 2), ''), 'complete') AS reason, n.since,
-       CASE n.topic WHEN 'certificate' THEN n.since END AS due_at,
-       (SELECT f.id FROM webhook_open_incidents f WHERE f.subscription_id = s.id AND n.topic = 'deliveries') AS incident_id
-  FROM taken n
-  JOIN webhook_subscriptions s ON s.id = n.subscription_id AND s.removed_at IS NULL
- WHERE n.reason <> coalesce(n.told, 'recovered')
-   AND (n.reason <> 'recovered'
-        OR (SELECT true FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.told_at IS NOT NULL AND NOT i.is_end_told LIMIT 1) IS NULL)
 
 -- name: note_told
 UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::uuid[]) AND told_at IS NULL

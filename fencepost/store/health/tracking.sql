@@ -2,7 +2,7 @@
 
 -- name: take_incidents
 -- Take the lock on updating incidents in a statement of its own, so that later statements see what the previous lock holder
--- committed. Workers of 0.4.0 take the same lock to notify customers about their endpoints.
+-- committed.
 SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
@@ -177,11 +177,9 @@ RETURNING target::uuid
 
 -- name: forget_incidents
 -- An incident is kept until all its events are delivered or discarded, unless its subscription was removed. Also delete the
--- incidents of removed tenants, and those that version 0.4.0 left behind when it moved a tenant to another node.
+-- incidents of removed tenants.
 DELETE FROM webhook_incidents i
  WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
         AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)
              OR (SELECT s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)))
-    OR i.tenant IN (SELECT n.id FROM webhook_tenants n WHERE n.removed_at IS NOT NULL
-                    UNION ALL
-                    SELECT r.tenant FROM webhook_residents r WHERE r.state = 'gone')
+    OR i.tenant IN (SELECT n.id FROM webhook_tenants n WHERE n.removed_at IS NOT NULL)

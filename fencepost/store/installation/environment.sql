@@ -32,7 +32,6 @@ DELETE FROM webhook_signing_secrets;
 UPDATE webhook_tenants SET contacts = DEFAULT WHERE contacts <> '{}';
 DELETE FROM webhook_sources;
 DELETE FROM webhook_mail;
-DELETE FROM webhook_news;
 DELETE FROM webhook_alerts WHERE closed_at IS NULL;
 UPDATE webhook_alerts_evaluated SET at = NULL;
 DELETE FROM webhook_workers;

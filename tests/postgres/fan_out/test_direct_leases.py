@@ -137,17 +137,6 @@ def test_a_batch_with_too_many_deliveries_to_lease_is_untouched(
     assert (is_written, fanout.poll_outbox(conn).is_waiting) == (maximum == 2, maximum == 1)
 
 
-def test_a_worker_of_the_release_before_is_told_to_use_its_own_fan_out(conn, send):
-    make_subscription(conn)
-    send(conn)
-    query = (
-        "SELECT outcome, id FROM webhook_fan_out_and_lease("
-        "'w', '30 s', 9, 9, 9, 9, '{}', '{}', 9, '{}', '{}')"
-    )
-    assert conn.execute(query).fetchall() == [("declined", None)]
-    assert fanout.poll_outbox(conn).is_waiting
-
-
 # A whole worker
 
 

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import json
+import signal
 from contextlib import closing
 
 import psycopg
 import pytest
 
 from fencepost.publish import Producer
-from fencepost.store.health import incidents
+from fencepost.store.health import incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, subscribe
 from support.moves import tracker
-from support.programs import PREVIOUS, Program, migrate_as, of_release
+from support.programs import Program, migrate_as, of_release
 from support.receiver import Receiver
 from support.waiting import eventually
 
@@ -47,13 +48,14 @@ def empty_db_url(fresh_database):
         yield url
 
 
-def test_what_the_release_before_has_begun_goes_on(
-    empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
+@pytest.mark.parametrize("schema", ["0.4.0", "0.5.0"])
+def test_what_0_4_0_has_begun_goes_on(
+    schema, empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
 ):
     allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
     name = psycopg.conninfo.conninfo_to_dict(empty_db_url)["dbname"]
-    before = allowed | of_release(PREVIOUS, allowed)
-    migrate_as(before, tmp_path / "migrate.log")
+    before = allowed | of_release("0.4.0", allowed)
+    migrate_as(of_release(schema, allowed), tmp_path / "migrate.log")
     with (
         psycopg.connect(server.superuser_url(name), autocommit=True) as db,
         Receiver(503) as down,
@@ -62,7 +64,7 @@ def test_what_the_release_before_has_begun_goes_on(
     ):
 
         def fail(name, url):
-            terms = {"name": name, "tenant": name, "max_attempts": 3}
+            terms = {"name": name, "tenant": name, "max_attempts": 10}
             sub, _ = subscribe(db, endpoint_keyring, url, **terms)
             db.execute("SELECT webhook_publish('a', '{}', tenant => %s)", (name,))
             return sub
@@ -71,7 +73,7 @@ def test_what_the_release_before_has_begun_goes_on(
             finished = "SELECT count(*) FROM webhook_deliveries WHERE next_attempt_at IS NULL"
             eventually(lambda: db.execute(finished).fetchone() == (count,))
 
-        with Program(before, tmp_path / "old.log", name="old"):
+        with Program(before, tmp_path / "old.log", name="old") as old:
             early, late, paused, stale = (
                 fail(name, receiver.url)
                 for name, receiver in (
@@ -83,6 +85,8 @@ def test_what_the_release_before_has_begun_goes_on(
             )
             wait_for_outcomes(4)
             eventually(lambda: told(db, keyring) == [("gone", "gone")])
+            old.send(signal.SIGTERM)
+            assert old.wait() == 0
         # As that release leaves them after ten minutes, and after a success on another worker.
         db.execute(
             "INSERT INTO webhook_notices SELECT subscription_id, 'failing', since"
@@ -109,6 +113,75 @@ def test_what_the_release_before_has_begun_goes_on(
         ]
         assert told(db, keyring) == [("gone", "gone"), ("late", "failing")]
 
-        # The worker before reads the same from its own tables.
-        failing = db.execute("SELECT subscription_id FROM webhook_notices WHERE kind = 'failing'")
-        assert {sub for (sub,) in failing} >= {early, late}
+
+@pytest.fixture
+def old_db(empty_db_url, server, environ, tmp_path):
+    migrate_as(of_release("0.4.0", environ(empty_db_url)), tmp_path / "migrate.log")
+    name = psycopg.conninfo.conninfo_to_dict(empty_db_url)["dbname"]
+    with psycopg.connect(server.superuser_url(name), autocommit=True) as db:
+        yield db
+
+
+def test_an_incident_that_0_4_0_told_of_beside_0_5_0_is_not_told_again(
+    old_db, empty_db_url, environ, keyring, endpoint_keyring, tmp_path
+):
+    allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
+    migrate_as(of_release("0.5.0", allowed), tmp_path / "migrate.log")
+    with Receiver(503) as down:
+        subscribe(old_db, endpoint_keyring, down.url, tenant="acme", max_attempts=10)
+        old_db.execute("SELECT webhook_publish('a', '{}', tenant => 'acme')")
+        with Program(of_release("0.5.0", allowed), tmp_path / "old.log", name="old"):
+            eventually(lambda: old_db.execute("SELECT FROM webhook_open_incidents").rowcount)
+    old_db.execute(
+        "INSERT INTO webhook_notices SELECT subscription_id, 'failing', began_at"
+        " FROM webhook_incidents"
+    )
+    migrate(empty_db_url)
+    pass_time(old_db, 700)
+    with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
+        SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+    assert told(old_db, keyring) == []
+
+
+@pytest.mark.parametrize("has_mail_server", [True, False])
+def test_what_0_4_0_has_not_mailed_yet_is_queued(
+    has_mail_server, old_db, empty_db_url, endpoint_keyring
+):
+    for name, reason, mailed in (
+        ("a", "failing failing", None),
+        ("b", "paused gone", "failing failing"),
+        ("c", "recovered", "failing failing"),
+        ("d", "certificate_expiring expiring", None),
+        ("mailed", "paused manual", "paused manual"),
+        ("never told", "recovered", None),
+    ):
+        sub, _ = subscribe(old_db, endpoint_keyring, "https://a.example", name=name, tenant="acme")
+        topic = "certificate" if name == "d" else "deliveries"
+        old_db.execute(
+            "INSERT INTO webhook_news VALUES (%s, %s, 'acme', %s, %s, '2030-01-02 03:04Z')",
+            (sub, topic, reason, mailed),
+        )
+    old_db.execute(
+        "INSERT INTO webhook_tenants (id, contacts) VALUES ('acme', '{x@a.example,y@a.example}')"
+        " ON CONFLICT (id) DO UPDATE SET contacts = excluded.contacts"
+    )
+    if has_mail_server:
+        old_db.execute(
+            "INSERT INTO webhook_mail (tenant, recipient, items, sent_at)"
+            " VALUES ('acme', 'x@a.example', '[]', now())"
+        )
+
+    migrate(empty_db_url)
+
+    queued = list(iter(lambda: mail.claim_message(old_db), None))
+    recipients = ["x@a.example", "y@a.example"] if has_mail_server else []
+    assert sorted(message.recipient for message in queued) == recipients
+    for message in queued:
+        assert [(item["title"], item["is_good"]) for item in message.items] == [
+            ("Your webhook endpoint a keeps failing", False),
+            ("Your webhook endpoint b was paused", False),
+            ("Your webhook endpoint c works again", True),
+            ("Your webhook endpoint d has a client certificate that expires soon", False),
+        ]
+        assert message.items[0]["text"] == "It began at 2030-01-02 03:04 UTC."
+    assert old_db.execute("SELECT FROM webhook_news").rowcount == 0

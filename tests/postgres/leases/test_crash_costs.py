@@ -389,10 +389,10 @@ def test_reapers_of_the_release_before_take_turns_with_ours(records, superuser_u
     db = records.conn
     script = (
         "import sys, psycopg\n"
-        "from fencepost.store.leases import reap_expired\n"
+        "from fencepost.store.sending.leases import reclaim_expired_leases\n"
         "with psycopg.connect(sys.argv[1], autocommit=True) as conn:\n"
         "    conn.execute('SET ROLE fencepost_worker')\n"
-        "    print(len(reap_expired(conn, worker_id=sys.argv[2])))"
+        "    print(len(reclaim_expired_leases(conn, worker_id=sys.argv[2])))"
     )
 
     def old(_, worker_id):

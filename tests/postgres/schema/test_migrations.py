@@ -48,6 +48,13 @@ DROPPED = {
     for column in ("scope", "true_state", "is_hidden")
 }
 """Columns that neither a producer nor the release before uses."""
+DROPPED_OBJECTS = {
+    "webhook_attach_partition",
+    "webhook_ensure_partitions",
+    "webhook_fan_out_and_lease",
+    "webhook_recoveries",
+}
+"""The same for tables and functions."""
 
 DEMANDING: LiteralString = """
     SELECT table_name, column_name FROM information_schema.columns
@@ -82,6 +89,7 @@ def test_nothing_that_a_supported_release_uses_is_gone(
                 gone = there - _read(conn, USED[what])
                 # Programs reach the trail's daily partitions only through their parent.
                 gone = {row for row in gone if not re.search(r"_attempts_\d{8}", row[0])}
+                gone = {row for row in gone if row[0] not in DROPPED_OBJECTS}
                 assert {row for row in gone if row[:2] not in DROPPED} == set(), what
             tables = {table for table, *_ in before["columns"]}
             assert {
@@ -101,12 +109,13 @@ def test_no_function_changes_its_language(fresh_database, environ, tmp_path):
     assert [name for name in before.keys() & after.keys() if before[name] != after[name]] == []
 
 
-def test_no_statement_of_the_release_before_names_a_dropped_column():
+def test_no_statement_of_the_release_before_names_what_was_dropped():
     statements = "".join(path.read_text() for path in unpacked(PREVIOUS).glob("fencepost/**/*.sql"))
     words = set(re.findall(r"\w+", re.sub(r"--.*|\{\w+\}", "", statements)))
     for table, column in DROPPED:
         assert table in words
         assert column not in words
+    assert not words & DROPPED_OBJECTS
 
 
 @pytest.mark.parametrize("path", LATER, ids=lambda path: path.stem)
