@@ -53,7 +53,8 @@ def join_transaction(
     Read-only callers can pass ``in_transaction=False``.
 
     Raises:
-        NotInTransactionError: No transaction is open.
+        NotInTransactionError: No transaction is open, or it may not be the one that has the
+            caller's change.
         TypeError: The connection is asynchronous or unsupported. If unsupported, the message ends
             with ``advice``.
     """

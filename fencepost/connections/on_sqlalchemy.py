@@ -6,7 +6,11 @@ sends BEGIN only with the first statement that it runs itself.
 
 from __future__ import annotations
 
+from typing import Final
+
+from fencepost.connections import session_routing
 from fencepost.connections.on_psycopg import disable_prepared_statements
+from fencepost.connections.server_errors import extract_postgres_error
 from fencepost.connections.statements import (
     AnyConnection,
     AsyncStatementRunner,
@@ -18,15 +22,21 @@ from fencepost.connections.statements import (
 )
 from fencepost.errors import NotInTransactionError
 
+_READ_ONLY_TRANSACTION_SQLSTATE: Final = "25006"
+
 
 def join_transaction(
     session_or_conn: AnyConnection, advice: str, *, in_transaction: bool
 ) -> StatementRunner:
     """Return a function that runs statements on a Session or Connection."""
-    connection = _connection_of_session(session_or_conn)
+    connection = _connection_of_session(session_or_conn, is_writing=in_transaction)
 
     def execute_and_fetch(statement: str, arguments: object) -> ResultRows:
-        rows: ResultRows = connection.exec_driver_sql(statement, arguments).fetchall()
+        try:
+            rows: ResultRows = connection.exec_driver_sql(statement, arguments).fetchall()
+        except Exception as error:
+            _raise_if_routed_to_reader(session_or_conn, error)
+            raise
         return rows
 
     def run_on_psycopg(statement: str, parameters: NamedSqlParameters) -> ResultRows:
@@ -66,22 +76,36 @@ async def join_transaction_async(
 
 def driver_connection_of(session_or_conn: AnyConnection) -> AnyConnection:
     """Return the driver's connection under a Session or Connection."""
-    return _connection_of_session(session_or_conn).connection.driver_connection
+    return _connection_of_session(session_or_conn, is_writing=False).connection.driver_connection
 
 
 def database_cache_key(session_or_conn: AnyConnection) -> object:
     """Return a hashable value that identifies the database."""
     if hasattr(session_or_conn, "get_bind"):
-        session_or_conn = session_or_conn.get_bind()
+        session = getattr(session_or_conn, "sync_session", session_or_conn)
+        return session_routing.current_bind(session).engine.url
     return session_or_conn.engine.url
 
 
-def _connection_of_session(session_or_conn: AnyConnection) -> AnyConnection:
+def _connection_of_session(session_or_conn: AnyConnection, *, is_writing: bool) -> AnyConnection:
     if not hasattr(session_or_conn, "get_bind"):
         return session_or_conn
     if not session_or_conn.in_transaction() and not getattr(session_or_conn, "autobegin", True):
         raise NotInTransactionError("the session has no transaction: call session.begin()")
-    return session_or_conn.connection()
+    if is_writing:
+        return session_routing.connection_for_writing(session_or_conn)
+    return session_routing.connection_for_reading(session_or_conn)
+
+
+def _raise_if_routed_to_reader(session_or_conn: AnyConnection, error: Exception) -> None:
+    fields = extract_postgres_error(error)
+    if fields is None or fields.sqlstate != _READ_ONLY_TRANSACTION_SQLSTATE:
+        return
+    if hasattr(session_or_conn, "get_bind") and session_routing.is_routed(session_or_conn):
+        raise NotInTransactionError(
+            "the session chose a read-only connection, and the transaction is aborted:"
+            f" {session_routing.WHAT_TO_USE_ADVICE}"
+        ) from error
 
 
 def _require_transaction(connection: AnyConnection) -> None:

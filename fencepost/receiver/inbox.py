@@ -47,7 +47,8 @@ class Inbox:
         Raises:
             MissingHeaderError: ``webhook-id`` is missing.
             MalformedHeaderError: ``webhook-id`` is invalid.
-            NotInTransactionError: No transaction is open.
+            NotInTransactionError: No transaction is open, or it may not be the one in which you
+                process the event. The message says what to pass.
             TypeError: The connection is unsupported or asynchronous.
         """
         parameters = self._record_request_params(headers)

@@ -1,0 +1,460 @@
+"""Sessions and Django projects with several connections: join the one that writes, or refuse."""
+
+import asyncio
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from unittest import mock
+
+import psycopg
+import pytest
+import sqlalchemy
+from django import db as django_db
+from django.apps import apps
+from django.db.transaction import atomic
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import event, insert, select, text
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.ext.horizontal_shard import ShardedSession
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Session,
+    mapped_column,
+    scoped_session,
+    sessionmaker,
+)
+
+from fencepost import NotInTransactionError, apublish, publish, testing
+from fencepost.publish import Producer
+from fencepost.receiver import Inbox
+from support import doors
+
+HEADERS = {"webhook-id": "1"}
+ADVICE = r"session\.connection\(bind_arguments="
+REPEATS = 12  # a session commits its connections in no fixed order
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    number: Mapped[int | None]
+
+
+class Note(Base):
+    __tablename__ = "notes"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class RoutingSession(Session):
+    """The router of SQLAlchemy's manual: flushes and DML go to the writer."""
+
+    def get_bind(self, _mapper=None, clause=None, **_):
+        return self.info["writer" if self.is_write(clause) else "reader"]
+
+    def is_write(self, clause):
+        return self._flushing or isinstance(clause, sqlalchemy.UpdateBase)
+
+
+class FlushRoutingSession(RoutingSession):
+    def is_write(self, _clause):
+        return self._flushing
+
+
+class ManualRoutingSession(RoutingSession):
+    def is_write(self, _clause):
+        return self.info.get("is_writing")
+
+
+@pytest.fixture
+def url(db_url):
+    with psycopg.connect(db_url) as conn:
+        conn.execute(Inbox.ddl)
+        conn.execute("""
+            CREATE TABLE orders (id serial PRIMARY KEY, number int UNIQUE INITIALLY DEFERRED);
+            CREATE TABLE notes (id serial PRIMARY KEY)""")
+    return db_url
+
+
+@pytest.fixture
+def producer(keyring):
+    return Producer(keyring)
+
+
+@pytest.fixture
+def send(producer):
+    return lambda connection: publish(connection, "a.b", {}, producer=producer)
+
+
+@pytest.fixture
+def committed(url):
+    """Count the committed orders, events and rows of the inbox."""
+    tables = ("orders", "webhook_events", "webhook_inbox")
+    query = "SELECT " + ", ".join(f"(SELECT count(*) FROM {name})" for name in tables)
+    with psycopg.connect(url, autocommit=True) as conn:
+        yield lambda: conn.execute(query).fetchone()
+
+
+@pytest.fixture
+def new_engine(url):
+    with ExitStack() as stack:
+
+        def make(driver="psycopg", **options):
+            engine = sqlalchemy.create_engine(doors.engine_url(url, driver), **options)
+            stack.callback(engine.dispose)
+            return engine
+
+        yield make
+
+
+@pytest.fixture
+def read_only(new_engine):
+    return new_engine(connect_args={"options": "-c default_transaction_read_only=on"})
+
+
+def before_the_change(session, join):
+    join(session)
+    session.add_all([Order(number=1), Order(number=1)])
+
+
+def before_the_flush(session, join):
+    session.add_all([Order(number=1), Order(number=1)])
+    join(session)
+
+
+def after_the_flush(session, join):
+    session.add_all([Order(number=1), Order(number=1)])
+    session.flush()
+    join(session)
+
+
+MOMENTS = [before_the_change, before_the_flush, after_the_flush]
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("kind", [RoutingSession, FlushRoutingSession])
+def test_nothing_survives_a_failed_commit_of_a_routing_session(
+    new_engine, send, committed, kind, moment
+):
+    def join(session):
+        assert Inbox(session).once(HEADERS)
+        send(session)
+
+    engines = {"writer": new_engine(), "reader": new_engine()}
+    session = scoped_session(sessionmaker(class_=kind, info=engines))
+    for _ in range(REPEATS):
+        session.scalars(select(Order)).all()
+        moment(session, join)
+        with pytest.raises(IntegrityError):
+            session.commit()
+        session.remove()
+    assert committed() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_a_read_only_reader_is_left_alone(new_engine, read_only, send, committed, producer, driver):
+    with RoutingSession(info={"writer": new_engine(driver), "reader": read_only}) as session:
+        for _ in range(2):
+            session.scalars(select(Order)).all()
+            send(session)
+            session.execute(insert(Order))
+            session.commit()
+        assert Inbox(session).once(HEADERS)
+        assert Inbox(session).purge(timedelta(0)) == 1
+        send(session)
+        assert len(testing.published(session, producer=producer)) == 3
+    assert committed() == (2, 2, 0)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_async_routing_session_joins_its_writer(url, producer, committed, driver):
+    async def attempt():
+        writer, reader = (create_async_engine(doors.engine_url(url, driver)) for _ in range(2))
+        engines = {"writer": writer.sync_engine, "reader": reader.sync_engine}
+        maker = async_sessionmaker(sync_session_class=RoutingSession, info=engines)
+        session = async_scoped_session(maker, asyncio.current_task)
+
+        async def change(*orders, also=None):
+            try:
+                await session.scalars(select(Order))
+                assert await Inbox(session).aonce(HEADERS)
+                await apublish(session, "a.b", {}, producer=producer)
+                assert len(await testing.apublished(session, producer=producer)) == 1
+                session.add_all(orders)
+                await session.execute(text(also or "SELECT 1"))  # text goes to the reader
+                await session.commit()
+            finally:
+                await session.remove()
+
+        for _ in range(REPEATS // 2):
+            with pytest.raises(IntegrityError):
+                await change(Order(number=1), Order(number=1))
+            with pytest.raises(NotInTransactionError, match=ADVICE):
+                await change(Order(), also="INSERT INTO orders DEFAULT VALUES")
+        await change(Order())
+        await writer.dispose()
+        await reader.dispose()
+
+    asyncio.run(attempt())
+    assert committed() == (1, 1, 1)
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_binds_to_one_engine_need_no_default(new_engine, send, committed, moment):
+    engine = new_engine()
+    with Session(binds={Order: engine, Note: engine}) as session:
+        moment(session, send)
+        with pytest.raises(IntegrityError):
+            session.commit()
+        session.rollback()
+        send(session)
+        session.commit()
+    assert committed() == (0, 1, 0)
+
+
+@pytest.fixture(params=["binds", "binds and a default", "flask", "shards"])
+def two_binds(request, url, new_engine):
+    """A session with one engine for orders, which is not its default, and one for notes."""
+    if request.param == "flask":
+        app = Flask(__name__)
+        app.config["SQLALCHEMY_BINDS"] = dict.fromkeys((None, "orders"), doors.engine_url(url))
+        flask_db = SQLAlchemy(app)
+        metadata = sqlalchemy.MetaData(info={"bind_key": "orders"})
+        with app.app_context(), mock.patch.object(Order.__table__, "metadata", metadata):
+            yield flask_db.session
+            flask_db.session.remove()
+            for engine in flask_db.engines.values():
+                engine.dispose()
+        return
+    orders, notes = new_engine(), new_engine()
+    if request.param == "shards":
+        session = ShardedSession(
+            shards={"orders": orders, "notes": notes},
+            shard_chooser=lambda _mapper, instance, **_: instance.__tablename__,
+            identity_chooser=lambda *_, **__: ["orders", "notes"],
+            execute_chooser=lambda context: [context.bind_mapper.class_.__tablename__],
+        )
+    elif request.param == "binds":
+        session = Session(binds={Order: orders, Note: notes})
+    else:
+        session = Session(notes, binds={Order: orders})
+    with session:
+        yield session
+
+
+@pytest.mark.parametrize("moment", [before_the_flush, after_the_flush])
+def test_the_event_follows_the_model_that_changed(two_binds, send, committed, moment):
+    for _ in range(REPEATS):
+        two_binds.scalars(select(Note)).all()
+        moment(two_binds, send)
+        with pytest.raises(IntegrityError):
+            two_binds.commit()
+        two_binds.close()
+    two_binds.add(Order())
+    send(two_binds)
+    two_binds.scalars(select(Note)).all()
+    two_binds.commit()
+    assert committed() == (1, 1, 0)
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_session_with_two_writers_is_told_what_to_pass(two_binds, send, committed, is_flushed):
+    two_binds.add_all([Order(), Note()])
+    if is_flushed:
+        two_binds.flush()
+    for call in (send, lambda session: Inbox(session).once(HEADERS)):
+        with pytest.raises(NotInTransactionError, match=ADVICE):
+            call(two_binds)
+    engine = two_binds.get_bind(Order.__mapper__, instance=Order())
+    send(two_binds.connection(bind_arguments={"bind": engine}))
+    two_binds.commit()
+    assert committed() == (1, 1, 0)
+
+
+def test_a_later_write_through_another_connection_commits_nothing(two_binds, send, committed):
+    for _ in range(REPEATS):
+        two_binds.add(Note())
+        send(two_binds)
+        two_binds.add(Order())
+        with pytest.raises(NotInTransactionError, match=f"nothing was committed.*{ADVICE}"):
+            two_binds.commit()
+        two_binds.rollback()
+        # The pools' connections carry nothing over to their next commit.
+        assert two_binds.scalars(select(Note)).all() == two_binds.scalars(select(Order)).all() == []
+        two_binds.commit()
+    two_binds.add_all([Order(), Note()])
+    two_binds.commit()
+    assert committed() == (1, 0, 0)
+
+
+def test_a_session_without_a_default_or_a_change_is_told_what_to_pass(new_engine, send):
+    with (
+        Session(binds={Order: new_engine(), Note: new_engine()}) as session,
+        pytest.raises(NotInTransactionError, match=f"no default engine.*{ADVICE}"),
+    ):
+        send(session)
+
+
+def test_a_router_that_hides_its_writer_is_told_what_to_pass(
+    new_engine, read_only, send, committed
+):
+    with ManualRoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
+        with pytest.raises(NotInTransactionError, match=f"read-only.*{ADVICE}"):
+            send(session)
+        session.rollback()
+        with mock.patch.dict(session.info, is_writing=True):
+            session.execute(insert(Order))
+        send(session)
+        session.commit()
+    assert committed() == (1, 1, 0)
+
+
+def test_a_statement_that_names_its_engine_is_followed(new_engine, read_only, send, committed):
+    with Session(read_only) as session:
+        session.execute(insert(Order.__table__), bind_arguments={"bind": new_engine()})
+        send(session)
+        session.commit()
+    assert committed() == (1, 1, 0)
+
+
+def test_a_writer_in_autocommit_is_refused(new_engine, send):
+    engines = {"writer": new_engine(isolation_level="AUTOCOMMIT"), "reader": new_engine()}
+    with (
+        RoutingSession(info=engines) as session,
+        pytest.raises(NotInTransactionError, match="AUTOCOMMIT"),
+    ):
+        after_the_flush_of_one(session, send)
+
+
+def after_the_flush_of_one(session, join):
+    session.add(Order())
+    session.flush()
+    join(session)
+
+
+def test_another_kind_of_database_may_be_read_but_not_written(new_engine, send, committed):
+    sqlite = sqlalchemy.create_engine("sqlite://")
+    Note.__table__.create(sqlite)
+    with Session(new_engine(), binds={Note: sqlite}) as session:
+        session.scalars(select(Note)).all()
+        after_the_flush_of_one(session, send)
+        session.commit()
+        session.add(Note())
+        with pytest.raises(NotInTransactionError, match=ADVICE):
+            after_the_flush_of_one(session, send)
+    sqlite.dispose()
+    assert committed() == (1, 1, 0)
+
+
+def test_a_savepoint_takes_its_event_with_it(new_engine, read_only, send, committed):
+    with RoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
+        session.scalars(select(Order)).all()
+        send(session)
+        savepoint = session.begin_nested()
+        send(session)
+        savepoint.rollback()
+        session.commit()
+    assert committed() == (0, 1, 0)
+
+
+@pytest.mark.parametrize("hook", ["before_flush", "after_flush", "before_commit"])
+def test_a_listener_may_publish(new_engine, read_only, send, committed, hook):
+    with RoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
+        event.listen(session, hook, lambda *_: send(session))
+        session.scalars(select(Order)).all()
+        session.add(Order())
+        session.commit()
+    assert committed() == (1, 1, 0)
+
+
+def test_a_lost_reader_fails_the_commit_before_the_event(url, new_engine, send, committed):
+    engines = {"writer": new_engine(), "reader": new_engine()}
+    with psycopg.connect(url, autocommit=True) as conn:
+        for _ in range(REPEATS // 2):
+            with RoutingSession(info=engines) as session:
+                reader = session.scalar(text("SELECT pg_backend_pid()"))
+                after_the_flush_of_one(session, send)
+                conn.execute("SELECT pg_terminate_backend(%s, 5000)", [reader])
+                with pytest.raises(OperationalError):
+                    session.commit()
+    assert committed() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("kind", [Session, RoutingSession])
+def test_a_session_with_one_engine_runs_no_further_statement(new_engine, send, kind):
+    engine = new_engine()
+    statements = []
+    with kind(engine, info={"writer": engine, "reader": engine}) as session:
+        send(session)  # fills the producer's caches
+        session.commit()
+        session.scalars(select(Order)).all()
+        event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+        send(session)
+        session.commit()
+    assert len(statements) == 1
+
+
+@contextmanager
+def django_with(url, **alias_by_model):
+    """Give Django the aliases default and other, and a router for models of these names."""
+    router = mock.Mock(db_for_write=alias_by_model.get)
+    settings = django_db.connections
+    with (
+        doors.django_at(url),
+        mock.patch.dict(settings.settings, other=settings.settings["default"]),
+        mock.patch.object(django_db.router, "routers", [router] if alias_by_model else []),
+        mock.patch.object(apps, "get_models", return_value=list(alias_by_model)),
+    ):
+        try:
+            yield
+        finally:
+            settings["other"].close()
+            del settings["other"]
+
+
+def add_order(alias):
+    with django_db.connections[alias].cursor() as cursor:
+        cursor.execute("INSERT INTO orders DEFAULT VALUES")
+
+
+@pytest.mark.parametrize(
+    ("routes", "transactions", "written"),
+    [
+        ({"order": "other"}, ["default"], []),
+        ({"order": "other"}, ["default"], ["default"]),
+        ({"order": "other"}, ["other"], ["other"]),
+        ({"order": "other", "note": "default"}, ["default"], []),
+        ({"order": "other", "note": "default"}, ["other", "default"], ["default"]),
+        ({}, ["other", "default"], ["other"]),
+    ],
+)
+def test_djangos_default_connection_is_refused_if_the_change_may_be_elsewhere(
+    url, send, routes, transactions, written
+):
+    with django_with(url, **routes), ExitStack() as stack:
+        for alias in transactions:
+            stack.enter_context(atomic(using=alias))
+        for alias in written:
+            add_order(alias)
+        for call in (send, lambda connection: Inbox(connection).once(HEADERS)):
+            with pytest.raises(NotInTransactionError, match=r"connections\[alias\]"):
+                call(django_db.connection)
+
+
+def test_django_publishes_where_the_change_is_known_to_be(url, send, committed):
+    with django_with(url, order="default"), atomic(using="other"), atomic():  # other is a replica
+        send(django_db.connection)
+    with django_with(url, order="default", note="other"), atomic():
+        add_order("default")
+        send(django_db.connection)
+    with django_with(url, order="other"):
+        with pytest.raises(NotInTransactionError, match='using="other"'):
+            send(django_db.connections["other"])
+        with atomic(using="other"):
+            send(django_db.connections["other"])
+    assert committed() == (1, 3, 0)
