@@ -8,7 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from fencepost.cli.run import units_command
 from fencepost.settings import Settings
 from fencepost.worker.worker import OUTCOME_WRITE_GRACE_SECONDS
 
@@ -37,6 +39,17 @@ def test_the_units_that_are_written_run_this_installation(tmp_path: Path) -> Non
             assert f"ExecStart={program} " in one.read_text()
             unit = one.rename(one.with_name(one.name.replace("@", "@1")))
             assert systemd_analyze("verify", "--man=no", unit) == ""
+
+
+@pytest.mark.programs
+def test_a_unit_finds_a_program_whose_path_has_a_space_or_a_percent_sign(tmp_path, monkeypatch):
+    scripts = tmp_path / "my apps 100%h"
+    scripts.mkdir()
+    (scripts / "fencepost").touch(mode=0o755)
+    monkeypatch.setattr("sysconfig.get_path", lambda _: str(scripts))
+    assert CliRunner().invoke(units_command, ["--root", str(tmp_path)]).exit_code == 0
+    unit = tmp_path / "etc/systemd/system/fencepost-migrate.service"
+    assert systemd_analyze("verify", "--man=no", unit) == ""
 
 
 @pytest.mark.programs

@@ -424,18 +424,22 @@ def units_command(root: Path) -> None:
     The units run this installation as the user fencepost, which systemd-sysusers creates.
     Overwrites the units of an earlier release and prints each path.
     """
-    program = Path(sysconfig.get_path("scripts")) / "fencepost"
+    program = _escape_path_for_unit(Path(sysconfig.get_path("scripts")) / "fencepost")
     for unit in sorted(resource_path("deploy/systemd").iterdir()):
         if unit.suffix == ".sysusers":
             target = "etc/sysusers.d/fencepost.conf"
         else:
             target = f"etc/systemd/system/{unit.name}"
-        text = unit.read_text(encoding="utf-8").replace(
-            "/opt/fencepost/bin/fencepost", str(program)
-        )
+        text = unit.read_text(encoding="utf-8").replace("/opt/fencepost/bin/fencepost", program)
         try:
             (root / target).parent.mkdir(parents=True, exist_ok=True)
             (root / target).write_text(text, encoding="utf-8")
         except OSError as error:
             raise SettingsError(f"cannot write {root / target}: {error.strerror}") from None
         click.echo(root / target)
+
+
+def _escape_path_for_unit(path: Path) -> str:
+    """Escape a program's path for systemd, which splits at spaces and expands ``%``."""
+    text = str(path).replace("%", "%%")
+    return f'"{text}"' if " " in text else text
