@@ -21,8 +21,9 @@ from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
 from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
 from fencepost.operations.configuration.applying import Plan, precheck_filters_and_transforms
-from fencepost.operations.configuration.exporting import dump_yaml, export_sections
+from fencepost.operations.configuration.exporting import export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
+from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 
@@ -157,4 +158,5 @@ def export_command(tenant: str | None, seal_for: str | None) -> None:
     recipient = None if seal_for is None else RecipientPublicKey.parse(seal_for.strip())
     with open_snapshot_session(require=("endpoint_keys",) if recipient else ()) as db:
         sections = export_sections(db, tenant, recipient)
-    click.echo(dump_yaml(sections), nl=False)
+    for chunk in iter_config_file_chunks(sections):
+        click.echo(chunk, nl=False)

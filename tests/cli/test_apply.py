@@ -206,6 +206,33 @@ def test_a_sealed_export_opens_only_on_its_installation(
     assert key not in fencepost.run("export", "--seal-for", key, status=2).stderr
 
 
+def test_text_that_looks_like_a_variable_survives_an_export(
+    apply, fencepost, environ, fresh_database, monkeypatch
+):
+    monkeypatch.setenv("SHOP_PASSWORD", "hush")
+    contact = "${SHOP_PASSWORD}@customer.test"
+    apply(f"""
+        tenants: [{{id: acme, contacts: ['${contact}']}}]
+        subscriptions:
+          - name: $${{a}}
+            url: {URL}
+            header_templates: ['X-Price: $${{event.id}}']
+            oauth2:
+              token_url: {URL}
+              client_id: $${{b}}
+              client_secret: $${{c}}
+              parameters: {{schema: '$${{d}}', example: '$$${{e}}'}}
+        """)
+    exported = fencepost.run("export").stdout
+    assert "2 unchanged" in apply(exported, "--exit-code").stdout
+    with fresh_database() as url:
+        other = Commands(environ, url)
+        public = other.run("keys", "public").stdout
+        apply(fencepost.run("export", "--seal-for", public).stdout, on=other)
+        assert other.json("tenant", "show", "acme")["contacts"] == [contact]
+        assert other.run("export").stdout == exported
+
+
 def test_a_dry_run_shows_the_difference_and_saves_nothing(apply, fencepost):
     apply(listing("name: a, max_in_flight: 4, headers: {X-Key: hush-1}", "name: b"))
     before = fencepost.run("export").stdout

@@ -1,4 +1,4 @@
-"""Writes the database's configuration as a file that ``apply`` reads."""
+"""Collects the database's configuration as the sections of a file that ``apply`` reads."""
 
 from __future__ import annotations
 
@@ -7,10 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-import yaml
-
 from fencepost.catalogue.entries import EventType
-from fencepost.catalogue.importing.parsing import ScalarWithLine, strip_line_numbers
 from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.models import Subscription
 from fencepost.operations.configuration.applying import (
@@ -44,7 +41,7 @@ def export_sections(
     for id_, limits in snapshot.read_all_tenant_settings(ctx.conn).items():
         if tenant in (None, id_):
             sections["tenants"].append(
-                _drop_defaults_and_escape({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
+                _drop_defaults({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
             )
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
@@ -55,7 +52,7 @@ def export_sections(
     type_defaults = asdict(EventType(""))
     for event_type in snapshot.read_all_event_types(ctx.conn):
         sections["event_types"].append(
-            _drop_defaults_and_escape(asdict(event_type) | {"updated_at": None}, type_defaults)
+            _drop_defaults(asdict(event_type) | {"updated_at": None}, type_defaults)
         )
     return sections
 
@@ -97,7 +94,7 @@ def _export_source(
         fields |= {"url": {"sealed": recipient.seal(url)}, "paused": True}
         params = {"for": str(recipient)}
         sources.audit_source_action(ctx.conn, ctx.caller.name, "export", source, params=params)
-    return _drop_defaults_and_escape(fields, {"schema": "public", "keep_seconds": 0})
+    return _drop_defaults(fields, {"schema": "public", "keep_seconds": 0})
 
 
 def _export_subscription(
@@ -110,7 +107,7 @@ def _export_subscription(
         defaults["max_attempts"] = sub.max_attempts
     terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME} | {"retry_preset": None}
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
-    fields = _drop_defaults_and_escape(leading_fields | terms, defaults)
+    fields = _drop_defaults(leading_fields | terms, defaults)
     # parse_subscription_spec applies the default retry preset unless one of these fields is given.
     own_retry_fields = fields.keys() & {
         "max_attempts",
@@ -135,8 +132,8 @@ def _export_subscription(
         client = {
             name: sub.oauth2.get(name) for name in FIELD_TYPES_BY_SECTION["subscriptions"]["oauth2"]
         }
-        client["parameters"] = _drop_defaults_and_escape(client["parameters"] or {}, {}) or None
-        fields["oauth2"] = _drop_defaults_and_escape(client, {"client_auth": "basic"})
+        client["parameters"] = _drop_defaults(client["parameters"] or {}, {}) or None
+        fields["oauth2"] = _drop_defaults(client, {"client_auth": "basic"})
     if sub.certificate_expires_at:
         fields["client_certificate"] = CREDENTIAL_MASK
     return fields
@@ -195,48 +192,5 @@ def _seal_secret_fields(
         }
 
 
-def _drop_defaults_and_escape(
-    fields: dict[str, Any], defaults: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Drop default values, and escape ``${``, which would be read as an environment variable."""
-    result = {name: value for name, value in fields.items() if value != defaults.get(name)}
-    for name, value in result.items():
-        if isinstance(value, str) and name not in {"example", "schema"}:
-            result[name] = value.replace("${", "$${")
-    return result
-
-
-class _YamlDumper(yaml.SafeDumper):
-    """Indents lists, and quotes strings that YAML 1.1 or 1.2 would read as another type."""
-
-    def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: FBT001, FBT002
-        del indentless
-        super().increase_indent(flow, indentless=False)
-
-    def ignore_aliases(self, data: object) -> bool:
-        del data
-        return True
-
-    def represent_styled_string(self, text: str) -> yaml.Node:
-        style = None
-        if not text.replace("\n", "").isprintable():
-            style = '"'
-        elif "\n" in text:
-            style = "|"
-        elif strip_line_numbers(ScalarWithLine(text, 0, is_plain=True)) != text:
-            style = "'"
-        return self.represent_scalar("tag:yaml.org,2002:str", text, style)
-
-    def represent_inline_list(self, items: tuple[object, ...]) -> yaml.Node:
-        return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=True)
-
-
-_YamlDumper.add_representer(str, _YamlDumper.represent_styled_string)
-_YamlDumper.add_representer(tuple, _YamlDumper.represent_inline_list)
-
-
-def dump_yaml(sections: object) -> bytes:
-    """Return YAML in UTF-8."""
-    return yaml.dump(
-        sections, Dumper=_YamlDumper, sort_keys=False, allow_unicode=True, width=10_000
-    ).encode()
+def _drop_defaults(fields: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value != defaults.get(name)}

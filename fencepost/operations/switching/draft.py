@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import textwrap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -14,8 +13,8 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from fencepost.catalogue.entries import check_event_type_fields
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, check_tenant_id
-from fencepost.operations.configuration.exporting import dump_yaml
 from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
+from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.subscriptions import host_of_url
 from fencepost.settings import Settings
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
@@ -33,7 +32,6 @@ _IMPORTED_AS_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
 )
-_ENTRIES_PER_YAML_DUMP: Final = 200  # write YAML in batches: PyYAML holds a whole dump in memory
 
 ConfigEntry = dict[str, Any]
 
@@ -136,13 +134,9 @@ class ConfigFileDraft:
         for name, entries in self.sections.items():
             # Omit an empty section: `fencepost apply --prune` would remove everything of its kind.
             if entries:
-                yield f"\n{name}:\n".encode()
-            for start in range(0, len(entries), _ENTRIES_PER_YAML_DUMP):
-                batch = [
-                    _format_entry_for_file(entry, seal)
-                    for entry in entries[start : start + _ENTRIES_PER_YAML_DUMP]
-                ]
-                yield textwrap.indent(dump_yaml(batch).decode(), "  ").encode()
+                yield b"\n"
+                formatted = [_format_entry_for_file(entry, seal) for entry in entries]
+                yield from iter_config_file_chunks({name: formatted})
 
 
 def _relocate_auth_and_headers(fields: ConfigEntry) -> ConfigEntry:
@@ -170,14 +164,12 @@ def _format_entry_for_file(entry: ConfigEntry, seal: Callable[[str], str] | None
     def format_value(value: object, *, is_secret: bool = False) -> object:
         if isinstance(value, str) and is_secret and seal and value != CREDENTIAL_MASK:
             return {"sealed": seal(value)}
-        if isinstance(value, list):
-            return tuple(map(format_value, value))
-        return value.replace("${", "$${") if isinstance(value, str) else value
+        return tuple(value) if isinstance(value, list) else value  # a tuple is written on one line
 
-    fields = dict(entry)
-    for name, value in entry.items():
-        if name != "schema":
-            fields[name] = format_value(value, is_secret=name in {"url", "secret"})
+    fields = {
+        name: format_value(value, is_secret=name in {"url", "secret"})
+        for name, value in entry.items()
+    }
     if "headers" in entry:
         fields["headers"] = {
             k: format_value(v, is_secret=True) for k, v in entry["headers"].items()
