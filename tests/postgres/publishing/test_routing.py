@@ -283,7 +283,7 @@ def test_a_later_write_through_another_connection_commits_nothing(two_binds, sen
         two_binds.add(Order())
         with pytest.raises(NotInTransactionError, match=f"nothing was committed.*{ADVICE}"):
             two_binds.commit()
-        two_binds.rollback()
+        two_binds.close()
         # The pools' connections carry nothing over to their next commit.
         assert two_binds.scalars(select(Note)).all() == two_binds.scalars(select(Order)).all() == []
         two_binds.commit()
