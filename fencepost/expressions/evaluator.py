@@ -6,21 +6,21 @@ messages never contain a value from a payload.
 
 from __future__ import annotations
 
-import gc
-import mmap
-import os
-import resource
-import signal
-import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
+from fencepost.child_processes import (
+    ParentProcess,
+    peak_memory_bytes,
+    serve_from_forks,
+    set_cpu_time_limit,
+    set_memory_limit,
+)
 from fencepost.errors import InvalidInputError
 from fencepost.expressions import advice
 from fencepost.expressions.bodies import encode_request_body
@@ -39,14 +39,6 @@ _EXTRA_LOAD_TIME_ABOVE_BYTES: Final = 16_384
 _COMPILE_GRACE_SECONDS = 0.01
 """This much compile time is not charged to a job, because later jobs reuse the compiled program."""
 _MAX_COMPILE_SECONDS = 0.25
-_FAILURE_KIND_BY_SIGNAL: Final = {
-    -signal.SIGPROF: "slow",
-    -signal.SIGABRT: "memory",
-    -signal.SIGSEGV: "memory",
-}
-_RESTART_EXIT_STATUS: Final = 75
-"""The exit status with which the forked evaluator asks its parent to replace it."""
-_RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
 
 @lru_cache(maxsize=4096)
@@ -57,11 +49,6 @@ def _compile_expression_parts(
     tree = check_syntax_and_parse(text)
     nodes = tree.parts if purpose == "filter" and tree.name == "&&" else (tree,)
     return [(node, compile_subexpression(node, has_large=has_large)) for node in nodes]
-
-
-def _set_cpu_time_limit(seconds: float) -> None:
-    """Have the kernel kill this process after this much more processor time; 0 cancels that."""
-    signal.setitimer(signal.ITIMER_PROF, seconds)
 
 
 class Evaluator:
@@ -88,16 +75,16 @@ class Evaluator:
         began = time.thread_time()
         try:
             compile_limit = overhead_seconds if purpose == "schema" else _MAX_COMPILE_SECONDS
-            _set_cpu_time_limit(compile_limit)
+            set_cpu_time_limit(compile_limit)
             work = self._compile_payload_function(purpose, text, content_type, overhead_seconds)
             began = min(began + _COMPILE_GRACE_SECONDS, time.thread_time())
             is_large = len(payload) > _EXTRA_LOAD_TIME_ABOVE_BYTES
             load_limit = overhead_seconds if is_large else seconds
-            _set_cpu_time_limit(load_limit)
+            set_cpu_time_limit(load_limit)
             if purpose in {"filter", "transform"}:
                 self._load_event_and_payload(event, payload, fields)
             if is_large:
-                _set_cpu_time_limit(seconds)
+                set_cpu_time_limit(seconds)
             kind = "ok"
             value = work(payload)
         except ExpressionError as error:
@@ -115,7 +102,7 @@ class Evaluator:
         except BaseException as error:  # noqa: BLE001 - a Rust panic is not an Exception
             kind = "error"
             value = f"it cannot be evaluated ({type(error).__name__})"
-        _set_cpu_time_limit(0)
+        set_cpu_time_limit(0)
         return kind, value, time.thread_time() - began
 
     def _compile_payload_function(
@@ -195,72 +182,44 @@ class Evaluator:
         return content_type, body
 
     def _find_failure_cause(self, node: Node, overhead_seconds: float) -> ExpressionError:
-        _set_cpu_time_limit(overhead_seconds)
+        set_cpu_time_limit(overhead_seconds)
         return FailureCauseFinder(self._variables, has_large=self._has_large_ints).find_cause(node)
 
 
-def _send_result_to_parent(parent: socket.socket, kind: str, value: object, seconds: float) -> None:
-    data = msgspec.msgpack.encode((kind, value, seconds))
-    parent.sendall(len(data).to_bytes(4) + data)
+def _encode_result(kind: str, value: object = None, seconds: float = 0) -> bytes:
+    return msgspec.msgpack.encode((kind, value, seconds))
 
 
-def _serve_job_batches(
-    parent: socket.socket, evaluator: Evaluator, is_busy: mmap.mmap, max_memory_bytes: int
-) -> int:
-    """Run each batch's jobs until its time budget is spent, and return the exit status."""
-    with parent.makefile("rb") as stream:
-        while size := int.from_bytes(stream.read(4)):
-            budget, limits, payloads, jobs = msgspec.msgpack.decode(stream.read(size))
-            until = time.thread_time() + budget
-            for n, (*job, payload_index) in enumerate(jobs):
-                if n and time.thread_time() > until:
-                    _send_result_to_parent(parent, "late", None, 0)
-                    break
-                is_busy[0] = True
+def _serve_job_batches(parent: ParentProcess, evaluator: Evaluator, max_memory_bytes: int) -> None:
+    """Run each batch's jobs until its time budget is spent. Return to be replaced by a new fork."""
+    while True:
+        budget, limits, payloads, jobs = msgspec.msgpack.decode(parent.receive())
+        until = time.thread_time() + budget
+        for n, (*job, payload_index) in enumerate(jobs):
+            if n and time.thread_time() > until:
+                parent.send(_encode_result("late"))
+                break
+            with parent.running_job():
                 kind, value, seconds = evaluator.run_job(job, payloads[payload_index], limits)
-                is_busy[0] = False
-                _send_result_to_parent(parent, kind, value, seconds)
-                if kind == "memory":
-                    return _RESTART_EXIT_STATUS
-            # Restart once half of the memory limit is used, so that caches filled by earlier jobs
-            # do not count against a later expression.
-            if (
-                resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _RSS_UNIT_BYTES
-                > max_memory_bytes // 2
-            ):
-                return _RESTART_EXIT_STATUS
-    return 0
+            parent.send(_encode_result(kind, value, seconds))
+            if kind == "memory":
+                return
+        # Restart once half of the memory limit is used, so that caches filled by earlier jobs
+        # do not count against a later expression.
+        if peak_memory_bytes() > max_memory_bytes // 2:
+            return
 
 
 def main(memory_bytes: int, result_bytes: int, niceness: int) -> None:
-    """Serve the parent from a fork, and report the failure if a job gets that fork killed.
-
-    The CEL library cannot be interrupted, but a new fork is ready within a millisecond or two.
-    """
-    # Ignore the stop signals: a worker that is shutting down still needs this process's results.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
-    for limit, maximum in ((resource.RLIMIT_CORE, 0), (resource.RLIMIT_DATA, memory_bytes)):
-        with suppress(ValueError, OSError):  # fails if the existing limit is already lower
-            resource.setrlimit(limit, (maximum, maximum))
+    """Serve the parent until it closes its socket."""
+    set_memory_limit(memory_bytes)
     sys.setrecursionlimit(5000)  # a sum of 1,000 terms parses into a tree 1,000 levels deep
     evaluator = Evaluator(result_bytes)
     # Run a dummy filter before forking, so that every fork starts with the CEL library warmed up.
     evaluator.run_job(("filter", "payload.a.size() > 0", None, {}, None), b"{}", (0, 0))
-    if niceness:
-        with suppress(OSError):
-            os.nice(niceness)
-    gc.freeze()
-    with socket.socket(fileno=0) as parent, mmap.mmap(-1, 1) as is_busy:
-        while True:
-            is_busy[0] = False
-            if (pid := os.fork()) == 0:
-                os._exit(_serve_job_batches(parent, evaluator, is_busy, memory_bytes))
-            status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-            if is_busy[0] and status in _FAILURE_KIND_BY_SIGNAL:
-                _send_result_to_parent(parent, _FAILURE_KIND_BY_SIGNAL[status], None, 0)
-            elif status != _RESTART_EXIT_STATUS:
-                return
+    serve_from_forks(
+        lambda parent: _serve_job_batches(parent, evaluator, memory_bytes), _encode_result, niceness
+    )
 
 
 if __name__ == "__main__":

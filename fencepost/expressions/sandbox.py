@@ -8,15 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
-import os
-import signal
-import socket
-import subprocess
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from types import MappingProxyType
@@ -25,6 +19,7 @@ from uuid import UUID
 
 import msgspec
 
+from fencepost.child_processes import ChildProcess
 from fencepost.events import type_test_event_is_sent_as
 from fencepost.expressions.source import FieldsReadByExpression, find_fields_read
 
@@ -37,10 +32,8 @@ MAX_RESULT_BYTES: Final = 1024 * 1024
 
 _MAX_LOAD_OR_DIAGNOSE_SECONDS: Final = 5.0
 """The separate time limit for loading a large payload, and for finding the cause of a failure."""
-_REPLY_TIMEOUT_SECONDS: Final = 60.0
 # Payload bytes sent to the evaluator in one batch.
 _MAX_BATCH_PAYLOAD_BYTES: Final = 4 * 1024 * 1024
-_LOW_PRIORITY_NICENESS: Final = 10
 
 _EVENT_FIELD_GETTERS: Final[Mapping[str, Callable[[InputEvent], object]]] = {
     "id": lambda event: event.id,
@@ -138,28 +131,12 @@ def build_event_variable(
     return event
 
 
-class _EvaluatorProcess:
-    """The evaluator's process. It exits when its socket is closed, also if we are killed."""
+class _EvaluatorProcess(ChildProcess):
+    """The evaluator's process."""
 
-    def __init__(self, niceness: int) -> None:
-        self._socket, child_socket = socket.socketpair()
-        self._socket.settimeout(_REPLY_TIMEOUT_SECONDS)
-        self._stream = self._socket.makefile("rb")
-        arguments = map(str, (MAX_EVALUATOR_MEMORY_BYTES, MAX_RESULT_BYTES, niceness))
-        # Pass on only environment variables with these prefixes: others may hold encryption keys.
-        allowed_prefixes = ("PYTHON", "LD_", "DYLD_", "HOME")
-        environ = {
-            name: value for name, value in os.environ.items() if name.startswith(allowed_prefixes)
-        }
-        with child_socket:
-            self._process = subprocess.Popen(  # noqa: S603 - our own program
-                [sys.executable, "-P", "-m", "fencepost.expressions.evaluator", *arguments],
-                stdin=child_socket.fileno(),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,  # a Rust panic in the CEL library could quote a payload
-                env=environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                process_group=0,
-            )
+    def __init__(self, *, is_gentle: bool) -> None:
+        limits = MAX_EVALUATOR_MEMORY_BYTES, MAX_RESULT_BYTES
+        super().__init__("fencepost.expressions.evaluator", *limits, is_gentle=is_gentle)
 
     def run_job_batch(
         self, jobs: Sequence[EvaluationJob], budget: float, limits: tuple[float, float]
@@ -182,35 +159,13 @@ class _EvaluatorProcess:
                 (purpose, text, fields_used.payload_fields, event, content_type, payload_index)
             )
         batch = budget, limits, [data for _, data in payloads.values()], encoded
-        data = msgspec.msgpack.encode(batch)
-        self._socket.sendall(len(data).to_bytes(4) + data)
+        self.send(msgspec.msgpack.encode(batch))
         for _ in encoded:
-            size = int.from_bytes(self._stream.read(4))
-            if not size:
-                raise ConnectionResetError
-            response = self._stream.read(size)
-            if len(response) < size:
-                raise ConnectionResetError
-            kind, value, seconds = msgspec.msgpack.decode(response)
+            kind, value, seconds = msgspec.msgpack.decode(self.receive())
             if kind != "late":
                 yield kind, value, seconds
             if kind not in {"ok", "error"}:
                 return
-
-    @property
-    def is_running(self) -> bool:
-        return self._process.poll() is None
-
-    def close(self) -> int:
-        """End the process, and return its status."""
-        self._stream.close()
-        self._socket.close()
-        try:
-            return self._process.wait(1)
-        except subprocess.TimeoutExpired:
-            with suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-            return self._process.wait()
 
 
 class Sandbox:
@@ -220,7 +175,7 @@ class Sandbox:
     """
 
     def __init__(self, *, is_gentle: bool = False) -> None:
-        self._niceness = _LOW_PRIORITY_NICENESS if is_gentle else 0
+        self._is_gentle = is_gentle
         self._lock = threading.Lock()
         self._processes: list[_EvaluatorProcess] = []  # the child process; empty if none is running
         weakref.finalize(self, _close_child_processes, self._processes)
@@ -255,7 +210,7 @@ class Sandbox:
                 _close_child_processes(self._processes)
             try:
                 if not self._processes:
-                    self._processes.append(_EvaluatorProcess(self._niceness))
+                    self._processes.append(_EvaluatorProcess(is_gentle=self._is_gentle))
                 for kind, value, seconds in self._processes[0].run_job_batch(
                     jobs, budget, (limit, spare)
                 ):

@@ -12,8 +12,8 @@ from uuid import UUID
 
 import pytest
 
+from fencepost import child_processes
 from fencepost.errors import InvalidInputError
-from fencepost.expressions import sandbox as sandboxes
 from fencepost.expressions.sandbox import (
     CPU_LIMIT_EXCEEDED_RESULT,
     EvaluationFailed,
@@ -266,7 +266,7 @@ def test_a_fork_that_is_killed_from_outside_fails_no_expression():
 
 
 def test_without_its_process_nothing_fails_for_good(monkeypatch):
-    monkeypatch.setattr(sandboxes.sys, "executable", shutil.which("false"))
+    monkeypatch.setattr(child_processes, "_find_python", lambda: shutil.which("false"))
     with closing(Sandbox()) as sandbox:
         assert {
             type(one) for one in sandbox.run_jobs([EvaluationJob("filter", "true", subject())] * 2)
