@@ -52,9 +52,7 @@ def _escape_character(match: re.Match[str]) -> str:
 
 def mask_url_path(path: str) -> str:
     """Mask every path segment that could be a token, erring on the side of masking."""
-    return "/".join(
-        "***" if _looks_like_secret(segment) else segment for segment in path.split("/")
-    )
+    return "/".join("***" if looks_like_secret(segment) else segment for segment in path.split("/"))
 
 
 def mask_url(text: str) -> str:
@@ -67,7 +65,8 @@ def mask_url(text: str) -> str:
     return scheme + masked_authority + mask_url_path(path) + masked_query
 
 
-def _looks_like_secret(segment: str) -> bool:
+def looks_like_secret(segment: str) -> bool:
+    """Return whether a segment of a URL's path could be a token."""
     words = re.split(r"[-_.]", segment)
     has_digit = any(letter.isdigit() for letter in segment)
     mixes_case = segment.lower() != segment != segment.upper()

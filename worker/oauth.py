@@ -6,7 +6,6 @@ would with a 503, although nothing is sent to the endpoint.
 
 from __future__ import annotations
 
-import base64
 import json
 import logging
 import math
@@ -18,9 +17,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, cast
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from fencepost.caches import put_with_eviction
+from fencepost.deliveries.masking import CredentialMask
 from fencepost.deliveries.retry import (
     SUCCESS_STATUSES,
     escape_and_truncate,
@@ -80,8 +80,6 @@ The remainder leaves time for a request to reach the endpoint.
 _ACCESS_TOKEN_PATTERN: Final = re.compile(r"[!-~]{1,32768}")
 _ERROR_CODE_PATTERN: Final = re.compile(r"[A-Za-z_.-]{1,60}")
 _MAX_ERROR_DESCRIPTION_LENGTH: Final = 300
-# Text with this many consecutive characters of a secret counts as leaking it.
-_MIN_LEAKED_SECRET_LENGTH: Final = 8
 
 _NON_BEARER_TOKEN_TYPES: Final = frozenset({"dpop", "pop", "mac", "n_a"})
 """Token types that need a proof with each request, or are not access tokens.
@@ -369,7 +367,7 @@ def build_token_request(delivery: PreparedDelivery) -> OutgoingRequest:
     if client.client_auth == "body":
         form |= {"client_id": client.client_id, "client_secret": client.client_secret}
     else:
-        headers["Authorization"] = f"Basic {_encode_basic_auth(client)}"
+        headers["Authorization"] = f"Basic {client.basic_login}"
     return RequestKeepingLongResponse(
         # Pass a dummy lease, so that losing a delivery's lease does not abort the token request.
         Lease(sealed.id, "", 0),
@@ -392,11 +390,6 @@ def _token_server_ca(delivery: PreparedDelivery) -> str | None:
         for url in (endpoint.url, cast("OAuth2Client", endpoint.oauth2).token_url)
     )
     return endpoint.sealed.certificate_authority if len(set(hosts)) == 1 else None
-
-
-def _encode_basic_auth(client: OAuth2Client) -> str:
-    pair = f"{quote(client.client_id, safe='')}:{quote(client.client_secret, safe='')}"
-    return base64.b64encode(pair.encode()).decode()
 
 
 def _describe_no_token_response(reply: AttemptResult) -> str:
@@ -437,26 +430,14 @@ def parse_token_response(reply: AttemptResult, client: OAuth2Client) -> tuple[st
 
 
 def _format_oauth_error(fields: Mapping[str, Any], client: OAuth2Client) -> str:
-    """Return ``(error): error_description``, omitting either part if it echoes the secret."""
+    """Return ``(error): error_description``, without the credentials that either repeats."""
+    mask = CredentialMask(client.sent_credentials)
     code = str(fields["error"])
-    description = fields.get("error_description")
-    if not _ERROR_CODE_PATTERN.fullmatch(code) or _contains_client_secret_part(code, client):
+    if not _ERROR_CODE_PATTERN.fullmatch(code) or mask.mask_text(code) != code:
         code = "an error"
-    if not isinstance(description, str):
+    description = fields.get("error_description")
+    if not isinstance(description, str) or not description.strip():
         return f"({code})"
-    description = " ".join(description.split())
-    if not description or _contains_client_secret_part(description, client):
-        return f"({code})"
-    return f"({code}): {escape_and_truncate(description, limit=_MAX_ERROR_DESCRIPTION_LENGTH)}"
-
-
-def _contains_client_secret_part(text: str, client: OAuth2Client) -> bool:
-    """Return whether a text has a piece of the secret, in any form in which it was sent."""
-    secret = client.client_secret
-    visible_text = text[: _MAX_ERROR_DESCRIPTION_LENGTH + _MIN_LEAKED_SECRET_LENGTH]
-    forms = secret, quote(secret, safe=""), urlencode({"": secret})[1:], _encode_basic_auth(client)
-    return any(
-        form[at : at + _MIN_LEAKED_SECRET_LENGTH] in visible_text
-        for form in forms
-        for at in range(max(1, len(form) - _MIN_LEAKED_SECRET_LENGTH + 1))
-    )
+    one_line = " ".join(description.split())
+    shown = escape_and_truncate(one_line, limit=_MAX_ERROR_DESCRIPTION_LENGTH)
+    return f"({code}): {mask.mask_text(shown)}"

@@ -12,6 +12,7 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.caches import put_with_eviction
+from fencepost.deliveries.masking import CredentialMask, credentials_in_request
 from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
@@ -80,13 +81,18 @@ class DecryptedEndpoint:
     certificate: ClientCertificate | None = None
     conventions: InstallationConventions = DEFAULT_CONVENTIONS
     signature: SignatureFormat = field(init=False)
-    sends_secret: bool = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "signature", self.sealed.signature_format)
-        object.__setattr__(
-            self, "sends_secret", templates.sends_plain_secret(self.sealed.header_templates)
-        )
+
+    def build_credential_mask(self) -> CredentialMask:
+        """Return a mask for all credentials that the endpoint and its token server are sent."""
+        credentials = credentials_in_request(self.url, self.headers)
+        if templates.sends_plain_secret(self.sealed.header_templates):
+            credentials += self.secrets
+        if self.oauth2:
+            credentials += self.oauth2.sent_credentials
+        return CredentialMask(credentials)
 
 
 @dataclass(slots=True)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import logging
 import random
-import re
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from http import HTTPStatus
@@ -58,6 +57,8 @@ PROXY_FAILURE_PAUSE_SECONDS: Final = 5.0
 
 TOKEN_REJECTED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 """Statuses with which endpoints reject an OAuth2 token. AWS API Gateway can use either."""
+
+_REDIRECT_STATUSES: Final = range(300, 400)
 
 _ATTEMPT_LOG_FORMAT: Final = (
     "delivery.attempted delivery=%s event=%s type=%s subscription=%s attempt=%s token=%s"
@@ -132,32 +133,6 @@ def client_certificate_and_key(endpoint: DecryptedEndpoint) -> tuple[str, str] |
     """Return the client certificate and its key as the transport takes them."""
     certificate = endpoint.certificate
     return None if certificate is None else (certificate.certificate, certificate.key)
-
-
-def _plain_or_escaped_char_pattern(character: str) -> str:
-    """Return a regex that matches a character, plain or escaped as in JSON, a URL or HTML."""
-    if character.isalnum():
-        return character
-    code = ord(character)
-    plain = "[ +]" if character == " " else re.escape(character)
-    return rf"(?i:\\u{code:04x}|%{code:02x}|&#?\w{{2,6}};|\\?{plain})"
-
-
-def mask_secrets_in_response(reply: AttemptResult, secrets: Sequence[str]) -> AttemptResult:
-    """Mask the secrets in a response that echoes the request's headers, as debug pages do."""
-    pattern = re.compile(
-        "|".join("".join(map(_plain_or_escaped_char_pattern, secret)) for secret in secrets)
-    )
-
-    def mask_secrets(text: str) -> str:
-        return pattern.sub("***", text)
-
-    return replace(
-        reply,
-        message=reply.message and mask_secrets(reply.message),
-        headers=tuple((name, mask_secrets(value)) for name, value in reply.headers),
-        body=mask_secrets(reply.body.decode("latin-1")).encode("latin-1"),
-    )
 
 
 def outcome_of_unsent_attempt(prepared: PreparedDelivery, reason: str) -> LeaseOutcome:
@@ -249,8 +224,6 @@ class DeliverySender:
 
     def _on_attempt_result(self, sent: SentAttemptContext, reply: AttemptResult) -> None:
         hooks.run_hook("answered", sent)
-        if sent.prepared.endpoint.sends_secret:
-            reply = mask_secrets_in_response(reply, sent.prepared.endpoint.secrets)
         was_lost = self._in_flight.free_slot_of_lease(sent.prepared.claimed.lease)
         try:
             settlement = decide_attempt_outcome(sent, reply, rng=self._rng, was_lost=was_lost)
@@ -317,14 +290,15 @@ class DeliverySender:
     def _attach_sealed_response(
         self, sent: SentAttemptContext, reply: AttemptResult, settlement: LeaseOutcome
     ) -> LeaseOutcome:
-        """Attach the encrypted response, if it is to be stored."""
+        """Attach the masked and encrypted response, if it is to be stored."""
         if reply.status is None or self._keep_responses == "none":
             return settlement
         is_routine = settlement.cause is Cause.SUCCEED and self._keep_responses != "all"
         if is_routine and not type_test_event_is_sent_as(sent.prepared.claimed.event_type):
             return settlement
         attempted = sent.attempted
-        sealed = seal_response(self._keyring, attempted.id, attempted.attempt_count, reply)
+        masked = sent.prepared.endpoint.build_credential_mask().mask_response(reply)
+        sealed = seal_response(self._keyring, attempted.id, attempted.attempt_count, masked)
         return replace(settlement, response=sealed)
 
 
@@ -337,6 +311,10 @@ def decide_attempt_outcome(
     success = _endpoint_success_criteria(sealed)
     if success is None and reply.status in SUCCESS_STATUSES:
         return _delivered_settlement(claimed.lease, reply)
+    if reply.status in _REDIRECT_STATUSES:
+        # A redirect's target is the only part of a response that an outcome's message quotes.
+        mask = sent.prepared.endpoint.build_credential_mask()
+        reply = replace(reply, headers=mask.mask_headers(reply.headers))
     token_statuses = TOKEN_REJECTED_STATUSES if sent.prepared.endpoint.oauth2 else ()
     outcome = classify_attempt_result(
         reply,

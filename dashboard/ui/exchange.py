@@ -8,7 +8,6 @@ import html
 import json
 import re
 import time
-import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Final
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.header_parts import render_masked_headers
+from fencepost.deliveries.compression import decompress_body
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
@@ -36,8 +36,6 @@ _REQUEST_PHASE_LABELS: Final[Mapping[str, str]] = {
 }
 
 MAX_DECOMPRESSED_BYTES: Final = 256 * 1024
-_ZLIB_WBITS_BY_ENCODING: Final = {"gzip": (31,), "x-gzip": (31,), "deflate": (15, -15)}
-"""The zlib ``wbits`` to try for each encoding. Some servers send deflate without a zlib header."""
 
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -270,22 +268,10 @@ class DecodedBody:
 
 def decode_body(data: bytes, encoding: BodyDecodingHints) -> DecodedBody:
     """Decompress a body and read it as text, as far as either is possible."""
-    plain, is_cut = _decompress_body(data, encoding.coding.strip().lower())
+    coding = encoding.coding.strip().lower()
+    plain, is_cut = decompress_body(data, coding, limit=MAX_DECOMPRESSED_BYTES)
     text, charset = _decode_as_text(plain, encoding.content_type, is_cut=encoding.is_cut or is_cut)
     return DecodedBody(plain, plain is not data, is_cut, text, charset)
-
-
-def _decompress_body(data: bytes, coding: str) -> tuple[bytes, bool]:
-    """Return the data, decompressed if possible, and whether any input was left over."""
-    for wbits in _ZLIB_WBITS_BY_ENCODING.get(coding, ()):
-        decompressor = zlib.decompressobj(wbits)
-        try:
-            plain = decompressor.decompress(data, MAX_DECOMPRESSED_BYTES)
-        except zlib.error:
-            continue
-        if plain:
-            return plain, bool(decompressor.unconsumed_tail or decompressor.unused_data)
-    return data, False
 
 
 def _decode_as_text(

@@ -24,6 +24,7 @@ from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.terminal import print_to_stderr, tenant_option
 from fencepost.client import ApiError, Fencepost, NoAnswerError
 from fencepost.deliveries.customer_wording import REQUEST_PARTLY_READ_MESSAGE
+from fencepost.deliveries.masking import CredentialMask, credentials_in_request
 from fencepost.deliveries.retry import SUCCESS_STATUSES, SuccessCriteria
 from fencepost.errors import InvalidInputError
 from fencepost.events import TENANT_WILDCARD
@@ -323,7 +324,7 @@ class EventForwarder:
             reply = self._sign_and_send(event, base64.b64decode(event["body"]["body_base64"]), poll)
             is_success, message = _apply_success_criteria(reply, poll["subscription"])
             outcome = "delivered" if is_success else "failed"
-        text = reply.body.decode(errors="replace") if reply and outcome == "failed" else None
+        text = self._masked_body_text(reply) if reply and outcome == "failed" else None
         line: dict[str, Any] = {
             "at": format_rfc3339(at),
             "event_id": event["event_id"],
@@ -338,6 +339,11 @@ class EventForwarder:
             click.echo(json.dumps(line))
         else:
             _print_forwarding_outcome(at, line)
+
+    def _masked_body_text(self, reply: AttemptResult) -> str:
+        headers = [(name, value) for name, value in self.headers.items() if name.lower() != "host"]
+        mask = CredentialMask(credentials_in_request(self.url, headers))
+        return mask.mask_bytes(reply.body, is_cut=reply.body_truncated).decode(errors="replace")
 
     def _sign_and_send(
         self, event: shapes.HeardEvent, body: bytes, poll: shapes.PollResult

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import difflib
 import re
 import ssl
@@ -9,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final
+from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -16,6 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
+from fencepost.deliveries.masking import credentials_in_request
 from fencepost.errors import InvalidInputError
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import MAX_PEM_LENGTH
@@ -71,6 +74,17 @@ class OAuth2Client:
             "token_url": mask_url(self.token_url),
             "client_secret": CREDENTIAL_MASK,
         }
+
+    @property
+    def basic_login(self) -> str:
+        """The id and secret as a ``Basic`` header carries them (RFC 6749, section 2.3.1)."""
+        pair = f"{quote(self.client_id, safe='')}:{quote(self.client_secret, safe='')}"
+        return base64.b64encode(pair.encode()).decode()
+
+    @property
+    def sent_credentials(self) -> list[str]:
+        """What a token request carries that must not be shown."""
+        return [self.client_secret, self.basic_login, *credentials_in_request(self.token_url)]
 
     def has_masked_values(self, masked_stored: Mapping[str, Any] | None) -> bool:
         """Return whether the secret or token URL is a masked placeholder for the stored value."""

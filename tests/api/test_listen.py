@@ -303,12 +303,13 @@ def test_each_failure_of_the_local_server_has_its_line(subscribe, site, records,
         eventually(lambda: text in log.read_text().partition(event)[2])
 
     arguments = ["--subscription", "orders", "--forward-to", f"127.0.0.1:{port}", "--deadline", "2"]
+    arguments += ["--header", "X-Key: mine", "--header", "Host: shop.test"]
     with listening(site, token, log, *arguments) as key:
         shows("connection refused")
         with Receiver(port=port) as local:
             for answer, text in (
                 (Answer(500, body="\x1b[2Jbro\x9bken\rover\x07".encode()), "over\\u0007"),
-                (Answer(200, body=b"nope"), "    nope"),
+                (Answer(200, body=b"nope: mine at shop.test"), "    nope: *** at shop.test"),
                 (Answer(307, {"Location": "/elsewhere"}), "307"),
                 (Answer(end="before_head"), "closed without an answer"),
                 (Answer(hold=True), "no response within 2 s"),

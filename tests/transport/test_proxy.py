@@ -169,6 +169,14 @@ def test_only_the_operators_endpoints_get_the_proxys_own_words(make_client, serv
     assert ("10.1.2.3" in own.message, "10.1.2.3" in tenants.message) == (True, False)
 
 
+def test_a_login_that_the_proxy_repeats_is_masked(make_client, serve):
+    refusal = answer(403, f"{SMOKESCREEN}Basic ZGFuYTpzM2NyZXQ= (dana:s3cret) is denied")
+    url = serve(scripted([], refusal)).url.replace("//", "//dana:s3cret@")
+    reply = make_client(proxy=Proxy.parse(url, resolves=True)).post("http://a.test/")
+    for text in (reply.message, reply.detail["summary"]):
+        assert text.endswith("basic *** (dana:***) is denied")
+
+
 @pytest.mark.parametrize("denial", [CHALLENGE, b""])
 def test_what_only_one_target_gets_is_about_that_target(make_client, serve, denial):
     def play(peer):

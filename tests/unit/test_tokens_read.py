@@ -13,7 +13,7 @@ from fencepost.worker.oauth import (
     parse_token_response,
 )
 
-CLIENT = OAuth2Client(token_url="https://a.test/", client_id="a", client_secret="hush")
+CLIENT = OAuth2Client(token_url="https://a.test/?key=hush-2", client_id="a", client_secret="hush")
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,8 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
             b'{"error": "invalid_scope", "error_description": "No\\r\\n a\\u0000"}',
             r": No a.x00$",
         ),
-        (400, b'{"error": "invalid_client", "error_description": "Basic YTpodXNo"}', r"client.$"),
+        (400, b'{"error": "invalid_client", "error_description": "Basic YTpodXNo"}', r"Basic ...$"),
+        (400, b'{"error": "no", "error_description": "POST /?key=hush-2"}', r"key=...$"),
         (200, b'{"error": "invalid_scope", "error_description": "hush"}', "200 .invalid_scope"),
         (400, b'{"error": "bad_hush"}', "400 .an error"),
         (302, b"", "302"),

@@ -11,6 +11,7 @@ from typing import Final, Self
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from fencepost.caches import put_with_eviction
+from fencepost.deliveries.masking import CredentialMask, credentials_in_basic_login
 from fencepost.deliveries.retry import SUCCESS_STATUSES
 from fencepost.models import ErrorClass
 from fencepost.text import bracket_if_ipv6
@@ -84,7 +85,9 @@ class ProxyResponseClassifier:
     """
 
     def __init__(self, proxy: Proxy | None) -> None:
-        self._has_login = bool(proxy and proxy.login)
+        login = proxy and proxy.login
+        self._has_login = bool(login)
+        self._login_mask = CredentialMask(credentials_in_basic_login(login) if login else ())
         self._tunnel_count = 0  # the number of tunnels opened so far
         # By CONNECT target: the value of ``_tunnel_count`` at its last failure that could have been
         # either the proxy's fault or a denial of that target.
@@ -120,12 +123,13 @@ class ProxyResponseClassifier:
             return self._classify_ambiguous_response(
                 target, f"wants a valid user and password ({status})", status
             )
+        says = self._login_mask.mask_text(error_text)
         if _DNS_FAILURE_PATTERN.search(error_text):
             return AddressConnectFailure(
-                f"the proxy could not resolve it ({status})", ErrorClass.DNS, error_text
+                f"the proxy could not resolve it ({status})", ErrorClass.DNS, says
             )
         verb = "could not reach" if status >= HTTPStatus.INTERNAL_SERVER_ERROR else "refuses"
-        return AddressConnectFailure(f"the proxy {verb} it ({status})", says=error_text)
+        return AddressConnectFailure(f"the proxy {verb} it ({status})", says=says)
 
     def _is_proxy_auth_failure(self, status: int, header: Callable[[str], str]) -> bool:
         if status != HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:

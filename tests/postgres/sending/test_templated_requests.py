@@ -1,18 +1,13 @@
 """A worker sends a subscription's method and the headers of its templates, in both transports."""
 
 import base64
-import html
-import json
 from functools import partial
-from urllib.parse import quote_plus
 
 import pytest
 
 from fencepost.errors import InvalidInputError
-from fencepost.models import AttemptResult
 from fencepost.store.configuration.subscriptions import rotate_signing_secret
 from fencepost.store.history.deliveries import read_decrypted_response
-from fencepost.worker.send import mask_secrets_in_response
 from support.factories import describe
 from support.receiver import Answer, Receiver, in_turn
 from support.sending import Sending
@@ -68,19 +63,6 @@ def test_a_secret_that_a_receiver_repeats_is_not_kept(sending, endpoint_keyring,
     assert dict(kept["headers"])["X-Seen"] == "***"
     assert base64.b64decode(kept["body"]) == b"X-Token: ***"
     assert secret not in caplog.text
-
-
-@pytest.mark.parametrize(
-    "spell",
-    [html.escape, quote_plus, lambda text: json.dumps(text)[1:-1].replace("/", "\\/")],
-    ids=["HTML", "URL", "PHP's JSON"],
-)
-def test_nor_is_one_that_it_escapes(spell):
-    secret = 'Old/Se c"ret+&<x>=\\77'
-    reply = mask_secrets_in_response(
-        AttemptResult(500, body=f"[{spell(secret)}]".encode()), [secret]
-    )
-    assert reply.body == b"[***]"
 
 
 def test_a_secret_that_no_header_can_hold_is_refused(records, settings, db_url, endpoint_keyring):
