@@ -13,11 +13,12 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
+from typing import Any, ClassVar, Final, NamedTuple, Self
 from uuid import UUID
 
 from fencepost import connections, events
 from fencepost.catalogue import json_schemas
+from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import AnyConnection, StatementGenerator
 from fencepost.connections.server_errors import PostgresErrorFields
 from fencepost.encryption.keyring import Keyring
@@ -36,9 +37,6 @@ from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.queries import load_named_statements
-
-if TYPE_CHECKING:
-    from jsonschema_rs import Validator
 
 log = logging.getLogger(__name__)
 
@@ -170,8 +168,7 @@ async def apublish(
     producer = await connections.run_statements_async(
         _producer_for_database(producer, database), run
     )
-    if not producer.catalogue.is_known_valid(event, document):
-        await connections.run_statements_async(producer.catalogue.check(event), run)
+    await producer.catalogue.check_without_blocking(event, document, run)
     (row,) = await run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -250,19 +247,21 @@ def validate_and_seal_events(
 ) -> list[SealedEvent | None]:
     """Validate and encrypt each event independently, without writing anything.
 
-    The result has None for each invalid event. Always use ``producer`` with the same database,
-    because it caches that database's keys and schemas.
+    The result has None for each invalid event, and for each whose schema check is slow, so that
+    it does not hold up the others. Always use ``producer`` with the same database, because it
+    caches that database's keys and schemas.
     """
     producer = _load_keys_and_get_producer(producer, run, None)
 
     def seal_if_valid(event: NewEvent) -> SealedEvent | None:
         try:
             document = producer.check(event)
-            if not producer.catalogue.is_known_valid(event, document):
-                connections.run_statements(producer.catalogue.check(event), run)
         except InvalidInputError:
             return None
-        return producer.seal(event)
+        catalogue = producer.catalogue
+        if not catalogue.knows_type(event.event_type):
+            connections.run_statements(catalogue.load_validator(event.event_type), run)
+        return producer.seal(event) if catalogue.is_known_valid(event, document) else None
 
     return [seal_if_valid(event) for event in events]
 
@@ -472,9 +471,13 @@ class _JsonSchemaCache:
     version: str | None = None  # None if no event type enforces its JSON Schema
     read_at: int | None = None  # None if this login cannot read JSON Schemas from the database
 
-    # Compiled validators, by catalogue version and event type. All instances share them, because
+    # Enforced schemas, by catalogue version and event type. All instances share them, because
     # the dashboard creates a producer for each request.
-    validators: ClassVar[dict[tuple[str | None, str | None], Validator | None]] = {}
+    validators: ClassVar[dict[tuple[str | None, str | None], PayloadSchema | None]] = {}
+
+    def knows_type(self, event_type: str) -> bool:
+        """Return whether the cache has the type's JSON Schema, or knows that it enforces none."""
+        return self.version is None or (self.version, event_type) in self.validators
 
     def is_known_valid(self, event: NewEvent, document: object) -> bool:
         """Return whether the cache proves the payload valid. ``document`` is its parsed JSON."""
@@ -482,20 +485,52 @@ class _JsonSchemaCache:
             return True
         try:
             validator = self.validators[self.version, event.event_type]
-            return validator is None or validator.is_valid(
-                document or events.parse_json(bytes(event.payload))
-            )
-        except (KeyError, ValueError, InvalidInputError):
+            return validator is None or validator.is_quickly_valid(bytes(event.payload), document)
+        except (KeyError, ImportError, InvalidInputError, CheckerUnavailableError):
             return False
 
     def check(self, event: NewEvent) -> StatementGenerator[None]:
         """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
-        payload = bytes(event.payload)
         # Reread the event type's JSON Schema: a stale cache must not reject an event.
         validator = yield from self.load_validator(event.event_type)
-        mismatch = validator and json_schemas.find_schema_violation(
-            validator, payload, may_quote_keys=True
-        )
+        if validator:
+            yield from self._refuse_if_mismatched(event, self._find_mismatch(event, validator))
+
+    async def check_without_blocking(
+        self, event: NewEvent, document: object, run: connections.AsyncStatementRunner
+    ) -> None:
+        """Like ``is_known_valid`` and then ``check``, but wait for a child process in a thread."""
+        cached = self.validators.get((self.version, event.event_type))
+        if cached is None or cached.is_checked_in_process(bytes(event.payload)):
+            is_valid = self.is_known_valid(event, document)
+        else:
+            is_valid = await asyncio.to_thread(self.is_known_valid, event, document)
+        if is_valid:
+            return
+        loading = self.load_validator(event.event_type)
+        if validator := await connections.run_statements_async(loading, run):
+            mismatch = await asyncio.to_thread(self._find_mismatch, event, validator)
+            await connections.run_statements_async(self._refuse_if_mismatched(event, mismatch), run)
+
+    def _find_mismatch(self, event: NewEvent, validator: PayloadSchema) -> str | None:
+        """Return the violation, if any. What cannot be checked here is left for workers to note."""
+        try:
+            return json_schemas.find_schema_violation(
+                validator, bytes(event.payload), may_quote_keys=True
+            )
+        except CheckerUnavailableError as error:
+            log.warning("A payload of %s is not checked: %s", event.event_type, error)
+        except (ImportError, InvalidInputError) as error:
+            why = "install fencepost[schemas]" if isinstance(error, ImportError) else error
+            log.warning("Payloads of %s are not refused: %s", event.event_type, why)
+            key = self.version, event.event_type
+            if self.validators.get(key) is validator:
+                self.validators[key] = None
+        return None
+
+    def _refuse_if_mismatched(
+        self, event: NewEvent, mismatch: str | None
+    ) -> StatementGenerator[None]:
         if not mismatch:
             return
         if event.idempotency_key:
@@ -512,19 +547,13 @@ class _JsonSchemaCache:
             "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"
         )
 
-    def load_validator(self, event_type: str | None) -> StatementGenerator[Validator | None]:
+    def load_validator(self, event_type: str | None) -> StatementGenerator[PayloadSchema | None]:
         """Read the catalogue's version. Return the type's validator if its schema is enforced."""
         ((version, text),) = yield (
             _qualify_sql_with_schema(_SQL.read_schema, self.schema),
             {"type": event_type},
         )
-        validator = None
-        try:
-            validator = None if text is None else json_schemas.compile_stored_schema(text)
-        except ImportError:
-            log.warning("Payloads of %s are not refused: install fencepost[schemas]", event_type)
-        except InvalidInputError as error:
-            log.warning("Payloads of %s are not refused: %s", event_type, error)
+        validator = None if text is None else json_schemas.load_stored_schema(text)
         if len(self.validators) >= _MAX_CACHED_VALIDATORS:
             self.validators.clear()
         self.version = version

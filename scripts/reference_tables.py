@@ -17,7 +17,7 @@ from markdown_tables import table
 
 from fencepost import events, models, ndjson, shapes, text
 from fencepost.access import accounts
-from fencepost.catalogue import entries, importing
+from fencepost.catalogue import entries, importing, json_schemas, schema_checker, schema_repairs
 from fencepost.cli import event as event_commands
 from fencepost.cli.root import cli
 from fencepost.dashboard.api import errors, requests
@@ -279,6 +279,19 @@ def limits() -> str:
             "A schema or example": _size(entries._MAX_SCHEMA_OR_EXAMPLE_BYTES),
             "Types in an import": importing._MAX_IMPORTED_EVENT_TYPES,
             "Files of an import": _size(importing.MAX_IMPORT_FILE_BYTES),
+        },
+        "Schema check": {
+            "Processor time for one payload": (
+                f"{_time(json_schemas.BASE_CHECK_SECONDS)}, plus 1 second for each"
+                f" {_size(json_schemas.PAYLOAD_BYTES_PER_CHECK_SECOND)},"
+                f" up to {_time(json_schemas.MAX_CHECK_SECONDS)}"
+            ),
+            "Memory, enforced on Linux": (
+                f"{_size(schema_checker.MAX_MEMORY_BYTES)},"
+                f" plus {schema_checker.MEMORY_PER_PAYLOAD_BYTE} times the payload"
+            ),
+            "Processor time to compile a schema": _time(schema_checker.MAX_COMPILE_SECONDS),
+            "Time to try its patterns on saving": _time(schema_repairs.MAX_PATTERN_COMPILE_SECONDS),
         },
         "Commands": {
             "File of `apply`": _size(reading.MAX_CONFIG_FILE_BYTES),

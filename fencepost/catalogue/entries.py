@@ -11,7 +11,12 @@ from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
 from fencepost.catalogue.examples import make_example_payload
-from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
+from fencepost.catalogue.json_schemas import (
+    CheckerUnavailableError,
+    SchemaTooCostlyError,
+    compile_schema,
+    find_schema_violation,
+)
 from fencepost.catalogue.schema_repairs import repair_schema
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, MAX_JSON_DEPTH, check_event_type, encode_payload
@@ -144,9 +149,12 @@ def example_mismatch_warning(example: object, schema: object) -> str | None:
     """Return a warning if an example breaks its schema, as abridged ones often do."""
     if example is None or schema is None:
         return None
-    mismatch = find_schema_violation(
-        compile_schema(schema), encode_payload(example, JSON_CONTENT_TYPE), may_quote_keys=True
-    )
+    try:
+        mismatch = find_schema_violation(
+            compile_schema(schema), encode_payload(example, JSON_CONTENT_TYPE), may_quote_keys=True
+        )
+    except (CheckerUnavailableError, SchemaTooCostlyError) as error:
+        return f"the example is not checked: {error}"
     return mismatch and f"the example does not match the schema at {mismatch}"
 
 

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import string
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 from urllib.parse import unquote
 
-from fencepost.catalogue.json_schemas import compile_schema
+from fencepost.catalogue.json_schemas import CheckerUnavailableError, compile_schema
 from fencepost.errors import InvalidInputError
 
 _MAX_OPTIONAL_FIELD_DEPTH: Final = (
     8  # in objects nested deeper than this, only required fields are generated
 )
 _MAX_GENERATION_STEPS: Final = 20_000  # limit on schemas visited plus characters generated
+_MAX_COPIED_SIZE: Final = 1_000_000  # limit on the characters and entries copied from the schema
 _MAX_UNION_BRANCHES_TRIED: Final = 3  # alternatives tried in each anyOf and oneOf
 _EXAMPLE_BY_FORMAT: Final = {
     "date-time": "2026-01-02T09:30:00Z", "date": "2026-01-02", "time": "09:30:00Z",
@@ -32,18 +34,28 @@ def make_example_payload(schema: object) -> object:
     """Return a payload that matches a schema, or None if none was found."""
     if not isinstance(schema, dict):
         return None
+    with suppress(InvalidInputError, CheckerUnavailableError):
+        compiled = compile_schema(schema)
+        for example, payload in _generate_candidates(schema):
+            is_valid = compiled.decide(payload)
+            if is_valid is None:  # the next candidates would reach the limit too
+                break
+            if is_valid:
+                return example
+    return None
+
+
+def _generate_candidates(schema: dict[str, Any]) -> Iterator[tuple[object, bytes]]:
+    """Yield values that may match a schema, each with its JSON."""
     for variant in range(_MAX_UNION_BRANCHES_TRIED):
         for depth in (_MAX_OPTIONAL_FIELD_DEPTH, 2, 0):
             # On an error, try the next ``depth`` or ``variant``: a schema may be contradictory,
             # endless or use unsupported keywords.
             with suppress(
-                InvalidInputError, ArithmeticError, LookupError, RecursionError, TypeError,
-                ValueError, re.error,
-            ):  # fmt: skip
+                ArithmeticError, LookupError, RecursionError, TypeError, ValueError, re.error
+            ):
                 example = _ExampleGenerator(schema, variant).make_value_for_schema(schema, depth)
-                if compile_schema(schema).is_valid(example):
-                    return example
-    return None
+                yield example, json.dumps(example).encode()
 
 
 def resolve_schema_ref(root: object, ref: str) -> dict[str, Any]:
@@ -61,6 +73,7 @@ class _ExampleGenerator:
         self._root = root
         self._variant = variant
         self._steps = 0
+        self._copied_size = 0
 
     def _spend_step_budget(self, steps: int = 1) -> int:
         self._steps += steps
@@ -68,10 +81,17 @@ class _ExampleGenerator:
             raise ValueError("too large")
         return steps
 
+    def _count_copies(self, *copied: Sized) -> None:
+        """Limit what is copied: references and ``minItems`` can repeat a large part many times."""
+        self._copied_size += sum(map(len, copied))
+        if self._copied_size > _MAX_COPIED_SIZE:
+            raise ValueError("too large")
+
     def _merge_refs_and_subschemas(self, schema: object) -> dict[str, Any]:
         """Merge a schema with those that it includes, and with one of its alternatives."""
         self._spend_step_budget()
         merged = dict(schema) if isinstance(schema, dict) else {}
+        self._count_copies(merged, merged.get("anyOf", ()), merged.get("oneOf", ()))
         parts = list(merged.pop("allOf", ()))
         if "$ref" in merged:
             parts.append(resolve_schema_ref(self._root, merged.pop("$ref")))
@@ -87,6 +107,7 @@ class _ExampleGenerator:
                 if name in part_properties
             }
             required = [*merged.get("required", ()), *part.get("required", ())]
+            self._count_copies(merged, part, own_properties, part_properties, required)
             merged = (
                 part
                 | merged
@@ -106,9 +127,10 @@ class _ExampleGenerator:
         # Ignore the schema's own examples once ``depth`` is used up. They may be invalid, so
         # ``make_example_payload`` falls back to starting at depth 0.
         examples = [*listed_examples, *single_examples] if depth > 0 else []
-        if "const" in schema:
-            return schema["const"]
-        if values := examples or schema.get("enum"):
+        self._count_copies(name, examples)
+        values = [schema["const"]] if "const" in schema else examples or schema.get("enum")
+        if values:
+            self._count_copies(json.dumps(values[0]))
             return values[0]
         return self._make_value_of_type(_json_type_of(schema), schema, depth, name)
 
@@ -118,6 +140,7 @@ class _ExampleGenerator:
         if kind == "object":
             fields = schema.get("properties", {})
             required = schema.get("required", ())
+            self._count_copies(fields, required)
             optional = [key for key in fields if depth > 0 and fields[key] is not False]
             additional_schema = schema.get("additionalProperties")
             return {
@@ -143,6 +166,7 @@ class _ExampleGenerator:
     def _make_string(self, schema: dict[str, Any], name: str) -> str:
         shortest = self._spend_step_budget(schema.get("minLength", 0))
         if "pattern" in schema:
+            self._count_copies(schema["pattern"])
             parsed = import_module("re._parser").parse(schema["pattern"])
             texts = (self._make_regex_match(parsed, repeats) for repeats in (4, shortest, 0))
             longest = schema.get("maxLength", math.inf)

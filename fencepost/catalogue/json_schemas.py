@@ -1,107 +1,180 @@
-"""Checks payloads against JSON Schemas. The validator is optional, and imported on first use."""
+"""Checks payloads against JSON Schemas, in bounded time and memory.
+
+The validator cannot be interrupted, and a small schema or payload can cost it hours or gigabytes.
+So work runs in this process only if ``schema_costs`` proves it cheap, and otherwise in a child
+process under limits. The validator is optional, and imported on first use.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Iterable, Iterator
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from functools import cached_property, lru_cache
+from importlib import import_module
+from typing import Final
 
-from fencepost.errors import InvalidInputError
+from fencepost.catalogue.schema_checker import CheckerJob, CheckerReply, shared_pool
+from fencepost.catalogue.schema_costs import SchemaCost
+from fencepost.catalogue.schema_validator import UnlimitedSchema
+from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.events import InvalidJsonError, parse_json
-from fencepost.text import escape_to_one_line
 
-if TYPE_CHECKING:
-    from jsonschema_rs import ValidationError, Validator
+BASE_CHECK_SECONDS: Final = 0.25
+PAYLOAD_BYTES_PER_CHECK_SECOND: Final = 100_000
+MAX_CHECK_SECONDS: Final = 5.0
+"""A check has the base time, and more in proportion to its payload, up to this maximum."""
+_QUICK_CHECK_SHARE: Final = 0.1
 
-_REGEX_BACKTRACK_LIMIT: Final = (
-    100_000  # only patterns with look-around or back references backtrack
+TOO_COSTLY_VIOLATION: Final = (
+    "$: checking it takes too much time or memory; simplify the payload or the schema"
 )
-_MAX_ERROR_EXCERPT_CHARS: Final = (
-    120  # characters of the JSON path or the reason in an error message
-)
-_ERRORS_NAMING_PAYLOAD_KEYS: Final = frozenset(
-    {"additionalProperties", "unevaluatedProperties", "propertyNames"}
-)
+_UNEXPLAINED_VIOLATION: Final = "$: it breaks a rule, but finding out which takes too much work"
 
 
-def compile_schema(schema: object) -> Validator:
-    """Return a validator, or raise InvalidInputError. A ``$ref`` never reads a URL or a file."""
-    import jsonschema_rs  # noqa: PLC0415 - optional
+class SchemaTooCostlyError(InvalidInputError):
+    """Compiling the schema takes too much time or memory."""
 
-    if not isinstance(schema, dict | bool):
-        raise InvalidInputError("schema", "schema must be a JSON Schema: an object, true or false")
-    patterns = jsonschema_rs.FancyRegexOptions(backtrack_limit=_REGEX_BACKTRACK_LIMIT)
-    try:
-        return jsonschema_rs.validator_for(
-            schema, offline=True, mask="the value", pattern_options=patterns
+    def __init__(self) -> None:
+        super().__init__(
+            "schema",
+            "schema takes too much time or memory to compile; simplify its patterns, or its"
+            " unevaluatedProperties and unevaluatedItems",
         )
-    except jsonschema_rs.ValidationError as error:
-        reason = error.message
-        if error.kind.name == "anyOf":  # the validator's message about anyOf would confuse users
-            reason = f"{json.dumps(error.instance, default=str)} is not allowed here"
-        if error.instance_path:
-            reason = f"{_format_json_path(error.instance_path)}: {reason}"
-    except (ValueError, jsonschema_rs.ReferencingError) as error:
-        reason = str(error)
-    reason = _truncate_as_ascii(reason, 2 * _MAX_ERROR_EXCERPT_CHARS)
-    raise InvalidInputError("schema", f"schema is not a valid JSON Schema: {reason}")
+
+
+class CheckerUnavailableError(ConflictError):
+    """The child process that a check needs cannot be started, or has been killed."""
+
+
+class PayloadSchema:
+    """A JSON Schema, given as JSON text and compiled on first use. Thread-safe.
+
+    Its methods raise InvalidInputError if it is no valid schema, ImportError if the validator is
+    not installed, and CheckerUnavailableError.
+    """
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._is_too_costly_to_compile = False
+
+    def compile(self) -> None:
+        """Compile the schema now."""
+        if self._cost.is_cheap_to_compile:
+            _ = self._in_process
+        else:
+            self._run_in_child(CheckerJob("compile", self._digest), b"")
+
+    def is_checked_in_process(self, payload: bytes) -> bool:
+        """Return whether ``is_quickly_valid`` will answer without waiting for a child process."""
+        return self._cost.is_cheap_to_decide(payload)
+
+    def is_quickly_valid(self, payload: bytes, document: object = None) -> bool:
+        """Return whether a short check proves a payload valid. ``document`` is its parsed JSON.
+
+        Fractions are read as floats here. Only ``find_schema_violation`` may refuse a payload.
+        """
+        try:
+            if self.is_checked_in_process(payload):
+                return self._in_process.is_valid(document or parse_json(payload))
+            seconds = _QUICK_CHECK_SHARE * _time_limit_for(payload)
+            job = CheckerJob("decide", self._digest, seconds, exact=False)
+            return self._run_in_child(job, payload).value is True
+        except (InvalidJsonError, SchemaTooCostlyError):
+            return False
+
+    def is_valid(self, document: object) -> bool:
+        """Return whether parsed JSON is proven valid within the limits."""
+        try:
+            return self.decide(json.dumps(document).encode()) is True
+        except SchemaTooCostlyError:
+            return False
+
+    def decide(self, payload: bytes) -> bool | None:
+        """Return whether a payload is valid, or None if the check has reached a limit."""
+        if not self._cost.is_cheap_to_decide(payload):
+            job = CheckerJob("decide", self._digest, _time_limit_for(payload))
+            reply = self._run_in_child(job, payload)
+            return bool(reply.value) if reply.kind == "ok" else None
+        try:
+            return self._in_process.is_valid(parse_json(payload, exact=True))
+        except InvalidJsonError:
+            return False
+
+    def explain(self, payload: bytes, *, may_quote_keys: bool) -> str:
+        """Return the violation of a payload that is known to be invalid."""
+        if self._cost.is_cheap_to_explain(payload):
+            found = self._in_process.find_violation(payload, may_quote_keys=may_quote_keys)
+            return found or _UNEXPLAINED_VIOLATION
+        seconds = _time_limit_for(payload)
+        job = CheckerJob("explain", self._digest, seconds, may_quote_keys=may_quote_keys)
+        try:
+            return self._run_in_child(job, payload).value or _UNEXPLAINED_VIOLATION
+        except (CheckerUnavailableError, SchemaTooCostlyError):
+            return _UNEXPLAINED_VIOLATION
+
+    @cached_property
+    def _cost(self) -> SchemaCost:
+        return SchemaCost(self._text)
+
+    @cached_property
+    def _in_process(self) -> UnlimitedSchema:
+        return UnlimitedSchema(self._text)
+
+    @cached_property
+    def _digest(self) -> str:
+        import_module("jsonschema_rs")  # without it, raise here instead of failing in the child
+        return hashlib.sha256(self._text.encode()).hexdigest()
+
+    def _run_in_child(self, job: CheckerJob, payload: bytes) -> CheckerReply:
+        if self._is_too_costly_to_compile:  # remembered, or each payload would pay for it again
+            raise SchemaTooCostlyError
+        try:
+            reply = shared_pool().run(job, self._text, payload)
+        except OSError as error:
+            raise CheckerUnavailableError(
+                f"the process that checks JSON Schemas does not run: {error!r}"
+            ) from error
+        if reply.kind != "invalid":
+            return reply
+        if reply.value:
+            raise InvalidInputError("schema", reply.value)
+        self._is_too_costly_to_compile = True
+        raise SchemaTooCostlyError
+
+
+def compile_schema(schema: object) -> PayloadSchema:
+    """Return a compiled schema, or raise InvalidInputError. A ``$ref`` reads no URL or file."""
+    try:
+        compiled = PayloadSchema(json.dumps(schema))
+    except (TypeError, ValueError, RecursionError):
+        raise InvalidInputError("schema", "schema must be JSON, and not nested deeply") from None
+    compiled.compile()
+    return compiled
 
 
 @lru_cache(maxsize=4096)
-def compile_stored_schema(schema: str) -> Validator:
-    """Like ``compile_schema``, for a schema stored as JSON text. The validator is cached."""
-    return compile_schema(json.loads(schema))
+def load_stored_schema(text: str) -> PayloadSchema:
+    """Return the cached schema for a JSON text, without compiling it."""
+    return PayloadSchema(text)
 
 
 def find_schema_violation(
-    validator: Validator, payload: bytes, *, may_quote_keys: bool = False
+    schema: PayloadSchema, payload: bytes, *, may_quote_keys: bool = False
 ) -> str | None:
     """Return the path and the first rule that a payload breaks, as one line of ASCII.
 
-    Values are never quoted. Keys that the schema does not name can be data too, so by default they
-    appear as ``*``.
+    A check that reaches a limit is a violation too. Values are never quoted. Keys that the schema
+    does not name can be data too, so by default they appear as ``*``.
     """
     try:
-        document = parse_json(payload, exact=True)
-    except InvalidJsonError:
-        return "$: the payload is not JSON"
-    try:
-        validator.validate(document)
-    except ValueError as error:
-        from jsonschema_rs import ValidationError  # noqa: PLC0415 - optional
-
-        if not isinstance(error, ValidationError):
-            return "$: the payload has a value that cannot be checked, such as a lone surrogate"
-        rule = error.schema_path[-1] if error.schema_path else "false"
-        path = _format_json_path(error.instance_path)
-        reason = error.message
-        if not may_quote_keys:
-            path = _format_json_path(_error_path_with_keys_masked(error, document))
-            if error.kind.name in _ERRORS_NAMING_PAYLOAD_KEYS:
-                reason = "a property is not allowed"
-        path_text, reason_text, rule_text = map(_truncate_as_ascii, (path, reason, str(rule)))
-        return f"{path_text}: {reason_text} (rule: {rule_text})"
-    return None
+        is_valid = schema.decide(payload)
+    except SchemaTooCostlyError as error:
+        return f"$: it cannot be checked, because the {error}"
+    if is_valid is None:
+        return TOO_COSTLY_VIOLATION
+    return None if is_valid else schema.explain(payload, may_quote_keys=may_quote_keys)
 
 
-def _error_path_with_keys_masked(error: ValidationError, value: Any) -> Iterator[str | int]:  # noqa: ANN401 - JSON
-    # The validator reports an object's key "7" as the int 7, like a list index. So the type of
-    # ``value``, not of ``step``, tells keys from indexes.
-    for step in error.instance_path:
-        if isinstance(value, list):
-            yield step
-            value = value[int(step)]
-        else:
-            yield str(step) if step in error.evaluation_path else "*"
-            value = value.get(str(step)) if isinstance(value, dict) else None
-
-
-def _format_json_path(steps: Iterable[str | int]) -> str:
-    segments = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
-    return "$" + "".join(segments)
-
-
-def _truncate_as_ascii(text: str, max_chars: int = _MAX_ERROR_EXCERPT_CHARS) -> str:
-    text = escape_to_one_line(text).encode("ascii", "backslashreplace").decode()
-    return text if len(text) <= max_chars else f"{text[: max_chars - 3]}..."
+def _time_limit_for(payload: bytes) -> float:
+    seconds = BASE_CHECK_SECONDS + len(payload) / PAYLOAD_BYTES_PER_CHECK_SECOND
+    return min(seconds, MAX_CHECK_SECONDS)

@@ -6,22 +6,17 @@ A schema is repaired before it is stored, so that producers and workers of any v
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable
 from copy import deepcopy
 from functools import lru_cache
 from typing import Any, Final
 
-from fencepost.catalogue.json_schemas import compile_schema
+from fencepost.catalogue.json_schemas import SchemaTooCostlyError, compile_schema
+from fencepost.catalogue.schema_syntax import walk_schemas
 from fencepost.errors import InvalidInputError
 
-SUBSCHEMA_KEYWORDS: Final = frozenset({
-    "allOf", "anyOf", "oneOf", "not", "if", "then", "else", "items", "prefixItems", "contains",
-    "additionalItems", "unevaluatedItems", "additionalProperties", "unevaluatedProperties",
-    "propertyNames", "contentSchema",
-})  # fmt: skip
-SCHEMA_MAP_KEYWORDS: Final = frozenset(
-    {"properties", "patternProperties", "dependentSchemas", "dependencies", "$defs", "definitions"}
-)
+MAX_PATTERN_COMPILE_SECONDS: Final = 5.0  # for all patterns of one schema
 
 _DRAFT_2020_URI: Final = "https://json-schema.org/draft/2020-12/schema"
 _OPENAPI_DIALECT_PATTERN: Final = re.compile(r"https?://spec\.openapis\.org/oas/3\.\d+/dialect/.*")
@@ -49,13 +44,16 @@ def repair_schema(schema: object, on_dropped: Callable[[str], None] | None = Non
         repaired = deepcopy(schema)
     except RecursionError:
         raise InvalidInputError("schema", "schema is nested too deeply") from None
-    for part in list(_walk_schemas(repaired)):
+    deadline = time.monotonic() + MAX_PATTERN_COMPILE_SECONDS
+    for part in list(walk_schemas(repaired)):
+        _check_deadline(deadline)
         if _OPENAPI_DIALECT_PATTERN.fullmatch(str(part.get("$schema"))):
             part["$schema"] = _DRAFT_2020_URI  # OpenAPI's dialect only adds annotations to 2020-12
         if isinstance(pattern_properties := part.get("patternProperties"), dict):
-            part["patternProperties"] = {
-                _translate_js_regex(key): value for key, value in pattern_properties.items()
-            }
+            part["patternProperties"] = {}
+            for key, value in pattern_properties.items():
+                _check_deadline(deadline)
+                part["patternProperties"][_translate_js_regex(key)] = value
         pattern = part.get("pattern")
         if isinstance(pattern, str) and not _try_repair_regex_in_place(part):
             if on_dropped is None:
@@ -69,19 +67,9 @@ def repair_schema(schema: object, on_dropped: Callable[[str], None] | None = Non
     return repaired
 
 
-def _walk_schemas(schema: object) -> Iterator[dict[str, Any]]:
-    """Yield a schema and all the schemas in it."""
-    pending = [schema]
-    while pending:
-        if isinstance(part := pending.pop(), list):
-            pending += part
-        elif isinstance(part, dict):
-            yield part
-            for key, value in part.items():
-                if key in SUBSCHEMA_KEYWORDS:
-                    pending.append(value)
-                elif key in SCHEMA_MAP_KEYWORDS and isinstance(value, dict):
-                    pending += value.values()
+def _check_deadline(deadline: float) -> None:
+    if time.monotonic() > deadline:
+        raise SchemaTooCostlyError
 
 
 def _try_repair_regex_in_place(schema: dict[str, Any]) -> bool:

@@ -109,13 +109,9 @@ class Evaluator:
         self, purpose: str, text: str, content_type: str | None, overhead_seconds: float
     ) -> Callable[[bytes], object]:
         if purpose == "schema":
-            from fencepost.catalogue.json_schemas import (  # noqa: PLC0415  # slow to import
-                compile_stored_schema,
-                find_schema_violation,
-            )
+            from fencepost.catalogue import schema_validator  # noqa: PLC0415  # slow to import
 
-            validator = compile_stored_schema(text)
-            return lambda payload: find_schema_violation(validator, payload)
+            return schema_validator.compile_without_limits(text).find_violation
         if purpose.startswith("check "):
             check_syntax_and_parse(text)
             return lambda _: check_statically(purpose.removeprefix("check "), text)

@@ -147,8 +147,8 @@ def validate_row(row: Row, rules: EventValidationRules) -> ValidatedRow:
         raise RowRefusedError(RefusalCode.INVALID, str(error)) from None
     schema = rules.schemas.get(row.event_type)
     if schema:
-        validator = json_schemas.compile_stored_schema(schema)
-        if mismatch := json_schemas.find_schema_violation(validator, content.payload):
+        enforced = json_schemas.load_stored_schema(schema)
+        if mismatch := json_schemas.find_schema_violation(enforced, content.payload):
             reason = f"the payload does not match the schema of {row.event_type}: {mismatch}"
             raise RowRefusedError(RefusalCode.SCHEMA_MISMATCH, reason)
     return content

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from fencepost.catalogue import schema_checker
 from fencepost.expressions import lanes
 from fencepost.expressions.sandbox import Sandbox
 from support import leftovers
@@ -13,6 +14,7 @@ from support import leftovers
 def sandbox():
     with closing(Sandbox()) as shared, closing(lanes.shared_scheduler):
         yield shared
+    schema_checker.shared_pool().close()
 
 
 @pytest.fixture(autouse=True)
@@ -23,3 +25,5 @@ def _keep_shared_evaluators(request, sandbox):
     for each in (sandbox, *of_the_process):
         for child in each._processes:  # noqa: SLF001
             leftovers.hand_over(child._process.pid, request.session)  # noqa: SLF001
+    for checker in filter(None, schema_checker.shared_pool()._idle.queue):  # noqa: SLF001
+        leftovers.hand_over(checker._process.pid, request.session)  # noqa: SLF001

@@ -10,6 +10,7 @@ from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 
 _MAX_EXAMPLE_DEPTH: Final = 6
 _MAX_SCHEMA_VISITS: Final = 2000
+_MAX_COPIED_CHARS: Final = 2_000_000  # references can repeat a large example or name many times
 
 
 def const_value_of_property(schema: object, field: str) -> str | None:
@@ -39,7 +40,7 @@ def build_example_payload(schema: object) -> object:
     """Build a payload from the examples of a schema's properties, or None if there are none."""
     reader = _SchemaWalker(schema)
     example = reader.compose_example(schema, _MAX_EXAMPLE_DEPTH)
-    return example if reader.has_examples else None
+    return example if reader.has_examples and reader.copied_chars <= _MAX_COPIED_CHARS else None
 
 
 def _first_example_in_schema(keywords: dict[str, Any]) -> object:
@@ -53,11 +54,14 @@ class _SchemaWalker:
         self._definitions = definitions if isinstance(definitions, dict) else {}
         self._visits = 0
         self.has_examples = False
+        self.copied_chars = 0
 
     def iter_subschemas(self, schema: object) -> Iterator[dict[str, Any]]:
         """Yield a schema and the subschemas that it includes through ``$ref`` and ``allOf``."""
         pending = [schema]
-        while pending and self._visits < _MAX_SCHEMA_VISITS:
+        while (
+            pending and self._visits < _MAX_SCHEMA_VISITS and self.copied_chars <= _MAX_COPIED_CHARS
+        ):
             self._visits += 1
             if isinstance(part := pending.pop(0), dict):
                 yield part
@@ -71,6 +75,7 @@ class _SchemaWalker:
         for part in self.iter_subschemas(schema):
             if isinstance(part.get("properties"), dict):
                 for name, value in part["properties"].items():
+                    self.copied_chars += len(str(name))
                     schemas_by_name.setdefault(name, {"allOf": []})["allOf"].append(value)
         return schemas_by_name
 
@@ -78,10 +83,10 @@ class _SchemaWalker:
         for part in self.iter_subschemas(schema):
             if (example := _first_example_in_schema(part)) is not None:
                 self.has_examples = True
-                return example
+                return self._count_copy(example)
             match part:
                 case {"const": value} | {"enum": [value]}:
-                    return value
+                    return self._count_copy(value)
                 case {"items": items} if depth and (item := self.compose_example(items, depth - 1)):
                     return [item]
                 case _:
@@ -89,3 +94,7 @@ class _SchemaWalker:
         fields = self.merged_properties(schema) if depth else {}
         examples = {name: self.compose_example(value, depth - 1) for name, value in fields.items()}
         return {name: value for name, value in examples.items() if value is not None} or None
+
+    def _count_copy(self, value: object) -> object:
+        self.copied_chars += len(str(value))
+        return value

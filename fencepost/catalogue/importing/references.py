@@ -12,7 +12,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from fencepost.catalogue.importing.files import ParsedFile
-from fencepost.catalogue.schema_repairs import SCHEMA_MAP_KEYWORDS, SUBSCHEMA_KEYWORDS
+from fencepost.catalogue.schema_syntax import SCHEMA_MAP_KEYWORDS, SUBSCHEMA_KEYWORDS
 from fencepost.errors import InvalidInputError
 from fencepost.text import escape_to_one_line
 

@@ -1,7 +1,9 @@
 """Payloads are checked against the catalogue, and published types are recorded."""
 
+import asyncio
 import json
 import sys
+import threading
 import time
 from contextlib import nullcontext
 from datetime import timedelta
@@ -16,12 +18,14 @@ from fencepost import (
     IdempotencyConflictError,
     InvalidInputError,
     PayloadMismatchError,
+    apublish,
     connections,
     publish,
 )
+from fencepost.catalogue import schema_checker
 from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.publish import NewEvent, Producer, publish_event_batch, validate_and_seal_events
 from fencepost.store.history.events import (
     get_event,
     list_payload_check_failures,
@@ -33,6 +37,7 @@ from fencepost.store.statistics import rollups
 from fencepost.worker import fanout, payload_checks
 from fencepost.worker.worker import Worker
 from support import doors, factories
+from support.costly_schemas import BAD_ORDERS, GOOD_ORDER, ORDER_SCHEMA, expression
 from support.factories import describe, make_subscription
 from support.receiver import Receiver
 from support.waiting import eventually
@@ -123,6 +128,63 @@ def test_every_library_refuses_and_its_transaction_goes_on(db_url, keyring):
                 assert str(refused.value).endswith(FINDING)
                 accepted.add((transaction.publish(TYPE, GOOD, producer=producer),))
         assert set(conn.execute("SELECT id FROM webhook_events")) == accepted
+
+
+@pytest.mark.slow
+def test_a_costly_payload_is_refused_and_a_valid_one_is_not(db, producer):
+    describe(db, schema=ORDER_SCHEMA, validation="refuse")
+    for finding, order in BAD_ORDERS.items():
+        with pytest.raises(PayloadMismatchError) as refused:
+            publish(db, TYPE, order, producer=producer)
+        assert finding in str(refused.value)
+        publish(db, TYPE, GOOD_ORDER, producer=producer)
+
+
+@pytest.mark.slow
+def test_an_event_loop_does_not_wait_for_a_checker(db_url, producer, monkeypatch):
+    threads, run = set(), schema_checker.CheckerPool.run
+
+    def watched(*arguments):
+        threads.add(threading.current_thread())
+        return run(*arguments)
+
+    async def publish_both():
+        async with await psycopg.AsyncConnection.connect(db_url) as conn:
+            await apublish(conn, TYPE, GOOD_ORDER, producer=producer)
+            with pytest.raises(PayloadMismatchError):
+                await apublish(conn, TYPE, {"count": "x"}, producer=producer)
+
+    monkeypatch.setattr(schema_checker.CheckerPool, "run", watched)
+    with psycopg.connect(db_url) as conn:
+        describe(conn, schema=ORDER_SCHEMA, validation="refuse")
+    asyncio.run(publish_both())
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.slow
+def test_a_shared_commit_leaves_a_costly_check_to_its_own_request(db, producer):
+    describe(db, schema=ORDER_SCHEMA, validation="refuse")
+    events = [NewEvent(TYPE, json.dumps(each).encode()) for each in ({"count": "x"}, GOOD_ORDER)]
+    costly, good = validate_and_seal_events(
+        connections.join_transaction(db), events, producer=producer
+    )
+    assert (costly, good.event) == (None, events[1])
+
+
+@pytest.mark.slow
+def test_a_worker_finds_the_wrong_leaf_of_a_recursive_union(db, producer, keyring):
+    describe(db, schema=ORDER_SCHEMA, validation="note")
+    event_id = publish(db, TYPE, {"rule": expression(12, "x")}, producer=producer)
+    fan_out(db, keyring)
+    assert read_payload_check_failure(db, event_id).startswith("$.rule: ")
+
+
+def test_without_a_checker_a_payload_is_published_with_a_warning(db, producer, monkeypatch, caplog):
+    describe(db, schema=ORDER_SCHEMA, validation="refuse")
+    monkeypatch.setattr(schema_checker.CheckerPool, "run", Mock(side_effect=BlockingIOError))
+    publish(db, TYPE, BAD, producer=producer)
+    assert "is not checked" in caplog.text
 
 
 def test_one_mismatch_refuses_the_whole_batch(db, producer):

@@ -16,7 +16,8 @@ from fencepost.store.configuration import keys, tenants
 from fencepost.store.connections import connect
 from fencepost.store.relay import refusals, sources
 from fencepost.worker.relay import relay as relay_module
-from support.factories import pass_time
+from support.costly_schemas import BAD_ORDERS, GOOD_ORDER, ORDER_SCHEMA
+from support.factories import describe, pass_time
 
 SECRET = "4111111111111111"
 LARGE = json.dumps(SECRET * 20_000)
@@ -92,6 +93,21 @@ def test_the_installations_rules_apply(app, ours, relay, records, keyring):
     ours.drain(relay)
     assert ours.event_ids() == [good]
     assert {row.code for row in ours.refused()} == {"not_encrypted", "schema_mismatch"}
+
+
+@pytest.mark.slow
+def test_a_row_that_is_costly_to_check_holds_up_no_other(app, ours, relay, records):
+    describe(records.conn, schema=ORDER_SCHEMA, validation="refuse")
+    good, findings = [], {}
+    for finding, order in BAD_ORDERS.items():
+        findings[app.insert(json.dumps(order))] = finding
+        good.append(app.insert(json.dumps(GOOD_ORDER)))
+    ours.drain(relay)
+    assert ours.event_ids() == good
+    for row in ours.refused():
+        assert row.code == "schema_mismatch"
+        assert findings.pop(row.id) in row.reason
+    assert not findings
 
 
 def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, records):
