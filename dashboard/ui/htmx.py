@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
@@ -18,8 +19,10 @@ from flask import (
     render_template,
     request,
 )
+from itsdangerous import want_bytes
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost.dashboard.auth import read_session_cookie
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
@@ -30,6 +33,7 @@ from fencepost.store.lists import read_database_time
 VARY_HEADER_VALUE: Final = "HX-Request, HX-Target, HX-History-Restore-Request, Cookie"
 """Varying on htmx's headers keeps caches from serving a fragment in place of a whole page."""
 
+_ETAG_LENGTH: Final = 24
 _BLANK_CSRF_INPUT_HTML: Final = b'<input type="hidden" name="csrf_token" value="">'
 
 
@@ -82,17 +86,15 @@ def render_block_or_304(
     version: object,
     **context: Any,  # noqa: ANN401
 ) -> Response:
-    """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it."""
+    """Render a self-refreshing block, or return 304 if the browser has this ``version`` of it.
+
+    ``version`` need not cover the reader's login, rights or preferences.
+    """
     build = current_app.extensions["fencepost_assets"].build
-    etag_inputs = (
-        build,
-        g.actor.tenant,
-        str(zones.request_time_zone()),
-        zones.wants_relative_times(),
-        fleet.sorted_omitted_node_names(),
-        version,
-    )
-    tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:24]
+    etag_inputs = (build, _describe_audience(), fleet.sorted_omitted_node_names(), version)
+    tag = hashlib.sha256(repr(etag_inputs).encode()).hexdigest()[:_ETAG_LENGTH]
+    if not g.get("is_shared"):
+        tag = _bind_etag_to_login(tag)
     if not g.get("is_shared") and request.if_none_match.contains_weak(tag):
         response = make_response("", 304)
     else:
@@ -104,7 +106,7 @@ def render_block_or_304(
 
 
 def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., Response]:
-    """Render a fragment once for concurrent requests with the same tenant, role and preferences.
+    """Render a fragment once for concurrent requests with the same rights and preferences.
 
     The fragment must not contain anything specific to a user, except the CSRF field of its forms.
     """
@@ -114,26 +116,22 @@ def coalesce_identical_requests(view: Callable[..., Response]) -> Callable[..., 
         def render_once() -> Response:
             g.now = read_database_time(current_request_connection())
             g.is_shared = True
-            response = fleet.add_node_warning_headers(
-                process_services().settings.conventions, view(**values)
-            )
-            g.is_shared = False
-            return response
+            try:
+                conventions = process_services().settings.conventions
+                return fleet.add_node_warning_headers(conventions, view(**values))
+            finally:
+                g.is_shared = False
 
         # Free the connection before waiting for the response, which concurrent requests share.
         db.session.close()
-        key = (
-            request.url,
-            g.actor.tenant,
-            g.actor.role,
-            zones.request_time_zone(),
-            *layout.current_preferences().values(),
-        )
+        key = (request.url, _describe_audience())
         rendered = process_services().coalescer.run_or_join(key, render_once)
         response = Response(rendered.data, rendered.status, rendered.headers)
         if _BLANK_CSRF_INPUT_HTML in rendered.data:
             field = get_template_attribute("_ui.html", "token")()
             response.data = rendered.data.replace(_BLANK_CSRF_INPUT_HTML, field.encode())
+        if shared_tag := response.get_etag()[0]:
+            response.set_etag(_bind_etag_to_login(shared_tag), weak=True)
         response.make_conditional(request.environ)
         return response
 
@@ -145,6 +143,28 @@ def redirect_after_post(url: str) -> BaseResponse:
     if is_htmx_fragment_request():
         return Response(status=204, headers={"HX-Redirect": url, "Vary": VARY_HEADER_VALUE})
     return redirect(url, 303)
+
+
+def _describe_audience() -> tuple[object, ...]:
+    """Return what a fragment may depend on, apart from its URL, its data and the login."""
+    return (
+        g.actor.tenant,
+        g.actor.role,
+        g.actor.is_customer,
+        str(zones.request_time_zone()),
+        *layout.current_preferences().values(),
+    )
+
+
+def _bind_etag_to_login(tag: str) -> str:
+    """Return an ETag that holds only as long as the CSRF token in a fragment's forms does.
+
+    Browsers keep their cache across logins, and offer its ETags although the cookie has changed.
+    The token depends on the session's cookie and on the key that signs it.
+    """
+    tag_and_login = repr((tag, read_session_cookie())).encode()
+    key = want_bytes(current_app.config["SECRET_KEY"])
+    return hmac.digest(key, tag_and_login, "sha256").hex()[:_ETAG_LENGTH]
 
 
 def _render_template_block(template: str, block: str, context: dict[str, Any]) -> str:

@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
+from support.moves import make_failing
 from support.records import PASSWORD
 
 
@@ -57,6 +58,32 @@ def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
         )
         records.send(delivery, 503)
         page.wait_for_url("**/login?next=**")
+
+
+def test_a_regions_button_works_after_another_login(
+    site: Site, new_page: Callable[..., Page]
+) -> None:
+    page, records = new_page(None), site.records
+    records.user("lovelace", "operator")
+    incident = make_failing(records, records.subscription("relogin").id)
+    for _ in range(2):
+        page.context.clear_cookies()
+        page.goto(f"/incidents/{incident}")
+        page.get_by_label("Name").fill("lovelace")
+        page.get_by_label("Password").fill(PASSWORD)
+        page.keyboard.press("Enter")
+        expect(page.locator("#live-pill")).to_have_text("live")
+        page.evaluate(
+            """() => new Promise((resolve) => {
+                const region = document.querySelector("[hx-get^='/_f/incidents/']");
+                region.addEventListener("htmx:after:swap", () => resolve());
+                region.dispatchEvent(new CustomEvent("retry"));
+            })"""
+        )
+    with page.expect_response("**/send-missing") as pressed:
+        page.get_by_test_id("send-missing").click()
+    assert pressed.value.status == 303
+    page.wait_for_url("**/incidents/**")
 
 
 def test_only_one_region_goes_to_the_login(new_page: Callable[..., Page]) -> None:

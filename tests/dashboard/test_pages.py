@@ -171,6 +171,16 @@ def test_a_region_is_not_sent_twice(
     assert after.status_code == 200
 
 
+@pytest.mark.slow
+def test_no_region_is_reused_after_another_login(admin, paths, records):
+    found = [each.replace("&amp;", "&") for each in regions_of(admin, paths)]
+    stop_time(records.conn, records.value("SELECT fencepost_now()"))
+    tags = {path: admin.get(path, headers=HX).headers["ETag"] for path in found}
+    admin.set_cookie("fencepost_session", records.user("next", "admin"))
+    for path, tag in tags.items():
+        assert admin.get(path, headers={**HX, "If-None-Match": tag}).status_code == 200, path
+
+
 TOKEN = re.compile(r'name="csrf_token" value="([^"]*)"')
 
 
