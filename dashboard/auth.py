@@ -137,7 +137,7 @@ class Actor:
     @property
     def as_caller(self) -> Caller:
         """The actor's name and restrictions, in the form that the operations layer takes."""
-        return Caller(str(self), self.tenant, self.is_customer, self.scopes)
+        return Caller(str(self), self.tenant, self.is_customer, self.scopes, self.role)
 
     def __str__(self) -> str:
         """Return the name used in the audit log."""

@@ -12,11 +12,12 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.operations.context import ALERT_ADDRESS_ROLE
 from fencepost.shapes import convert
 
 
 @blueprint.post("/mail/tests")
-@requires_role("admin")
+@requires_role(ALERT_ADDRESS_ROLE)
 @accepts_json_body(shapes.NewTestMail)
 def send_test_mail(body: dict[str, Any]) -> CreatedResponse[shapes.TestMail]:
     """Queue a test message. A worker that has a mail server tries it once, within seconds."""
@@ -26,7 +27,7 @@ def send_test_mail(body: dict[str, Any]) -> CreatedResponse[shapes.TestMail]:
 
 
 @blueprint.get("/mail/tests/<mail_id>")
-@requires_role("admin")
+@requires_role(ALERT_ADDRESS_ROLE)
 def read_test_mail(mail_id: str) -> shapes.TestMail:
     """Get what has become of a test message."""
     message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))

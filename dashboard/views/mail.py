@@ -19,6 +19,7 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.health.messages import NOT_SENT_YET_MESSAGE
+from fencepost.operations.context import ALERT_ADDRESS_ROLE
 
 blueprint = Blueprint("mail", __name__)
 
@@ -27,14 +28,14 @@ _MAX_UNSENT_MAILS_SHOWN: Final = 50
 
 
 @blueprint.get("/settings/mail")
-@requires_role("admin")
+@requires_role(ALERT_ADDRESS_ROLE)
 def index() -> Response:
     """List the unsent messages, and ask for the address of a test message."""
     return _render_mail_page(recipient=next(iter(ctx.settings.alert_emails), ""))
 
 
 @blueprint.post("/settings/mail")
-@requires_role("admin")
+@requires_role(ALERT_ADDRESS_ROLE)
 def send_test() -> BaseResponse:
     """Queue a test email, and redirect to its status."""
     recipient = request.form.get("recipient", "")
@@ -47,7 +48,7 @@ def send_test() -> BaseResponse:
 
 
 @blueprint.get("/settings/mail/<mail_id>")
-@requires_role("admin")
+@requires_role(ALERT_ADDRESS_ROLE)
 def show_test(mail_id: str) -> Response:
     """Show a test email's status. The page polls until a worker has tried to send it."""
     message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))

@@ -14,6 +14,7 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.errors import ObjectInUse
 
+from fencepost.access.accounts import USER_ROLES
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,
@@ -41,6 +42,9 @@ T = TypeVar("T")
 
 WRONG_TENANT_MESSAGE: Final = "Your access is limited to one tenant, and does not include this."
 
+ALERT_ADDRESS_ROLE: Final = "admin"
+"""The lowest role that sees where alerts and test messages go."""
+
 _EDIT_ACTION_PREFIXES: Final = (
     "subscription.", "tenant.", "event_type.", "user.", "token.", "configuration.",
 )  # fmt: skip
@@ -58,12 +62,20 @@ class Caller:
         tenant: the only tenant that the caller can see, or None for an operator.
         is_customer: the caller may do only what the portal offers.
         scopes: the parts of the API that the caller's token covers, or None for all.
+        role: decides what a result may show. The command line counts as an admin.
     """
 
     name: str
     tenant: str | None = None
     is_customer: bool = False
     scopes: Sequence[str] | None = None
+    role: str = "admin"
+
+    @property
+    def may_see_alert_addresses(self) -> bool:
+        """Whether results may name the operators' e-mail addresses, as the mail page does."""
+        has_role = USER_ROLES.index(self.role) >= USER_ROLES.index(ALERT_ADDRESS_ROLE)
+        return has_role and self.tenant is None
 
     def tenant_to_act_for(self, requested_tenant: str | None) -> str | None:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""

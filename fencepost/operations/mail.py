@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from datetime import datetime
+from typing import Final
 from uuid import UUID
 
 from fencepost.errors import InvalidInputError
@@ -10,6 +13,9 @@ from fencepost.operations.context import OperationContext
 from fencepost.settings.values import parse_mail_address
 from fencepost.store.health import mail
 from fencepost.store.history.audit import log_single_object_action
+
+_HIDDEN_RECIPIENT: Final = "the operators"
+_HIDDEN_ERROR: Final = "an admin can see why, under Settings, E-mail"
 
 
 def queue_test_mail(ctx: OperationContext, recipient: str) -> MailSendingStatus:
@@ -38,3 +44,20 @@ def list_unsent_mail(ctx: OperationContext, *, limit: int) -> list[MailSendingSt
     by_node = ctx.run_on_each_node(lambda conn: mail.list_unsent_messages(conn, limit))
     messages = [message for of_node in by_node for message in of_node]
     return sorted(messages, key=lambda message: message.created_at, reverse=True)[:limit]
+
+
+def list_mail_about_incident(
+    ctx: OperationContext, incident_id: UUID, tenant: str | None, since: datetime
+) -> list[MailSendingStatus]:
+    """List the current node's messages about an incident, as the caller may see them."""
+    messages = mail.list_mail_about_incident(ctx.conn, incident_id, tenant, since)
+    if ctx.caller.may_see_alert_addresses:
+        return messages
+    # A tenant's contacts stay: whoever can read its incidents can read them on the tenant too.
+    return [message if message.tenant else _without_alert_address(message) for message in messages]
+
+
+def _without_alert_address(message: MailSendingStatus) -> MailSendingStatus:
+    """Hide the recipient, and the error too, since mail servers quote the address in any form."""
+    error = message.last_error and _HIDDEN_ERROR
+    return replace(message, recipient=_HIDDEN_RECIPIENT, last_error=error)

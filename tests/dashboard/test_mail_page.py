@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import re
+from types import SimpleNamespace
+from uuid import uuid4
 
 import pytest
 
+from fencepost.operations.context import Caller
+from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.health import mail
 from support.dashboard import Api
 from support.factories import pass_time
@@ -56,3 +60,31 @@ def test_the_api_says_when_it_has_left(app, records):
 def test_only_one_address_is_taken(admin, post, records, recipient):
     assert post(admin, "/settings/mail", recipient=recipient).status_code == 422
     assert records.value("SELECT count(*) FROM webhook_mail") == 0
+
+
+@pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
+def test_the_audit_log_names_an_address_to_those_whom_the_page_does(
+    app, as_role, post, records, role
+):
+    admin = app.test_client()
+    admin.set_cookie("fencepost_session", records.user("root", "admin"))
+    post(admin, "/settings/mail", recipient="oncall@example.com")
+    reader, api = as_role(role), {"Authorization": f"Bearer {records.token(role)}"}
+    may_see = reader.get("/settings/mail").status_code == 200
+    assert may_see == (role == "admin")
+    for answer in (reader.get("/audit"), app.test_client().get("/api/v1/audit", headers=api)):
+        assert "mail.test" in answer.text
+        assert ("oncall@" in answer.text) == may_see
+
+
+@pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
+def test_so_does_the_mail_about_an_incident(records, role):
+    incident = uuid4()
+    item = {"title": "shop is failing", "is_good": False, "incident_id": str(incident)}
+    mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
+    try_to_send(records, "the mail server answered 450 <OnCall@example.com> is busy")
+    ctx = SimpleNamespace(conn=records.conn, caller=Caller("dana", role=role))
+    now = records.value("SELECT fencepost_now()")
+    (message,) = list_mail_about_incident(ctx, incident, None, now)
+    assert message.state == "retrying"
+    assert ("oncall@" in repr(message).lower()) == (role == "admin")
