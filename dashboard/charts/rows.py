@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 
 from fencepost.deliveries.states import FINISHED, HELD, Fact, State
+from fencepost.deliveries.timeline import time_of_receipt
 from fencepost.models import Delivery
 from fencepost.store.history.row_timelines import FENCED_STATE, TimelineMarker
 
@@ -39,10 +40,15 @@ class RowTimeScale:
     end: int  # the scale's length in seconds; a key of TICK_LABELS_BY_AXIS_SECONDS
 
     @classmethod
-    def smallest_that_fits(cls, rows: Iterable[Delivery], now: datetime) -> RowTimeScale:
+    def smallest_that_fits(
+        cls, rows: Iterable[tuple[Delivery, Sequence[TimelineMarker]]], now: datetime
+    ) -> RowTimeScale:
         """Return the shortest scale with room for every row, or else the longest."""
         longest = max(
-            ((_timeline_end_time(row, now) - row.created_at).total_seconds() for row in rows),
+            (
+                (_timeline_end_time(row, now) - _received_at(row, marks)).total_seconds()
+                for row, marks in rows
+            ),
             default=0,
         )
         return cls(
@@ -83,6 +89,7 @@ class AttemptXRange(NamedTuple):
 class DeliveryRowTimeline:
     """One delivery's timeline."""
 
+    received_at: datetime  # when the timeline begins
     stop: float  # where the timeline ends: at the delivery's outcome, or at the current time
     is_open: bool  # the delivery is unfinished, so its timeline keeps growing
     requests: Sequence[AttemptXRange]
@@ -96,18 +103,20 @@ def lay_out_row_timeline(
     row: Delivery, marks: Sequence[TimelineMarker], scale: RowTimeScale, now: datetime
 ) -> DeliveryRowTimeline:
     """Lay out a delivery's attempts, waits and outcome."""
+    received_at = _received_at(row, marks)
 
     def x_percent_at(at: datetime) -> float:
-        return scale.x_percent((at - row.created_at).total_seconds())
+        return scale.x_percent((at - received_at).total_seconds())
 
     is_open = row.current_state not in FINISHED
-    trail = [mark for mark in marks if mark.state != FENCED_STATE]
+    trail = [mark for mark in marks if mark.state not in {State.RECEIVED, FENCED_STATE}]
     last = trail[-1] if trail else None
     last_at = last.at if last else row.updated_at
     is_sending = last is not None and last.state == row.current_state == State.ATTEMPTED
     due = _next_attempt_time(row, now)
     stop_at = now if is_open else last_at
     return DeliveryRowTimeline(
+        received_at=received_at,
         stop=x_percent_at(stop_at),
         is_open=is_open,
         requests=[
@@ -125,6 +134,11 @@ def lay_out_row_timeline(
         ],
         due=x_percent_at(due) if due else None,
     )
+
+
+def _received_at(row: Delivery, marks: Sequence[TimelineMarker]) -> datetime:
+    trail_began_at = next((mark.at for mark in marks if mark.state == State.RECEIVED), None)
+    return time_of_receipt(row, trail_began_at)
 
 
 def _next_attempt_time(row: Delivery, now: datetime) -> datetime | None:

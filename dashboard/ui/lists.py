@@ -419,6 +419,7 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
     while True:
         names = subscription_names_by_id({row.subscription_id for row in page.rows})
         references = ops.deliveries.read_event_references(ctx, scope, page.rows)
+        receipts = ops.deliveries.read_times_of_receipt(ctx, scope, page.rows)
         # Abort if a node went down during the export: the file name does not say rows are missing.
         if fleet.sorted_omitted_node_names() != away:
             raise ctx.node_unreachable_error(*fleet.sorted_omitted_node_names())
@@ -427,10 +428,12 @@ def _stream_csv_chunks(scope: DeliveryFilter, page: Page[Delivery]) -> Iterator[
             [
                 row.id, row.event_id, row.event_type, row.subscription_id,
                 names.get(row.subscription_id, ""), row.current_state, row.attempt_count,
-                row.last_status, row.last_error, row.dead_reason, format_timestamp(row.created_at),
+                row.last_status, row.last_error, row.dead_reason, format_timestamp(received_at),
                 "" if row.dead_at is None else format_timestamp(row.dead_at), row.tenant,
             ][columns] + [", ".join(refs)]
-            for row, refs in zip(page.rows[:rows_left], references, strict=False)
+            for row, refs, received_at in zip(
+                page.rows[:rows_left], references, receipts, strict=False
+            )
         )  # fmt: skip
         rows_left -= len(page.rows)
         if page.next is None or rows_left <= 0:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from flask import g
+from werkzeug.utils import cached_property  # functools' version locks all instances in Python 3.11
 
 from fencepost.dashboard.charts import rows as lines
 from fencepost.dashboard.context import ctx
@@ -36,20 +37,20 @@ class DeliveryListRow(NamedTuple):
     fenced: int  # the number of fenced writes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class DeliveryListRows:
-    """A list's deliveries and their nodes. Iterating loads labels and trails in two queries."""
+    """A list's deliveries and their nodes. Labels and trails are loaded once, when needed."""
 
     deliveries: Sequence[Delivery]
     nodes: Sequence[Node] | None
-    scale: lines.RowTimeScale
+    requested_scale: lines.RowTimeScale | None = None
 
     @classmethod
     def with_auto_fit_time_axis(
         cls, deliveries: Sequence[Delivery], nodes: Sequence[Node] | None = None
     ) -> DeliveryListRows:
         """Return rows on the smallest time scale that fits all their timelines."""
-        return cls(deliveries, nodes, lines.RowTimeScale.smallest_that_fits(deliveries, g.now))
+        return cls(deliveries, nodes)
 
     @classmethod
     def with_requested_time_axis(
@@ -64,6 +65,15 @@ class DeliveryListRows:
             ),
         )
 
+    @cached_property
+    def scale(self) -> lines.RowTimeScale:
+        """The time scale that all rows share."""
+        if self.requested_scale:
+            return self.requested_scale
+        _, marks = self._labels_and_markers
+        rows = ((row, marks.get(row.id, ())) for row in self.deliveries)
+        return lines.RowTimeScale.smallest_that_fits(rows, g.now)
+
     def count_fenced_writes(self) -> int:
         """Count the fenced writes to these deliveries."""
         ids = [row.id for row in self.deliveries]
@@ -71,7 +81,7 @@ class DeliveryListRows:
 
     def __iter__(self) -> Iterator[DeliveryListRow]:
         """Load the events' labels and the trails, and yield a row for each delivery."""
-        labels, marks = self._read_producer_ids_and_markers()
+        labels, marks = self._labels_and_markers
         for row in self.deliveries:
             # Ignore trail rows that were added after the delivery was read.
             row_markers = [mark for mark in marks.get(row.id, ()) if (mark.seq or 0) <= row.seq]
@@ -83,7 +93,8 @@ class DeliveryListRows:
                 sum(mark.state == FENCED_STATE for mark in row_markers),
             )
 
-    def _read_producer_ids_and_markers(
+    @cached_property
+    def _labels_and_markers(
         self,
     ) -> tuple[
         Mapping[UUID, events.RefsAndIdempotencyKey], Mapping[UUID, Sequence[TimelineMarker]]

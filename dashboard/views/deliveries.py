@@ -93,7 +93,7 @@ def refresh_rows() -> Response:
 @requires_role("viewer")
 @also_in_portal
 def count_new_rows() -> Response:
-    """Count the deliveries received since the list was loaded."""
+    """Count the deliveries created since the list was loaded."""
     scope = read_delivery_filter()
     news = count_rows_since_load(scope)
     return render_block_or_304(

@@ -92,7 +92,7 @@ def new() -> BaseResponse:
     scope = DeliveryFilter(sub=list_filter.sub[:1], tenant=list_filter.tenant)
     subscriptions = [get_subscription(current_request_connection(), each) for each in scope.sub]
     return _ask_period_then_draft_replay(
-        # ``until`` limits when a delivery was received, not when it failed, because retries
+        # ``until`` limits when a delivery was created, not when it failed, because retries
         # continue after an outage ends.
         lambda since, until: ops.bulk.draft_replay(
             ctx, replace(scope, until=until), failed_since=since, may_leave_out=True

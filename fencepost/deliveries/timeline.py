@@ -176,6 +176,11 @@ _WAITING_KINDS: Final = frozenset({SegmentKind.WAITING, SegmentKind.HELD})
 _KINDS_WITHOUT_ATTEMPT: Final = frozenset({SegmentKind.INGEST, SegmentKind.PARKED})
 
 
+def time_of_receipt(delivery: Delivery, trail_began_at: datetime | None) -> datetime:
+    """Return when a delivery was received. It is created later, by the wait for the fan-out."""
+    return min(trail_began_at or delivery.created_at, delivery.created_at)
+
+
 def build_timeline(
     rows: Sequence[TrailRow],
     *,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -19,6 +20,7 @@ from fencepost.deliveries.filters import (
     Page,
 )
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.timeline import time_of_receipt
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant_id
 from fencepost.models import Delivery
@@ -32,6 +34,7 @@ from fencepost.store.history.events import (
     hash_ref,
     read_refs_and_idempotency_keys,
 )
+from fencepost.store.history.row_timelines import read_trail_starts
 from fencepost.text import check_single_line_text
 
 
@@ -173,3 +176,14 @@ def read_event_references(
         for node_identifiers in ctx.run_on_each_node(read, nodes_for_list_filter(ctx, scope)):
             identifiers |= node_identifiers
     return [identifiers.get(row.event_id, RefsAndIdempotencyKey()).refs for row in rows]
+
+
+def read_times_of_receipt(
+    ctx: OperationContext, scope: DeliveryFilter, rows: Sequence[Delivery]
+) -> list[datetime]:
+    """Return when each delivery was received."""
+    read = partial(read_trail_starts, ids=[row.id for row in rows])
+    starts = dict[UUID, datetime]()
+    for node_starts in ctx.run_on_each_node(read, nodes_for_list_filter(ctx, scope)):
+        starts |= node_starts
+    return [time_of_receipt(row, starts.get(row.id)) for row in rows]

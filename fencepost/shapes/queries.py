@@ -88,7 +88,7 @@ class DeadTraits(TypedDict, total=False):
         Meta(
             ge=0,
             le=filters.MAX_INTEGER_FILTER_VALUE,
-            description="minimum time from received to finished",
+            description="minimum time from creation to the outcome",
         ),
     ]
     q: Annotated[

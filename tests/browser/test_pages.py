@@ -110,7 +110,7 @@ def test_c114_a_time_that_is_shown_filters_by_that_moment(
     page.goto(f"/deliveries?q={delivery}&from={shown}")
     expect(row).to_be_visible()
     page.goto(f"/deliveries?q={delivery}")
-    open_menu(page, "Received").get_by_label("To", exact=True).fill(shown[:16].replace(" ", "T"))
+    open_menu(page, "Created").get_by_label("To", exact=True).fill(shown[:16].replace(" ", "T"))
     page.get_by_role("button", name="Apply").click()
     expect(row).to_have_count(0)
 

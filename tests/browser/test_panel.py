@@ -134,7 +134,7 @@ def test_the_panel_and_the_menus_have_no_barrier(page, ids):
         expect(page.locator(f"#tab-{tab}")).to_have_attribute("aria-current", "true")
         found += violations(page)
     page.emulate_media(color_scheme="dark")
-    for name in ("Subscription", "Filter", "Received", "Account"):
+    for name in ("Subscription", "Filter", "Created", "Account"):
         open_menu(page, name)
         found += violations(page)
         page.keyboard.press("Escape")

@@ -98,7 +98,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
     (old,) = records.deliveries(sub.id)
     pass_time(records.conn, 0)
     empty = viewer.get("/deliveries").text
-    assert "Nothing was received in the last 24 hours." in empty
+    assert "No delivery was created in the last 24 hours." in empty
     assert 'value="-1d" checked>' in empty
     assert 'aria-label="Active filters"' not in empty
     always = link(empty, "Show all time")

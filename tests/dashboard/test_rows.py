@@ -9,9 +9,10 @@ import psycopg
 import pytest
 
 from fencepost.dashboard.charts.rows import TICK_LABELS_BY_AXIS_SECONDS, RowTimeScale
-from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS
+from fencepost.dashboard.ui.presentation import ERROR_CLASS_LABELS, format_rfc3339
 from fencepost.models import ErrorClass
 from fencepost.store.history.events import index_refs_for_search
+from fencepost.text import format_timestamp
 from support.dashboard import portal_client
 
 
@@ -67,6 +68,29 @@ def test_a_late_write_shows_in_a_live_row_although_it_changes_nothing(viewer, re
     row = row_of(viewer.get(region, headers=again).text, delivery)
     assert (words(row), shapes(row)) == ("Delivered 1 late write fenced", ["done", "fenced"])
     assert 'class="span tone-fenced"' in row
+
+
+@pytest.mark.parametrize("failures", [0, 25], ids=["short trail", "longer than is drawn"])
+def test_received_is_the_same_time_in_lists_and_on_the_page(viewer, records, failures):
+    sub = records.subscription().id
+    (delivery,) = records.deliveries(sub, max_attempts=30)
+    for _ in range(failures):
+        records.send(delivery, 503)
+    records.conn.execute("ALTER TABLE webhook_delivery_attempts DISABLE TRIGGER USER")
+    received = records.value(
+        "UPDATE webhook_delivery_attempts SET created_at = created_at - interval '5 days'"
+        " WHERE seq = 1 RETURNING created_at"
+    )
+    stamp = f'="{format_rfc3339(received)}"'
+    assert f"datetime{stamp}" in viewer.get(f"/deliveries/{delivery}").text.split("<dt>Received")[1]
+    listed = viewer.get("/deliveries").text
+    region = re.search(r'id="rows" hx-get="([^"]*)"', listed)[1].replace("&amp;", "&")
+    newest = viewer.get(f"/subscriptions/{sub}?tab=deliveries").text
+    for page in (listed, viewer.get(region).text, newest):
+        assert f"datetime{stamp}" in row_of(page, delivery).split('class="when"')[1]
+        assert f"data-received{stamp}" in row_of(page, delivery)
+    assert f'data-end="{30 * 86400}"' in listed, "the scale has room for the wait for fan-out"
+    assert format_timestamp(received) in viewer.get("/deliveries/export.csv").text
 
 
 def test_a_row_leads_with_the_reference(viewer, records, keyring):

@@ -14,6 +14,7 @@ from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("history/row_timelines.sql")
+_READ_MARKS: Final = _SQL.read_marks.format(read_trail_starts=_SQL.read_trail_starts)
 
 FENCED_STATE: Final = "FENCED"
 MAX_TRAIL_ROWS_DRAWN: Final = 80
@@ -22,7 +23,7 @@ MAX_TRAIL_ROWS_DRAWN: Final = 80
 
 @dataclass(frozen=True, slots=True)
 class TimelineMarker:
-    """The start or end of an attempt, or a fenced write."""
+    """The receipt, the start or end of an attempt, or a fenced write."""
 
     delivery_id: UUID
     seq: int | None  # None for a fenced write
@@ -34,9 +35,13 @@ class TimelineMarker:
 
 def read_timeline_markers(conn: Connection[Any], ids: Sequence[UUID]) -> list[TimelineMarker]:
     """Return the timeline markers of these deliveries, ordered by delivery and then by trail."""
-    return fetch_all(
-        conn, TimelineMarker, _SQL.read_marks, {"ids": list(ids), "newest": MAX_TRAIL_ROWS_DRAWN}
-    )
+    params = {"ids": list(ids), "newest": MAX_TRAIL_ROWS_DRAWN}
+    return fetch_all(conn, TimelineMarker, _READ_MARKS, params)
+
+
+def read_trail_starts(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, datetime]:
+    """Return the time of each delivery's first trail row."""
+    return dict(conn.execute(_SQL.read_trail_starts, {"ids": list(ids)}).fetchall())
 
 
 def count_fenced_writes(conn: Connection[Any], ids: Sequence[UUID]) -> int:

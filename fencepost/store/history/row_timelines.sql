@@ -13,10 +13,19 @@ SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
                 LIMIT %(newest)s) a
          WHERE a.state IN ('ATTEMPTED', 'DELIVERED', 'FAILED', 'LEASE_EXPIRED', 'RELEASED', 'DLQ')
          UNION ALL
+        SELECT r.delivery_id, 1, 'RECEIVED', r.at, NULL, NULL FROM ({read_trail_starts}) r
+         UNION ALL
         SELECT f.delivery_id, NULL, 'FENCED', f.noted_at, NULL, NULL
           FROM webhook_fenced_writes f
          WHERE f.delivery_id = ANY (%(ids)s)) m
  ORDER BY m.delivery_id, m.seq, m.at
+
+-- name: read_trail_starts
+-- The LIMIT forces one index lookup for each delivery.
+SELECT a.delivery_id, a.created_at AS at
+  FROM unnest(%(ids)s::uuid[]) AS o(id)
+ CROSS JOIN LATERAL (
+       SELECT a.delivery_id, a.created_at FROM webhook_delivery_attempts a WHERE a.delivery_id = o.id AND a.seq = 1 LIMIT 1) a
 
 -- name: count_fenced
 SELECT count(*) FROM webhook_fenced_writes f WHERE f.delivery_id = ANY (%(ids)s)

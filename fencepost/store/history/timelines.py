@@ -16,7 +16,12 @@ from psycopg.rows import dict_row
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import Explanation, SendingConditions, explain_delivery
 from fencepost.deliveries.states import WAITING
-from fencepost.deliveries.timeline import PagePlaceInTrail, Timeline, build_timeline
+from fencepost.deliveries.timeline import (
+    PagePlaceInTrail,
+    Timeline,
+    build_timeline,
+    time_of_receipt,
+)
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, Delivery, Event, FencedWrite, TrailRow
@@ -54,9 +59,8 @@ class DetailedDelivery:
 
     @property
     def received_at(self) -> datetime:
-        """When the trail begins. That precedes the delivery's creation by the wait for fan-out."""
-        created_at = self.delivery.created_at
-        return min(self.timeline.origin or created_at, created_at)
+        """When the delivery was received."""
+        return time_of_receipt(self.delivery, self.timeline.origin)
 
     @property
     def older_trail_cursor(self) -> int | None:
