@@ -19,7 +19,7 @@ from fencepost.catalogue.schema_syntax import (
     UNION_KEYWORDS,
 )
 
-_MAX_STEPS_TO_DECIDE: Final = 4_000_000
+_MAX_STEPS_TO_DECIDE: Final = 16_000_000  # about as long as a child process gives a small payload
 # The error of a union holds the errors of all its branches, each with a copy of its value.
 _MAX_STEPS_TO_EXPLAIN_UNIONS: Final = 200_000
 _MAX_WEIGHT: Final = 10_000
@@ -28,7 +28,7 @@ _MAX_WEIGHT_TO_COMPILE: Final = 100_000  # the sum over all subschemas, each cou
 _MAX_SIZE_TIMES_DEPTH: Final = 1_000_000
 
 _WEIGHT_BY_KEYWORD: Final = {
-    "uniqueItems": 1000,  # it is quadratic if the items' hashes collide, so only for a few kB
+    "uniqueItems": 4000,  # it is quadratic if the items' hashes collide, so only for a few kB
     "format": 10,
     "contentEncoding": 10,
     "contentMediaType": 10,
