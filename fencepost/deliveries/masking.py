@@ -149,7 +149,7 @@ class CredentialMask:
 
     def mask_bytes(self, data: bytes, *, is_cut: bool = False) -> bytes:
         """Mask bytes. ``is_cut`` says that they may end in the middle of a credential."""
-        parts = []
+        parts: list[bytes] = []
         position = 0
         for start, end in sorted(self._find(data + _ELLIPSIS if is_cut else data)):
             if start > position or not parts:

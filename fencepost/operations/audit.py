@@ -80,7 +80,7 @@ def _entry_as_shown_to_caller(
 
     A tenant gets the time in microseconds as the id, since real ids reveal other tenants' activity.
     """
-    if row.action == "mail.test" and not ctx.caller.may_see_alert_addresses:
+    if row.action == "mail.test" and row.params and not ctx.caller.may_see_alert_addresses:
         params = {name: value for name, value in row.params.items() if name != "recipient"}
         row = replace(row, params=params)
     if ctx.caller.tenant is None:
