@@ -194,3 +194,10 @@ def test_a_checker_reports_an_invalid_schema_and_masks_keys():
     assert find_schema_violation(schema, b'{"card":1}').startswith("$.*: ")
     assert find_schema_violation(schema, b'{"card":1}', may_quote_keys=True).startswith("$.card: ")
     assert find_schema_violation(schema, b"{") == "$: the payload is not JSON"
+
+
+def test_a_union_that_is_cheap_to_decide_can_be_costly_to_explain():
+    schema, document, _ = CASES["wide union"]
+    cost, payload = SchemaCost(json.dumps(schema)), json.dumps(document).encode()
+    assert cost.is_cheap_to_decide(payload)
+    assert not cost.is_cheap_to_explain(payload)
