@@ -366,7 +366,7 @@ class _IncidentTimelineBuilder:
         for messages in groups.values():
             first = messages[0]
             summary = _MAIL_STATE_TEMPLATES[first.state].format(
-                to=", ".join(one.recipient for one in messages)
+                to=", ".join(dict.fromkeys(one.recipient for one in messages))
             )
             sentences = (self._quote_mail_titles(first), _format_as_sentence(first.last_error))
             yield IncidentTimelineEntry(

@@ -19,9 +19,10 @@ from fencepost.models import AuditEntry, Replay
 from fencepost.operations import bulk
 from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import OperationContext
+from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.configuration.subscriptions import get_subscription, resume_subscription
 from fencepost.store.configuration.tenants import get_tenant
-from fencepost.store.health import incidents, mail
+from fencepost.store.health import incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.bulk import get_actions, start_replay
 
@@ -75,7 +76,7 @@ def read_incident_report(ctx: OperationContext, id_: UUID) -> IncidentReport:
             conn, incident.last_failure_id, incident.last_failure_seq
         ),
         actions=actions,
-        mail=mail.list_mail_about_incident(conn, id_, tenant, incident.began_at),
+        mail=list_mail_about_incident(ctx, id_, tenant, incident.began_at),
         replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
         is_tenant_paused=tenant is not None and bool(get_tenant(conn, tenant).paused_reason),
     )

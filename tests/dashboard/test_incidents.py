@@ -14,6 +14,7 @@ from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
+from fencepost.store.health import mail
 from fencepost.store.history import events
 from fencepost.store.schema import head_revision
 from fencepost.worker.health import SendNoticesStep
@@ -161,6 +162,21 @@ def test_the_timeline_has_edits_and_who_was_told(
     story = text(page, "story", "</ol>")
     for said in ("your server answered 503", "ops@acme.test has not left yet", "We paused it."):
         assert said in story
+
+
+@pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
+def test_only_admins_see_where_an_alert_went(app, as_role, records, incident, role):
+    item = {"title": "erp is failing", "is_good": False, "incident_id": str(incident)}
+    mail.queue_mail_for_operators(records.conn, ["oncall@a.test", "oncall@b.test"], [item])
+    records.conn.execute("UPDATE webhook_mail SET last_error = '450 <oncall@a.test> is busy'")
+    reader, api = as_role(role), {"Authorization": f"Bearer {records.token(role)}"}
+    for answer in (
+        reader.get(f"/incidents/{incident}"),
+        reader.get(f"/_f/incidents/{incident}"),
+        app.test_client().get(f"/api/v1/incidents/{incident}", headers=api),
+    ):
+        assert ("oncall@" in answer.text) == (role == "admin")
+        assert ("to the operators has not left" in answer.text) == (role != "admin")
 
 
 def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
