@@ -102,9 +102,14 @@ def check_event_type(event_type: str) -> None:
         )
 
 
+def is_test_event(event_type: str) -> bool:
+    """Return whether a stored event type is that of a test, like ``fencepost_is_test`` in SQL."""
+    return event_type.startswith(TEST_EVENT_TYPE)
+
+
 def type_test_event_is_sent_as(event_type: str) -> str | None:
     """Return the type that a test event is sent as, or None for any other event."""
-    if not event_type.startswith(TEST_EVENT_TYPE):
+    if not is_test_event(event_type):
         return None
     return event_type.removeprefix(TEST_EVENT_TYPE_PREFIX)
 

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final, Literal, LiteralString, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
+from fencepost.events import is_test_event
 from fencepost.subscriptions.options import SubscriptionOptions
 
 MAX_STORED_RESPONSE_BYTES: Final = 4 * 1024  # bytes of a response body that are stored
@@ -270,6 +271,22 @@ class Delivery:
     created_at: datetime
     updated_at: datetime
     tenant: str | None = None  # the subscription's tenant; None if the subscription is for "*"
+
+    @property
+    def is_test(self) -> bool:
+        """Whether its event is a test."""
+        return is_test_event(self.event_type)
+
+    @property
+    def is_failed_test(self) -> bool:
+        """Whether it is a test that failed. That sets ``discarded_at``, so it is no dead letter."""
+        is_by_operator = (self.dead_reason or "").startswith("discarded")
+        return self.is_test and self.discarded_at is not None and not is_by_operator
+
+    @property
+    def is_discarded(self) -> bool:
+        """Whether an operator or its filter discarded it."""
+        return self.discarded_at is not None and not self.is_failed_test
 
 
 @dataclass(frozen=True, slots=True)

@@ -232,8 +232,8 @@ class ExpressionQueue:
             if task not in transformed
         }
         for held in finished.values():
-            if now - held.since > SLOW_EVALUATION_SECONDS:
-                claimed = held.prepared.claimed
+            claimed = held.prepared.claimed
+            if now - held.since > SLOW_EVALUATION_SECONDS and not claimed.is_test:
                 self._in_flight.reduce_subscription_share(
                     claimed.subscription_id, tenant=claimed.tenant
                 )

@@ -17,7 +17,6 @@ from uuid import UUID
 
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.crashes import EXPIRIES_UNTIL_CLAIMED_ALONE
-from fencepost.events import type_test_event_is_sent_as
 from fencepost.models import ErrorClass, Lease
 from fencepost.stats.histograms import Histogram
 from fencepost.store.sending.leases import (
@@ -131,7 +130,8 @@ class HeldLeaseRegistry:
         self._leases: dict[Lease, HeldLease] = {}
         # For each leased suspect, the time until which no other suspect is claimed.
         self._suspects: dict[Lease, float] = {}
-        self._requests_by_subscription: Counter[UUID] = Counter()  # open requests by subscription
+        # Open requests by subscription. Tests are left out, because they use none of its share.
+        self._requests_by_subscription: Counter[UUID] = Counter()
         self._requests_by_tenant: Counter[str] = Counter()  # open requests by tenant
         self._last_tenant: str | None = None
         self._last_tenantless_subscription: UUID | None = None
@@ -346,9 +346,7 @@ class HeldLeaseRegistry:
                 held = self._leases.pop(lease, None)
                 if self._suspects:
                     self._suspects.pop(lease, None)
-                is_real = held is not None and not type_test_event_is_sent_as(
-                    held.claimed.event_type
-                )
+                is_real = held is not None and not held.claimed.is_test
                 subscription_id = held.claimed.subscription_id if held and is_real else None
                 subscription_ids.append(subscription_id)
                 if held is not None and not held.is_settling:
@@ -446,7 +444,8 @@ class HeldLeaseRegistry:
                 self._last_tenant = claimed.tenant
                 self._contended_until = self._served_at + CONTENDED_LIMIT_TTL_SECONDS
             self._served_at = now
-        for id_, count in Counter([claimed.subscription_id for claimed in leased]).items():
+        counts = Counter([claimed.subscription_id for claimed in leased if not claimed.is_test])
+        for id_, count in counts.items():
             self._requests_by_subscription[id_] += count
             self._boosts.record_claim(
                 id_, self._requests_by_subscription[id_], now, is_behind=id_ in behind
@@ -508,8 +507,11 @@ class HeldLeaseRegistry:
 
     def _decrement_open_requests(self, claimed: ClaimedDelivery) -> None:
         self._open_requests -= 1
-        self.has_eased |= claimed.subscription_id in self._subscriptions_at_limit
-        _decrement_and_drop_if_zero(self._requests_by_subscription, claimed.subscription_id)
+        if claimed.is_test:
+            self.has_eased = True  # another test may be waiting for this one
+        else:
+            self.has_eased |= claimed.subscription_id in self._subscriptions_at_limit
+            _decrement_and_drop_if_zero(self._requests_by_subscription, claimed.subscription_id)
         if claimed.tenant is not None:
             _decrement_and_drop_if_zero(self._requests_by_tenant, claimed.tenant)
 

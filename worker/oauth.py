@@ -27,7 +27,6 @@ from fencepost.deliveries.retry import (
     get_response_header,
     parse_retry_after,
 )
-from fencepost.events import type_test_event_is_sent_as
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions.credentials import OAuth2Client
@@ -320,11 +319,7 @@ def _may_skip_token_backoff(delivery: PreparedDelivery, *, has_no_token: bool) -
     claimed = delivery.claimed
     is_replay = claimed.first_attempt_at is None and claimed.attempt_count > 0
     is_last = claimed.attempt_count - claimed.budget_start + 1 >= claimed.max_attempts
-    return (
-        is_replay
-        or bool(type_test_event_is_sent_as(claimed.event_type))
-        or (is_last and has_no_token)
-    )
+    return is_replay or claimed.is_test or (is_last and has_no_token)
 
 
 def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResult:

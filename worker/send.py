@@ -23,7 +23,7 @@ from fencepost.deliveries.retry import (
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import extract_trace_id, type_test_event_is_sent_as
+from fencepost.events import extract_trace_id
 from fencepost.logs import LogLineBatch
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
@@ -250,9 +250,10 @@ class DeliverySender:
         if needs_token and prepared.endpoint.oauth2:
             min_delay = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
-            self._in_flight.pause_subscription_claims(
-                prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
-            )
+            if not prepared.claimed.is_test:
+                self._in_flight.pause_subscription_claims(
+                    prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
+                )
             min_delay = self._proxy_backoff.delay_after_failure("proxy")
         else:
             return failure
@@ -263,16 +264,14 @@ class DeliverySender:
     def _adjust_concurrency(self, sent: SentAttemptContext, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
         claimed = sent.prepared.claimed
+        if claimed.is_test:
+            return
         if settlement.error is None:
             self._in_flight.adapt_subscription_share(
                 claimed.subscription_id, None, latency_ms=settlement.latency_ms
             )
             return
-        if (
-            settlement.is_ours
-            or settlement.was_aborted
-            or type_test_event_is_sent_as(claimed.event_type)
-        ):
+        if settlement.is_ours or settlement.was_aborted:
             return
         # A hanging OAuth2 or DNS server uses up the worker's concurrent requests just as a hanging
         # receiver does, so it counts as a timeout too.
@@ -294,7 +293,7 @@ class DeliverySender:
         if reply.status is None or self._keep_responses == "none":
             return settlement
         is_routine = settlement.cause is Cause.SUCCEED and self._keep_responses != "all"
-        if is_routine and not type_test_event_is_sent_as(sent.prepared.claimed.event_type):
+        if is_routine and not sent.prepared.claimed.is_test:
             return settlement
         attempted = sent.attempted
         masked = sent.prepared.endpoint.build_credential_mask().mask_response(reply)
@@ -338,7 +337,7 @@ def decide_attempt_outcome(
         detail=_failed_attempt_detail(reply, outcome.message),
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
-        pauses=outcome.pauses and not type_test_event_is_sent_as(claimed.event_type),
+        pauses=outcome.pauses and not claimed.is_test,
         was_aborted=was_lost and reply.status is None,
     )
 
@@ -396,7 +395,8 @@ def _decide_retry_or_dead_letter(
     sealed = sent.prepared.endpoint.sealed
     attempted = sent.attempted
     policy = RetryPolicy(
-        max_attempts=claimed.max_attempts,
+        # A replay by version 0.5.0 gives a test its subscription's attempts.
+        max_attempts=1 if claimed.is_test else claimed.max_attempts,
         base=timedelta(seconds=sealed.backoff_base_seconds),
         cap=timedelta(seconds=sealed.backoff_cap_seconds),
         preset=sealed.retry_preset,

@@ -222,7 +222,7 @@ def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedS
 def test_subscription(
     subscription_id: str, body: dict[str, Any]
 ) -> AcceptedResponse[shapes.Published]:
-    """Publish a test event to this subscription only. It is delivered like any other."""
+    """Send a test event to this subscription, even if it is paused or off. It has one attempt."""
     id_ = parse_path_id(subscription_id, "subscription")
     event_id = ops.subscriptions.send_test_event(ctx, id_, body.get("event_type"))
     return {"id": str(event_id), "duplicate": False}, 202

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from fencepost.dashboard.auth import Actor, Role
-from fencepost.deliveries.states import Cause, State, causes_from
-from fencepost.models import Subscription, Tenant
+from fencepost.deliveries.states import Cause, causes_from
+from fencepost.models import Delivery, Subscription, Tenant
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,8 @@ SUBSCRIPTION_ACTION_BUTTONS: Final = (
     ),
     ActionButton(
         "test", "Send test event",
-        "Only this endpoint gets it. It is signed and retried like any other event.",
+        "Only this endpoint gets it, even if it is paused or off. It is signed like any other "
+        "event, and is not retried.",
         Role.OPERATOR, "arrow",
     ),
     ActionButton(
@@ -128,13 +129,13 @@ def buttons_for_tenant(tenant: Tenant, actor: Actor) -> list[ActionButton]:
     ]
 
 
-def buttons_for_delivery(
-    state: State, *, is_discarded: bool, is_sendable: bool
-) -> list[ActionButton]:
-    """Return the actions available for a delivery in ``state``."""
-    if is_discarded:
+def buttons_for_delivery(delivery: Delivery, *, is_sendable: bool) -> list[ActionButton]:
+    """Return the actions available for a delivery."""
+    if delivery.is_discarded:
         return []
-    possible = causes_from(state)
+    possible = causes_from(delivery.current_state)
+    if delivery.is_failed_test:
+        possible -= {Cause.DISCARD}
     if not is_sendable:
         possible -= SEND_NOW_AND_REPLAY_CAUSES
     return [action for cause, action in DELIVERY_ACTION_BUTTONS.items() if cause in possible]
@@ -148,7 +149,7 @@ def buttons_for_subscription(
         return []
     hidden = {"pause"} if subscription.state == "paused" else {"resume"}
     if subscription.off_at:
-        hidden |= {"turn-off", "test"}
+        hidden.add("turn-off")
     if not has_old_secrets:
         hidden.add("revoke-secret")
     if subscription.signature_scheme == "ed25519":

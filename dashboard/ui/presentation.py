@@ -407,6 +407,8 @@ def delivery_status_style(delivery: Delivery) -> StateStyle:
     state = delivery.current_state
     if delivery.dead_reason == "filtered":
         return replace(FILTERED_OUT_STYLE, label="Filtered out")
+    if delivery.is_failed_test:
+        return _PORTAL_STATUS_STYLES[State.DLQ]
     if not is_portal_request():
         return _DISCARDED_STYLE if delivery.discarded_at else DELIVERY_STATUS_STYLES[state]
     if state is State.RETRIED and delivery.last_error:

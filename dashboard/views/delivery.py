@@ -569,7 +569,7 @@ def replay_or_discard(delivery_id: str, name: str) -> BaseResponse:
     """Replay or discard a delivery."""
     id_ = parse_delivery_and_switch_node(delivery_id)
     if is_portal_request() and (
-        name != "replay" or get_delivery(current_request_connection(), id_).discarded_at
+        name != "replay" or get_delivery(current_request_connection(), id_).is_discarded
     ):
         return _render_confirmation(id_, name, status=409)
     operation = (
@@ -668,9 +668,7 @@ def _file_name_for_download(stem: str, content_type: str) -> str:
 
 def _offered_action_buttons(details: DetailedDelivery) -> list[actions.ActionButton]:
     possible = actions.buttons_for_delivery(
-        details.delivery.current_state,
-        is_discarded=details.delivery.discarded_at is not None,
-        is_sendable=explanation.why_not_sendable(details.about) is None,
+        details.delivery, is_sendable=explanation.why_not_sendable(details.about) is None
     )
     return [each for each in possible if _is_action_offered(each.name)]
 

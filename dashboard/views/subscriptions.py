@@ -804,8 +804,6 @@ def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason
         sub.id
     ].tenant_paused_at:
         return "tenant"
-    if sub.state == "paused":
-        return "paused"
     if not backlog.has_running_workers(current_request_connection()):
         return "stopped"
     if wait_reason:

@@ -588,7 +588,8 @@ def revoke(which: str, tenant: str | None) -> None:
 def test(which: str, tenant: str | None, event_type: str | None, *, as_json: bool) -> None:
     """Send a test event to one subscription.
 
-    Prints the event's id. See the result with `fencepost event show`.
+    It has one attempt, and is sent even if the subscription is paused or off. Prints the event's
+    id. See the result with `fencepost event show`.
     """
     with open_session(require=("keys",)) as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)

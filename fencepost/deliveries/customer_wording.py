@@ -332,7 +332,7 @@ def _describe_next_step(
         (context.is_erased, "It cannot be sent again, because its payload was erased."),
         (state is State.DELIVERED, f"It was delivered on attempt {delivery.attempt_count}."),
         (delivery.dead_reason == "filtered", "It is not sent, and this is not a failure."),
-        (delivery.discarded_at, "It will not be sent again."),
+        (delivery.is_discarded, "It will not be sent again."),
         (state is State.DLQ, "We will not try again unless you replay it."),
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
         (

@@ -116,6 +116,7 @@ class SendingConditions:
         None  # why workers send the endpoint fewer requests at a time; only for due deliveries
     )
     backlog: str = ""  # describes the subscription's backlog; shown only if ``slowdown`` is set
+    is_test: bool = False  # the delivery is a test, which its subscription's pause does not hold
 
     @property
     def is_subscription_removed(self) -> bool:
@@ -124,10 +125,12 @@ class SendingConditions:
 
     @property
     def is_sending_paused(self) -> bool:
-        """Whether the subscription or its tenant is paused."""
+        """Whether a pause of the subscription or its tenant applies to the delivery."""
         if self.tenant_paused_reason is not None:
             return True
-        return self.subscription.state == "paused" and not self.is_subscription_removed
+        return self.subscription.state == "paused" and not (
+            self.is_subscription_removed or self.is_test
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +203,7 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
             f"{_DLQ_REASON_PHRASES[reason]}.",
             "Nothing more: it is not sent, and this is not a failure.",
         )
-    if delivery.discarded_at is not None:
+    if delivery.is_discarded:
         note = reason.removeprefix("discarded").removeprefix(": ")
         state = f"An operator discarded it: {note}." if note else "An operator discarded it."
         return state, "Nothing more: it is not sent again, and bulk replays skip it."
@@ -219,6 +222,8 @@ def _explain_dead_letter(delivery: Delivery, context: SendingConditions) -> tupl
         return state, "Nothing more: its subscription is removed, so it cannot be replayed."
     if context.is_erased:
         return state, "Nothing more: its payload is erased, so it cannot be replayed."
+    if delivery.is_failed_test:
+        return state, "Nothing more, unless it is replayed: a test has one attempt."
     return state, "It stays a dead letter until it is replayed or discarded."
 
 

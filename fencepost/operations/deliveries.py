@@ -67,7 +67,7 @@ def replay_one_delivery(ctx: OperationContext, id_: UUID, *, reason: str | None 
         conn,
         actor,
     ):
-        if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).discarded_at:
+        if ctx.caller.is_customer and deliveries.get_delivery(conn, id_).is_discarded:
             raise ConflictError(f"Delivery {id_} was discarded, so it cannot be sent again.")
         return deliveries.replay_delivery(conn, id_, actor=actor, reason=reason)
 

@@ -68,6 +68,7 @@ CREATE INDEX webhook_deliveries_of_replay ON webhook_deliveries USING btree (rep
 CREATE INDEX webhook_deliveries_of_subscription ON webhook_deliveries USING btree (subscription_id, id);
 CREATE INDEX webhook_deliveries_of_tenant ON webhook_deliveries USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_deliveries_own ON webhook_deliveries USING btree (id) WHERE (event_type ~~ 'fencepost.%'::text);
+CREATE INDEX webhook_deliveries_tests ON webhook_deliveries USING btree (subscription_id, next_attempt_at, id) WHERE ((next_attempt_at IS NOT NULL) AND fencepost_is_test(event_type));
 CREATE INDEX webhook_deliveries_waiting_of_tenant ON webhook_deliveries USING btree (tenant, id) WHERE ((tenant IS NOT NULL) AND (worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
 CREATE STATISTICS webhook_deliveries_owner (dependencies) ON subscription_id, tenant FROM webhook_deliveries;
 CREATE TRIGGER webhook_deliveries_legal_end BEFORE DELETE ON webhook_deliveries FOR EACH ROW WHEN ((old.current_state <> ALL (ARRAY['DELIVERED'::text, 'DLQ'::text]))) EXECUTE FUNCTION webhook_refuse_move();
@@ -324,6 +325,12 @@ CREATE VIEW public_fencepost_tenant.webhook_responses AS
            FROM public_fencepost_tenant.webhook_deliveries d
           WHERE (d.id = r.delivery_id));
 GRANT SELECT,DELETE ON TABLE public_fencepost_tenant.webhook_responses TO fencepost_tenant;
+
+
+-- Whether an event type is that of a test, which has one attempt, outside the order, and no effect on health.
+CREATE FUNCTION fencepost_is_test(event_type text) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT left(event_type, 14) = 'fencepost.test' $$;
 
 
 -- Returns a delivery's error class. token_unavailable is stored as http_5xx without a status.

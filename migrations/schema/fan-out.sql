@@ -364,11 +364,13 @@ SELECT e.place, e.event_type, e.node, e.created_at, s.id, nullif(s.tenant, '*'),
           AND CASE WHEN s.types_since > e.created_at THEN fencepost_took_type(s.former_types, e.created_at, e.event_type)
                    ELSE e.event_type LIKE ANY (s.tenant_patterns) END
        UNION ALL
-       -- The one that the event is addressed to, whatever its types.
-       SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter
+       -- The one that the event is addressed to, whatever its types. A test has one attempt, and reaches it even if it is off.
+       SELECT s.id, s.created_at, CASE WHEN fencepost_is_test(e.event_type) THEN 1 ELSE s.max_attempts END, s.ordered, s.tenant,
+              s.tenant_since, s.filter
          FROM (SELECT s.id, s.created_at, s.max_attempts, s.ordered, s.tenant, s.tenant_since, s.filter, s.removed_at, s.off_at
                  FROM webhook_subscriptions s WHERE s.id = e.addressee OFFSET 0) s
-        WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL AND (s.off_at <= e.created_at) IS NOT TRUE) s
+        WHERE e.addressee IS NOT NULL AND s.removed_at IS NULL
+          AND ((s.off_at <= e.created_at) IS NOT TRUE OR fencepost_is_test(e.event_type))) s
  WHERE s.created_at <= e.created_at
    AND (s.tenant IS NOT DISTINCT FROM e.tenant OR s.tenant = '*')
    AND (e.tenant IS NULL OR s.tenant_since IS NULL OR s.tenant_since <= e.created_at)

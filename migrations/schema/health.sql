@@ -275,7 +275,7 @@ CREATE VIEW public_fencepost_tenant.webhook_reported_slowdowns AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reported_slowdowns TO fencepost_tenant;
 
 
--- Each subscription's next live delivery and next crash suspect.
+-- Each subscription's next live delivery and next crash suspect, apart from tests.
 CREATE VIEW webhook_queue_heads AS
  SELECT s.id AS subscription_id,
     l.lane,
@@ -288,7 +288,7 @@ CREATE VIEW webhook_queue_heads AS
             d_1.next_attempt_at,
             d_1.updated_at
            FROM webhook_deliveries d_1
-          WHERE ((d_1.worker_id IS NULL) AND (d_1.next_attempt_at IS NOT NULL) AND (d_1.subscription_id = s.id) AND (d_1.lane = l.lane))
+          WHERE ((d_1.worker_id IS NULL) AND (d_1.next_attempt_at IS NOT NULL) AND (d_1.subscription_id = s.id) AND (d_1.lane = l.lane) AND (NOT fencepost_is_test(d_1.event_type)))
           ORDER BY d_1.next_attempt_at
          LIMIT 1) d);
 GRANT SELECT ON TABLE webhook_queue_heads TO fencepost_worker;

@@ -150,7 +150,7 @@ def test_a_test_that_waits_says_what_for(customer, records, sub, now):
     records.beat()
     assert "delay-late" in read(customer.get(url))
     customer.post(f"{HOME}/{sub}/pause")
-    assert "delay-paused" in read(customer.get(url))
+    assert "delay-late" in read(customer.get(url))
     with records.conn.transaction():
         tenants.pause_tenant(records.conn, "acme", reason="maintenance", actor="user dana")
     assert "delay-tenant" in read(customer.get(url))

@@ -1,5 +1,6 @@
 """An endpoint that is off gets nothing, and who ends a pause may discard its backlog."""
 
+import re
 from functools import partial
 
 import pytest
@@ -53,7 +54,6 @@ def test_it_gets_no_event_and_the_log_says_so(api, records, fencepost, tenant):
     assert api.post(f"{path}/pause", json={"off": True})["state"] == "off"
     api.patch(path, json={"name": "an edit keeps it off"})
     missed = [publish(records, of), publish(records, of, to=sub)]
-    api.post(f"{path}/test", status=409)
     assert api.post(f"{path}/resume")["state"] == "active"
     after = publish(records, of)
     events = records.conn.execute("SELECT event_id FROM webhook_deliveries ORDER BY created_at")
@@ -212,3 +212,33 @@ def test_the_pause_stays_until_all_is_discarded(api, paused, monkeypatch):
     monkeypatch.setattr(pauses, "resume_subscription", hasty)
     api.post(f"/subscriptions/{paused}/resume", json={"waiting": "discard"}, status=409)
     assert api.get(f"/subscriptions/{paused}")["state"] == "paused"
+
+
+@pytest.mark.slow
+def test_a_failed_test_of_an_endpoint_that_is_off_is_shown_as_a_failure(
+    app, api, records, fencepost, admin, settings, db_url
+):
+    customer = portal_client(app, records)
+    with Receiver(in_turn(503, 200)) as receiver:
+        sub = api.subscribe(tenant="acme", url=receiver.url)["id"]
+        api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+        for client, home in ((admin, ""), (customer, "/portal")):
+            assert f"{sub}/confirm/test" in client.get(f"{home}/subscriptions/{sub}").text
+        with WorkerThread(Worker(settings(db_url))):
+            result = customer.post(f"/portal/subscriptions/{sub}/test").location
+            eventually(lambda: states(records) == {"DLQ": 1})
+            id_ = records.value("SELECT id FROM webhook_deliveries")
+            assert 'data-outcome="failed"' in customer.get(result).text
+            for client, home in ((admin, ""), (customer, "/portal")):
+                page = client.get(f"{home}/deliveries/{id_}").text
+                badge = page.partition('data-testid="delivery-state"')[2][:600]
+                assert "Failed" in badge
+                assert "operator discarded" not in page
+                assert re.search(f"{id_}(/confirm)?/replay", page)
+                assert f"{id_}/confirm/discard" not in page
+            assert fencepost.json("dlq", "list")["data"] == []
+            customer.post(f"/portal/deliveries/{id_}/replay")
+            eventually(lambda: states(records) == {"DELIVERED": 1})
+    assert len(receiver.requests) == 2
+    assert api.get(f"/subscriptions/{sub}")["state"] == "off"
+    fencepost.run("verify")

@@ -46,7 +46,7 @@ SELECT {columns}
 WITH
 subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
 recent AS MATERIALIZED (
-    SELECT max(d.updated_at) FILTER (WHERE d.current_state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%') AS at
+    SELECT max(d.updated_at) FILTER (WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)) AS at
       FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
              WHERE d.tenant = %(id)s ORDER BY d.id DESC LIMIT 1000) d
 )

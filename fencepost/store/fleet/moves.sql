@@ -201,6 +201,7 @@ UNION
 SELECT d.event_id
   FROM webhook_subscriptions s
   JOIN webhook_deliveries d ON d.subscription_id = s.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+                           AND NOT fencepost_is_test(d.event_type)
  WHERE s.tenant = '*' AND s.ordered AND s.removed_at IS NULL
    AND (SELECT e.tenant FROM webhook_events e WHERE e.id = d.event_id) = %(tenant)s
 

@@ -122,6 +122,7 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
         WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- not =, since stale statistics may show no tenants
+          AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.tenant, d.id
         LIMIT 1) w
  WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL AND w.seconds >= %(least)s

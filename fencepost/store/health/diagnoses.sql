@@ -75,13 +75,13 @@ set_aside AS MATERIALIZED (
     SELECT DISTINCT ON (d.subscription_id) d.subscription_id, r.since, r.error, r.id
       FROM (SELECT * FROM webhook_set_aside r WHERE r.step IN ('claim', 'settle', 'reap') LIMIT %(maximum)s) r
      CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = r.id OFFSET 0) d
-     WHERE d.next_attempt_at IS NOT NULL AND d.updated_at <= r.refused_at
+     WHERE d.next_attempt_at IS NOT NULL AND d.updated_at <= r.refused_at AND NOT fencepost_is_test(d.event_type)
      ORDER BY d.subscription_id, r.since
 ),
 unreaped AS MATERIALIZED (
     SELECT d.subscription_id, min(d.lease_expires_at) AS since
       FROM (SELECT d.subscription_id, d.lease_expires_at FROM webhook_deliveries d
-             WHERE d.worker_id IS NOT NULL ORDER BY d.subscription_id, d.id OFFSET 0) d
+             WHERE d.worker_id IS NOT NULL AND NOT fencepost_is_test(d.event_type) ORDER BY d.subscription_id, d.id OFFSET 0) d
      WHERE d.lease_expires_at < (SELECT late FROM t)
      GROUP BY d.subscription_id
 )
@@ -148,11 +148,11 @@ SELECT s.id, d.last_error, d.dead_at, NULL, d.id
   FROM subs s
  CROSS JOIN LATERAL (
        SELECT DISTINCT ON (d.last_error) d.*
-         FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at, d.event_type FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s
+         FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at FROM webhook_deliveries d
+                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s AND NOT fencepost_is_test(d.event_type)
                   AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- coalesce avoids the index of failed deliveries
                 ORDER BY d.dead_at DESC LIMIT %(newest)s) d
-        WHERE d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.test%%'
+        WHERE d.discarded_at IS NULL
         ORDER BY d.last_error, d.dead_at DESC) d
 UNION ALL
 SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.example_id

@@ -11,6 +11,7 @@ CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
 CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
 CASE WHEN fencepost_tenant() IS NULL THEN d.lease_expires_at END AS lease_expires_at,
 CASE WHEN fencepost_tenant() IS NULL OR d.discarded_at IS NULL OR d.dead_reason = 'filtered' THEN d.dead_reason
+     WHEN fencepost_is_test(d.event_type) AND NOT starts_with(d.dead_reason, 'discarded') THEN d.dead_reason
      ELSE 'discarded' END AS dead_reason,
 d.dead_at, d.discarded_at, d.replay_id, d.created_at, d.updated_at, d.tenant
 
@@ -230,7 +231,8 @@ moved AS (
            -- in the lane for replays.
            budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
            first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - d.next_attempt_at, '0') END,
-           max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts ELSE j.max_attempts END,
+           max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts WHEN fencepost_is_test(d.event_type) THEN 1
+                               ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
            is_ordered = d.is_ordered OR j.ordered,     -- an ordered subscription sends it at its original place in the order

@@ -34,7 +34,7 @@ from fencepost.store.history.deliveries import (
     read_trail,
 )
 from fencepost.store.history.events import get_event, read_decrypted_payload
-from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics.trends import read_backlog_trend
@@ -131,7 +131,8 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(_SQL.read_context, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
-    slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if is_due else {}
+    may_be_slowed = is_due and not delivery.is_test
+    slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if may_be_slowed else {}
     if slowdown := slowdowns.get(subscription.id):
         tenant = subscription.tenant if row["is_bound"] else None
         row |= {
@@ -140,7 +141,7 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
                 conn, subscription.id, tenant=tenant
             ).size_and_trend_sentence,
         }
-    return SendingConditions(subscription=subscription, **row)
+    return SendingConditions(subscription=subscription, is_test=delivery.is_test, **row)
 
 
 def read_timelines(
@@ -157,14 +158,16 @@ def read_timelines(
     for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
         fenced[write.delivery_id].append(write)
     subs = list({row.subscription_id for row in included})
-    paused = set(fetch_column(conn, _SQL.list_paused, {"subs": subs}))
+    pauses = conn.execute(_SQL.list_paused, {"subs": subs}).fetchall()
+    paused = {id_ for id_, _ in pauses}
+    paused_for_tests = {id_ for id_, is_tenant_paused in pauses if is_tenant_paused}
     return {
         row.id: build_timeline(
             trails[row.id],
             delivery=row,
             fenced=fenced[row.id],
             now=now,
-            is_paused=row.subscription_id in paused,
+            is_paused=row.subscription_id in (paused_for_tests if row.is_test else paused),
         )
         for row in included
         if trails[row.id]

@@ -25,9 +25,9 @@ SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
          CROSS JOIN LATERAL (
                SELECT h.id FROM webhook_deliveries h
                 WHERE h.is_ordered AND h.next_attempt_at IS NOT NULL
-                  AND h.subscription_id = d.subscription_id
+                  AND h.subscription_id = d.subscription_id AND NOT fencepost_is_test(h.event_type)
                 ORDER BY h.subscription_id, h.position, h.id LIMIT 1) head
-         WHERE d.id = %(id)s AND d.is_ordered AND head.id <> d.id) AS behind
+         WHERE d.id = %(id)s AND d.is_ordered AND NOT fencepost_is_test(d.event_type) AND head.id <> d.id) AS behind
   FROM (SELECT count(*) FILTER (WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped') AS workers,
                max(beat_at) AS last_beat,
                -- "trouble" is why a worker cannot claim deliveries. Report it only if no running worker can.
@@ -72,6 +72,7 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f
  WHERE f.delivery_id = ANY (%(ids)s)
 
 -- name: list_paused
-SELECT s.id FROM webhook_subscriptions s
- WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL
-   AND (s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL)
+SELECT s.id, n.paused_reason IS NOT NULL AS is_tenant_paused
+  FROM webhook_subscriptions s
+  LEFT JOIN LATERAL (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
+ WHERE s.id = ANY (%(subs)s) AND s.removed_at IS NULL AND (s.state = 'paused' OR n.paused_reason IS NOT NULL)

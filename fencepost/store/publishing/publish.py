@@ -12,7 +12,7 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, Format
 from psycopg.pq.abc import PGresult
 
-from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.errors import InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_str_argument
 from fencepost.publish import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_test_to_subscription as publish_to_one
@@ -134,14 +134,12 @@ def publish_test_event(
 ) -> UUID:
     """Publish a test event to one subscription and return the event id.
 
-    The event ignores the subscription's event types, but a pause holds it like any other. Needs a
+    The event ignores the subscription's event types, and whether it is paused or off. Needs a
     transaction, and raises NotFoundError for an unknown or removed subscription.
 
     ``event_type`` must be in the catalogue. Its example, stored or generated, is the payload.
     """
     subscription = lock_subscription(conn, subscription_id)
-    if subscription.off_at:
-        raise ConflictError("It is turned off, and gets no events.")
     customer_test_type = conventions.white_label_event_type(TEST_EVENT_TYPE)
     is_default_type = event_type == TEST_EVENT_TYPE or (
         event_type == customer_test_type and not get_event_types_by_name(conn, [customer_test_type])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import cache
 from itertools import accumulate, takewhile
@@ -15,6 +15,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import TupleRow, args_row, class_row, scalar_row, tuple_row
 
+from fencepost.events import is_test_event
 from fencepost.models import Lease
 from fencepost.store.connections import SHORT_LOCK_TIMEOUT_SQL
 from fencepost.store.history.events import RefsIndexUpdate, StoredRefs
@@ -362,7 +363,10 @@ def fan_out(
 
     ``rows`` are in publishing order, and each plaintext row is paired with its encrypted payload.
     If anything is leased, the commit is asynchronous: recording the attempts makes it durable.
+    A batch with a test leases nothing, because only the claim counts the tests in flight.
     """
+    if any(row.is_for_one and is_test_event(row.event_type) for row, _ in rows):
+        leasing = replace(leasing, room=FAN_OUT_WITHOUT_LEASING.room)
     params = {
         "worker_id": worker_id,
         "event_ids": encode_uuid_array(row.event_id for row, _ in rows),

@@ -22,6 +22,7 @@ from psycopg.rows import TupleRow, args_row, class_row, dict_row, tuple_row
 
 from fencepost.deliveries import crashes
 from fencepost.deliveries.retry import RetryPolicy
+from fencepost.events import is_test_event
 from fencepost.models import Lease
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.queries import (
@@ -45,23 +46,26 @@ from fencepost.store.sending.refused_rows import (
 from fencepost.subscriptions.options import SendingOptions
 
 _SQL = load_named_statements("sending/leases.sql")
+_IS_VISITABLE_SQL = _SQL.is_open.format(has_test=_SQL.visitable_has_test)
 _CLAIM_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_without_tenants,
     able=_SQL.able_without_tenants,
     summary=_SQL.summary_without_tenants,
     by_key="",
-    is_open=_SQL.is_open,
+    is_open=_IS_VISITABLE_SQL,
     is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
     visited=_SQL.visited_with_tenants.format(
-        waits_with_tenant=_SQL.waits_with_tenant, by_due_time=_SQL.by_due_time, is_open=_SQL.is_open
+        waits_with_tenant=_SQL.waits_with_tenant,
+        by_due_time=_SQL.by_due_time,
+        is_open=_SQL.is_open.format(has_test=_SQL.circled_has_test),
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
     # OFFSET 0 forces lookups by key. Otherwise each claim could hash-join all the subscriptions.
     by_key="OFFSET 0",
-    is_open=_SQL.is_open,
+    is_open=_IS_VISITABLE_SQL,
     is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
@@ -131,6 +135,11 @@ class ClaimedDelivery:
     expiries: int = 0
     """How many of the delivery's leases have expired since its last outcome."""
 
+    @property
+    def is_test(self) -> bool:
+        """Whether its event is a test."""
+        return is_test_event(self.event_type)
+
 
 @dataclass(frozen=True, slots=True)
 class FreeWorkerCapacity:
@@ -138,7 +147,7 @@ class FreeWorkerCapacity:
 
     Attributes:
         share: how many slots a subscription may use, unless it has its own entry in ``shares``.
-        held: this worker's open requests by subscription.
+        held: this worker's open requests by subscription, apart from tests.
         waited: why (``slot``, ``rate``, ``order``) and when a subscription or tenant last waited.
         slots_full_at: when all slots were last in use, if ever.
         free: the number of free slots. A claim keeps some of them for tenants that come later,

@@ -179,6 +179,7 @@ moved AS (
            lane = CASE WHEN d.expiries + 1 >= %(suspect_from)s THEN 2 ELSE d.lane END,
            next_attempt_at = e.now + e.delay,
            dead_at = CASE WHEN e.reason IS NOT NULL THEN e.now END, dead_reason = e.reason,
+           discarded_at = CASE WHEN e.reason IS NOT NULL AND fencepost_is_test(d.event_type) THEN e.now END,
            last_error = coalesce(e.reason, 'lease_expired'),
            moved_in = pg_current_xact_id(), updated_at = e.now
       FROM expired e
@@ -214,27 +215,38 @@ refused AS MATERIALIZED (
     SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
 ),
 {visited},
--- Skip paused subscriptions. A removed subscription's deliveries are claimed regardless of due time, limits and order, since they
--- only go to the DLQ. The webhook_flows row, through which workers share a subscription's limits, is read only if the
--- subscription is ordered or has its own limit.
+-- Skip paused subscriptions that have no test. A removed subscription's deliveries are claimed regardless of due time, limits and
+-- order, since they only go to the DLQ. The webhook_flows row, through which workers share a subscription's limits, is read only
+-- if the subscription is ordered or has its own limit.
 visitable AS MATERIALIZED (
-    SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate,
+    SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate, s.state = 'paused' AS is_paused,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
            CASE WHEN (s.ordered OR s.max_in_flight IS NOT NULL OR s.rate_limit_per_second IS NOT NULL) AND s.removed_at IS NULL
                 THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
-           CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by
+           CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by,
+           tests.ids AS test_ids, coalesce(cardinality(tests.ids), 0) AS tests, tests.due_at AS test_due_at
       FROM visited v
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
      CROSS JOIN t
+      -- Only the four oldest unfinished tests may start, including those in flight, so that hanging tests cannot fill a worker.
+     CROSS JOIN LATERAL (
+           SELECT array_agg(d.id) FILTER (WHERE d.is_waiting AND d.due_at <= t.now) AS ids,
+                  min(d.due_at) FILTER (WHERE d.due_at > t.now) AS due_at
+             FROM (SELECT d.id, d.next_attempt_at AS due_at, d.worker_id IS NULL AND d.id NOT IN (SELECT id FROM refused) AS is_waiting
+                     FROM webhook_deliveries d
+                    WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = v.subscription_id
+                    ORDER BY d.next_attempt_at, d.id LIMIT 4) d) tests
      WHERE (({is_open}) OR s.removed_at IS NOT NULL)
        AND {is_our_environment}
        AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- skip those whose latest edit has not reached this node
 ),
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room"). An ordered
--- subscription can start only its oldest unfinished delivery ("head").
+-- subscription can start only its oldest unfinished delivery ("head"). Tests need no room, and are never the head. Their column
+-- is_ordered is set like any other, because workers of 0.5.0 would otherwise never send them.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
+                WHEN v.is_paused THEN 0
                 ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.held, 0)), %(slots)s) END AS room,
            coalesce(live.due_at <= v.due_by, false) AS has_live,
            coalesce(replays.due_at <= v.due_by, false) AND %(takes_replays)s AS has_replays, head.id AS head_id,
@@ -262,14 +274,14 @@ open AS MATERIALIZED (
       LEFT JOIN LATERAL (
            SELECT d.id, d.next_attempt_at AS due_at FROM webhook_deliveries d
             WHERE d.is_ordered AND d.next_attempt_at IS NOT NULL
-              AND d.subscription_id = v.subscription_id AND v.is_ordered
+              AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 ),
 -- Apply each subscription's limits that span workers: rate, concurrency and order. The locked webhook_flows row must have the version
 -- in our snapshot. Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
-    SELECT o.subscription_id, o.rate, b.tokens,
-           least(o.room, least(o.max_in_flight, CASE WHEN o.is_ordered THEN 1 END) - k.held,
+    SELECT o.subscription_id, o.rate, b.tokens, o.is_ordered AND k.held_in_order > 0 AS awaits_outcome,
+           least(least(o.room, CASE WHEN o.is_ordered THEN (k.held_in_order = 0)::int END) + o.tests, o.max_in_flight - k.held,
                  CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance,
            CASE WHEN o.is_ordered THEN 'order' ELSE 'slot' END AS limit_name
       FROM open o
@@ -285,14 +297,17 @@ flows AS MATERIALIZED (
                        least(greatest(2, o.rate / 2),
                              f.tokens + o.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END AS tokens) b
       LEFT JOIN LATERAL (
-           SELECT count(*) AS held FROM webhook_deliveries d
+           SELECT count(*) AS held, count(*) FILTER (WHERE NOT fencepost_is_test(d.event_type)) AS held_in_order
+             FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.subscription_id = o.subscription_id
               AND (o.max_in_flight IS NOT NULL OR o.is_ordered)) k ON true
-     WHERE o.version IS NOT NULL AND (o.has_live OR o.has_replays OR o.top_lane = 2 OR o.head_id IS NOT NULL)
+     WHERE o.version IS NOT NULL AND (o.has_live OR o.has_replays OR o.top_lane = 2 OR o.head_id IS NOT NULL OR o.tests > 0)
        AND f.version = o.version                       -- guard: nobody has taken since
 ),
+-- "real_due_by" is the time by which deliveries other than tests must be due. It keeps them from using what was allowed for a test.
 allowed AS (
-    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance
+    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room + o.tests ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance,
+           CASE WHEN o.room = 0 OR f.awaits_outcome THEN '-infinity' ELSE o.due_by END AS real_due_by
       FROM open o
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
@@ -308,7 +323,9 @@ suspects AS MATERIALIZED (
                            SELECT d.ctid AS place, d.expiries
                              FROM webhook_deliveries d
                             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
-                              AND d.lane = 2 AND d.next_attempt_at <= o.due_by AND (NOT o.is_ordered OR d.id = o.head_id)
+                              AND d.lane = 2 AND d.next_attempt_at <= o.due_by
+                              AND CASE WHEN fencepost_is_test(d.event_type) THEN d.id = ANY (o.test_ids)
+                                       ELSE d.next_attempt_at <= o.real_due_by AND (NOT o.is_ordered OR d.id = o.head_id) END
                               AND o.top_lane = 2 AND d.id NOT IN (SELECT id FROM refused)
                             ORDER BY d.next_attempt_at
                             LIMIT least(%(suspects)s, o.allowance)
@@ -322,23 +339,23 @@ suspects AS MATERIALIZED (
 -- unused goes to the older ones too.
 rooms AS MATERIALIZED (
     SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
-           o.head_id, o.live_at, o.live_position,
+           o.head_id, o.live_at, o.live_position, o.real_due_by, o.tests, o.test_ids, o.is_ordered,
            o.allowance - (SELECT count(*) FROM suspects x WHERE x.subscription_id = o.subscription_id) AS room
       FROM able o
-     WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL)
+     WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL OR o.tests > 0)
 ),
 -- Lock the due deliveries. Ordered subscriptions without a tenant come last, and get what is left of the worker's capacity.
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
-      -- First take newly published deliveries, which may overtake their subscription's backlog. Start where find_live saw the first of
-      -- them.
+      -- After tests, take newly published deliveries, which may overtake their subscription's backlog. Start where find_live saw
+      -- the first of them.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
-                     AND d.lane = 0 AND l.head_id IS NULL AND l.live_at IS NOT NULL
-                     AND d.next_attempt_at BETWEEN l.live_at AND l.due_by
+                     AND d.lane = 0 AND NOT l.is_ordered AND l.live_at IS NOT NULL
+                     AND d.next_attempt_at BETWEEN l.live_at AND l.real_due_by AND NOT fencepost_is_test(d.event_type)
                      -- The tests of state and position share one CASE, so that statistics on current_state cannot make a sort
                      -- look cheaper than reading the index in order.
                      AND CASE WHEN d.current_state = 'ENCRYPTED'
@@ -349,7 +366,16 @@ due AS (
                      FOR NO KEY UPDATE OF d SKIP LOCKED) AS places
            OFFSET 0) ahead
      CROSS JOIN LATERAL (
-           SELECT unnest(ahead.places) AS place
+           -- If an ordered subscription's oldest delivery is locked or set aside after an error, no later delivery overtakes it.
+           SELECT d.place
+             FROM (SELECT d.ctid AS place FROM webhook_deliveries d
+                    WHERE (l.tests > 0 OR l.head_id IS NOT NULL)
+                      AND d.id = ANY (CASE WHEN l.room > l.tests THEN l.test_ids || l.head_id ELSE l.test_ids END)
+                      AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2 AND d.id NOT IN (SELECT id FROM refused)
+                      AND d.next_attempt_at <= CASE WHEN d.id = l.head_id THEN l.real_due_by ELSE l.due_by END
+                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
+           UNION ALL
+           SELECT unnest(ahead.places)
            UNION ALL
            SELECT d.place
              FROM (VALUES (0, l.room - cardinality(ahead.places) - CASE WHEN l.has_replays THEN l.fifth ELSE 0 END),
@@ -357,19 +383,12 @@ due AS (
             CROSS JOIN LATERAL (
                   SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
-                     AND d.lane = part.lane AND d.next_attempt_at <= l.due_by
+                     AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by AND NOT fencepost_is_test(d.event_type)
                      AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
                    ORDER BY d.next_attempt_at
                    LIMIT part.room
                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
-            WHERE l.head_id IS NULL
-           UNION ALL
-           -- If an ordered subscription's oldest delivery is locked or set aside after an error, no later delivery overtakes it.
-           SELECT d.place
-             FROM (SELECT d.ctid AS place FROM webhook_deliveries d
-                    WHERE l.head_id IS NOT NULL AND d.id = l.head_id AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
-                      AND d.next_attempt_at <= l.due_by AND d.id NOT IN (SELECT id FROM refused)
-                      FOR NO KEY UPDATE OF d SKIP LOCKED) d
+            WHERE NOT l.is_ordered
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
@@ -401,7 +420,8 @@ moved AS (
                    WHEN p.resumed_at >= d.next_attempt_at THEN NULL
                    WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
               END AS tenant_waited_for,
-              CASE WHEN p.resumed_at >= d.next_attempt_at THEN 'paused'
+              CASE WHEN p.resumed_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type) THEN 'paused'
+                   WHEN p.waited_at >= d.next_attempt_at AND p.waited_for = 'order' AND fencepost_is_test(d.event_type) THEN 'slot'
                    WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
                    WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
                    ELSE 'worker' END AS waited_for
@@ -437,13 +457,13 @@ kept_back AS (
       JOIN open o ON o.subscription_id = w.subscription_id
       LEFT JOIN taken m ON m.subscription_id = w.subscription_id
      CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
-     WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room) OR (o.is_ordered AND m.n IS NULL)
+     WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room + o.tests) OR (o.is_ordered AND m.n IS NULL)
 ),
 {summary},
 coming AS (
     SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
       FROM t
-      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at]) AS d(due_at))
+      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at]) AS d(due_at))
         ON d.due_at > t.now
      GROUP BY t.now
 )
@@ -460,8 +480,16 @@ SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscr
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
 -- name: is_open
--- Whether this worker may send for a subscription: the subscription is not paused, and uses no option that needs a newer worker.
-s.state = 'active' AND (s.needs_revision > %(revision)s) IS NOT TRUE
+-- Whether this worker may send for a subscription: it is active or has a test, and uses no option that needs a newer worker.
+(s.state = 'active' OR {has_test}) AND (s.needs_revision > %(revision)s) IS NOT TRUE
+
+-- name: visitable_has_test
+num_nonnulls(tests.ids, tests.due_at) > 0
+
+-- name: circled_has_test
+(SELECT true FROM webhook_deliveries d
+  WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
+  ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
 
 -- name: visited_without_tenants
 -- Finds the subscriptions with waiting deliveries. If any tenant exists it returns no rows, and leases.py runs the variant with
@@ -642,13 +670,15 @@ visited AS (
 wanting AS MATERIALIZED (
     SELECT o.*,
            CASE WHEN o.is_ordered
-                THEN least(o.own_allowance, (o.head_due_at <= o.due_by AND o.head_id NOT IN (SELECT id FROM refused))::int)
-                ELSE (SELECT least(o.own_allowance, count(*))
+                THEN least(o.own_allowance,
+                           o.tests + ((o.head_due_at <= o.real_due_by AND o.head_id NOT IN (SELECT id FROM refused)) IS TRUE)::int)
+                ELSE (SELECT least(o.own_allowance, o.tests + count(*))
                         FROM (VALUES (0, o.has_live), (1, o.has_replays), (2, o.top_lane = 2 AND %(suspects)s > 0)) AS l(lane, is_open)
                        CROSS JOIN LATERAL (
                              SELECT FROM webhook_deliveries d
                               WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
-                                AND d.lane = l.lane AND d.next_attempt_at <= o.due_by AND d.id NOT IN (SELECT id FROM refused)
+                                AND d.lane = l.lane AND d.next_attempt_at <= o.real_due_by AND d.id NOT IN (SELECT id FROM refused)
+                                AND NOT fencepost_is_test(d.event_type)
                               ORDER BY d.next_attempt_at LIMIT o.own_allowance) d
                        WHERE l.is_open) END AS wanted
       FROM allowed o

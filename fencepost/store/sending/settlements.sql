@@ -78,7 +78,8 @@ moved AS (
            last_error = CASE WHEN h.fact = 'RELEASED' THEN d.last_error ELSE h.error END,
            dead_at = CASE WHEN h.to_state = 'DLQ' THEN t.now END,
            dead_reason = CASE WHEN h.to_state = 'DLQ' THEN h.reason END,
-           discarded_at = CASE WHEN h.fact = 'DISCARDED' THEN t.now END,
+           -- A failed test leaves no dead letter to act on.
+           discarded_at = CASE WHEN h.fact = 'DISCARDED' OR h.to_state = 'DLQ' AND fencepost_is_test(d.event_type) THEN t.now END,
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM held h CROSS JOIN t
      WHERE d.ctid = h.place

@@ -326,10 +326,10 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
                UNION ALL
                (SELECT d.*
                   FROM webhook_deliveries d
-                 WHERE d.dead_at IS NOT NULL AND d.subscription_id = o.id
+                 WHERE d.dead_at IS NOT NULL AND d.subscription_id = o.id AND NOT fencepost_is_test(d.event_type)
                  ORDER BY d.dead_at DESC
                  LIMIT 1)) d
-        WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ') AND d.event_type NOT LIKE 'fencepost.test%%'
+        WHERE d.last_error IS NOT NULL AND d.current_state IN ('RETRIED', 'DLQ') AND NOT fencepost_is_test(d.event_type)
           AND d.attempt_count > d.budget_start      -- ignore failures from before a replay
         ORDER BY coalesce(d.dead_at, d.updated_at) DESC, d.dead_at IS NULL, d.id DESC
         LIMIT 1) f
@@ -349,8 +349,10 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
                UNION ALL
                (SELECT d.* FROM webhook_deliveries d
                  WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND f.began_at IS NOT NULL
+                   AND NOT fencepost_is_test(d.event_type)
                  ORDER BY d.id DESC LIMIT 1)) d
         WHERE d.current_state IN ('DELIVERED', 'RETRIED', 'DLQ') AND d.attempt_count > d.budget_start AND d.discarded_at IS NULL
+          AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.updated_at DESC, d.id DESC
         LIMIT 1) a ON true
  WHERE s.id = ANY (%(subs)s)
@@ -361,7 +363,7 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
 SELECT o.id, f.began_at AS failing_since,
        CASE WHEN f.began_at IS NOT NULL THEN (
            SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
-            WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id
+            WHERE d.last_error IS NOT NULL AND d.subscription_id = o.id AND NOT fencepost_is_test(d.event_type)
             ORDER BY d.id DESC LIMIT 1) END AS last_failure_at,
        greatest(recent.at, (
            SELECT max(r.starts_at)
@@ -381,7 +383,7 @@ SELECT o.id, f.began_at AS failing_since,
          FROM (SELECT d.updated_at
                  FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
                         WHERE d.subscription_id = o.id ORDER BY d.id DESC LIMIT %(newest)s) d
-                WHERE d.current_state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%'
+                WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
                 LIMIT 5) d) recent
 
 -- name: count_waiting
