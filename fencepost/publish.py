@@ -101,7 +101,8 @@ def publish(
         The event id, which receivers see as ``webhook-id``.
 
     Raises:
-        NotInTransactionError: The connection is in autocommit, or Django is outside ``atomic``.
+        NotInTransactionError: The connection is in autocommit, Django is outside ``atomic``, or the
+            change may be written through another connection.
         IdempotencyConflictError: The key was used for a different event. Nothing was published, and
             the transaction is still usable.
         InvalidInputError: An argument is invalid, the tenant was removed, or it has no such

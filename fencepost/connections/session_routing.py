@@ -9,7 +9,7 @@ module uses a few private fields.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from typing import Final
@@ -94,7 +94,9 @@ def _open_connections(session: AnyConnection) -> set[AnyConnection]:
 
 def _find_writer(session: AnyConnection) -> AnyConnection:
     """Return the bind that has written or is about to, or else the default one for writes."""
-    writers = {_connect(session, bind) for bind in _binds_of_unflushed_objects(session)}
+    unflushed = [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
+    writers = {_connect(session, bind) for bind in _binds_of_objects(session, unflushed)}
+    writers |= _flushed_in_autocommit(session)
     others = _open_connections(session) - writers
     if not writers and len(others) == 1:
         # Save a round trip if the answer is the same whether or not this connection has written.
@@ -111,11 +113,26 @@ def _find_writer(session: AnyConnection) -> AnyConnection:
     return writers.pop() if writers else _default_write_bind(session)
 
 
-def _binds_of_unflushed_objects(session: AnyConnection) -> set[AnyConnection]:
-    """Return where the next flush will write. This does not flush: objects may be incomplete."""
+def _flushed_in_autocommit(session: AnyConnection) -> set[AnyConnection]:
+    """Return the connections in autocommit that a flush has used. They show no open change."""
+    candidates = {
+        connection
+        for connection in _open_connections(session)
+        if getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+    }
+    if not candidates:
+        return set()
+    transaction = session.get_transaction()
+    states = [*transaction._new, *transaction._dirty, *transaction._deleted]  # noqa: SLF001
+    binds = _binds_of_objects(session, [state.obj() for state in states if state.obj()])
+    engines = {bind.engine for bind in binds}
+    return {connection for connection in candidates if connection.engine in engines}
+
+
+def _binds_of_objects(session: AnyConnection, objects: Sequence[object]) -> set[AnyConnection]:
+    """Return where a flush writes these objects. This does not flush: they may be incomplete."""
     from sqlalchemy.orm import object_mapper  # noqa: PLC0415 - not a dependency
 
-    objects = [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
     with _as_if_flushing(session):
         if choose_shard := session.connection_callable:
             return {choose_shard(object_mapper(each).base_mapper, each) for each in objects}

@@ -322,6 +322,17 @@ def test_a_statement_that_names_its_engine_is_followed(new_engine, read_only, se
     assert committed() == (1, 1, 0)
 
 
+def test_a_model_that_was_flushed_in_autocommit_is_refused(new_engine, send, committed):
+    binds = {Order: new_engine(isolation_level="AUTOCOMMIT")}
+    with Session(bind=new_engine(), binds=binds) as session:
+        order = Order()
+        session.add(order)
+        session.flush()
+        with pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
+            send(session)
+    assert committed() == (1, 0, 0)
+
+
 def test_a_writer_in_autocommit_is_refused(new_engine, send):
     engines = {"writer": new_engine(isolation_level="AUTOCOMMIT"), "reader": new_engine()}
     with (
