@@ -155,15 +155,6 @@ def filtered_out_settlement(claimed: ClaimedDelivery, condition: str) -> LeaseOu
     return LeaseOutcome(claimed.lease, State.LEASED, Cause.FILTER, detail=detail, reason="filtered")
 
 
-def _pause_that_holds(claimed: ClaimedDelivery, sealed: SealedEndpoint) -> str | None:
-    """Return the reason to release a delivery for a pause. Only its tenant's holds a test."""
-    if sealed.is_tenant_paused:
-        return "tenant_paused"
-    if sealed.is_paused:
-        return None if claimed.is_test else "paused"
-    return None
-
-
 def _endpoint_needs_event_details(sealed: SealedEndpoint) -> object:
     return (
         sealed.is_for_every_tenant
@@ -448,8 +439,10 @@ class DeliveryPreparer:
             return unsendable_settlement(
                 claimed, ErrorClass.PAYLOAD_ERASED, "the payload was erased"
             )
-        if pause := _pause_that_holds(claimed, sealed):
-            return settlement_for_release(claimed, pause)
+        if sealed.is_paused and not claimed.is_test:
+            return settlement_for_release(claimed, "paused")
+        if sealed.is_tenant_paused:
+            return settlement_for_release(claimed, "tenant_paused")
         # Claims skip subscriptions that need a newer worker, but an edit may follow the claim.
         if sealed.needs_revision and sealed.needs_revision > head_revision():
             return settlement_for_release(

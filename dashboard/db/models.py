@@ -27,6 +27,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import DeclarativeBase, Mapped, column_property, mapped_column, registry
 
+from fencepost import models
 from fencepost.dashboard.db.pools import NodeRoutingOrmSession, orm_session_scope_key
 from fencepost.deliveries.states import HELD, WAITING, State
 from fencepost.models import MAX_ROWS_COUNTED
@@ -137,6 +138,9 @@ class Delivery(OrmModelBase):
     replay_id: Mapped[UUID | None]
     created_at: Mapped[datetime]
     updated_at: Mapped[datetime]
+
+    is_test = models.Delivery.is_test
+    is_failed_test = models.Delivery.is_failed_test
 
 
 def delivery_state_in(*states: State) -> ColumnElement[bool]:
