@@ -210,8 +210,11 @@ test-systemd: needs.systemd setup ## the manual's installation, on a Debian in Q
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
 
-model: setup ## random sequences of workers, operators and faults; STORIES=300
+model: model.steps model.people ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, SEED=7
+model.steps: setup
 	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/sending/test_model.py
+model.people: setup
+	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -s tests/postgres/sending/test_histories.py
 
 mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
 	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))

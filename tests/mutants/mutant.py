@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 MODEL: Final = "tests/postgres/sending/test_model.py"
+HISTORIES: Final = "tests/postgres/sending/test_histories.py"
 LEASES: Final = "tests/postgres/leases/test_leases.py"
 INTERLEAVINGS: Final = "tests/postgres/leases/test_interleavings.py"
 TENANT_CLAIMS: Final = "tests/postgres/leases/test_tenant_claims.py"

@@ -1,15 +1,16 @@
 """A simulation on its own clock: workers taken step by step, receivers, and what goes wrong.
 
 Database, statements and steps are the real ones. What a receiver must never see is looked at as
-each request leaves, everything else by ``Simulation.check``.
+each request leaves, everything else by ``Simulation.check``. ``people`` adds operators and
+customers who use the dashboard, and ``judge`` checks what it tells them.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pkgutil import resolve_name
@@ -54,6 +55,23 @@ STATEMENTS: Final = {
 }
 """The statements of the steps, where these find them; an attempt is part of the claim's step."""
 
+_DUE_WORK: Final = """
+SELECT 'outbox', count(*) FROM webhook_outboxes HAVING count(*) > 0
+UNION ALL
+SELECT 'bulk', sum(n) FROM (SELECT requeued AS n FROM webhook_replays WHERE state = 'RUNNING'
+                            UNION ALL SELECT discarded FROM webhook_discards WHERE state = 'RUNNING') b
+HAVING count(*) > 0
+UNION ALL
+SELECT 'deliveries', sum(hashtext(d.id::text || d.seq))
+  FROM webhook_deliveries d JOIN webhook_subscriptions s ON s.id = d.subscription_id
+ WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+   AND (s.removed_at IS NOT NULL
+        OR d.next_attempt_at <= fencepost_now() + '0.1 s'
+           AND (s.state = 'active' OR d.event_type LIKE 'fencepost.test%')
+           AND (SELECT t.paused_reason FROM webhook_tenants t WHERE t.id = s.tenant) IS NULL)
+HAVING count(*) > 0
+"""  # noqa: E501
+
 LEASE: Final = 30.0
 DEADLINES: Final = 15.0, 90.0
 """Of every other worker: heartbeats carry requests that may take longer than a lease."""
@@ -74,16 +92,24 @@ class Simulation:
         url: of the database, empty.
         settings: makes those of workers.
         endpoint_keyring: theirs.
+        subscriptions: the options of each that exists from the start.
     """
 
-    def __init__(self, url: str, settings: MakeSettings, endpoint_keyring: Keyring) -> None:
+    def __init__(
+        self,
+        url: str,
+        settings: MakeSettings,
+        endpoint_keyring: Keyring,
+        subscriptions: Sequence[dict[str, object]] = ({"max_attempts": 2}, {"ordered": True}),
+    ) -> None:
         self.endpoint_keyring = endpoint_keyring
-        self._url, self._settings = url, settings
+        self.url, self._settings = url, settings
         self._rng = random.Random(2026)
         self.root = connect(url, role="owner")
         self.people = connect(url, role="dashboard")
         # Later than any start of a server: a reaper waits for one lease after that.
-        self._start = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+        midnight = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
+        self._start = midnight + timedelta(days=2)
         self._seconds = 0.0
         self.root.execute("CREATE TABLE world_clock (at timestamptz)")
         self.root.execute("GRANT SELECT ON world_clock TO PUBLIC")
@@ -97,12 +123,15 @@ class Simulation:
         self._links: list[ReconnectingDbConnection] = []
         self._stalled: SteppedWorker | None = None
         self._drains_next = False
-        for terms in ({"max_attempts": 2}, {"ordered": True}):
+        self._turns: Counter[str] = Counter()
+        for terms in subscriptions:
             self.subscribe(**terms)
         self.workers = [self._worker(), self._worker()]
 
     def close(self) -> None:
-        """Give all connections back."""
+        """Give all connections back, and end the workers' evaluators."""
+        for worker in self.workers:
+            worker.close()
         for link in self._links:
             link.close()
         self.people.close()
@@ -156,10 +185,10 @@ class Simulation:
     def _worker(self) -> SteppedWorker:
         number = len(self._links)
         name = f"w{number}"
-        self._links.append(ReconnectingDbConnection(self._url, name=name))
+        self._links.append(ReconnectingDbConnection(self.url, name=name))
         worker = SteppedWorker(
             self._settings(
-                self._url,
+                self.url,
                 keys=",".join(self.keys),
                 lease_seconds=LEASE,
                 deadline_seconds=DEADLINES[number % 2],
@@ -176,6 +205,72 @@ class Simulation:
         """Let each of a worker's loops turn once."""
         for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
             worker.steps[name]()
+
+    def beat(self) -> None:
+        """Let both workers say that they live, and end the leases of those that do not."""
+        for worker in self.workers:
+            worker.steps["heartbeat"]()
+        self._next_worker().steps["reaper"]()
+
+    def start_requests(self) -> SteppedWorker:
+        """Let the next worker start all the requests that it can, and return it."""
+        worker = self._next_worker()
+        if self.has_events_to_fan_out:
+            worker.steps["fanout"]()
+        worker.steps["claim"]()
+        while worker.in_flight.slots_used > len(worker.desk.open):
+            for name in ("quick_lane", "slow_lane", "claim", "settle"):
+                worker.steps[name]()
+        return worker
+
+    def send_all_that_is_due(self, reply: Callable[[OutgoingRequest], AttemptResult]) -> None:
+        """Let the workers take turns until nothing more leaves. ``reply`` answers each request."""
+        idle_turns = 0
+        while idle_turns < 3 and (work := self._due_work()):
+            if idle_turns:  # a limit or the pace of a replay may be in the way
+                self.wait(0.6)
+            if "bulk" in work:
+                self.run_jobs("background")
+            worker = self.start_requests()
+            self.wait(0.002)
+            started = list(worker.desk.open.items())
+            for lease, (request, _) in started:
+                worker.desk.answer(lease, reply(request))
+            while not worker.in_flight.wait_until_no_leases(0):
+                worker.steps["settle"]()
+            self.wait(0.002)
+            idle_turns = 0 if started or self._due_work() != work else idle_turns + 1
+
+    def _due_work(self) -> dict[str, object]:
+        """Return what waits for a worker, in a form that changes with any progress."""
+        return dict(self.root.execute(_DUE_WORK).fetchall())
+
+    @property
+    def has_events_to_fan_out(self) -> bool:
+        return bool(self.root.execute("SELECT FROM webhook_outboxes LIMIT 1").rowcount)
+
+    def run_jobs(self, name: str) -> None:
+        """Let the next worker run its due jobs: those of ``background`` or of ``upkeep``."""
+        step = self._next_worker(name).steps[name]
+        while step() == 0:
+            pass
+
+    def finish_bulk_actions(self) -> None:
+        """Let the workers carry out the replays and discards that run, and send nothing."""
+        while "bulk" in self._due_work():
+            self.wait(1)
+            self.run_jobs("background")
+
+    @contextmanager
+    def workers_discarding(self) -> Iterator[None]:
+        """Let the workers act whenever a request of the dashboard waits for them."""
+        with patch("fencepost.operations.pauses.threading") as threading:
+            threading.Event().wait = lambda _: self.finish_bulk_actions()
+            yield
+
+    def _next_worker(self, name: str = "") -> SteppedWorker:
+        self._turns[name] += 1
+        return self.workers[self._turns[name] % 2]
 
     def fail(self, who: int, name: str, fault: Fault) -> bool:
         """Let a worker's loops turn, one of whose statements meets with a fault.
@@ -244,6 +339,7 @@ class Simulation:
     def crash(self, worker: SteppedWorker) -> None:
         """End a process at once, and start another in its place; done twice it is done once."""
         worker.link.close()
+        worker.close()
         if worker in self.workers:
             self.workers[self.workers.index(worker)] = self._worker()
 
@@ -437,7 +533,7 @@ class Witness:
     def see(self, worker_id: str, request: OutgoingRequest) -> None:
         """Look at a request that a worker lets leave at this moment."""
         now = self._now().timestamp()
-        self.requests.append(Received(now, "POST", "/", request.headers, request.body))
+        self.requests.append(Received(now, "POST", request.url, request.headers, request.body))
         try:
             self._judge(worker_id, request, now)
         except Exception as error:  # noqa: BLE001 - a worker would take it for a fault of its own
@@ -453,12 +549,16 @@ class Witness:
         ).fetchone()
         assert found is not None
         assert found[2:] == ("ATTEMPTED", worker_id, lease.fencing_token, attempt, event_id)
-        assert request.body == self.payloads[event_id]
+        if not headers["Fencepost-Event-Type"].startswith("fencepost."):
+            assert request.body == self.payloads[event_id]
         verify(request.body, headers, self.secrets[found[0]], now=now)
+        if "Fencepost-Test" in headers:
+            return
         overtaken = self._conn.execute(
             "SELECT d.id FROM webhook_deliveries d"
             " JOIN webhook_subscriptions s ON s.id = d.subscription_id AND s.ordered"
-            " WHERE s.id = %s AND d.position < %s AND d.next_attempt_at IS NOT NULL AND d.lane = 0",
+            " WHERE s.id = %s AND d.position < %s AND d.next_attempt_at IS NOT NULL AND d.lane = 0"
+            " AND d.event_type NOT LIKE 'fencepost.test%%'",
             found[:2],
         ).fetchall()
         assert overtaken == []

@@ -1,0 +1,72 @@
+"""Whatever people do over weeks, every count, mail and button agrees with the ledger.
+
+``make model`` plays many histories, other ones each time. Here the first few are played.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+from collections import Counter
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from support import histories, judge, ledger
+from support.people import WEIGHTS
+from support.world import World
+
+HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
+FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
+
+
+@pytest.fixture
+def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+
+    @contextmanager
+    def make():
+        with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
+            yield world
+
+    return make
+
+
+@pytest.mark.slow
+def test_all_that_is_said_is_true(new_world):
+    pairs = Counter()
+    for played, seed in enumerate(range(FIRST_SEED, FIRST_SEED + HISTORIES), 1):
+        history = histories.draw_history(seed)
+        outcome = histories.play(history, new_world)
+        if outcome.rule:
+            shortest = histories.shrink(outcome, history, new_world)
+            pytest.fail(f"History {seed} fails, after {played} played:\n{shortest}")
+        pairs += outcome.pairs
+    print(f"\n{HISTORIES} histories from {FIRST_SEED}:\n{histories.format_pairs(pairs)}")
+    if HISTORIES >= 16:
+        common = {name for name, weight in WEIGHTS.items() if weight >= 7}
+        assert common <= {first for first, _ in pairs}
+
+
+@pytest.mark.parametrize("module", [ledger, judge])
+def test_the_judge_imports_nothing_of_the_product(module):
+    imported = {
+        getattr(node, "module", None) or node.names[0].name
+        for node in ast.walk(ast.parse(Path(module.__file__).read_text()))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+    }
+    assert {name for name in imported if name.startswith(("fencepost", "support", "psycopg"))} <= {
+        "support.ledger"
+    }
+
+
+def test_a_failing_history_shrinks_to_what_matters(monkeypatch):
+    history = histories.draw_history(0)
+    needed = [history[0], history[7], history[20]]
+
+    def play(steps, _):
+        return histories.Outcome(done=steps, rule="broken" if set(needed) <= set(steps) else None)
+
+    monkeypatch.setattr(histories, "play", play)
+    assert histories.shrink(play(history, None), history, None).done == needed

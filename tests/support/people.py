@@ -1,0 +1,529 @@
+"""What operators, customers, the application and receivers do in a ``World``.
+
+Each action takes the slot of an endpoint and a random generator. It does its thing as a person
+would, writes into the ledger what was asked for, and returns a sentence for the story, or None if
+there was nothing to do. A button's number is held against the ledger before it is pressed.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from datetime import timedelta
+
+from support.judge import text_of
+from support.ledger import FILTER, Endpoint, Event, require
+from support.world import FAULTS, Receiver, forms_of
+
+TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
+KINDS = {
+    "plain": {},
+    "ordered": {"ordered": True},
+    "limited": {"max_in_flight": 4, "rate_limit_per_second": 20},
+    "filtered": {"filter": FILTER},
+}
+WAITS = {
+    "a minute": 61,
+    "12 minutes": 12 * 60,
+    "half an hour": 30 * 60,
+    "a day": 26 * 3600,
+    "six days": 6 * 86400,
+    "eight days": 8 * 86400,
+}
+WEIGHTS = {}
+"""How often each action is chosen, by name."""
+
+
+def action(weight, *, needs_endpoint=True):
+    def register(method):
+        WEIGHTS[method.__name__] = weight
+        method.needs_endpoint = needs_endpoint
+        return method
+
+    return register
+
+
+class People:
+    def __init__(self, world):
+        self.world = world
+        self.ledger = world.ledger
+        self.calls = world.calls
+        self.slots = {}
+
+    def act(self, name, slot, rng):
+        method = getattr(self, name)
+        self.world.simulation.wait(0.01)
+        if not method.needs_endpoint:
+            return method(slot, rng)
+        return method(self.slots[slot], rng) if slot in self.slots else None
+
+    def _somebody(self, endpoint, rng):
+        return self.world.person(rng.choice([None, endpoint.customer]))
+
+    # The application, receivers, workers and time
+
+    @action(1, needs_endpoint=False)
+    def add(self, slot, rng):
+        tenant = TENANT_OF_SLOT[slot]
+        if slot in self.slots or tenant in self.ledger.removed_tenants:
+            return None
+        name = f"shop{len(self.ledger.endpoints) + 1}"
+        kind = rng.choice(list(KINDS))
+        attempts = rng.choice([1, 3, 1000])
+        off_when_gone = rng.random() < 0.4
+        if tenant not in {None, "*"}:
+            contacts = {"tenant": tenant, "contacts": [f"{tenant}@customer.test"]}
+            self.calls.call("POST", "/tenants", json=contacts)
+        id_ = self.world.subscribe(
+            name=name,
+            tenant=tenant,
+            max_attempts=attempts,
+            off_when_gone=off_when_gone,
+            **KINDS[kind],
+        )
+        endpoint = Endpoint(id_, name, tenant, kind, attempts, off_when_gone)
+        endpoint.has_filter = kind == "filtered"
+        self.slots[slot] = endpoint
+        self.ledger.endpoints.append(endpoint)
+        self.world.receivers[endpoint] = Receiver()
+        off = ", which a 410 turns off" if off_when_gone else ""
+        return f"The operator adds the {kind} {name} for {tenant}, with {attempts} attempts{off}."
+
+    @action(24)
+    def publish(self, endpoint, rng):
+        """Publish events in one transaction."""
+        tenant = "birch" if endpoint.tenant == "*" else endpoint.tenant
+        if tenant in self.ledger.removed_tenants:
+            return None
+        simulation = self.world.simulation
+        count = rng.choice([1, 1, 3, 12])
+        with simulation.root.transaction():
+            for _ in range(count):
+                type_ = rng.choice(["invoice.paid", "invoice.paid", "refund.made"])
+                total = rng.choices([None, 50, 200, 300], [1, 3, 10, 3])[0]
+                payload = json.dumps({"total": total} if total else {}).encode()
+                ((id_,),) = simulation.root.execute(
+                    "SELECT webhook_publish(%s::text, %s, tenant => %s::text)",
+                    (type_, payload, tenant),
+                )
+                simulation.witness.payloads[id_] = payload
+                self.ledger.publish(Event(str(id_), type_, tenant, simulation.now, total))
+        return f"The application publishes {count} for {tenant}."
+
+    @action(10)
+    def break_receiver(self, endpoint, rng):
+        fault = rng.choice(list(FAULTS))
+        lasts = rng.choice([None, None, "a minute", "a day"])
+        until = lasts and self.ledger.now + timedelta(seconds=WAITS[lasts])
+        self.world.receivers[endpoint] = Receiver(fault, until)
+        told = f"The receiver of {endpoint.name} {fault} for {lasts or 'now'}."
+        return f"{told} {self.publish(endpoint, rng) or ''}"
+
+    @action(8)
+    def repair_receiver(self, endpoint, rng):
+        if self.world.receivers[endpoint].fault is None:
+            return None
+        self.world.receivers[endpoint] = Receiver()
+        return f"The receiver of {endpoint.name} is repaired. {self.publish(endpoint, rng) or ''}"
+
+    @action(12, needs_endpoint=False)
+    def wait(self, _, rng):
+        (words,) = rng.choices(list(WAITS), [3, 4, 5, 1, 2, 1])
+        self.world.pass_time(WAITS[words])
+        return f"Time passes: {words}."
+
+    @action(2)
+    def crash(self, endpoint, rng):
+        """Kill a worker whose requests have reached their receivers."""
+        simulation = self.world.simulation
+        self.world.send()
+        told = self.publish(endpoint, rng)
+        worker = simulation.start_requests()
+        for request, _ in worker.desk.open.values():
+            self.world.receive(request)
+        simulation.crash(worker)
+        simulation.wait(31)
+        simulation.beat()
+        return f"{told or ''} A worker is killed before it reads the answers."
+
+    # Editing and stopping
+
+    @action(3)
+    def edit(self, endpoint, rng):
+        if endpoint.kind in {"plain", "filtered"} and rng.random() < 0.7:
+            endpoint.has_filter = not endpoint.has_filter
+            change = {"filter": FILTER if endpoint.has_filter else None}
+        else:
+            endpoint.types = "invoice.*" if endpoint.types == "*" else "*"
+            change = {"event_types": [endpoint.types]}
+        self.calls.patch(f"/subscriptions/{endpoint.id}", json=change)
+        return f"The operator edits {endpoint.name}: {change}."
+
+    @action(4)
+    def pause(self, endpoint, rng):
+        return self._stop(endpoint, rng, "paused", "pause")
+
+    @action(3)
+    def turn_off(self, endpoint, rng):
+        return self._stop(endpoint, rng, "off", "turn-off")
+
+    def _stop(self, endpoint, rng, state, verb):
+        if rng.random() < 0.3:
+            self.calls.post(f"/subscriptions/{endpoint.id}/pause", json={"off": state == "off"})
+            self.ledger.stop(endpoint, state, "operator")
+            return f"A script says “{verb}” to {endpoint.name}."
+        person = self._somebody(endpoint, rng)
+        page = person.read(f"/subscriptions/{endpoint.id}/confirm/{verb}")
+        _, is_done = person.submit(_form_for(page, "/pause"))
+        require(is_done, "a button works", verb)
+        self.ledger.stop(endpoint, state, person.role)
+        return f"The {person.role} says “{verb}” to {endpoint.name}."
+
+    @action(7)
+    def resume(self, endpoint, rng):
+        if not endpoint.stop:
+            return None
+        person = self._somebody(endpoint, rng)
+        path = f"/subscriptions/{endpoint.id}/confirm/resume"
+        told = self._resume_in_dialog(person, path, endpoint, lambda: [endpoint], rng)
+        self.ledger.resume(endpoint)
+        return f"The {person.role} resumes {endpoint.name}{told}."
+
+    @action(2)
+    def pause_tenant(self, endpoint, _):
+        if endpoint.customer is None or endpoint.tenant in self.ledger.paused_tenants:
+            return None
+        self.calls.post(f"/tenants/{endpoint.tenant}/pause", json={})
+        self.ledger.paused_tenants.add(endpoint.tenant)
+        return f"The operator pauses the tenant {endpoint.tenant}."
+
+    @action(5)
+    def resume_tenant(self, endpoint, rng):
+        tenant = endpoint.tenant
+        if tenant not in self.ledger.paused_tenants:
+            return None
+
+        def would_send():
+            return [each for each in self.ledger.of_tenant(tenant) if each.state == "active"]
+
+        path = f"/tenants/{tenant}/confirm/resume"
+        told = self._resume_in_dialog(self.world.person(None), path, endpoint, would_send, rng)
+        self.ledger.resume_tenant(tenant)
+        return f"The operator resumes the tenant {tenant}{told}."
+
+    def _resume_in_dialog(self, person, path, endpoint, endpoints, rng):
+        ledger = self.ledger
+
+        def held():
+            return [owed for each in endpoints() for owed in ledger.at(each, "held")]
+
+        def number_in(page):
+            found = re.search(r"(\d+) events? (?:wait|has waited)", text_of(page, "waiting", "p"))
+            return int(found[1]) if found else 0
+
+        page = person.read(path)
+        discards = bool(held()) and rng.random() < 0.5
+        choice = {"waiting": "discard" if discards else "send"}
+        press = _Press(self, person, "/resume", number_in, held)
+        told = press.run(page, self._meanwhile(endpoint, rng, may_pause=False), **choice)
+        for each in endpoints() if discards else ():
+            ledger.give_up(each, ledger.at(each, "held"), person.role)
+            for test in each.tests.values():
+                test.is_due = test.state != "waiting"
+            for owed in ledger.at(each, "erased"):
+                if owed.state == "waiting" and not owed.is_closed:
+                    owed.is_closed = None  # unless it has become a dead letter unseen
+        return (", and discards what waits" if discards else "") + told
+
+    def _meanwhile(self, endpoint, rng, *, may_pause):
+        """Return what happens between the loading of a page and the press of its button."""
+
+        def publish():
+            told = self.publish(endpoint, rng)
+            self.world.tick()
+            return told
+
+        def pause():
+            return self._stop(endpoint, rng, "paused", "pause")
+
+        return rng.choice([None, None, None, publish, pause if may_pause else publish])
+
+    @action(1)
+    def remove(self, endpoint, _):
+        self.calls.call("DELETE", f"/subscriptions/{endpoint.id}", status=204)
+        self._forget(endpoint)
+        return f"The operator removes {endpoint.name}."
+
+    @action(0.3)
+    def remove_tenant(self, endpoint, _):
+        if endpoint.customer is None:
+            return None
+        self.calls.call("DELETE", f"/tenants/{endpoint.tenant}")
+        for each in self.ledger.of_tenant(endpoint.tenant):
+            self._forget(each)
+        self.ledger.removed_tenants.add(endpoint.tenant)
+        self.ledger.paused_tenants.discard(endpoint.tenant)
+        for event in self.ledger.events.values():
+            event.is_erased |= event.tenant == endpoint.tenant
+        return f"The operator removes the tenant {endpoint.tenant}."
+
+    def _forget(self, endpoint):
+        self.ledger.remove(endpoint)
+        self.slots = {slot: each for slot, each in self.slots.items() if each is not endpoint}
+
+    # Single events
+
+    @action(3)
+    def test(self, endpoint, _):
+        response = self.calls.call("POST", f"/subscriptions/{endpoint.id}/test", json={})
+        require(response.status_code == 202, "any endpoint can be tested", response.text)
+        event = Event(response.json["id"], "test", endpoint.customer, self.ledger.now)
+        event.is_addressed = event.is_test = True
+        self.ledger.owe(endpoint, event)
+        return f"The operator tests {endpoint.name}."
+
+    @action(3)
+    def erase(self, endpoint, rng):
+        lacking = self.ledger.at(endpoint, "dead", "held", "waiting", "passed_by")
+        events = [owed.event for owed in lacking if not owed.event.is_addressed][
+            :: rng.choice([1, 2])
+        ]
+        for event in events[:3]:
+            self.calls.post(f"/events/{event.id}/erase", json={})
+            event.is_erased = True
+        return (
+            f"The operator erases {len(events[:3])} that {endpoint.name} lacks." if events else None
+        )
+
+    @action(2)
+    def replay_one(self, endpoint, rng):
+        finished = self.ledger.at(endpoint, rng.choice(["dead", "discarded", "arrived"]))
+        finished = [owed for owed in finished if not owed.event.is_erased]
+        if not finished:
+            return None
+        owed = rng.choice(finished)
+        told = f"The operator replays one event of {endpoint.name} that is {owed.state}."
+        id_ = self.world.read_delivery(endpoint, owed.event)["id"]
+        self.calls.call("POST", f"/deliveries/{id_}/replay", json={})
+        self.ledger.send_again(endpoint, [owed])
+        return told
+
+    # Bulk actions
+
+    @action(2)
+    def replay_dead(self, endpoint, _):
+        dead = self.ledger.at(endpoint, "dead")
+        if not dead:
+            return None
+        self._start("replays", self._draft("replays", endpoint), len(dead))
+        self.ledger.send_again(endpoint, dead)
+        return f"The operator replays the {len(dead)} dead letters of {endpoint.name}."
+
+    @action(2)
+    def discard_dead(self, endpoint, _):
+        ledger = self.ledger
+        erased = [owed for owed in ledger.at(endpoint, "erased") if not owed.is_closed]
+        dead = [*ledger.at(endpoint, "dead"), *erased]
+        if not dead or any(owed.state == "waiting" for owed in erased):
+            return None
+        self._start("discards", self._draft("discards", endpoint), len(dead))
+        ledger.give_up(endpoint, dead, "operator")
+        return f"The operator discards the {len(dead)} dead letters of {endpoint.name}."
+
+    def _draft(self, things, endpoint):
+        scope = {"sub": endpoint.id, "discarded": "0"}
+        return self.calls.post(f"/{things}", json={"filter": scope}, status=201)
+
+    def _start(self, things, draft, expected):
+        require(draft["eligible"] == expected, "a draft's count", f"{draft}, not {expected}")
+        self.calls.post(f"/{things}/{draft['id']}/start", json={"reason": "why not"})
+        self.world.simulation.finish_bulk_actions()
+
+    @action(2)
+    def backfill(self, endpoint, rng):
+        ledger = self.ledger
+        passed = {owed.event for owed in ledger.at(endpoint, "passed_by")}
+        events = [
+            event
+            for event in ledger.events.values()
+            if endpoint.takes(event) and not event.is_erased
+            if event in passed or event.id not in endpoint.owed
+            if ledger.now - event.at < timedelta(days=3)
+        ]
+        if not events:
+            return None
+        person = self._somebody(endpoint, rng)
+        page = person.read(f"/subscriptions/{endpoint.id}/backfill")
+        form = _form_for(page, "/backfill")
+        form.fields = {"csrf_token": form.fields["csrf_token"], "since": "-3d"}
+        url, is_done = person.submit(form)
+        require(is_done, "a button works", "backfill")
+        start = _form_for(person.open(url), "/start")
+        _check_label(start.label, endpoint, events)
+        require(person.submit(start, reason="why not")[1], "a button works", start.label)
+        self.world.simulation.finish_bulk_actions()
+        for event in events:
+            ledger.owe(endpoint, event).was_replayed = True
+        return f"The {person.role} backfills {endpoint.name}: “{start.label}”."
+
+    # Incidents' buttons
+
+    def _incident(self, endpoint, rng):
+        self.world.judge.read_incidents()
+        incidents = self.world.judge.incidents[endpoint]
+        return incidents and rng.choice([incidents[0], *incidents])
+
+    @action(9)
+    def press_send(self, endpoint, rng):
+        if not (incident := self._incident(endpoint, rng)):
+            return None
+        person = self._somebody(endpoint, rng)
+        page = person.read(f"/incidents/{incident.id}")
+        if (form := _form_for(page, "/send-missing")) is None:
+            self._check_that_something_is_offered(endpoint, incident, page)
+            return None
+
+        def missing():
+            return self._sent_by(endpoint, incident)
+
+        def number_in(page):
+            label = _form_for(page, "/send-missing").label
+            _check_label(
+                label, endpoint, [owed.event for owed in missing() if not owed.was_sent], 0
+            )
+            return _number(label)
+
+        press = _Press(self, person, "/send-missing", number_in, missing, self._fresh(endpoint))
+        told = press.run(page, self._meanwhile(endpoint, rng, may_pause=True))
+        if press.form:
+            self.world.simulation.finish_bulk_actions()
+            self.ledger.send_again(endpoint, missing())
+            if press.form.label.startswith(("Resume", "Turn on")):
+                self.ledger.resume(endpoint)
+        return f"The {person.role} presses “{form.label}” on an incident of {endpoint.name}{told}."
+
+    def _sent_by(self, endpoint, incident):
+        return [] if incident.settled_at else self.world.judge.missing(endpoint)
+
+    def _fresh(self, endpoint):
+        """Count the events that are simply on their first way, which a button need not count."""
+        return lambda: len(self.ledger.at(endpoint, "waiting")) - len(self.ledger.late(endpoint))
+
+    def _check_that_something_is_offered(self, endpoint, incident, page):
+        ledger = self.ledger
+        is_free = not ledger.is_held(endpoint) or (
+            endpoint.stop and endpoint.tenant not in ledger.paused_tenants
+        )
+        lacks = [owed for owed in self._sent_by(endpoint, incident) if owed.state != "waiting"]
+        is_offered = "/confirm/resume" in page
+        require(is_offered or not (lacks and is_free), "what is missing is offered", incident)
+
+    @action(3)
+    def call_send(self, endpoint, rng):
+        if not (incident := self._incident(endpoint, rng)):
+            return None
+        missing = self._sent_by(endpoint, incident)
+        response = self.calls.call("POST", f"/incidents/{incident.id}/send-missing", json={})
+        if response.status_code == 409:
+            require(not missing, "the call sends what is missing", response.text)
+            return None
+        stop = endpoint.stop
+        is_own = bool(stop) and stop.cause in {"gone", "failing"}
+        is_own &= incident == self.world.judge.incidents[endpoint][0]
+        details = f"{response.json}, with {stop}"
+        require(response.json["resumed"] == is_own, "the call lifts only its own pause", details)
+        self.world.simulation.finish_bulk_actions()
+        self.ledger.send_again(endpoint, missing)
+        if is_own:
+            self.ledger.resume(endpoint)
+        return f"A script sends what an incident of {endpoint.name} has left missing."
+
+    @action(4)
+    def press_discard(self, endpoint, rng):
+        ledger = self.ledger
+        if not (incident := self._incident(endpoint, rng)):
+            return None
+        person = self._somebody(endpoint, rng)
+        page = person.read(f"/incidents/{incident.id}")
+        link = re.search(r'href="([^"]*/discard-missing)"', page)
+        erased = [owed for owed in ledger.at(endpoint, "erased") if not owed.is_closed]
+        if link is None:
+            is_stuck = incident.stage == "recovered" and any(o.state == "dead" for o in erased)
+            require(not is_stuck or ledger.is_held(endpoint), "there is a way to close", incident)
+            return None
+
+        def lost():
+            closing = [owed for owed in ledger.at(endpoint, "erased") if owed.is_closed is False]
+            missing = self._sent_by(endpoint, incident)
+            return closing + [owed for owed in missing if owed.state != "waiting"]
+
+        def number_in(page):
+            return _number(_form_for(page, "/discard-missing").label)
+
+        press = _Press(self, person, "/discard-missing", number_in, lost)
+        dialog = person.open(html.unescape(link[1]))
+        told = press.run(dialog, self._meanwhile(endpoint, rng, may_pause=False))
+        self.world.simulation.finish_bulk_actions()
+        ledger.give_up(endpoint, lost(), person.role)
+        return f"The {person.role} discards what {endpoint.name} has missed{told}."
+
+
+class _Press:
+    """The press of a button with a number on it, which must ask again rather than do more.
+
+    Args:
+        number_in: reads the number from a page.
+        affected: returns what the ledger says that the button would act on.
+        slack: returns how many of those the number may leave out.
+    """
+
+    def __init__(self, people, person, path, number_in, affected, slack=lambda: 0):
+        self._simulation = people.world.simulation
+        self._person = person
+        self._path = path
+        self._number_in = number_in
+        self._affected = affected
+        self._slack = slack
+        self.form = None
+
+    def _read(self, page):
+        shown, due = self._number_in(page), len(self._affected())
+        require(due - self._slack() <= shown <= due, "a button's number", f"{shown}, not {due}")
+        self.form = _form_for(page, self._path)
+        return shown
+
+    def run(self, page, meanwhile, **fields):
+        """Press it, and again if asked. ``form`` is then the one that was carried out, if any."""
+        shown = self._read(page)
+        told = f", on a page from before this: {meanwhile()}" if meanwhile else ""
+        with self._simulation.workers_discarding():
+            page, is_done = self._person.submit(self.form, **fields)
+            if not is_done:
+                require(meanwhile, "a button works", f"“{self.form.label}”: {page[-3000:]}")
+                if _form_for(page, self._path) is None:
+                    self.form = None
+                    return f"{told} It is no longer offered"
+                shown = self._read(page)
+                _, is_done = self._person.submit(self.form, **fields)
+                told += f" It asks again, for {shown}"
+        require(is_done, "a button works", self.form.label)
+        due = len(self._affected()) - self._slack()
+        require(due <= shown, "a button does no more than it says", f"{due}, not {shown}")
+        return told
+
+
+def _form_for(page, path):
+    return next((form for form in forms_of(page) if form.action.endswith(path)), None)
+
+
+def _number(label):
+    return int(found[0]) if (found := re.search(r"\d+", label)) else 0
+
+
+def _check_label(label, endpoint, events, count=None):
+    """A number that a filter may make smaller says so."""
+    if count is None:
+        require(_number(label) == len(events), "a button's number", f"“{label}”, {len(events)}")
+    is_exact = not any(endpoint.filters_out(event) for event in events)
+    require(is_exact or "up to" in label, "a button's number", f"“{label}”, but some are filtered")

@@ -1,0 +1,315 @@
+"""A whole installation around a ``Simulation``: its dashboard, receivers, pager and mailboxes.
+
+The world passes the time, and writes into the ledger what receivers and mailboxes get.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import os
+import re
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from unittest.mock import patch
+from urllib.parse import urljoin
+from uuid import UUID
+
+from fencepost.dashboard import create_app
+from fencepost.dashboard.db.models import db
+from fencepost.models import AttemptResult, ErrorClass
+from fencepost.publish import Producer, uuid7
+from fencepost.store.access import accounts, logins
+from support.dashboard import Api, form_token
+from support.invariants import check
+from support.judge import Judge
+from support.ledger import RETENTION, Event, Ledger, require
+from support.simulation import Simulation
+
+OPERATORS_ADDRESS = "ops@sender.test"
+SETTINGS = {
+    "smtp_url": "smtp://127.0.0.1:9",
+    "mail_from": "webhooks@sender.test",
+    "alert_emails": OPERATORS_ADDRESS,
+    "retention_days": RETENTION.days,
+}
+TICK_SECONDS = 21
+"""Long enough for every job of a worker that people wait for to be due again."""
+_MARKS = (70, 11 * 60, 17 * 60, 3 * 3600, 25 * 3600, 97 * 3600)
+"""A long wait has ticks at these seconds: just after each time at which the manual says to act."""
+_FORM = re.compile(r'<form\b[^>]*\baction="([^"]*)"[^>]*>(.*?)</form>', re.DOTALL)
+_HIDDEN = re.compile(r'<input type="hidden" name="(\w+)" value="([^"]*)"')
+_BUTTON = re.compile(r"<button\b[^>]*>(.*?)</button>", re.DOTALL)
+
+
+@dataclass
+class Receiver:
+    """How an endpoint's server answers. ``fault`` is a key of ``FAULTS``, or None."""
+
+    fault: str | None = None
+    until: datetime | None = None
+
+    def status(self, event, now):
+        if self.fault is None or (self.until and now > self.until):
+            return 200
+        return FAULTS[self.fault](event)
+
+
+FAULTS = {
+    "answers 503": lambda _: 503,
+    "times out": lambda _: None,
+    "answers 404": lambda _: 404,
+    "answers 410": lambda _: 410,
+    "rejects refunds": lambda event: 422 if event.type == "refund.made" else 200,
+    "fails on totals over 250": lambda event: 500 if (event.total or 0) > 250 else 200,
+    "fails on tests": lambda event: 500 if event.is_test else 200,
+}
+
+
+@dataclass
+class Form:
+    action: str
+    fields: dict[str, str]
+    label: str
+
+
+def forms_of(page):
+    return [
+        Form(
+            html.unescape(action),
+            {name: html.unescape(value) for name, value in _HIDDEN.findall(body)},
+            " ".join(re.sub("<[^>]+>", " ", "".join(_BUTTON.findall(body)[:1])).split()),
+        )
+        for action, body in _FORM.findall(page)
+    ]
+
+
+@dataclass
+class Person:
+    """An operator in the dashboard, or a customer in the portal, who has just logged in."""
+
+    client: object
+    since: datetime
+    base: str = ""
+    role: str = "operator"
+
+    def open(self, url):
+        response = self.client.get(url, follow_redirects=True)
+        require(response.status_code == 200, "pages open", f"{url} is {response.status_code}")
+        return response.text
+
+    def read(self, path):
+        return self.open(self.base + path)
+
+    def submit(self, form, **more):
+        """Return the page that follows, and whether it is that of a completed action."""
+        response = self.client.post(form.action, data=form.fields | more)
+        if response.status_code == 303:
+            return urljoin(form.action, response.location), True
+        return response.text, False
+
+
+class World:
+    def __init__(self, url, settings, endpoint_keyring):
+        self._open = ExitStack()
+        settings = partial(settings, **SETTINGS)
+        self._enter(patch.object(Producer, "new_id", self._new_event_id))
+        self.simulation = self._enter(closing(Simulation(url, settings, endpoint_keyring, ())))
+        self.ledger = Ledger(lambda: self.simulation.now)
+        self.judge = Judge(self.ledger, self)
+        self.receivers = {}
+        self._people = {}
+        self._seen_requests = 0
+        self._app = create_app(settings(url, keys=",".join(self.simulation.keys)), streams=1)
+        self._open.callback(self._close_app)
+        self._enter(patch("fencepost.worker.smtp.send_email", self._take_mail))
+        with self.simulation.root.transaction():
+            conn = self.simulation.root
+            self._dana = accounts.add_user(conn, "dana", password_hash="!", role="admin", actor="x")
+            _, token = accounts.create_token(conn, "robot", role="admin", actor="x")
+        self.calls = Api(self._app.test_client(), {"admin": token})
+        self._pager = self.subscribe(name="pager", event_types=["fencepost.*"])
+        self.simulation.beat()
+
+    def _enter(self, context):
+        return self._open.enter_context(context)
+
+    def _new_event_id(self):
+        """The ids of notices and tests have the simulated time too."""
+        return uuid7(int(self.ledger.now.timestamp() * 1000), os.urandom(10))
+
+    def _close_app(self):
+        self._app.extensions["fencepost"].hub.stop_and_wait()
+        with self._app.app_context():
+            db.engine.dispose()
+
+    def close(self):
+        self._open.close()
+
+    def subscribe(self, **fields):
+        added = self.calls.subscribe(url=f"http://127.0.0.1/{fields['name']}", **fields)
+        self.simulation.witness.secrets[UUID(added["id"])].append(added["secret"])
+        return added["id"]
+
+    # Screens
+
+    def api(self, path):
+        return self.calls.get(path)
+
+    def api_list(self, path):
+        page = self.api(f"{path}&limit=100")
+        rows = page["data"]
+        while page["next"]:
+            page = self.api(f"{path}&limit=100&after={page['next']}")
+            rows += page["data"]
+        return rows
+
+    def person(self, tenant):
+        """Return the operator, or a tenant's customer. They log in again after a while."""
+        known = self._people.get(tenant)
+        if known is None or self.ledger.now - known.since > timedelta(minutes=25):
+            self._people[tenant] = self._log_in(tenant)
+        return self._people[tenant]
+
+    def _log_in(self, tenant):
+        client = self._app.test_client()
+        if tenant is None:
+            with self.simulation.root.transaction():
+                session = logins.open_session(self.simulation.root, self._dana.id)
+            client.set_cookie("fencepost_session", session)
+            return Person(client, self.ledger.now)
+        link = self.calls.post(f"/tenants/{tenant}/portal-link", json={})["url"]
+        response = client.post(link, data={"csrf_token": form_token(client.get(link).text)})
+        base = re.match(r".*/portal(/~[^/]+)?", response.location)[0]
+        return Person(client, self.ledger.now, base, "customer")
+
+    # Time
+
+    def pass_time(self, seconds):
+        """Let time pass, with the workers at work at each moment at which something is due."""
+        passed = 0
+        for mark in [*(each for each in _MARKS if each < seconds), seconds]:
+            self.tick(mark - passed)
+            passed = mark
+
+    def tick(self, seconds=TICK_SECONDS):
+        simulation = self.simulation
+        simulation.wait(max(seconds, TICK_SECONDS))
+        simulation.beat()
+        self.send()
+        simulation.run_jobs("background")
+        self.judge.take_snapshots()
+        were_active = {each for each in self.ledger.endpoints if each.state == "active"}
+        notices = len(self.ledger.notices)
+        simulation.run_jobs("upkeep")
+        if self._note_notices(were_active, notices):
+            simulation.wait(2.1)
+            simulation.run_jobs("upkeep")
+            self._note_notices(were_active, len(self.ledger.notices))
+        self.ledger.check_that_nothing_is_held_up()
+        simulation.run_jobs("mail")
+
+    def send(self):
+        were_free = [each for each in self.ledger.endpoints if not self.ledger.is_held(each)]
+        self.simulation.send_all_that_is_due(self._reply)
+        for endpoint in were_free:
+            self.ledger.apply_filter(endpoint, partial(self._read_end, endpoint))
+        require(not self.simulation.witness.wrong, "the engine", self.simulation.witness.wrong)
+
+    def read_delivery(self, endpoint, event):
+        deliveries = self.api(f"/events/{event.id}")["deliveries"]
+        return next((each for each in deliveries if each["subscription_id"] == endpoint.id), None)
+
+    def _read_end(self, endpoint, event):
+        """Return when a delivery ended without a request, or None if it still waits."""
+        if (delivery := self.read_delivery(endpoint, event)) is None:
+            return self.ledger.now
+        return delivery["dead_at"] and datetime.fromisoformat(delivery["dead_at"])
+
+    def check_engine(self):
+        """The engine's own invariants hold, for the events that retention has left."""
+        rows = self.simulation.root.execute("SELECT id::text FROM webhook_events")
+        kept = {id_ for (id_,) in rows}
+        requests = self.simulation.witness.requests
+        check(
+            self.simulation.root, [each for each in requests if each.header("webhook-id") in kept]
+        )
+
+    def _note_notices(self, were_active, earlier):
+        """Send what the jobs have published. Return whether customers' endpoints got any of it."""
+        ledger = self.ledger
+        if not self.simulation.has_events_to_fan_out:
+            return False
+        self.simulation.workers[0].fan_out_without_room()
+        addressees = []
+        for found in self.api_list(f"/events?type=fencepost.endpoint.*&from=-{TICK_SECONDS}s"):
+            for delivery in found["deliveries"] if found["id"] not in ledger.events else ():
+                if delivery["subscription_id"] != self._pager:
+                    addressees.append(endpoint := ledger.endpoint(delivery["subscription_id"]))
+                    event = Event(found["id"], found["event_type"], endpoint.tenant, ledger.now)
+                    event.is_addressed = True
+                    ledger.owe(endpoint, event)
+        self.send()
+        expected = [
+            other
+            for _, notice in ledger.notices[earlier:]
+            for other in ledger.of_tenant(notice["tenant"])
+            if other in were_active and other.kind != "ordered"
+            if other.id != notice["endpoint"]["id"]
+        ]
+        for other in {*expected, *addressees}:
+            got, due = addressees.count(other), expected.count(other)
+            is_right = got == due or (got < due and other.state != "active")
+            require(is_right, "a tenant's other endpoints get each notice", other.name)
+        return bool(addressees)
+
+    # Receivers and mailboxes
+
+    def _reply(self, request):
+        status = self.receive(request)
+        self.see_answer(request, status)
+        return AttemptResult(status) if status else AttemptResult(None, ErrorClass.TIMEOUT)
+
+    def receive(self, request):
+        """Return the status with which a request's receiver answers."""
+        endpoint = self._endpoint_of(request)
+        if endpoint is None:
+            return 200
+        self._see_new_requests()
+        event = self.ledger.events[dict(request.headers)["webhook-id"]]
+        return self.receivers[endpoint].status(event, self.ledger.now)
+
+    def _see_new_requests(self):
+        """Requests that leave together are all judged before any of them is answered."""
+        requests = self.simulation.witness.requests
+        for received in requests[self._seen_requests :]:
+            if endpoint := self._endpoint_at(received.target):
+                self.ledger.see_request(endpoint, received.header("webhook-id"))
+        self._seen_requests = len(requests)
+
+    def see_answer(self, request, status):
+        ledger = self.ledger
+        if endpoint := self._endpoint_of(request):
+            ledger.see_answer(endpoint, dict(request.headers)["webhook-id"], status)
+            return
+        payload = json.loads(request.body)
+        is_notice = "endpoint" in payload
+        (ledger.notices if is_notice else ledger.alerts).append((ledger.now, payload))
+        if "failing without one success" in payload["summary"] and payload["state"] == "open":
+            ledger.see_automatic_pause(ledger.endpoint(payload["subscription_id"]))
+
+    def _endpoint_of(self, request):
+        return self._endpoint_at(request.url)
+
+    def _endpoint_at(self, url):
+        name = url.rpartition("/")[2]
+        return next((each for each in self.ledger.endpoints if each.name == name), None)
+
+    def _take_mail(self, _url, message, **_):
+        recipient = message["To"]
+        tenant = None if recipient == OPERATORS_ADDRESS else recipient.partition("@")[0]
+        for item in message.get_body(("plain",)).get_content().strip().split("\n\n")[:-1]:
+            title, _about, text, *_ = item.splitlines()
+            self.ledger.mail[tenant].append((self.ledger.now, title, text))
