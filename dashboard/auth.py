@@ -68,6 +68,7 @@ NO_LOGIN_REQUIRED: Final = "public"
 
 _IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
 _AUDIT_ACTION_NAME_OVERRIDES: Final = {
+    "incident.discard_missing": "discard.start",
     "incident.send_missing": "replay.start",
     "mail.add": "mail.test",
     "mail.tests": "mail.test",

@@ -24,6 +24,9 @@ WORKER_HEARTBEAT_TIMEOUT: Final = timedelta(seconds=30)
 CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=30)
 """How long before a client certificate expires the warnings begin."""
 
+DEFAULT_RETENTION: Final = timedelta(days=30)
+"""How long finished deliveries are kept, unless a setting says otherwise."""
+
 MAX_TENANT_CONTACTS: Final = 10
 MAX_TENANT_FEATURES: Final = 100
 
@@ -191,11 +194,17 @@ class Subscription(SubscriptionOptions):
     former_signatures: Mapping[str, Mapping[str, Any]] | None = field(default=None, hash=False)
     """The signature settings last used with each earlier scheme, restored on switching back."""
     off_at: datetime | None = None  # when the subscription was turned off; ``state`` is "paused"
+    stop_cause: str | None = None  # a ``ChangeCause``, unless the subscription is active
 
     @property
     def shown_state(self) -> str:
         """The state that users see: ``state``, or ``off`` if the subscription is turned off."""
         return "off" if self.off_at else self.state
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the subscription is paused or off, and so can be resumed."""
+        return self.state == "paused" and not self.removed_at
 
     @property
     def options(self) -> SubscriptionOptions:

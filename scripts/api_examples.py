@@ -182,6 +182,11 @@ def _repair(call: _Recorder) -> None:
     call("POST discards/{discard_id}/start", {"confirm": 3})
     for path in ("replays", "replays/{replay_id}", "discards", "discards/{discard_id}"):
         call(f"GET {path}")
+    standing = "GET deliveries?tenant=acme&state=dlq&discarded=0"
+    call.until(standing, lambda page: not page["data"])
+    call("POST deliveries/{delivery_id}/replay", _REASON)
+    call.until(standing, lambda page: page["data"])
+    call("POST incidents/{incident_id}/discard-missing", {"count": 1})
 
 
 def _operate(call: _Recorder) -> None:

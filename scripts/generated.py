@@ -36,6 +36,7 @@ from fencepost.receiver import Inbox
 from fencepost.settings import Settings
 from fencepost.store.lists import read_database_time
 from fencepost.subscriptions.options import options_as_markdown
+from fencepost.subscriptions.states import changes_as_markdown
 from fencepost.worker import metrics as worker_metrics
 
 ROOT: Final = Path(__file__).resolve().parent.parent
@@ -96,7 +97,10 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
     "docs/reference/settings.md": {"settings": settings.settings_as_markdown},
-    "docs/reference/subscriptions.md": {"options": options_as_markdown},
+    "docs/reference/subscriptions.md": {
+        "options": options_as_markdown,
+        "states": changes_as_markdown,
+    },
 }
 """For each document, what goes between ``<!-- name -->`` and ``<!-- /name -->``."""
 

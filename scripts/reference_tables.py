@@ -25,7 +25,7 @@ from fencepost.dashboard.ui import lists
 from fencepost.dashboard.views import own_tokens
 from fencepost.deliveries import explanation, filters, retry
 from fencepost.expressions import sandbox, saving
-from fencepost.health import alerts, notices, story
+from fencepost.health import account, alerts, notices
 from fencepost.health.alerts import AlertKind
 from fencepost.operations import subscriptions
 from fencepost.operations.configuration import reading
@@ -142,6 +142,7 @@ _ALERTS: Final = {
     AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays and paused subscriptions",
     AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)",
     AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
+    AlertKind.SUBSCRIPTION_OFF: "A 410 [turned it off](subscriptions.md#states); one event, already closed",
     AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
     AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
     AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",
@@ -302,7 +303,7 @@ def limits() -> str:
             "Rows in a CSV export": lists.MAX_EXPORT_ROWS,
             "Events searched for a part of a key or type": deliveries.MAX_EVENTS_SEARCHED,
             "Events searched at a time for a type": event_log.TYPE_FILTER_SCAN_LIMIT,
-            "Deliveries counted in each part of an incident's account": story.MAX_DELIVERIES_COUNTED,
+            "Events counted in each place of an endpoint's account": account.MAX_COUNTED,
         },
     }
     rows = (

@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.errors import DatabaseUnavailableError, WrongNodeError
+from fencepost.errors import WrongNodeError
 from fencepost.health.alerts import ThresholdBreach
-from fencepost.health.incidents import PauseCause
+from fencepost.health.incidents import Incident
 from fencepost.health.messages import alert_to_mail_item
-from fencepost.health.notices import EndpointNotice
+from fencepost.models import DEFAULT_RETENTION
 from fencepost.publish import Producer, publish_internal_events
 from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections
-from fencepost.store.health import alerts, mail, notices, tracking
+from fencepost.store.health import accounts, alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
 INCIDENT_POLL_SECONDS: Final = 2.0
+SETTLING_POLL_SECONDS: Final = 60.0
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
 
 
@@ -68,6 +70,42 @@ class TrackIncidentsStep:
         for subscription_id in tracked.paused:
             log.warning("subscription.paused reason=failing subscription=%s", subscription_id)
         return tracked.is_caught_up
+
+
+class SettleIncidentsStep:
+    """Settles the incidents that the trail does not, such as those that depend on other nodes."""
+
+    def __init__(
+        self, db: ReconnectingDbConnection, *, url: str = "", schema: str = "public"
+    ) -> None:
+        self._db = db
+        self._connect = partial(_connect_to_node, url=url, schema=schema)
+
+    def __call__(self) -> float:
+        """Ask the other nodes before taking the incidents' lock, since that can take seconds."""
+        with self._db.borrow() as conn:
+            clear = self._list_clear_on_all_nodes(conn)
+            with conn.transaction():
+                set_short_lock_timeout(conn)
+                if not tracking.try_lock_incidents(conn):
+                    return INCIDENT_POLL_SECONDS
+                tracking.settle_unwatched_incidents(conn, clear)
+        return SETTLING_POLL_SECONDS
+
+    def _list_clear_on_all_nodes(self, conn: Connection[Any]) -> Sequence[Incident]:
+        if not (spread := tracking.list_spread_incidents(conn)):
+            return ()
+        with open_node_connections(read_fleet(conn), conn, self._connect) as reached:
+            if reached.away:
+                return ()
+            return [each for each in spread if not _is_stranded(conn, reached.conns.values(), each)]
+
+
+def _is_stranded(
+    here: Connection[Any], nodes: Iterable[Connection[Any]], incident: Incident
+) -> bool:
+    since = accounts.read_trouble_since(here, incident)
+    return any(accounts.is_stranded_here(node, incident, since) for node in nodes)
 
 
 class UpdateAlertsStep:
@@ -141,7 +179,7 @@ class SendNoticesStep:
         producer: Producer,
         *,
         incidents: TrackIncidentsStep,
-        url: str = "",
+        keep: timedelta = DEFAULT_RETENTION,
         operators: Sequence[str] | None = None,
         conventions: InstallationConventions = DEFAULT_CONVENTIONS,
     ) -> None:
@@ -149,7 +187,7 @@ class SendNoticesStep:
         self._incidents = incidents
         self._operators = operators
         self._db = db
-        self._url = url
+        self._retention = keep
         self._producer = producer
 
     def __call__(self) -> float:
@@ -172,7 +210,7 @@ class SendNoticesStep:
         return alerts.EVALUATION_INTERVAL.total_seconds()
 
     def _send_due_notices(self, conn: Connection[Any]) -> None:
-        if due := self._drop_customer_pause_notices(conn, notices.claim_due_notices(conn)):
+        if due := notices.claim_due_notices(conn, keep=self._retention):
             notices.publish_notices(conn, due, self._producer, self._conventions)
         if due and self._operators is not None:
             notices.queue_notice_mail(conn, due, self._operators)
@@ -184,32 +222,3 @@ class SendNoticesStep:
                     notice.subscription_id,
                     notice.due_at.isoformat(),
                 )
-
-    def _drop_customer_pause_notices(
-        self, conn: Connection[Any], due: Sequence[EndpointNotice]
-    ) -> Sequence[EndpointNotice]:
-        """Drop the notices of pauses that customers made themselves.
-
-        Only the fleet's owner knows who paused a subscription, so other nodes ask it.
-        """
-        manual = [notice for notice in due if notice.reason == PauseCause.MANUAL]
-        if not manual:
-            return due
-        fleet = read_fleet(conn)
-        if not fleet or fleet.connected_node.is_owner:
-            return due
-        ids = [notice.subscription_id for notice in manual]
-        try:
-            with (
-                translate_database_errors(),
-                _connect_to_node(fleet.owner, self._url, self._producer.schema) as owner,
-            ):
-                skipped_ids = notices.list_paused_by_customers(owner, ids)
-        except DatabaseUnavailableError:
-            skipped_ids = ids
-            notices.unclaim_pause_notices(conn, ids)
-        return [
-            notice
-            for notice in due
-            if notice not in manual or notice.subscription_id not in skipped_ids
-        ]

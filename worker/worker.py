@@ -304,7 +304,7 @@ class Worker:
             db,
             producer,
             incidents=incidents,
-            url=url,
+            keep=keep,
             operators=settings.alert_emails if settings.smtp_url else None,
             conventions=settings.conventions,
         )
@@ -322,6 +322,9 @@ class Worker:
                 "references", upkeep.IndexEventReferencesStep(db, keyring)
             ),
             self._make_job_that_slows_when_idle("incidents", incidents),
+            self._make_job_that_slows_when_idle(
+                "accounts", health.SettleIncidentsStep(db, url=url, schema=settings.schema)
+            ),
             self._jobs.make_supervised_step("alerts", alerts),
             self._jobs.make_supervised_step("notices", notices),
             self._jobs.make_supervised_step("slowdowns", slowdowns),

@@ -34,6 +34,7 @@ PORTAL_ROUTE_BY_API_ROUTE: Final[Mapping[str, str]] = {
     "api.list_incidents": "incidents.index",
     "api.read_incident": "incidents.show",
     "api.send_missing": "incidents.send_missing_events",
+    "api.discard_missing": "incidents.discard_missing_events",
     "api.list_replays": "replays.index",
     "api.read_replay": "replays.show",
     "api.draft_replay": "replays.new",

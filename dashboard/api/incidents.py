@@ -19,6 +19,7 @@ from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui.incidents import read_incident_filter
 from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.operations.accounts import Shown
 from fencepost.shapes import convert
 
 
@@ -45,14 +46,35 @@ def read_incident(incident_id: str) -> shapes.DetailedIncident:
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
 @requires_role("operator")
-@accepts_json_body()
+@accepts_json_body(shapes.Confirmation)
 def send_missing(incident_id: str, body: dict[str, Any]) -> shapes.SentMissing:
-    """Send all that an incident has left missing.
+    """Send all that an incident's endpoint lacks: the `missing` of its account.
 
-    This resumes the subscription if it is paused, replays the incident's dead letters, and sends
-    its waiting retries now. While that replay runs, another call returns it. A token with scopes
-    also needs `replays`, and `subscriptions` to resume.
+    This replays dead letters, sends waiting retries now, and backfills what passed the endpoint by.
+    It lifts a pause or off that this incident caused. Under any other pause, the events wait. While
+    its replay runs, another call returns that. A token with scopes also needs `replays`, and
+    `subscriptions` to resume.
     """
-    del body
-    sent = ops.incidents.send_missing_events(ctx, parse_path_id(incident_id, "incident"))
-    return convert.sent_missing_events_json(sent.replay, was_resumed=sent.was_resumed)
+    id_ = parse_path_id(incident_id, "incident")
+    sent = ops.incidents.send_missing_events(ctx, id_, _shown(body))
+    return convert.sent_missing_events_json(
+        sent.replay, sent.backfills, was_resumed=sent.was_resumed
+    )
+
+
+@blueprint.post("/incidents/<incident_id>/discard-missing")
+@requires_role("operator")
+@accepts_json_body(shapes.Confirmation)
+def discard_missing(incident_id: str, body: dict[str, Any]) -> shapes.DiscardedMissing:
+    """Give up on what an incident's endpoint lacks: the `stranded` of its account.
+
+    This discards its dead letters, erased ones too, and stops offering what passed it by. A token
+    with scopes also needs `discards`, and `subscriptions` for what passed it by.
+    """
+    id_ = parse_path_id(incident_id, "incident")
+    done = ops.incidents.discard_missing_events(ctx, id_, _shown(body))
+    return convert.discarded_missing_events_json(*done)
+
+
+def _shown(body: dict[str, Any]) -> Shown | None:
+    return None if body.get("count") is None else Shown(body["count"])

@@ -137,9 +137,8 @@ def update_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 @accepts_json_body()
 def remove_subscription(subscription_id: str, body: dict[str, Any]) -> NoContentResponse:
     """Remove a subscription and dead-letter its pending deliveries. History is kept."""
-    id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction("subscription.remove", id_, request_params=body) as (conn, actor):
-        subscriptions.remove_subscription(conn, id_, actor=actor)
+    del body
+    ops.pauses.remove_subscription(ctx, parse_path_id(subscription_id, "subscription"))
     return "", 204
 
 
@@ -148,12 +147,10 @@ def remove_subscription(subscription_id: str, body: dict[str, Any]) -> NoContent
 @accepts_json_body(shapes.Pausing)
 def pause_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Subscription:
     """Pause a subscription, so that its deliveries wait, or turn it off, so that it gets none."""
-    stop = (
-        subscriptions.turn_off_subscription if body.get("off") else subscriptions.pause_subscription
-    )
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction("subscription.pause", id_, request_params=body) as (conn, actor):
-        sub = stop(conn, id_, reason=body.get("reason"), actor=actor)
+    sub = ops.pauses.stop_subscription(
+        ctx, id_, off=bool(body.get("off")), reason=body.get("reason")
+    )
     return _subscription_response(sub)
 
 
@@ -232,9 +229,7 @@ def _subscription_response(sub: Subscription) -> shapes.Subscription:
     url = endpoint_url_if_admin(sub.id)
     healths = ops.health.read_health_ignoring_db_errors(ctx, [sub])
     document = convert.subscription_json(sub, url=url, diagnosis=healths.get(sub.id))
-    if sub.state == "paused":
-        waiting = ops.pauses.count_waiting_deliveries(
-            ctx, ops.pauses.subscription_backlog_filter(sub.id)
-        )
-        document["waiting"] = convert.waiting_deliveries_json(*waiting)
+    if sub.is_stopped:
+        held = ops.pauses.count_held_by_subscription(ctx, sub)
+        document["waiting"] = convert.waiting_deliveries_json(held)
     return {**document, "warnings": list(unknown_pattern_warnings(sub.event_types).values())}

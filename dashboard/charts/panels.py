@@ -112,8 +112,8 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     "Dead letters": "Deliveries that were given up, and not yet replayed or discarded.",
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
-    "Current failure": "The most recent failure of a delivery that has not arrived since, among "
-    f"the newest {backlog.LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
+    "Current failure": "Unless it is healthy, the latest failure of a delivery that has not "
+    f"arrived since, among the newest {backlog.LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
     "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
     f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",

@@ -18,6 +18,7 @@ from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.health.incidents import HealthStatus
 
 _GROUP_HASH_LENGTH: Final = 8
+_READY: Final = (HealthStatus.HEALTHY, HealthStatus.RECOVERING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,17 +101,22 @@ class ReplayableCountsByHealth:
     ready: int  # how many dead letters belong to healthy or recovering subscriptions
     failing: int
     failing_names: Mapping[UUID, str]
+    ready_subs: tuple[UUID, ...] = ()
+    erased: int = 0  # those that would be ready, had their payloads not been erased since
 
     @classmethod
     def from_groups(cls, grouped: DeadGroups, healths: Mapping[UUID, HealthDiagnosis]) -> Self:
         """Count the groups' replayable dead letters by their subscription's health."""
         counts = Counter[HealthStatus]()
         names = {}
+        ready_subs = set()
         for group in grouped.rows:
             diagnosis = healths.get(group.subscription_id)
             if diagnosis and not group.obstacle:
                 counts[diagnosis.health] += group.count
                 if diagnosis.health is HealthStatus.FAILING:
                     names[group.subscription_id] = diagnosis.subscription_full_name
-        ready = counts[HealthStatus.HEALTHY] + counts[HealthStatus.RECOVERING]
-        return cls(ready, counts[HealthStatus.FAILING], names)
+                elif diagnosis.health in _READY:
+                    ready_subs.add(group.subscription_id)
+        ready = sum(counts[health] for health in _READY)
+        return cls(ready, counts[HealthStatus.FAILING], names, tuple(sorted(ready_subs)))

@@ -20,7 +20,7 @@ from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, EventRoutingStatus
 from fencepost.publish import uuid7_timestamp
@@ -32,7 +32,7 @@ from fencepost.store.history.event_log import (
 from fencepost.store.history.events import RefsAndIdempotencyKey
 from fencepost.store.lists import resolve_relative_times
 
-_FILTER_PARAMETERS: Final = ("tenant", "type", "q", "from", "to")
+_FILTER_PARAMETERS: Final = ("tenant", "type", "q", "from", "to", "passed_by")
 _STATUS_TONES_WORST_FIRST: Final = ("bad", "warn", "busy", "quiet")
 
 
@@ -56,6 +56,7 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventListFilter, str]:
     for name, values in params.items():
         if len(values) > 1:
             raise InvalidInputError(name, f"{name} is given more than once")
+    passed_by = next(iter(parse_ids("passed_by", params.pop("passed_by"))), None)
     parsed = DeliveryFilter.from_params(params)
     times = resolve_relative_times(current_request_connection(), parsed)
     scope = EventListFilter(
@@ -64,8 +65,9 @@ def read_event_filter(args: MultiDict[str, str]) -> tuple[EventListFilter, str]:
         since=cast("datetime | None", times.since),
         until=cast("datetime | None", times.until),
         type=next(iter(parsed.type), None),
+        passed_by=passed_by,
     )
-    return scope, f"events {parsed.fingerprint()}"
+    return scope, f"events {parsed.fingerprint()} {passed_by or ''}".strip()
 
 
 def load_list_template_context() -> dict[str, Any]:
@@ -87,11 +89,19 @@ def load_list_template_context() -> dict[str, Any]:
     return {
         "url": url_for("events.index", **params, after=after),
         "chosen": params,
+        "passed_by": name_of_passed_endpoint(scope),
         "rows": [_build_event_row(logged, names) for logged in page.rows],
         "newest_url": after and url_for("events.index", **params),
         "older_url": next_cursor and url_for("events.index", **params, after=next_cursor),
         "looked_to": scan_end and uuid7_timestamp(cast("UUID", scan_end.id)),
     }
+
+
+def name_of_passed_endpoint(scope: EventListFilter) -> str | None:
+    """Return the name of the subscription that the listed events have passed by, if they have."""
+    if scope.passed_by is None:
+        return None
+    return subscription_names_by_id({scope.passed_by}).get(scope.passed_by, str(scope.passed_by))
 
 
 def _build_event_row(logged: LoggedEvent, names: Mapping[UUID, str]) -> EventListRow:
@@ -126,6 +136,7 @@ def explain_why_no_delivery(event: Event, routing: EventRoutingStatus) -> str:
         EventRoutingStatus.PENDING: "It waits for a worker to create its deliveries",
         EventRoutingStatus.FILTERED: "The filter of each subscription to its type left it out",
         EventRoutingStatus.NOT_SUBSCRIBED: f"No subscription {tenant_phrase} had chosen this type",
+        EventRoutingStatus.TURNED_OFF: "Each subscription to its type was turned off",
         EventRoutingStatus.NO_ENDPOINT: f"There was no subscription {tenant_phrase}",
         EventRoutingStatus.PRIVATE_TYPE: f"Its type is private, and was not open to {event.tenant}",
     }

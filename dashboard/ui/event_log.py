@@ -9,11 +9,13 @@ from typing import Any, Final, cast
 from uuid import UUID
 
 from flask import g, request, url_for
+from werkzeug.datastructures import MultiDict
 
 from fencepost import operations as ops
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import presentation
+from fencepost.dashboard.ui.event_list import name_of_passed_endpoint, read_event_filter
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.names import read_enum_query_param, subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
@@ -22,12 +24,14 @@ from fencepost.deliveries import filters
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, EventRoutingStatus
+from fencepost.store.each_node import earliest_time
 from fencepost.store.history.event_log import EventListFilter, LoggedEvent
 from fencepost.store.history.events import RefsAndIdempotencyKey
 
 STATUS_TAB_LABELS: Final = {"all": "All", "retrying": "Retrying", "failed": "Failed"}
 ROWS_PER_PAGE: Final = 25
 LOG_PREVIEW_ROWS: Final = 8  # rows in the short log below the portal's list of endpoints
+_NARROWING: Final = ("passed_by", "from", "to")  # parameters that only links set
 _DELIVERY_FILTERS_BY_TAB: Final = {
     "retrying": DeliveryFilter(state=(State.RETRIED,), min_attempts=1),
     "failed": narrow_to_dead_letters(DeliveryFilter()),
@@ -57,20 +61,24 @@ def load_log_template_context(
     """
     tab = read_enum_query_param("show", tuple(STATUS_TAB_LABELS))
     q = filters.parse_search_text("q", request.args.get("q", "").strip() or None)
+    narrowing = {name: request.args[name] for name in _NARROWING if request.args.get(name)}
+    events, events_scope = read_event_filter(MultiDict(narrowing))
+    events = replace(events, q=q)
     cursors = process_services().cursor_codec()
-    scope = f"log {tab} {q}"
+    scope = f"log {tab} {q}" + (f" {events_scope}" if narrowing else "")
     cursor = (request.args.get("after") or None) if is_paged else None
     after = cursors.decode(cursor, scope=scope, field="after")
     until = _page_loaded_at()
-    lines, next_position = _read_page_of_lines(tab, q, limit, after, until)
-    has_news = until is not None and not after and _has_log_rows_since(until, tab, q)
-    params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q}
+    lines, next_position = _read_page_of_lines(tab, events, limit, after, until)
+    has_news = until is not None and not after and _has_log_rows_since(until, tab, events)
+    params: dict[str, Any] = {"show": None if tab == "all" else tab, "q": q, **narrowing}
     loaded_at = presentation.format_rfc3339(until or g.now) if lines else None
     next_cursor = cursors.encode(next_position, scope=scope)
     return {
         "shows": STATUS_TAB_LABELS,
         "show": tab,
         "q": q,
+        "passed_by": name_of_passed_endpoint(events) if tab == "all" else None,
         "lines": lines,
         "names": subscription_names_by_id(
             {line.subscription_id for line in lines if line.subscription_id}
@@ -96,22 +104,27 @@ def _page_loaded_at() -> datetime | None:
     return loaded if isinstance(loaded, datetime) else None
 
 
-def _has_log_rows_since(since: datetime, tab: str, q: str | None) -> bool:
-    newest, _ = _read_page_of_lines(tab, q, 1, None, None)
+def _has_log_rows_since(since: datetime, tab: str, events: EventListFilter) -> bool:
+    newest, _ = _read_page_of_lines(tab, events, 1, None, None)
     return any(line.at >= since for line in newest)
 
 
 def _read_page_of_lines(
-    tab: str, q: str | None, limit: int, after: KeysetPosition | None, until: datetime | None
+    tab: str,
+    events: EventListFilter,
+    limit: int,
+    after: KeysetPosition | None,
+    until: datetime | None,
 ) -> tuple[list[EventLogRow], KeysetPosition | None]:
     page: Page[Any]
     if tab == "all":
-        page = ops.event_log.list_event_page(
-            ctx, EventListFilter(q=q, until=until), limit=limit, after=after
-        )
+        events = replace(events, until=earliest_time([events.until, until]))
+        page = ops.event_log.list_event_page(ctx, events, limit=limit, after=after)
+        if events.passed_by:
+            return [_passed_by_line(each, events.passed_by) for each in page.rows], page.next
         return log_lines_for_events(page.rows), page.next
     scope = ops.deliveries.fill_derived_filter_fields(
-        ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=q, until=until)
+        ctx, replace(_DELIVERY_FILTERS_BY_TAB[tab], q=events.q, until=until)
     )
     page = ops.deliveries.list_delivery_page(ctx, scope, limit=limit, after=after)
     return list(
@@ -130,26 +143,28 @@ def log_lines_for_events(events: Sequence[LoggedEvent]) -> list[EventLogRow]:
 def _lines_of_one_event(
     logged: LoggedEvent, delivery_lines: Mapping[UUID, EventLogRow]
 ) -> Iterator[EventLogRow]:
+    line = _line_without_delivery(logged)
+    yield from (replace(delivery_lines[each.id], at=line.at) for each in logged.deliveries)
+    for each in logged.filtered:
+        text = f"Filtered out: {each.condition} is false"
+        yield replace(line, says=text, subscription_id=each.subscription_id)
+    if not (logged.deliveries or logged.filtered):
+        yield line
+
+
+def _passed_by_line(logged: LoggedEvent, sub: UUID) -> EventLogRow:
+    return replace(_line_without_delivery(logged), says="It was off", subscription_id=sub)
+
+
+def _line_without_delivery(logged: LoggedEvent) -> EventLogRow:
     event = logged.event
     label = RefsAndIdempotencyKey.from_refs_and_key(
         logged.refs, event.idempotency_key
     ).refs_or_key_text
     is_pending = logged.routing is EventRoutingStatus.PENDING
     look = presentation.PENDING_EVENT_STYLE if is_pending else presentation.NOT_SENT_STYLE
-    line = EventLogRow(
-        event.id,
-        event.event_type,
-        label,
-        event.created_at,
-        look,
-        logged.routing.why_no_delivery or "",
-    )
-    yield from (replace(delivery_lines[each.id], at=event.created_at) for each in logged.deliveries)
-    for each in logged.filtered:
-        text = f"Filtered out: {each.condition} is false"
-        yield replace(line, says=text, subscription_id=each.subscription_id)
-    if not (logged.deliveries or logged.filtered):
-        yield line
+    says = logged.routing.why_no_delivery or ""
+    return EventLogRow(event.id, event.event_type, label, event.created_at, look, says)
 
 
 def _log_rows_by_delivery_id(

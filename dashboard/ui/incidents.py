@@ -18,23 +18,23 @@ from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.revealing import read_response_excerpt
 from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.errors import InvalidInputError
+from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
     RECOVERED_AFTER_NO_FAILURE_FOR,
     HealthStatus,
     HistoryStepKind,
     Incident,
+    IncidentEnd,
     IncidentStage,
 )
 from fencepost.health.story import (
-    MAX_DELIVERIES_COUNTED,
     IncidentReport,
     IncidentTimelineEntry,
     IncidentTimelineEntryKind,
-    affected_delivery_filters,
     build_incident_timeline,
-    format_missing_event_count,
 )
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import resolve_relative_times
@@ -46,6 +46,18 @@ _BADGES_BY_STAGE: Final[Mapping[IncidentStage, StateStyle]] = {
     IncidentStage.RECOVERED: StateStyle("Recovered", "warn", "recovering"),
     IncidentStage.SETTLED: StateStyle("Settled", "ok", "healthy"),
 }
+_OFF_BADGE: Final = StateStyle("Off", "warn", "paused")
+_CLOSED_BADGE: Final = StateStyle("Closed", "quiet", "square")
+_LABEL_BY_PLACE: Final[Mapping[Place, str]] = {
+    Place.ARRIVED: "Arrived since",
+    Place.WAITING: "Waiting",
+    Place.HELD: "Held by the pause",
+    Place.DEAD: "Dead letters",
+    Place.DISCARDED: "Discarded",
+    Place.ERASED: "Erased",
+    Place.PASSED_BY: "Passed it by",
+}
+_PLACES_ALWAYS_SHOWN: Final = {Place.ARRIVED, Place.WAITING, Place.DEAD}
 _TIMELINE_COLOURS_AND_ICONS: Final[Mapping[str, tuple[str, str]]] = {
     IncidentTimelineEntryKind.EDITED: ("quiet", "pen"),
     IncidentTimelineEntryKind.FIRST_FAILURE: ("bad", "cross"),
@@ -61,6 +73,10 @@ _TIMELINE_COLOURS_AND_ICONS: Final[Mapping[str, tuple[str, str]]] = {
     HistoryStepKind.RECOVERED: ("ok", "check"),
     HistoryStepKind.RELAPSED: ("bad", "loop"),
     HistoryStepKind.REMOVED: ("quiet", "square"),
+    HistoryStepKind.TURNED_OFF: ("warn", "square"),
+    HistoryStepKind.REASSIGNED: ("quiet", "arrow"),
+    HistoryStepKind.DISCARDED: ("warn", "cross"),
+    HistoryStepKind.ERASED: ("warn", "cross"),
 }
 """The colour tone and icon of each kind of timeline entry."""
 
@@ -89,8 +105,12 @@ def read_incident_filter(args: MultiDict[str, str]) -> tuple[IncidentFilter, str
     return scope, f"incidents {parsed.fingerprint()} {scope.only}"
 
 
-def incident_status_badge(incident: Incident) -> StateStyle:
-    """Return the badge of an incident."""
+def incident_status_badge(incident: Incident, *, have_all_arrived: bool = True) -> StateStyle:
+    """Return the badge of an incident. A settled one is green only after a full recovery."""
+    if incident.settled_at and not (incident.recovered_at and have_all_arrived):
+        return _CLOSED_BADGE
+    if incident.ended_by == IncidentEnd.OFF:
+        return _OFF_BADGE
     if incident.is_open and incident.health is HealthStatus.RECOVERING:
         return presentation.SUBSCRIPTION_HEALTH_STYLES[HealthStatus.RECOVERING]
     if is_portal_request() and incident.stage is IncidentStage.TOLD:
@@ -112,8 +132,8 @@ def format_failure_duration(incident: Incident) -> str:
     return presentation.format_duration_seconds(max(0, (end - incident.began_at).total_seconds()))
 
 
-class DeliveryOutcomeCount(NamedTuple):
-    """A count of an incident's deliveries with one outcome, and the URL that lists them."""
+class AccountFigure(NamedTuple):
+    """A count of an incident's events, and the URL that lists them."""
 
     name: str
     label: str
@@ -121,31 +141,41 @@ class DeliveryOutcomeCount(NamedTuple):
     url: str | None
 
 
-def delivery_counts_by_outcome(report: IncidentReport) -> list[DeliveryOutcomeCount]:
-    """Return the counts of the deliveries that an incident affected, in total and by outcome."""
+def account_figures(report: IncidentReport) -> list[AccountFigure]:
+    """Return the total of an incident's account, and the count of each place that matters."""
     account = report.account
-    id_ = report.incident.id
-    labels = {
-        "arrived": "Arrived since",
-        "waiting": "Waiting",
-        "dead": portal_or_dashboard_noun("Dead letters"),
-    }
-    if account.discarded:
-        labels["discarded"] = "Cancelled" if is_portal_request() else "Discarded"
-    touched = f"{account.touched:,}"
-    if account.is_capped:
-        touched += "+"
-    counts = [
-        DeliveryOutcomeCount(
-            "touched", "Events affected", touched, _delivery_list_url(DeliveryFilter(incident=id_))
-        )
-    ]
-    for name, label in labels.items():
-        has_list = not (is_portal_request() and name == "discarded")
-        url = _delivery_list_url(affected_delivery_filters(id_)[name]) if has_list else None
-        text = presentation.format_capped_count(getattr(account, name), MAX_DELIVERIES_COUNTED)
-        counts.append(DeliveryOutcomeCount(name, label, text, url))
-    return counts
+    touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
+    # No single list has both deliveries and the events that passed the endpoint by.
+    everything = DeliveryFilter(incident=report.incident.id)
+    url = None if account.passed_by else _delivery_list_url(everything)
+    figures = [AccountFigure("touched", "Events affected", touched, url)]
+    for place, label in _LABEL_BY_PLACE.items():
+        count = getattr(account, place)
+        if count or place in _PLACES_ALWAYS_SHOWN:
+            text = presentation.format_capped_count(count, MAX_COUNTED)
+            is_cancelled = place is Place.DISCARDED and is_portal_request()
+            words = "Cancelled" if is_cancelled else portal_or_dashboard_noun(label)
+            figures.append(AccountFigure(place, words, text, _place_url(report, place)))
+    return figures
+
+
+def _place_url(report: IncidentReport, place: Place) -> str:
+    account = report.account
+    sub = report.subscription
+    if place is Place.PASSED_BY:
+        period: dict[str, Any] = {
+            "from": filters.format_time_bound(min(each.since for each in account.off_periods)),
+            "to": None
+            if sub.off_at and not report.incident.settled_at
+            else filters.format_time_bound(max(each.until for each in account.off_periods)),
+        }
+        tenant = None if is_portal_request() else report.incident.tenant
+        return url_for("events.index", passed_by=sub.id, tenant=tenant, **period)
+    # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
+    is_lacking = place in {Place.WAITING, Place.HELD, Place.DEAD} and getattr(account, place)
+    if is_lacking or (place is Place.ERASED and account.erased == account.to_close):
+        return _delivery_list_url(DeliveryFilter(sub=(sub.id,), account=place))
+    return _delivery_list_url(DeliveryFilter(incident=report.incident.id, account=place))
 
 
 def _delivery_list_url(scope: DeliveryFilter) -> str:
@@ -155,55 +185,83 @@ def _delivery_list_url(scope: DeliveryFilter) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NextStepAdvice:
-    """Advice on an incident. ``button`` labels the button that sends the missing events."""
+    """Advice on an incident, with the labels of the buttons that go with it.
+
+    Attributes:
+        send: the button that sends the missing events.
+        resume: the button that opens the subscription's own dialog for resuming.
+        discard: the button that gives up on what is stranded.
+    """
 
     advice: str
     tone: str
-    button: str | None = None
+    send: str | None = None
+    resume: str | None = None
+    discard: str | None = None
 
 
 def suggest_next_step(report: IncidentReport) -> NextStepAdvice | None:
     """Return what to do now, or None if nothing is left to do."""
     incident = report.incident
-    account = report.account
-    if report.subscription.removed_at or not (incident.is_open or account.waiting_or_dead):
+    if report.subscription.removed_at or (incident.settled_at and not report.account.has_missing):
         return None
     if report.is_tenant_paused:
         return NextStepAdvice(
             f"Nothing is sent while the {portal_or_dashboard_noun('tenant')} is paused.", "warn"
         )
-    send_label = (
-        f"Send {format_missing_event_count(account)} now" if account.waiting_or_dead else None
-    )
-    if report.is_subscription_paused:
-        resume = (
-            f"Resume and send {format_missing_event_count(account)}"
-            if account.waiting_or_dead
-            else "Resume"
-        )
-        return NextStepAdvice(
-            "Nothing is sent while it is paused. Repair it first.", "warn", resume
-        )
-    if incident.is_open and not report.is_endpoint_answering:
-        follow_up = " Then send what is missing." if account.waiting_or_dead else ""
-        button = None if report.is_replaying else send_label
-        return NextStepAdvice(f"{_suggest_endpoint_fix(report)}{follow_up}".strip(), "bad", button)
-    return _next_step_after_recovery(report, send_label)
-
-
-def _next_step_after_recovery(report: IncidentReport, send_label: str | None) -> NextStepAdvice:
+    if report.subscription.is_stopped:
+        return _next_step_while_stopped(report)
     account = report.account
-    if account.dead and not report.is_replaying:
-        return NextStepAdvice(
-            "What has failed is not sent again until you ask for it.", "warn", send_label
-        )
-    if account.waiting_or_dead:
-        button = None if report.is_replaying else send_label
-        return NextStepAdvice("The rest is on its way.", "busy", button)
-    return NextStepAdvice(
-        f"The incident ends after {RECOVERED_AFTER_NO_FAILURE_FOR.seconds} s without a failure.",
-        "busy",
+    send = None
+    if account.has_missing and not report.is_replaying:
+        send = f"Send {report.count_in_words(account.missing)} now"
+    if incident.is_open and not report.is_endpoint_answering:
+        follow_up = " Then send what is missing." if account.has_missing else ""
+        return NextStepAdvice(f"{_suggest_endpoint_fix(report)}{follow_up}".strip(), "bad", send)
+    return _next_step_after_recovery(report, send)
+
+
+def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
+    account = report.account
+    is_off = report.subscription.off_at is not None
+    verb = "Turn on" if is_off else "Resume"
+    state = (
+        "It gets no events while it is off." if is_off else "Nothing is sent while it is paused."
     )
+    if not report.has_caused_stop:
+        return NextStepAdvice(
+            f"{state} This incident did not cause that.", "warn", resume=f"{verb}…"
+        )
+    if account.has_missing:
+        verb += f" and send {report.count_in_words(account.missing)}"
+    return NextStepAdvice(f"{state} Repair it first.", "warn", verb)
+
+
+def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextStepAdvice | None:
+    account = report.account
+    discard = label_discard_button(report)
+    if send and (account.dead or account.to_fetch or not account.missing):
+        what = (
+            "What has failed is not sent again" if account.dead else "What passed it by is not sent"
+        )
+        return NextStepAdvice(f"{what} until you ask for it.", "warn", send, discard=discard)
+    if account.has_missing:
+        return NextStepAdvice("The rest is on its way.", "busy", send, discard=discard)
+    if account.to_close:
+        advice = "What was erased cannot be sent. Discard it to close the incident."
+        return NextStepAdvice(advice, "warn", discard=discard)
+    if report.incident.is_open:
+        seconds = RECOVERED_AFTER_NO_FAILURE_FOR.seconds
+        return NextStepAdvice(f"The incident ends after {seconds} s without a failure.", "busy")
+    return None
+
+
+def label_discard_button(report: IncidentReport) -> str | None:
+    """Return the label of the button that gives up on what is stranded, if anything is."""
+    account = report.account
+    if report.subscription.off_at or not (account.stranded or account.is_lower_bound):
+        return None
+    return f"Discard {account.in_words(account.stranded)}"
 
 
 def _suggest_endpoint_fix(report: IncidentReport) -> str:

@@ -41,9 +41,12 @@ from fencepost.dashboard.ui.lists import (
 )
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.rows import DeliveryListRows
+from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
+from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import latest_time
@@ -127,7 +130,7 @@ def _grouped_view_context(
     return {
         "causes": causes,
         "healths": {id_: each.health for id_, each in healths.items()},
-        "outlook": ReplayableCountsByHealth.from_groups(grouped, healths),
+        "outlook": _read_outlook(list_filter, grouped, healths),
         "chosen": list_filter,
         "dead": narrow_to_dead_letters(list_filter),
         "retrying": replace(list_filter, state=(State.RETRIED,)),
@@ -143,6 +146,18 @@ def _grouped_view_context(
         "params": params,
         "kept": {},
     }
+
+
+def _read_outlook(
+    list_filter: DeliveryFilter, grouped: DeadGroups, healths: Mapping[UUID, HealthDiagnosis]
+) -> ReplayableCountsByHealth:
+    """Count what could be replayed. Groups ignore erasures, so a small number is recounted."""
+    outlook = ReplayableCountsByHealth.from_groups(grouped, healths)
+    if not 0 < outlook.ready <= MAX_ROWS_COUNTED or grouped.as_of or grouped.newest:
+        return outlook
+    scope = replace(narrow_to_dead_letters(list_filter), sub=outlook.ready_subs, account=Place.DEAD)
+    ready = min(outlook.ready, ops.dead_letters.count_matching_deliveries(ctx, scope))
+    return replace(outlook, ready=ready, erased=outlook.ready - ready)
 
 
 def _common_template_context(params: Mapping[str, list[str]]) -> dict[str, Any]:
@@ -182,7 +197,13 @@ def refresh_groups() -> Response:
     return render_block_or_304(
         "dlq/groups.html",
         "groups",
-        version=(context["grouped"], context["causes"], context["healths"], before),
+        version=(
+            context["grouped"],
+            context["causes"],
+            context["healths"],
+            context["outlook"],
+            before,
+        ),
         **context,
     )
 

@@ -1,8 +1,9 @@
-"""``/incidents``: the list, each incident's page, and the button that sends missing events."""
+"""``/incidents``: the list, each incident's page, and the buttons that send or discard."""
 
 from __future__ import annotations
 
 from typing import Any
+from uuid import UUID
 
 from flask import Blueprint, Response, g, redirect, request, url_for
 from werkzeug.datastructures import MultiDict
@@ -13,6 +14,7 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import incidents
+from fencepost.dashboard.ui.confirming import read_shown
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     redirect_after_post,
@@ -23,6 +25,8 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.health.story import incident_headline
+from fencepost.operations.accounts import MoreThanShownError
+from fencepost.store.lists import read_database_time
 
 blueprint = Blueprint("incidents", __name__)
 
@@ -82,8 +86,7 @@ def show(incident_id: str) -> Response:
 def region(incident_id: str) -> Response:
     """Refresh an incident's page."""
     context = _read_incident_context(incident_id)
-    version = (context, str(g.actor.role))
-    return render_block_or_304("incidents/show.html", "incident", version=version, **context)
+    return render_block_or_304("incidents/show.html", "incident", version=context, **context)
 
 
 @blueprint.post("/incidents/<incident_id>/send-missing")
@@ -92,8 +95,43 @@ def region(incident_id: str) -> Response:
 def send_missing_events(incident_id: str) -> BaseResponse:
     """Send the incident's missing events, and redirect to its page, which shows the progress."""
     id_ = parse_path_id(incident_id, "incident")
-    ops.incidents.send_missing_events(ctx, id_)
+    shown = read_shown()
+    to_resume = "resumes" in request.form if shown else None  # a page of 0.5.0 sends neither
+    try:
+        ops.incidents.send_missing_events(ctx, id_, shown, to_resume=to_resume)
+    except MoreThanShownError:
+        return _render_question(id_, "send", is_asked_again=True)
     return redirect_after_post(url_for(".show", incident_id=id_))
+
+
+@blueprint.route("/incidents/<incident_id>/discard-missing", methods=["GET", "POST"])
+@requires_role("operator")
+@also_in_portal
+def discard_missing_events(incident_id: str) -> BaseResponse:
+    """Ask for confirmation, then give up on the events that are stranded."""
+    id_ = parse_path_id(incident_id, "incident")
+    if request.method != "POST":
+        return _render_question(id_, "discard", is_asked_again=False)
+    try:
+        ops.incidents.discard_missing_events(ctx, id_, read_shown())
+    except MoreThanShownError:
+        return _render_question(id_, "discard", is_asked_again=True)
+    return redirect_after_post(url_for(".show", incident_id=id_))
+
+
+def _render_question(id_: UUID, verb: str, *, is_asked_again: bool) -> Response:
+    until = read_database_time(ctx.conn) if is_asked_again else None
+    report = ops.incidents.read_incident_report(ctx, id_, until=until)
+    step = incidents.suggest_next_step(report)
+    return render_page_or_fragment(
+        "incidents/confirm.html",
+        status=409 if is_asked_again else 200,
+        story=report,
+        verb=verb,
+        until=until,
+        step=step,
+        label=incidents.label_discard_button(report) if verb == "discard" else step and step.send,
+    )
 
 
 def _read_incident_context(incident_id: str) -> dict[str, Any]:
@@ -102,7 +140,7 @@ def _read_incident_context(incident_id: str) -> dict[str, Any]:
         "story": report,
         "subscription": report.subscription,
         "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
-        "counts": incidents.delivery_counts_by_outcome(report),
+        "counts": incidents.account_figures(report),
         "step": incidents.suggest_next_step(report),
         "lines": incidents.build_timeline_rows(report),
     }

@@ -149,7 +149,7 @@ def refresh_tiles() -> Response:
     """Refresh the status line, the key metrics and the list of problems."""
     period = read_period()
     context = _metric_tiles_context(period)
-    version = (context["overview"].tiles_etag_data, str(g.actor.role))
+    version = context["overview"].tiles_etag_data
     return render_block_or_304(
         "overview/index.html",
         "tiles",

@@ -292,9 +292,18 @@ def _render_replay_page(
         part_names=names,
         paused=subscription_names_in_state(HealthStatus.PAUSED),
         failing=subscription_names_in_state(HealthStatus.FAILING),
+        may_be_filtered=_is_filtered_backfill(replay),
         part_count=round(parts.count),
         estimate=estimate,
     )
+
+
+def _is_filtered_backfill(replay: Replay) -> bool:
+    """Return whether a filter has yet to see the events, so that fewer may be sent."""
+    if bulk.MISSED_SINCE_FILTER_KEY not in replay.filter:
+        return False
+    (sub,) = replay.filter["sub"]
+    return bool(get_subscription(ctx.conn, UUID(sub), with_removed=True).filter)
 
 
 def _describe_replay_effect(replay: Replay) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Final, Literal
 
-from flask import Blueprint, Response, g, request, url_for
+from flask import Blueprint, Response, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -56,8 +56,7 @@ def show(name: str) -> Response:
 def refresh_page(name: str) -> Response:
     """Refresh a source's page."""
     context = _read_source_page_context(name)
-    version = (context, str(g.actor.role))
-    return render_block_or_304("sources/show.html", "source", version=version, **context)
+    return render_block_or_304("sources/show.html", "source", version=context, **context)
 
 
 def _read_source_page_context(name: str) -> dict[str, Any]:

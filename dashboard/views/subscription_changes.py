@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from typing import Final
 from uuid import UUID
@@ -19,6 +19,7 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
+from fencepost.dashboard.ui.confirming import read_shown
 from fencepost.dashboard.ui.exchange import prepare_body_for_display
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
@@ -26,8 +27,11 @@ from fencepost.dashboard.views.subscriptions import blueprint
 from fencepost.deliveries.retry import RETRY_PRESETS
 from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
+from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.history.event_log import EventListFilter
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
@@ -56,13 +60,12 @@ def pause_or_resume(subscription_id: str, name: str) -> BaseResponse:
     try:
         if name == "resume":
             discard = request.form.get("waiting") == "discard"
-            ops.pauses.resume_subscription(ctx, id_, discard=discard)
+            ops.pauses.resume_subscription(ctx, id_, discard=discard, shown=read_shown())
         else:
-            stop = (
-                subscriptions.turn_off_subscription if is_off else subscriptions.pause_subscription
-            )
-            with ctx.audited_transaction("subscription.pause", id_) as (conn, actor):
-                stop(conn, id_, reason=request.form.get("reason", "").strip() or None, actor=actor)
+            reason = request.form.get("reason", "").strip() or None
+            ops.pauses.stop_subscription(ctx, id_, off=is_off, reason=reason)
+    except MoreThanShownError:
+        return _render_action_confirmation(id_, name, until=read_database_time(ctx.conn))
     except InvalidInputError as error:
         action_name = "turn-off" if is_off else name
         return _render_action_confirmation(id_, action_name, fault=error)
@@ -134,17 +137,18 @@ def rotate_secret(subscription_id: str) -> Response:
 def revoke_secrets_or_remove(subscription_id: str, name: str) -> BaseResponse:
     """Revoke a subscription's old secrets, or remove the subscription."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction(f"subscription.{name.replace('-', '_')}", id_) as (conn, actor):
-        if name == "remove":
-            subscriptions.remove_subscription(conn, id_, actor=actor)
-        else:
+    if name == "remove":
+        ops.pauses.remove_subscription(ctx, id_)
+    else:
+        with ctx.audited_transaction("subscription.revoke_secret", id_) as (conn, actor):
             subscriptions.revoke_old_secrets(conn, id_, actor=actor)
     return redirect_after_post(url_for(".show", subscription_id=id_))
 
 
 def _render_action_confirmation(
-    id_: UUID, name: str, *, fault: InvalidInputError | None = None
+    id_: UUID, name: str, *, fault: InvalidInputError | None = None, until: datetime | None = None
 ) -> Response:
+    """Render the question. With ``until``, it asks again about the events from before then."""
     action = next((each for each in actions.SUBSCRIPTION_ACTION_BUTTONS if each.name == name), None)
     if action is None:
         abort(404)
@@ -156,12 +160,12 @@ def _render_action_confirmation(
     )
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.count_waiting_deliveries(
-            ctx, ops.pauses.subscription_backlog_filter(id_)
-        )
+        waiting = ops.pauses.count_held_by_subscription(ctx, subscription, until)
     return render_page_or_fragment(
         "subscriptions/confirm.html",
-        status=422 if fault else 200,
+        status=422 if fault or until else 200,
+        until=until,
+        is_tenant_paused=waiting and is_tenant_paused(ctx.conn, subscription.tenant),
         subscription=subscription,
         action=actions.reword_action_for_subscription(subscription, action),
         standing=current_backlog,

@@ -122,7 +122,7 @@ def index() -> Response:
 def list_region() -> Response:
     """Refresh the table of subscriptions."""
     context = _portal_list_context() if is_portal_request() else _operator_list_context()
-    version = (context["table"], context["here"], str(g.actor.role))
+    version = (context["table"], context["here"])
     return render_block_or_304("subscriptions/list.html", "rows", version=version, **context)
 
 
@@ -152,7 +152,7 @@ def state_region(subscription_id: str) -> Response:
     """Refresh a subscription's settings, status and backlog."""
     page_context = _detail_page_context(subscription_id)
     context = read_health_and_backlog_context(page_context["id"])
-    version = (context, page_context["params"], str(g.actor.role))
+    version = (context, page_context["params"])
     return render_block_or_304(
         _DETAIL_PAGE_TEMPLATE, "state", version=version, **page_context | context
     )
@@ -277,13 +277,13 @@ def _portal_list_context() -> dict[str, Any]:
     )
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
-    backlogs = ops.statistics.query_nodes_and_merge(
-        ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
+    lacks = ops.accounts.count_lacking_deliveries(
+        ctx, ids, g.actor.tenant, maximum=backlog.COUNT_CAP_PER_SUBSCRIPTION
     )
     is_paused = any(each.tenant_paused_at for each in statuses.values())
     return links | {
         "table": [
-            (row, statuses[row.id], healths.get(row.id), success[row.id], backlogs[row.id])
+            (row, statuses[row.id], healths.get(row.id), success[row.id], lacks[row.id])
             for row in page.rows
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,

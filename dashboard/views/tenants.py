@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,6 +23,7 @@ from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Subscription, db
 from fencepost.dashboard.runtime import process_services, public_base_url
 from fencepost.dashboard.ui import actions
+from fencepost.dashboard.ui.confirming import read_shown
 from fencepost.dashboard.ui.dead_groups import arrange_groups_by_cause, read_displayed_group_hashes
 from fencepost.dashboard.ui.filters import narrow_to_dead_letters
 from fencepost.dashboard.ui.htmx import (
@@ -41,9 +43,11 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter, Page
 from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
+from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_unfinished_moves
+from fencepost.store.lists import read_database_time
 from fencepost.store.statistics import backlog
 
 blueprint = Blueprint("tenants", __name__)
@@ -154,7 +158,7 @@ def show(tenant: str) -> Response:
 def refresh_page(tenant: str) -> Response:
     """Refresh a tenant's page. It contains forms, so it is rendered separately for each user."""
     context = _read_tenant_page_context(tenant)
-    version = ({**context, "period": None}, str(g.actor.role))
+    version = {**context, "period": None}
     return render_block_or_304(
         "tenants/show.html", "state", version=version, **context, **CHART_TEMPLATE_CONTEXT
     )
@@ -210,7 +214,8 @@ def pause_or_resume(tenant: str, name: str) -> BaseResponse:
     reason = request.form.get("reason", "").strip() or None
     try:
         if name == "resume":
-            ops.pauses.resume_tenant(ctx, tenant, discard=request.form.get("waiting") == "discard")
+            discard = request.form.get("waiting") == "discard"
+            ops.pauses.resume_tenant(ctx, tenant, discard=discard, shown=read_shown())
         else:
             with ctx.audited_transaction(
                 "tenant.pause", tenant, request_params={"reason": reason}
@@ -219,6 +224,8 @@ def pause_or_resume(tenant: str, name: str) -> BaseResponse:
                 actor,
             ):
                 tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
+    except MoreThanShownError:
+        return _render_action_confirmation(tenant, name, until=read_database_time(ctx.conn))
     except InvalidInputError as error:
         return _render_action_confirmation(tenant, name, fault=error)
     return redirect_after_post(url_for(".show", tenant=tenant))
@@ -292,19 +299,19 @@ def _tenant_limits_as_form_values(tenant: Tenant) -> dict[str, str]:
 
 
 def _render_action_confirmation(
-    id_: str, name: str, *, fault: InvalidInputError | None = None
+    id_: str, name: str, *, fault: InvalidInputError | None = None, until: datetime | None = None
 ) -> Response:
+    """Render the question. With ``until``, it asks again about the events from before then."""
     tenant = tenants.get_tenant(current_request_connection(), id_)
     saved = _tenant_limits_as_form_values(tenant)
     waiting = None
     if name == "resume":
-        waiting = ops.pauses.count_waiting_deliveries(
-            ctx, ops.pauses.tenant_backlog_filter(tenant.id)
-        )
+        waiting = ops.pauses.count_held_by_tenant(ctx, tenant.id, until)
     return render_page_or_fragment(
         "tenants/confirm.html",
         waiting=waiting,
-        status=422 if fault else 200,
+        until=until,
+        status=422 if fault or until else 200,
         tenant=tenant,
         saved=saved,
         was=original_value_hashes(saved),

@@ -457,6 +457,11 @@ def check_delivery_health(
                     f"{count:,} {verb} paused: {reason.detail} (see: fencepost subscription list)"
                 )
                 yield DoctorFinding("warning", "subscriptions", message, reason.advice)
+        if totals.gone:
+            verb = "is" if totals.gone == 1 else "are"
+            message = f"{totals.gone:,} {verb} off after a 410 (see: fencepost subscription list)"
+            advice = "turn on what should get events, and remove the rest"
+            yield DoctorFinding("warning", "subscriptions", message, advice)
     if not survey.found:
         yield DoctorFinding("ok", "subscriptions", "none is failing or late")
 

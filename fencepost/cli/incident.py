@@ -18,14 +18,21 @@ from fencepost.cli.terminal import (
     print_table_with_tenant_column,
     tenant_option,
 )
+from fencepost.deliveries.places import Place
 from fencepost.events import check_tenant_id
+from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import Incident
 from fencepost.health.story import (
-    MAX_DELIVERIES_COUNTED,
     build_incident_timeline,
     incident_headline,
 )
-from fencepost.shapes.convert import detailed_incident_json, incident_json, sent_missing_events_json
+from fencepost.operations.accounts import Shown
+from fencepost.shapes.convert import (
+    detailed_incident_json,
+    discarded_missing_events_json,
+    incident_json,
+    sent_missing_events_json,
+)
 from fencepost.store.configuration.subscriptions import (
     get_subscription,
     get_subscription_by_id_or_name,
@@ -33,12 +40,15 @@ from fencepost.store.configuration.subscriptions import (
 from fencepost.store.health.incidents import IncidentFilter
 
 _INCIDENT_ID_ARGUMENT = click.argument("incident_id", metavar="ID", type=click.UUID)
+_COUNT_OPTION = click.option(
+    "--count", type=click.IntRange(0), help="Do nothing if it would act on more events than this."
+)
 _EXAMPLE_INCIDENT_ID = "01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"
 
 
 @click.group("incident", cls=GroupWithExamples)
 def incident_command() -> None:
-    """List and show incidents, and send what they have left missing.
+    """List and show incidents, and send or discard what they have left missing.
 
     An incident is one endpoint's trouble, from its first failure until no event is missing.
     """
@@ -99,8 +109,9 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
         return
     click.echo(f"{format_one_line_value(incident_headline(report, for_customer=False))}.\n")
     counts: dict[str, object] = {}
-    for name, count in report.account._asdict().items():
-        counts[name] = f"over {MAX_DELIVERIES_COUNTED}" if count > MAX_DELIVERIES_COUNTED else count
+    for place in Place:
+        count = getattr(report.account, place)
+        counts[place.replace("_", " ")] = f"over {MAX_COUNTED}" if count > MAX_COUNTED else count
     print_name_value_lines(
         {
             "stage": report.incident.stage,
@@ -120,21 +131,59 @@ def show(incident_id: UUID, *, as_json: bool) -> None:
     "send-missing", examples=(f"fencepost incident send-missing {_EXAMPLE_INCIDENT_ID}",)
 )
 @_INCIDENT_ID_ARGUMENT
+@_COUNT_OPTION
 @json_option
-def send_missing(incident_id: UUID, *, as_json: bool) -> None:
-    """Send all that an incident has left missing.
+def send_missing(incident_id: UUID, count: int | None, *, as_json: bool) -> None:
+    """Send all that an incident's endpoint lacks.
 
-    Resumes the subscription if it is paused, replays the incident's dead letters, and sends its
-    waiting retries now. Workers do the sending; `fencepost incident show` tells how far they are.
+    Replays its dead letters, sends its waiting retries now, and backfills what passed it by. Lifts
+    a pause or off that this incident caused, and no other. Workers do the sending; `fencepost
+    incident show` tells how far they are.
     """
     with open_session() as db:
-        result = ops.incidents.send_missing_events(db, incident_id)
+        result = ops.incidents.send_missing_events(db, incident_id, _shown(count))
+        report = ops.incidents.read_incident_report(db, incident_id)
     if as_json:
-        print_json(sent_missing_events_json(result.replay, was_resumed=result.was_resumed))
+        replay, was_resumed, backfills = result
+        print_json(sent_missing_events_json(replay, backfills, was_resumed=was_resumed))
         return
     if result.was_resumed:
         click.echo("The subscription was resumed.")
     if result.replay:
         click.echo(f"Replay {result.replay.id} sends {result.replay.eligible} again.")
-    else:
+    for backfill in result.backfills:
+        click.echo(f"Backfill {backfill.id} sends {backfill.eligible} that passed it by.")
+    if not (result.replay or result.backfills):
         click.echo("Nothing has to be sent again.")
+    if report.subscription.is_stopped or report.is_tenant_paused:
+        paused = "tenant" if report.is_tenant_paused else "subscription"
+        click.echo(f"Nothing leaves until you resume the {paused}: this incident did not pause it.")
+
+
+@incident_command.command(
+    "discard-missing",
+    examples=(f"fencepost incident discard-missing {_EXAMPLE_INCIDENT_ID} --count 3",),
+)
+@_INCIDENT_ID_ARGUMENT
+@_COUNT_OPTION
+@json_option
+def discard_missing(incident_id: UUID, count: int | None, *, as_json: bool) -> None:
+    """Give up on what an incident's endpoint lacks.
+
+    Discards its dead letters, erased ones too, and stops offering what passed it by.
+    """
+    with open_session() as db:
+        result = ops.incidents.discard_missing_events(db, incident_id, _shown(count))
+    if as_json:
+        print_json(discarded_missing_events_json(*result))
+        return
+    for discard in result.discards:
+        click.echo(f"Discard {discard.id} gives up on {discard.eligible}.")
+    if result.passed_by:
+        click.echo(f"Gave up on {result.passed_by} that passed it by.")
+    if not (result.discards or result.passed_by):
+        click.echo("There is nothing to discard.")
+
+
+def _shown(count: int | None) -> Shown | None:
+    return None if count is None else Shown(count)

@@ -440,15 +440,7 @@ def pause(which: str, tenant: str | None, reason: str | None) -> None:
     """Hold a subscription's deliveries until it is resumed."""
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        with db.audited_transaction(
-            "subscription.pause", sub.id, request_params={"reason": reason}
-        ) as (
-            conn,
-            actor,
-        ):
-            paused = store.pause_subscription(conn, sub.id, reason=reason, actor=actor)
-    if paused.off_at:
-        raise click.ClickException(f"{paused.name} is off; resume it before you pause it")
+        paused = ops.pauses.stop_subscription(db, sub.id, reason=reason)
     click.echo(f"{paused.name} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
@@ -461,13 +453,7 @@ def turn_off(which: str, tenant: str | None, reason: str | None) -> None:
     """Give a subscription no events until it is resumed. None wait for it meanwhile."""
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        with db.audited_transaction(
-            "subscription.pause", sub.id, request_params={"reason": reason}
-        ) as (
-            conn,
-            actor,
-        ):
-            off = store.turn_off_subscription(conn, sub.id, reason=reason, actor=actor)
+        off = ops.pauses.stop_subscription(db, sub.id, off=True, reason=reason)
     click.echo(f"{off.name} is off: {off.paused_reason}. It gets no events.")
 
 
@@ -484,10 +470,12 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
     """Resume a subscription that is paused or off."""
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        scope = ops.pauses.subscription_backlog_filter(sub.id)
-        discard = sub.state == "paused" and ask_to_discard_backlog(db, scope, waiting)
-        resumed = ops.pauses.resume_subscription(db, sub.id, discard=discard, patience=math.inf)
-    print_resumed_message(resumed.name, has_discarded=discard)
+        count = partial(ops.pauses.count_held_by_subscription, db, sub)
+        to_discard = ask_to_discard_backlog(db, count, waiting) if sub.is_stopped else None
+        resumed = ops.pauses.resume_subscription(
+            db, sub.id, discard=bool(to_discard), shown=to_discard, patience=math.inf
+        )
+    print_resumed_message(resumed.name, has_discarded=bool(to_discard))
     if sub.off_at:
         backfill_command = (
             f"fencepost subscription backfill {sub.id} --from {sub.off_at.isoformat()}"
@@ -612,6 +600,5 @@ def remove(which: str, tenant: str | None, *, yes: bool) -> None:
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
         require_typed_confirmation(f"remove it ({sub.endpoint_masked})", sub.name, yes=yes)
-        with db.audited_transaction("subscription.remove", sub.id) as (conn, actor):
-            removed = store.remove_subscription(conn, sub.id, actor=actor)
+        removed = ops.pauses.remove_subscription(db, sub.id)
     click.echo(f"{removed.name} is removed.")

@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any, BinaryIO, Final
 
 import click
@@ -297,11 +298,12 @@ def resume(tenant: str, waiting: str | None) -> None:
     """Resume a tenant."""
     with open_session() as db:
         is_paused = store.get_tenant(db.conn, tenant).state == "paused"
-        discard = is_paused and ask_to_discard_backlog(
-            db, ops.pauses.tenant_backlog_filter(tenant), waiting
+        count = partial(ops.pauses.count_held_by_tenant, db, tenant)
+        to_discard = ask_to_discard_backlog(db, count, waiting) if is_paused else None
+        ops.pauses.resume_tenant(
+            db, tenant, discard=bool(to_discard), shown=to_discard, patience=math.inf
         )
-        ops.pauses.resume_tenant(db, tenant, discard=discard, patience=math.inf)
-    print_resumed_message(tenant, has_discarded=discard)
+    print_resumed_message(tenant, has_discarded=bool(to_discard))
 
 
 @tenant_command.command("link", examples=("fencepost tenant link acme --read-only",))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from datetime import datetime
 
 import click
 
-from fencepost import operations as ops
 from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.health.account import Account
+from fencepost.operations.accounts import Shown
 from fencepost.store.lists import read_database_time
 
 _SEND_OR_DISCARD_OPTION_TYPE = click.Choice(["send", "discard"])
@@ -21,17 +23,20 @@ send_or_discard_option = click.option(
 )
 
 
-def ask_to_discard_backlog(db: Session, scope: DeliveryFilter, choice: str | None) -> bool:
-    """Print a summary of the held deliveries, and return whether the user wants them discarded."""
-    waiting = ops.pauses.count_waiting_deliveries(db, scope)
-    if not waiting.number:
-        return False
-    print_to_stderr(waiting.in_words(read_database_time(db.conn)))
+def ask_to_discard_backlog(
+    db: Session, count_until: Callable[[datetime], Account], choice: str | None
+) -> Shown | None:
+    """Print how many deliveries are held, and return those that the user wants discarded."""
+    now = read_database_time(db.conn)
+    account = count_until(now)
+    if not account.held:
+        return None
+    print_to_stderr(account.held_in_words(now))
     if choice is None and sys.stdin.isatty():
         choice = click.prompt(
             "Send or discard", type=_SEND_OR_DISCARD_OPTION_TYPE, default="send", err=True
         )
-    return choice == "discard"
+    return Shown(account.held, now) if choice == "discard" else None
 
 
 def print_resumed_message(name: str, *, has_discarded: bool) -> None:

@@ -128,11 +128,12 @@ class Fencepost:
         tenant: payloads.IdLike | None = None,
         q: str | None = None,
         event_type: str | None = None,
+        passed_by: resources.ResourceId | None = None,
         since: resources.TimeRangeBound = None,
         until: resources.TimeRangeBound = None,
     ) -> Iterator[shapes.LoggedEvent]:
         """List events, newest first. ``q`` is a reference, an idempotency key or an id."""
-        traits = {"tenant": tenant, "q": q, "type": event_type}
+        traits = {"tenant": tenant, "q": q, "type": event_type, "passed_by": passed_by}
         filters = {name: each for name, each in traits.items() if each is not None}
         return self._api.list(
             shapes.LoggedEvent, "events", **resources.scope(since, until, filters)

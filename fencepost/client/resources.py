@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Final, TypeAlias, Unpack
+from typing import Any, Final, TypeAlias, Unpack
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -140,9 +140,29 @@ class Incidents(_ApiResourceBase):
         """Return an incident with its timeline, and what has become of its events."""
         return self._api.get(shapes.DetailedIncident, "incidents", incident_id)
 
-    def send_missing(self, incident_id: ResourceId) -> shapes.SentMissing:
-        """Resume the subscription if it is paused, and replay the incident's missing events."""
-        return self._api.post(shapes.SentMissing, "incidents", incident_id, "send-missing")
+    def send_missing(
+        self, incident_id: ResourceId, *, count: int | None = None
+    ) -> shapes.SentMissing:
+        """Send all that the endpoint lacks, unless that is more than ``count`` events."""
+        return self._api.post(
+            shapes.SentMissing, "incidents", incident_id, "send-missing", **_confirming(count)
+        )
+
+    def discard_missing(
+        self, incident_id: ResourceId, *, count: int | None = None
+    ) -> shapes.DiscardedMissing:
+        """Give up on what the endpoint lacks, unless that is more than ``count`` events."""
+        return self._api.post(
+            shapes.DiscardedMissing,
+            "incidents",
+            incident_id,
+            "discard-missing",
+            **_confirming(count),
+        )
+
+
+def _confirming(count: int | None) -> dict[str, Any]:
+    return {} if count is None else {"count": count}  # a server of 0.5.0 refuses the field
 
 
 class Mail(_ApiResourceBase):

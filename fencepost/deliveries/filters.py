@@ -14,6 +14,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
+from fencepost.deliveries.places import DELIVERY_PLACES, IncidentSpan, Place
 from fencepost.deliveries.states import Phase, State
 from fencepost.deliveries.timeline import SegmentKind
 from fencepost.errors import InvalidInputError
@@ -62,9 +63,9 @@ class DeliveryFilter:
     ``FILTER_PARAMETERS`` describes the fields. ``since`` (``from``) is inclusive and ``until``
     (``to``) is exclusive. A timedelta counts back from now.
 
-    Two fields are not query parameters. ``ref_hash`` holds the keyed hashes of ``q``, and a match
+    Some fields are not query parameters. ``ref_hash`` holds the keyed hashes of ``q``, and a match
     on either is enough. With ``as_sent``, ``type`` also matches the ``webhook.…`` names under which
-    test events and notices were sent.
+    test events and notices were sent. ``incident_span`` lets ``incident`` match on every node.
     """
 
     id: tuple[UUID, ...] = ()
@@ -85,6 +86,8 @@ class DeliveryFilter:
     as_sent: bool = False
     replay: UUID | None = None
     incident: UUID | None = None
+    incident_span: IncidentSpan | None = field(default=None, compare=False)
+    account: Place | None = None
     worker: str | None = None
     fenced: bool | None = None
     discarded: bool | None = None
@@ -491,6 +494,11 @@ def _parse_statistic_name(name: str, text: str) -> str:
     return _parsed_value_or_raise(name, statistic, f"one of {' '.join(FILTERABLE_STATISTIC_NAMES)}")
 
 
+def _parse_place(name: str, text: str) -> Place:
+    place = Place(text) if text in DELIVERY_PLACES else None
+    return _parsed_value_or_raise(name, place, f"one of {' '.join(DELIVERY_PLACES)}")
+
+
 def _parse_uuid_param(name: str, text: str) -> UUID:
     return parse_ids(name, [text])[0]
 
@@ -615,8 +623,17 @@ FILTER_PARAMETERS: Final[Mapping[str, FilterParameter]] = {
             _parse_uuid_param,
             "ID",
             "incident",
-            "an incident that delayed or lost it",
+            "an incident in whose account it is",
             is_in_portal=True,
+        ),
+        FilterParameter(
+            "account",
+            _parse_place,
+            "PLACE",
+            "in the account as",
+            "its place in its endpoint's account, such as held or erased",
+            is_in_portal=True,
+            since="0107",
         ),
         FilterParameter(
             "worker",

@@ -389,7 +389,7 @@ _ALL_REASONS: Final = (
         ResponsibleParty.NOBODY,
         WhereDetected.PAUSE,
         EffectOnDelivery.FIX,
-        "subscription.paused",
+        "subscription.off",
         "the endpoint is turned off, and gets no events",
         "turn it on if it is to get them",
     ),

@@ -24,6 +24,7 @@ class AlertKind(StrEnum):
     QUEUE_OLD = "queue.old"
     SUBSCRIPTION_FAILING = "subscription.failing"
     SUBSCRIPTION_PAUSED = "subscription.paused"
+    SUBSCRIPTION_OFF = "subscription.off"
     TENANT_PAUSED = "tenant.paused"
     DELIVERIES_BLOCKED = "deliveries.blocked"
     WORKERS_GONE = "workers.gone"
@@ -105,6 +106,9 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
         ),
         AlertKind.SUBSCRIPTION_PAUSED: ThresholdRule(
             0, _NO_DELAY, _NO_DELAY, "{subscription} is paused: {note}"
+        ),
+        AlertKind.SUBSCRIPTION_OFF: ThresholdRule(
+            0, _NO_DELAY, _NO_DELAY, "{subscription} was turned off, and gets no events: {note}"
         ),
         AlertKind.TENANT_PAUSED: ThresholdRule(
             3600, _NO_DELAY, _NO_DELAY, "Deliveries have waited for {time} because {note}"
@@ -230,7 +234,8 @@ class Alert:
             because=f": {self.note}" if self.note else "",
         )
         is_local = not (self.kind.is_about_fleet_node or self.kind.is_about_source)
-        if self.node and is_local and self.kind != AlertKind.SUBSCRIPTION_PAUSED:
+        is_about_state = self.kind in {AlertKind.SUBSCRIPTION_PAUSED, AlertKind.SUBSCRIPTION_OFF}
+        if self.node and is_local and not is_about_state:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:
             return f"Not seen lately: {text}" if self.is_quiet else text

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple, cast
 from uuid import UUID
 
 from fencepost.deliveries.customer_wording import FILTER_OR_TRANSFORM_ERRORS
+from fencepost.deliveries.places import IncidentSpan
+from fencepost.subscriptions.states import ChangeCause, SubscriptionState
 
 FAILURE_RATE_WINDOW: Final = timedelta(minutes=5)
 """The window for failure rates. Its start is rounded down to a whole minute."""
@@ -39,8 +41,6 @@ AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
-HTTP_GONE_PAUSE_REASON: Final = "the endpoint answered 410 Gone"
-_AUTO_PAUSE_REASON_PREFIX: Final = "failing without one success since "
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -72,11 +72,18 @@ class PauseCause(StrEnum):
     MANUAL = "manual"
 
     @classmethod
-    def from_reason_text(cls, reason: str) -> PauseCause:
-        """Derive the cause from the reason text, which is all that 0.4.0 and other nodes send."""
-        if reason == HTTP_GONE_PAUSE_REASON:
-            return cls.GONE
-        return cls.FAILING if reason.startswith(_AUTO_PAUSE_REASON_PREFIX) else cls.MANUAL
+    def from_stop_cause(cls, cause: str | None) -> PauseCause:
+        """Return the word that incidents and notices have for a subscription's ``stop_cause``."""
+        return cls(cause) if cause and ChangeCause(cause).is_automatic else cls.MANUAL
+
+
+class IncidentEnd(StrEnum):
+    """How an incident ended. One that ended by ``off`` goes on if the endpoint is turned on."""
+
+    RECOVERED = "recovered"
+    OFF = "off"
+    REMOVED = "removed"
+    REASSIGNED = "reassigned"
 
 
 class HistoryStepKind(StrEnum):
@@ -90,13 +97,18 @@ class HistoryStepKind(StrEnum):
     RECOVERED = "recovered"
     RELAPSED = "relapsed"
     REMOVED = "removed"
+    TURNED_OFF = "turned_off"
+    REASSIGNED = "reassigned"
+    DISCARDED = "discarded"
+    ERASED = "erased"
 
 
 class IncidentHistoryStep(NamedTuple):
     """An entry in an incident's history.
 
     Attributes:
-        note: the cause of an opening, relapse or pause, or the number of endpoints notified.
+        note: the cause of an opening, relapse or pause, or how many endpoints were notified or
+            events discarded.
     """
 
     incident_id: UUID
@@ -110,7 +122,7 @@ class AttemptOutcome(NamedTuple):
 
     Attributes:
         cause: the error class, or None for successes.
-        delivery_id: the failed delivery or, for successes, the newest that ran an expression.
+        delivery_id: the failed delivery or, for successes, the newest that passed the filter.
         is_own: the event is an alert or a notice.
     """
 
@@ -128,15 +140,19 @@ class AttemptOutcome(NamedTuple):
 class SubscriptionSnapshot(NamedTuple):
     """The fields of a subscription that the incident rules need.
 
-    ``resumed_at`` may be when its tenant was resumed. A turned-off subscription counts as removed.
+    Attributes:
+        stopped_at: when it was paused, turned off or removed.
+        resumed_at: when it, or its tenant, was last resumed.
+        has_expression: it has a filter or a transformation.
     """
 
     id: UUID
     tenant: str | None = None
-    paused_reason: str | None = None
-    paused_at: datetime | None = None
+    state: str = SubscriptionState.ACTIVE
+    stop_cause: str | None = None
+    stopped_at: datetime | None = None
     resumed_at: datetime | None = None
-    removed_at: datetime | None = None
+    has_expression: bool = True
 
 
 class MinuteOutcomeCounts(NamedTuple):
@@ -157,10 +173,10 @@ class Incident:
         began_at: the first failure.
         opened_at: when the failures reached the threshold for an incident.
         pauses_at: a failure from then on pauses the subscription, unless a success comes first.
-        paused_at: set while the subscription is paused, like ``pause_cause``.
+        paused_at: set while the subscription is paused or off, like ``pause_cause``.
         recovered_at: the success that ended the trouble. A relapse clears it.
-        closed_at: failures after this time start a new incident.
-        settled_at: when the last missing event was delivered or discarded.
+        closed_at: failures after this time start a new incident. ``ended_by`` says why.
+        settled_at: since when nothing is left to do: each event has arrived or was given up.
         is_of_own_events: only alerts and notices have failed, so nobody is notified.
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
@@ -186,6 +202,7 @@ class Incident:
     resumed_at: datetime | None = None
     recovered_at: datetime | None = None
     closed_at: datetime | None = None
+    ended_by: str | None = None
     settled_at: datetime | None = None
     is_of_own_events: bool = True
     relapses: int = 0
@@ -219,6 +236,11 @@ class Incident:
         return IncidentStage.TOLD if self.told_at else IncidentStage.FAILING
 
     @property
+    def span(self) -> IncidentSpan:
+        """The columns that select its deliveries."""
+        return IncidentSpan(*(getattr(self, name) for name in IncidentSpan._fields))
+
+    @property
     def is_open(self) -> bool:
         """Whether the incident has opened, and has neither recovered nor closed."""
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
@@ -228,16 +250,17 @@ class Incident:
         """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
             return None
-        return f"{_AUTO_PAUSE_REASON_PREFIX}{self.failing_since.astimezone(UTC):%Y-%m-%d %H:%M} UTC"
+        since = self.failing_since.astimezone(UTC)
+        return f"failing without one success since {since:%Y-%m-%d %H:%M} UTC"
 
     # Counting the outcomes of attempts
 
-    def add_attempt_outcome(self, outcome: AttemptOutcome) -> None:
+    def add_attempt_outcome(self, outcome: AttemptOutcome, endpoint: SubscriptionSnapshot) -> None:
         """Count one failed attempt, or all successful attempts of one second."""
         if outcome.cause and outcome.delivery_id:
             self._add_failure(outcome, outcome.delivery_id)
         else:
-            self._add_successes(outcome)
+            self._add_successes(outcome, has_expression=endpoint.has_expression)
 
     def _add_failure(self, failure: AttemptOutcome, delivery_id: UUID) -> None:
         """Count a failure. If it is older than the last success, it does not extend the streak."""
@@ -259,10 +282,11 @@ class Incident:
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
 
-    def _add_successes(self, successes: AttemptOutcome) -> None:
+    def _add_successes(self, successes: AttemptOutcome, *, has_expression: bool) -> None:
         """Count successes, and end the failure streak unless they predate it."""
         self._add_to_minute_counts(successes.at, delivered=successes.attempts)
-        if self.cause in FILTER_OR_TRANSFORM_ERRORS:
+        self.last_success_at = max(successes.at, self.last_success_at or successes.at)
+        if self.cause in FILTER_OR_TRANSFORM_ERRORS and has_expression:
             # A filter or transform fails before any request, so an older delivery's request can
             # still succeed afterwards. Only a newer delivery shows that the expression works again.
             if not successes.delivery_id or successes.delivery_id < self.last_failure_id:
@@ -274,7 +298,6 @@ class Incident:
             FAILURES_TO_OPEN_INCIDENT, self.success_streak + successes.attempts
         )
         self.failing_since = None
-        self.last_success_at = max(successes.at, self.last_success_at or successes.at)
         if not self.is_last_outcome_success:
             self.succeeding_since = successes.at
 
@@ -363,40 +386,47 @@ class Incident:
     # Reacting to a pause, resume or removal of the subscription
 
     def record_resume(self, endpoint: SubscriptionSnapshot) -> None:
-        """Note that the subscription or its tenant was resumed."""
-        resumed_at = endpoint.resumed_at or self.paused_at
-        if (
-            self.paused_at
-            and resumed_at
-            and (not endpoint.paused_reason or self._was_resumed_and_repaused(endpoint))
-        ):
-            self._add_history_step(resumed_at, HistoryStepKind.RESUMED)
+        """Note that the subscription or its tenant was resumed, or that its stop has changed."""
+        if self.paused_at and endpoint.stopped_at != self.paused_at:
+            was_resumed = endpoint.resumed_at != self.resumed_at
+            if was_resumed or endpoint.state == SubscriptionState.ACTIVE:
+                self._add_history_step(
+                    endpoint.resumed_at or self.paused_at, HistoryStepKind.RESUMED
+                )
             self.paused_at = None
             self.pause_cause = None
         self.resumed_at = endpoint.resumed_at
 
-    def _was_resumed_and_repaused(self, endpoint: SubscriptionSnapshot) -> bool:
-        return endpoint.resumed_at != self.resumed_at and endpoint.paused_at != self.paused_at
-
-    def record_pause(self, endpoint: SubscriptionSnapshot, now: datetime) -> None:
-        """Record that the subscription was paused. An automatic pause always opens the incident."""
-        if self.paused_at or not (endpoint.paused_reason and endpoint.paused_at):
+    def record_stop(self, endpoint: SubscriptionSnapshot, now: datetime) -> None:
+        """Record that the subscription was paused, turned off or removed."""
+        at = endpoint.stopped_at
+        # Do not record the stop until the attempts from before it have been counted.
+        if at is None or at > now:
             return
-        # Do not record the pause until the attempts from before it have been counted.
-        if endpoint.paused_at > now:
+        if endpoint.state == SubscriptionState.REMOVED:
+            self.end_for_good(at, IncidentEnd.REMOVED)
             return
-        self.paused_at = endpoint.paused_at
-        self.pause_cause = PauseCause.from_reason_text(endpoint.paused_reason)
-        if self.pause_cause != PauseCause.MANUAL:
-            self._open_or_reopen(self.paused_at)
-        self._add_history_step(self.paused_at, HistoryStepKind.PAUSED, self.pause_cause)
+        is_off = endpoint.state == SubscriptionState.OFF
+        if not self.paused_at:
+            self.paused_at = at
+            self.pause_cause = PauseCause.from_stop_cause(endpoint.stop_cause)
+            if self.pause_cause != PauseCause.MANUAL:  # an automatic stop is always an incident
+                self._open_or_reopen(at)
+            kind = HistoryStepKind.TURNED_OFF if is_off else HistoryStepKind.PAUSED
+            self._add_history_step(at, kind, self.pause_cause)
+        if is_off and not self.recovered_at:
+            self._close(at, IncidentEnd.OFF)
 
-    def close_for_removed_subscription(self, at: datetime) -> None:
-        """End the incident, as the subscription was removed, turned off or given to a tenant."""
+    def end_for_good(self, at: datetime, end: IncidentEnd) -> None:
+        """End and settle the incident, as the subscription was removed or given to a tenant."""
         if not self.settled_at:
-            self._add_history_step(at, HistoryStepKind.REMOVED)
-        self.closed_at = self.closed_at or at
+            self._add_history_step(at, HistoryStepKind(end))
+        self._close(self.closed_at or at, IncidentEnd.RECOVERED if self.recovered_at else end)
         self.settled_at = self.settled_at or at
+
+    def _close(self, at: datetime, end: IncidentEnd) -> None:
+        self.closed_at = at
+        self.ended_by = end
 
     # Changes that the passing of time causes
 
@@ -411,7 +441,7 @@ class Incident:
         ):
             self._mark_recovered(self.succeeding_since or now)
         if self.recovered_at and now - self.recovered_at >= RELAPSE_WINDOW:
-            self.closed_at = self.recovered_at + RELAPSE_WINDOW
+            self._close(self.recovered_at + RELAPSE_WINDOW, IncidentEnd.RECOVERED)
         elif not (self.opened_at or self.streak or self.failed):
             self.closed_at = now
 
@@ -426,9 +456,9 @@ class Incident:
         if self.relapses < MAX_RELAPSES_IN_HISTORY:
             self._add_history_step(at, HistoryStepKind.RECOVERED)
 
-    def mark_no_events_missing(self, now: datetime) -> None:
-        """Mark the incident as settled: every missing event was delivered or discarded."""
-        self.settled_at = now
+    def set_settled(self, now: datetime, *, is_settled: bool) -> None:
+        """Note whether each event that the endpoint lacked has arrived or was given up."""
+        self.settled_at = (self.settled_at or now) if is_settled else None
         self.health = self._subscription_health
 
     def update_derived_columns(self, now: datetime) -> None:
@@ -436,8 +466,8 @@ class Incident:
         self.health = self._subscription_health
         self.pauses_at = None
         if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
-            since = max(self.failing_since, self.opened_at, self.resumed_at or self.opened_at)
-            self.pauses_at = since + AUTO_PAUSE_AFTER
+            starts = (self.failing_since, self.opened_at, self.resumed_at, self.last_success_at)
+            self.pauses_at = max(filter(None, starts)) + AUTO_PAUSE_AFTER
         self.review_at = (
             None if self.closed_at else min(self._times_to_reevaluate(now), default=None)
         )
@@ -512,7 +542,7 @@ def apply_attempt_outcomes(
     """
     records = [current] if current else []
     if current and current.tenant != endpoint.tenant:
-        current.close_for_removed_subscription(now)
+        current.end_for_good(now, IncidentEnd.REASSIGNED)
     elif current:
         current.record_resume(endpoint)
     for _, group in groupby(outcomes, key=lambda outcome: outcome.at.replace(microsecond=0)):
@@ -526,21 +556,20 @@ def apply_attempt_outcomes(
                 )
                 records.append(record)
             if record:
-                record.add_attempt_outcome(outcome)
+                record.add_attempt_outcome(outcome, endpoint)
         if record:
             record.open_if_failing_enough(outcomes_of_second[-1].at)
-    _apply_pause_and_removal(records, endpoint, now)
+    _apply_stop_and_time(records, endpoint, now)
     return records
 
 
-def _apply_pause_and_removal(
+def _apply_stop_and_time(
     records: Sequence[Incident], endpoint: SubscriptionSnapshot, now: datetime
 ) -> None:
     if records and not records[-1].closed_at:
-        records[-1].record_pause(endpoint, now)
+        records[-1].record_stop(endpoint, now)
+    if records and not records[-1].closed_at:
         records[-1].advance_to_time(now)
-        if endpoint.removed_at:
-            records[-1].close_for_removed_subscription(endpoint.removed_at)
     for record in records:
         record.update_derived_columns(now)
 

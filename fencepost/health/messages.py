@@ -8,11 +8,13 @@ from datetime import UTC, datetime
 from typing import Final, Literal, NotRequired, TypedDict
 from uuid import UUID
 
-from fencepost.health.alerts import Alert
+from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.health.notices import EndpointNotice
 
 _RESUME_ADVICE: Final = "Its events wait until you resume it."
+_RESEND_ADVICE: Final = "Open the endpoint's page to have what is missing sent again."
+_STILL_TRYING: Final = "We are still trying to send what is missing."
 _RENEW_CERTIFICATE_ADVICE: Final = "Edit the endpoint to replace it."
 _NOTICE_WORDING: Final = {
     ("failing", "failing"): ("keeps failing", "It began at {since}. {cause}"),
@@ -32,10 +34,7 @@ _NOTICE_WORDING: Final = {
     ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
     ("resumed", "manual"): ("was resumed", "We send it events again."),
     ("recovered", "complete"): ("works again", "No event was lost."),
-    ("recovered", "incomplete"): (
-        "works again, but has missed {missing}",
-        "It began to fail at {since}. Open the endpoint's page to have what is missing sent again.",
-    ),
+    ("recovered", "incomplete"): ("works again, but {lack}", "It began to fail at {since}. {rest}"),
     ("certificate_expiring", "expiring"): (
         "has a client certificate that expires soon",
         f"It is valid until {{due}}. {_RENEW_CERTIFICATE_ADVICE}",
@@ -117,7 +116,7 @@ def notice_to_mail_item(
         "since": _format_utc_minute(notice.since),
         "due": _format_utc_minute(notice.due_at or notice.since),
         "cause": cause,
-        "missing": "an event" if notice.missing == 1 else f"{notice.missing:,} events",
+        **_describe_account(notice),
     }
     endpoint_label = f"Your webhook endpoint {notice.name}"
     if for_operator:
@@ -134,13 +133,26 @@ def notice_to_mail_item(
     return _set_item_incident_id(item, notice.incident_id)
 
 
+def _describe_account(notice: EndpointNotice) -> dict[str, str]:
+    account = notice.account
+    given_up = account.given_up_in_words(for_customer=True)
+    sentences = [f"{given_up[0].upper()}{given_up[1:]}."] if given_up else []
+    lack = "not all events arrived"
+    if account.has_missing or account.later:
+        missing = account.in_words(account.missing + account.later, has_filter=notice.has_filter)
+        lack = f"has missed {missing}"
+        is_on_its_way = account.waiting and account.waiting == account.missing
+        sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
+    return {"lack": lack, "rest": " ".join(sentences)}
+
+
 def alert_to_mail_item(alert: Alert) -> MailItem:
     """Return the e-mail item for an alert that has opened or closed."""
     item: MailItem = {
         "title": alert.summary,
         "about": str(alert.kind),
         "text": f"It began at {_format_utc_minute(alert.since)}.",
-        "is_good": alert.closed_at is not None,
+        "is_good": alert.closed_at is not None and alert.kind != AlertKind.SUBSCRIPTION_OFF,
         "topic": f"{alert.subscription_id or alert.id} {alert.kind}",
         "kind": "alert",
     }

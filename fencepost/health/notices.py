@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
+from fencepost.health.account import Account
 from fencepost.models import CERTIFICATE_WARNING_PERIOD
 from fencepost.subscriptions.conventions import InstallationConventions
 
@@ -37,7 +38,7 @@ class EndpointNotice:
         url: the endpoint's URL, masked.
         recipients: the tenant's other endpoints.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
-        missing: the dead letters that a recovered incident has left.
+        account: what has become of a recovered incident's events.
     """
 
     id: UUID
@@ -53,7 +54,8 @@ class EndpointNotice:
     recipients: Sequence[UUID] = ()
     subject: str | None = None  # the subject name of the expiring client certificate
     due_at: datetime | None = None
-    missing: int = 0
+    account: Account = field(default_factory=Account)
+    has_filter: bool = False
 
     @property
     def is_published_as_event(self) -> bool:

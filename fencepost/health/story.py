@@ -1,10 +1,10 @@
-"""The report of an incident: counts of the affected deliveries, and a timeline."""
+"""The report of an incident: its account, its headline, and a timeline."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final, NamedTuple
@@ -12,14 +12,15 @@ from uuid import UUID
 
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
-from fencepost.deliveries.states import UNFINISHED, State
+from fencepost.health.account import Account
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
     HistoryStepKind,
     Incident,
+    IncidentEnd,
     IncidentHistoryStep,
     PauseCause,
 )
@@ -27,8 +28,6 @@ from fencepost.health.messages import MailSendingStatus
 from fencepost.models import AuditEntry, Replay, Subscription
 from fencepost.text import format_count_with_noun
 
-MAX_DELIVERIES_COUNTED: Final = 100_000
-"""The cap on each count of affected deliveries. A higher count means "more than this"."""
 EDIT_LOOKBACK_PERIOD: Final = timedelta(hours=25)
 """An incident's timeline shows edits from this long before it began.
 
@@ -58,40 +57,6 @@ _MAIL_STATE_TEMPLATES: Final = {
 }
 
 
-class AffectedDeliveryCounts(NamedTuple):
-    """The deliveries that an incident has affected, counted by their current state."""
-
-    arrived: int
-    waiting: int
-    dead: int
-    discarded: int
-
-    @property
-    def touched(self) -> int:
-        """The total number of affected deliveries."""
-        return sum(self)
-
-    @property
-    def waiting_or_dead(self) -> int:
-        """The number of deliveries that were neither delivered nor discarded."""
-        return self.waiting + self.dead
-
-    @property
-    def is_capped(self) -> bool:
-        """Whether a count reached the cap, so that the real number is higher."""
-        return max(self) > MAX_DELIVERIES_COUNTED
-
-
-def affected_delivery_filters(incident_id: UUID) -> dict[str, DeliveryFilter]:
-    """Return a list filter for each field of ``AffectedDeliveryCounts``."""
-    return {
-        "arrived": DeliveryFilter(incident=incident_id, state=(State.DELIVERED,)),
-        "waiting": DeliveryFilter(incident=incident_id, state=UNFINISHED),
-        "dead": DeliveryFilter(incident=incident_id, state=(State.DLQ,), discarded=False),
-        "discarded": DeliveryFilter(incident=incident_id, state=(State.DLQ,), discarded=True),
-    }
-
-
 class TrailFailure(NamedTuple):
     """A failure in the trail. ``attempt`` is None if no request was sent."""
 
@@ -110,11 +75,12 @@ class IncidentReport:
     Attributes:
         actions: the audit log's entries about the subscription.
         is_tenant_paused: if true, nothing is sent even if the subscription is resumed.
+        newer_id: a later incident of the subscription that has not recovered.
     """
 
     incident: Incident
     subscription: Subscription
-    account: AffectedDeliveryCounts
+    account: Account
     steps: Sequence[IncidentHistoryStep]
     first_failure: TrailFailure | None
     last_failure: TrailFailure | None
@@ -122,11 +88,19 @@ class IncidentReport:
     mail: Sequence[MailSendingStatus]
     replays: Sequence[Replay]
     is_tenant_paused: bool
+    newer_id: UUID | None = None
 
     @property
-    def is_subscription_paused(self) -> bool:
-        """Whether the subscription is paused now. The incident's record may lag by seconds."""
-        return self.subscription.state == "paused" and not self.subscription.removed_at
+    def has_caused_stop(self) -> bool:
+        """Whether the subscription is paused or off now because of this incident."""
+        sub = self.subscription
+        is_automatic = PauseCause.from_stop_cause(sub.stop_cause) != PauseCause.MANUAL
+        is_current = self.incident.closed_at in {None, sub.off_at}  # turning off closes it
+        return sub.is_stopped and is_automatic and is_current
+
+    def count_in_words(self, count: int) -> str:
+        """Return a count of the account's missing events with its noun."""
+        return self.account.in_words(count, has_filter=bool(self.subscription.filter))
 
     @property
     def is_replaying(self) -> bool:
@@ -170,29 +144,60 @@ class IncidentTimelineEntry:
 def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
     """Say in one line where the incident stands."""
     incident = report.incident
-    counts = report.account
-    name = report.subscription.name
-    if not for_customer:
-        name = qualified_subscription_name(incident.tenant, name)
-    if incident.is_open and report.is_subscription_paused:
-        return f"{name} is paused"
+    sub = report.subscription
+    name = sub.name if for_customer else qualified_subscription_name(incident.tenant, sub.name)
+    if sub.removed_at:
+        when = "" if incident.recovered_at else " while it failed"
+        lost = report.account.touched - report.account.arrived + report.account.later
+        never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
+        return f"{name} was removed{when}{never_arrived}"
+    if incident.ended_by == IncidentEnd.REASSIGNED:
+        return f"{name} was given to a tenant while it failed"
+    if incident.recovered_at or incident.settled_at or not (incident.is_open or sub.off_at):
+        return _headline_after_trouble(report, name, for_customer=for_customer)
+    return f"{name} {_describe_trouble(report)}"
+
+
+def _describe_trouble(report: IncidentReport) -> str:
+    sub = report.subscription
+    if sub.off_at:
+        cause = " by a 410" if sub.stop_cause == PauseCause.GONE else ""
+        passed = report.account.passed_by
+        passed_by = f"; {report.count_in_words(passed)} passed it by" if passed else ""
+        return f"was turned off{cause}{passed_by}"
+    if sub.is_stopped:
+        return "is paused"
     if report.is_endpoint_answering:
-        suffix = "" if counts.waiting_or_dead else ", and nothing is missing"
-        return f"{name} is answering again{suffix}"
-    if incident.is_open:
-        return f"{name} is failing"
-    if not incident.recovered_at:
-        return f"{name} was removed, turned off or handed over while it failed"
-    if not counts.waiting_or_dead:
+        suffix = ", and nothing is missing" if report.account.have_all_arrived else ""
+        return f"is answering again{suffix}"
+    return "is failing"
+
+
+def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: bool) -> str:
+    account = report.account
+    if account.have_all_arrived and report.incident.recovered_at and not report.newer_id:
         return "Nothing is missing"
-    return f"{name} works again, but has missed {format_missing_event_count(counts)}"
+    past = "recovered" if report.incident.recovered_at else "was turned off while it failed"
+    complaints = [state] if (state := _describe_new_trouble(report)) else []
+    if report.incident.recovered_at and not complaints:
+        past = "works again"
+    if account.has_missing:
+        complaints.append(f"has missed {report.count_in_words(account.missing)}")
+    elif account.later:
+        complaints.append(f"has missed {report.count_in_words(account.later)} since")
+    given_up = account.given_up_in_words(for_customer=for_customer)
+    if not complaints:
+        exception = f", but not all events arrived: {given_up}" if given_up else ""
+        return f"{name} {past}{exception}"
+    return f"{name} {past}, but {' and '.join(complaints)}{f'; {given_up}' if given_up else ''}"
 
 
-def format_missing_event_count(counts: AffectedDeliveryCounts) -> str:
-    """Return the number of missing events with its noun."""
-    if max(counts.waiting, counts.dead) > MAX_DELIVERIES_COUNTED:
-        return f"over {MAX_DELIVERIES_COUNTED:,} events"
-    return format_count_with_noun(counts.waiting_or_dead, "event")
+def _describe_new_trouble(report: IncidentReport) -> str | None:
+    if report.subscription.off_at:
+        return "is off now"
+    if report.subscription.is_stopped or report.is_tenant_paused:
+        return "is paused now"
+    return "is failing again" if report.newer_id else None
 
 
 def build_incident_timeline(
@@ -208,7 +213,8 @@ def build_incident_timeline(
     entries += [
         *builder.entries_for_emails(),
         *builder.entries_for_replays(),
-        *builder.entries_for_nothing_missing(),
+        *builder.entries_for_given_up(),
+        *builder.entries_for_settlement(),
     ]
     return sorted(entries, key=lambda entry: entry.at)
 
@@ -284,7 +290,7 @@ class _IncidentTimelineBuilder:
 
     def _time_of_step(self, step: IncidentHistoryStep) -> datetime:
         """Return a step's time. A pause for 410 Gone never appears before the 410 itself."""
-        if step.kind != HistoryStepKind.PAUSED or step.note != PauseCause.GONE:
+        if step.note != PauseCause.GONE:
             return step.at
         failures = [self._incident.began_at, self._incident.last_failure_at]
         failures += [
@@ -295,7 +301,9 @@ class _IncidentTimelineBuilder:
     def _describe_step(self, step: IncidentHistoryStep) -> str | None:
         """Return a step's summary, or None for a step that is redundant or of an unknown kind."""
         if step.kind == HistoryStepKind.PAUSED:
-            return self._describe_pause(step)
+            return self._describe_stop(step, "paused")
+        if step.kind == HistoryStepKind.TURNED_OFF:
+            return self._describe_stop(step, "turned off")
         if step.kind == HistoryStepKind.RESUMED:
             actor = self._find_actor_of_step(step, "subscription.resume")
             return f"{self._describe_actor(actor)} resumed it" if actor else "It was resumed"
@@ -304,7 +312,8 @@ class _IncidentTimelineBuilder:
             HistoryStepKind.REMINDED: "The pause was a day away, so a reminder was due",
             HistoryStepKind.RECOVERED: "Deliveries got through again",
             HistoryStepKind.RELAPSED: "It failed again",
-            HistoryStepKind.REMOVED: "The endpoint was removed, turned off or handed over",
+            HistoryStepKind.REMOVED: "The endpoint was removed",
+            HistoryStepKind.REASSIGNED: "The endpoint was given to a tenant",
         }
         if (
             step.kind == HistoryStepKind.OPENED
@@ -313,14 +322,15 @@ class _IncidentTimelineBuilder:
             return None
         return summaries.get(step.kind)
 
-    def _describe_pause(self, step: IncidentHistoryStep) -> str:
+    def _describe_stop(self, step: IncidentHistoryStep, verb: str) -> str:
         if step.note == PauseCause.GONE:
-            return "It was paused, because it answered 410 Gone"
+            return f"It was {verb}, because it answered 410 Gone"
         if step.note == PauseCause.FAILING:
-            return f"It was paused after {AUTO_PAUSE_AFTER.days} days without a success"
+            return f"It was {verb} after {AUTO_PAUSE_AFTER.days} days without a success"
+        done = "paused it" if verb == "paused" else "turned it off"
         if actor := self._find_actor_of_step(step, "subscription.pause"):
-            return f"{self._describe_actor(actor)} paused it"
-        return "We paused it" if self._for_customer else "It was paused by hand"
+            return f"{self._describe_actor(actor)} {done}"
+        return f"We {done}" if self._for_customer else f"It was {verb} by hand"
 
     def _find_actor_of_step(self, step: IncidentHistoryStep, name: str) -> str | None:
         for action in self._report.actions:
@@ -395,15 +405,35 @@ class _IncidentTimelineBuilder:
                 is_bad=_describe_replay_problem(replay) is not None,
             )
 
-    def entries_for_nothing_missing(self) -> Iterator[IncidentTimelineEntry]:
+    def entries_for_given_up(self) -> Iterator[IncidentTimelineEntry]:
+        for each in self._report.account.given_up:
+            if each.actor and not self._for_customer:
+                who = self._describe_actor(each.actor)
+            elif each.is_by_customer:
+                who = "You" if self._for_customer else "The customer"
+            else:
+                who = "We" if self._for_customer else "An operator"
+            verb = "cancelled" if self._for_customer else "discarded"
+            events = format_count_with_noun(each.number, "event")
+            kind = HistoryStepKind.DISCARDED
+            if each.place == Place.PASSED_BY:
+                summary = f"{who} gave up {events} that had passed it by"
+            elif each.place == Place.DISCARDED:
+                summary = f"{who} {verb} {events}"
+            elif each.number:
+                summary = f"{who} {verb} {events} that had been erased"
+            else:
+                kind = HistoryStepKind.ERASED
+                summary = f"{who} erased payloads that it still lacked"
+            yield IncidentTimelineEntry(each.at, kind, summary)
+
+    def entries_for_settlement(self) -> Iterator[IncidentTimelineEntry]:
         incident = self._incident
-        if (
-            incident.settled_at
-            and incident.recovered_at
-            and not self._report.account.waiting_or_dead
-        ):
+        if incident.settled_at and incident.recovered_at and not self._report.account.missing:
             duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
-            summary = f"Nothing was missing any more, {format_duration(duration_ms)} after it began"
+            is_whole = replace(self._report.account, later=0).have_all_arrived
+            what = "Nothing was missing any more" if is_whole else "Nothing was left to send"
+            summary = f"{what}, {format_duration(duration_ms)} after it began"
             yield IncidentTimelineEntry(
                 incident.settled_at, IncidentTimelineEntryKind.SETTLED, summary
             )

@@ -5,6 +5,7 @@ write needs none: the interface calls the store inside ``OperationContext.audite
 """
 
 from fencepost.operations import (
+    accounts,
     audit,
     batches,
     bulk,
@@ -26,7 +27,7 @@ from fencepost.operations import (
 )
 
 __all__ = [
-    "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "health",
+    "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "health",
     "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources", "statistics",
     "subscriptions", "tenants", "workers",
 ]  # fmt: skip

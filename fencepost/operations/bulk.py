@@ -262,7 +262,8 @@ def _draft_action_on_nodes(
     ``may_leave_out`` is set. A tenant-bound caller always gets the error, since it cannot be told
     which node is missing.
     """
-    scope = resolve_relative_times(ctx.conn, scope)
+    # Workers read the stored filter, in which an incident matches only on its own node.
+    scope = replace(resolve_relative_times(ctx.conn, scope), incident_span=None)
     if not ctx.nodes_to_query():
         with ctx.transaction(timeout=timeout) as conn:
             return make(conn, scope, actor=ctx.caller.name)
@@ -414,14 +415,20 @@ def start_drafted_action(
     *,
     asked: Mapping[str, object],
     timeout: str | None = None,
+    is_follow_up: bool = False,
 ) -> BulkActionT:
     """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then start the rest.
 
     The first node's transaction checks the total count and the tenant's replay limit, and writes
-    the audit entry.
+    the audit entry. The limit does not stop a follow-up, whose request has passed it already.
     """
     act = partial(
-        ctx.audited_transaction, f"{kind.thing}.start", id_, request_params=asked, timeout=timeout
+        ctx.audited_transaction,
+        f"{kind.thing}.start",
+        id_,
+        request_params=asked,
+        timeout=timeout,
+        is_limited=not is_follow_up,
     )
     if not ctx.nodes_to_query():
         with act() as (conn, actor):

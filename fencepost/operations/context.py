@@ -35,6 +35,7 @@ from fencepost.store.fleet import (
     write_replication_mark,
 )
 from fencepost.store.history.audit import read_replay_rate_limit_wait, write_audit_entry
+from fencepost.subscriptions.states import ChangeCause
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +77,11 @@ class Caller:
         """Whether results may name the operators' e-mail addresses, as the mail page does."""
         has_role = USER_ROLES.index(self.role) >= USER_ROLES.index(ALERT_ADDRESS_ROLE)
         return has_role and self.tenant is None
+
+    @property
+    def cause(self) -> ChangeCause:
+        """The cause of a change that the caller makes to a subscription's state."""
+        return ChangeCause.OPERATOR if self.tenant is None else ChangeCause.CUSTOMER
 
     def tenant_to_act_for(self, requested_tenant: str | None) -> str | None:
         """Return the tenant to act for. A tenant-bound caller may only ask for its own tenant."""
@@ -237,6 +243,7 @@ class OperationContext(ABC):
         *,
         request_params: Mapping[str, object] | None = None,
         timeout: str | None = None,
+        is_limited: bool = True,
     ) -> Iterator[tuple[Connection[Any], str]]:
         """Open the transaction of an audited action. Yield its connection and the caller's name.
 
@@ -257,10 +264,8 @@ class OperationContext(ABC):
                     yield conn, caller.name
                 except ObjectInUse as in_use:  # a conflict with rows that a bound caller cannot see
                     raise ConflictError(str(in_use.diag.message_primary)) from in_use
-                if caller.tenant is not None and action in {"delivery.replay", "replay.start"}:
-                    _check_hourly_replay_limit(
-                        conn, caller.tenant, self.settings.tenant_replays_per_hour
-                    )
+                if is_limited and action in {"delivery.replay", "replay.start"}:
+                    self.check_replay_limit(conn)
                 subjects = edits.list_ids_edited_in_transaction(conn) if is_fleet_edit else []
         except WrongNodeError:
             raise  # not audited as a refusal, because the request is retried on the right node
@@ -271,6 +276,22 @@ class OperationContext(ABC):
         # still lacks.
         if is_fleet_edit:
             self.warn_of_lagging_nodes(self.propagate_edits(subjects or [str(target)]))
+
+    def check_replay_limit(self, conn: Connection[Any], *, planned: int = 0) -> None:
+        """Raise if a tenant's logged replays, with the planned ones, exceed its hourly limit."""
+        maximum = self.settings.tenant_replays_per_hour
+        if self.caller.tenant is None:
+            return
+        if not maximum:
+            raise ForbiddenError("Replays are turned off.")
+        wait = read_replay_rate_limit_wait(conn, self.caller.tenant, maximum - planned)
+        if wait is not None:
+            seconds = max(1, math.ceil(wait.total_seconds()))
+            raise RateLimitedError(
+                f"You have reached the limit on replays ({maximum:,} per hour)."
+                f" Try again in {math.ceil(seconds / 60)} min.",
+                retry_after=seconds,
+            )
 
     def audit_refused_action(
         self,
@@ -319,16 +340,3 @@ class OperationContext(ABC):
 def is_configuration_change(action: str) -> bool:
     """Return whether an action changes the configuration, which the nodes of a fleet copy."""
     return action.startswith(_EDIT_ACTION_PREFIXES) and action not in _NON_EDIT_ACTIONS
-
-
-def _check_hourly_replay_limit(conn: Connection[Any], tenant: str, maximum: int) -> None:
-    """Raise if the replay that this transaction has logged exceeds the tenant's hourly limit."""
-    if not maximum:
-        raise ForbiddenError("Replays are turned off.")
-    if (wait := read_replay_rate_limit_wait(conn, tenant, maximum)) is not None:
-        seconds = max(1, math.ceil(wait.total_seconds()))
-        raise RateLimitedError(
-            f"You have reached the limit on replays ({maximum:,} per hour)."
-            f" Try again in {math.ceil(seconds / 60)} min.",
-            retry_after=seconds,
-        )

@@ -27,6 +27,7 @@ from fencepost.models import Delivery
 from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import explain_refused_event
 from fencepost.store.fleet import Node
+from fencepost.store.health.incidents import find_incident
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import (
     RefsAndIdempotencyKey,
@@ -96,6 +97,9 @@ def fill_derived_filter_fields(ctx: OperationContext, scope: DeliveryFilter) -> 
         glob.startswith("webhook") for glob in scope.type
     )
     scope = replace(scope, is_bound=ctx.caller.tenant is not None, as_sent=as_sent)
+    if (id_ := scope.incident) and ctx.nodes_to_query():
+        found = ctx.run_on_each_node(lambda conn: find_incident(conn, id_))
+        scope = replace(scope, incident_span=next((each.span for each in found if each), None))
     if (text := scope.q) is None:
         return scope
     hashes = ctx.run_on_each_node(

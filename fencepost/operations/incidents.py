@@ -1,34 +1,44 @@
-"""Listing incidents, reading one, and resending the events that its endpoint missed."""
+"""Listing incidents, reading one, and sending or discarding what its endpoint lacks."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries import explanation
 from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.places import Place
+from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import ConflictError, ForbiddenError
+from fencepost.health.account import Account, OffPeriod
 from fencepost.health.incidents import Incident
 from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
-from fencepost.models import AuditEntry, Replay
-from fencepost.operations import bulk
+from fencepost.models import AuditEntry, Discard, Replay
+from fencepost.operations import bulk, pauses
+from fencepost.operations.accounts import (
+    MoreThanShownError,
+    Shown,
+    read_account,
+    require_no_more_than_shown,
+)
 from fencepost.operations.audit import list_audit_entries
 from fencepost.operations.context import OperationContext
 from fencepost.operations.mail import list_mail_about_incident
-from fencepost.store.configuration.subscriptions import get_subscription, resume_subscription
-from fencepost.store.configuration.tenants import get_tenant
-from fencepost.store.health import incidents
+from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.configuration.tenants import is_tenant_paused
+from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
-from fencepost.store.sending.bulk import get_actions, start_replay
+from fencepost.store.lists import read_database_time
+from fencepost.store.sending.bulk import get_actions, start_action, start_replay
+from fencepost.text import format_count_with_noun
 
 _MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
 _MAX_AUDIT_ENTRIES_DURING: Final = 50
-_UNREPLAYABLE_REASONS: Final = ("erased", "removed")
+_MICROSECOND: Final = timedelta(microseconds=1)
 
 
 class MissingEventsReplayResult(NamedTuple):
@@ -36,6 +46,14 @@ class MissingEventsReplayResult(NamedTuple):
 
     replay: Replay | None
     was_resumed: bool
+    backfills: Sequence[Replay] = ()
+
+
+class DiscardedMissingEvents(NamedTuple):
+    """The result of ``discard_missing_events``."""
+
+    discards: Sequence[Discard]
+    passed_by: int
 
 
 def list_incident_page(
@@ -57,17 +75,24 @@ def list_incident_page(
     )
 
 
-def read_incident_report(ctx: OperationContext, id_: UUID) -> IncidentReport:
-    """Switch to an incident's node, and read the incident's report. Raises NotFoundError."""
+def read_incident_report(
+    ctx: OperationContext, id_: UUID, *, until: datetime | None = None
+) -> IncidentReport:
+    """Switch to an incident's node, and read the incident's report. Raises NotFoundError.
+
+    With ``until``, its account lacks only events from before then.
+    """
     ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
+    sub = get_subscription(ctx.conn, incident.subscription_id, with_removed=True)
+    account = read_account(ctx, incident, sub, until)
     conn = ctx.conn
     tenant = incident.tenant
     return IncidentReport(
         incident=incident,
-        subscription=get_subscription(conn, incident.subscription_id, with_removed=True),
-        account=incidents.count_affected_deliveries(conn, id_),
+        subscription=sub,
+        account=account,
         steps=incidents.read_incident_history(conn, id_),
         first_failure=incidents.read_failed_attempt(
             conn, incident.first_failure_id, incident.first_failure_seq
@@ -78,7 +103,8 @@ def read_incident_report(ctx: OperationContext, id_: UUID) -> IncidentReport:
         actions=actions,
         mail=list_mail_about_incident(ctx, id_, tenant, incident.began_at),
         replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
-        is_tenant_paused=tenant is not None and bool(get_tenant(conn, tenant).paused_reason),
+        is_tenant_paused=is_tenant_paused(conn, sub.tenant),
+        newer_id=incidents.find_newer_open_incident(conn, incident),
     )
 
 
@@ -96,25 +122,102 @@ def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[A
     return [each.row for each in entries]
 
 
-def send_missing_events(ctx: OperationContext, id_: UUID) -> MissingEventsReplayResult:
-    """Resume the subscription, and replay the incident's dead letters and waiting retries.
+def send_missing_events(
+    ctx: OperationContext, id_: UUID, shown: Shown | None = None, *, to_resume: bool | None = None
+) -> MissingEventsReplayResult:
+    """Send all that an incident's endpoint lacks, and lift a pause that this incident caused.
 
-    Calling it again while that replay runs changes nothing.
+    Under any other pause, the events are queued and wait. Calling it again while its replay runs
+    changes nothing. A button promises to send now, and passes ``to_resume``: whether it said that
+    it would lift a pause.
 
     Raises:
-        ConflictError: the subscription was removed, or none of the missing events can be sent.
+        MoreThanShownError: more is missing than ``shown``, or the button's promise is void.
+        ConflictError: the subscription was removed, or all that is left was erased.
     """
-    report = read_incident_report(ctx, id_)
-    needed_scopes = ["replays", "subscriptions"] if report.is_subscription_paused else ["replays"]
-    _require_token_scopes(ctx, needed_scopes)
+    report, until = _read_report_to_act_on(ctx, id_, shown)
+    account = report.account
+    resumes = report.has_caused_stop
+    _require_token_scopes(ctx, ["replays", "subscriptions"] if resumes else ["replays"])
+    require_no_more_than_shown(shown, account.missing, account)
+    is_held = report.is_tenant_paused or (
+        report.subscription.is_stopped and not (resumes and to_resume)
+    )
+    if is_held and to_resume is not None:
+        raise MoreThanShownError("The endpoint has been stopped since. Nothing was changed.")
+    if account.to_close and not (account.has_missing or resumes):
+        erased = format_count_with_noun(account.to_close, "event")
+        raise ConflictError(f"Nothing can be sent again: the payloads of {erased} were erased.")
     sub = report.subscription
-    if sub.removed_at:
+    if account.dead or account.to_fetch or account.missing > account.untried:
+        with ctx.transaction() as conn:  # first, so that a refusal changes nothing
+            ctx.check_replay_limit(conn, planned=1)
+    if resumes:
+        with ctx.using_node(ctx.current_node):
+            pauses.resume_subscription(ctx, sub.id)
+        # What came since it was counted is no longer held, so what passed it by since is sent too.
+        until = None
+        account = replace(account, off_periods=read_account(ctx, report.incident, sub).off_periods)
+    reason = f"missing from incident {id_}"
+    if running := _find_running_replay(ctx, report, reason):
+        return MissingEventsReplayResult(running, resumes)
+    replay = None
+    if account.oldest_at:
+        scope = DeliveryFilter(sub=(sub.id,), until=until)
+        # Beyond the cap of the count, older deliveries may be missing.
+        since = sub.created_at if account.is_lower_bound else account.oldest_at
+        draft = bulk.draft_replay(ctx, scope, failed_since=since, reason=reason)
+        replay = _start_unless_empty(ctx, draft, is_follow_up=False)
+    backfills: list[Replay] = []
+    for period in _periods_to_fetch(account):
+        draft = _draft_backfill(ctx, sub.id, period, reason)
+        if started := _start_unless_empty(ctx, draft, is_follow_up=bool(replay or backfills)):
+            backfills.append(started)
+    return MissingEventsReplayResult(replay, resumes, backfills)
+
+
+def discard_missing_events(
+    ctx: OperationContext, id_: UUID, shown: Shown | None = None
+) -> DiscardedMissingEvents:
+    """Give up on an endpoint's dead letters, erased ones too, and on what passed it by.
+
+    Raises:
+        MoreThanShownError: there are more of them than ``shown``.
+        ConflictError: the subscription was removed, or is off.
+    """
+    report, until = _read_report_to_act_on(ctx, id_, shown)
+    account = report.account
+    sub = report.subscription
+    _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
+    if sub.off_at:
+        raise ConflictError("The endpoint is off, so more passes it by. Turn it on, or remove it.")
+    require_no_more_than_shown(shown, account.stranded, account)
+    scopes = []
+    if account.dead or account.to_close:
+        scopes.append(DeliveryFilter(state=(State.DLQ,), discarded=False))
+    if account.erased_waiting:
+        scopes.append(DeliveryFilter(state=tuple(sorted(WAITING)), account=Place.ERASED))
+    reason = f"given up in incident {id_}"
+    drafts = [
+        bulk.draft_discard(ctx, replace(scope, sub=(sub.id,), until=until), reason=reason)
+        for scope in scopes
+    ]
+    discards = [_start_discard(ctx, draft) for draft in drafts if draft.eligible]
+    if periods := [each for each in account.off_periods if each.is_open]:
+        with ctx.audited_transaction("subscription.give_up", sub.id) as (conn, actor):
+            accounts.give_up_passed_by(conn, sub.id, periods, actor=actor)
+    return DiscardedMissingEvents(discards, account.to_fetch)
+
+
+def _read_report_to_act_on(
+    ctx: OperationContext, id_: UUID, shown: Shown | None
+) -> tuple[IncidentReport, datetime | None]:
+    """Return the report, and the time up to which it has counted if a number is confirmed."""
+    until = shown and (shown.until or read_database_time(ctx.conn))
+    report = read_incident_report(ctx, id_, until=until)
+    if report.subscription.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
-    if report.is_subscription_paused:
-        with ctx.audited_transaction("subscription.resume", sub.id) as (conn, actor):
-            resume_subscription(conn, sub.id, actor=actor)
-    replay = _start_or_reuse_replay(ctx, report) if report.account.waiting_or_dead else None
-    return MissingEventsReplayResult(replay, was_resumed=report.is_subscription_paused)
+    return report, until
 
 
 def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:
@@ -125,26 +228,42 @@ def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _start_or_reuse_replay(ctx: OperationContext, report: IncidentReport) -> Replay | None:
-    incident = report.incident
-    reason = f"missing from incident {incident.id}"
+def _find_running_replay(
+    ctx: OperationContext, report: IncidentReport, reason: str
+) -> Replay | None:
+    """Return the replay of an earlier call if it still runs. Cancel one that has paused."""
     for earlier in report.replays:
         if earlier.reason == reason and earlier.state == "RUNNING":
             return bulk.get_merged_action(ctx, Replay, earlier.id)
         if earlier.reason == reason and earlier.state == "PAUSED":
             bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
-    # Select the deliveries by time range, because 0.4.0 workers lack the list filter `incident`.
-    until = incident.recovered_at and incident.recovered_at + timedelta(microseconds=1)
-    scope = DeliveryFilter(sub=(incident.subscription_id,), until=until)
-    draft = bulk.draft_replay(ctx, scope, failed_since=incident.began_at, reason=reason)
-    if draft.eligible:
-        begin = partial(start_replay, replay_id=draft.id)
-        return bulk.start_drafted_action(ctx, Replay, draft.id, begin, asked={"reason": reason})
-    unsendable = {
-        why: count for why, count in draft.not_eligible.items() if why in _UNREPLAYABLE_REASONS
-    }
-    if unsendable and not report.account.waiting:
-        raise ConflictError(
-            f"Nothing can be sent again: {explanation.summarize_skip_reasons(unsendable)}."
-        )
     return None
+
+
+def _periods_to_fetch(account: Account) -> Collection[OffPeriod]:
+    """Return each period that has events to fetch once, however many nodes have some."""
+    return {each.since: each for each in account.off_periods if each.is_open}.values()
+
+
+def _draft_backfill(ctx: OperationContext, sub: UUID, period: OffPeriod, reason: str) -> Replay:
+    until = max(period.since, period.until - _MICROSECOND)  # a backfill includes its end
+    return bulk.draft_backfill(
+        ctx, sub, period.since, until, event_types=period.event_types, reason=reason
+    )
+
+
+def _start_unless_empty(
+    ctx: OperationContext, draft: Replay, *, is_follow_up: bool
+) -> Replay | None:
+    if not draft.eligible:
+        return None
+    begin = partial(start_replay, replay_id=draft.id)
+    asked = {"reason": draft.reason}
+    return bulk.start_drafted_action(
+        ctx, Replay, draft.id, begin, asked=asked, is_follow_up=is_follow_up
+    )
+
+
+def _start_discard(ctx: OperationContext, draft: Discard) -> Discard:
+    begin = partial(start_action, kind=Discard, id_=draft.id)
+    return bulk.start_drafted_action(ctx, Discard, draft.id, begin, asked={"reason": draft.reason})

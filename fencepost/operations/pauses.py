@@ -1,28 +1,28 @@
-"""Resuming a paused subscription or tenant, and sending or discarding its waiting deliveries."""
+"""Changing a subscription's state, and resuming a tenant. A resume can discard what has waited."""
 
 from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 from uuid import UUID
 
-from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.filters import MAX_VALUES_PER_FILTER, DeliveryFilter
 from fencepost.deliveries.states import WAITING
 from fencepost.errors import ConflictError
+from fencepost.health.account import Account
 from fencepost.models import Discard, Subscription, Tenant
-from fencepost.operations import bulk
+from fencepost.operations import accounts, bulk
+from fencepost.operations.accounts import Shown
 from fencepost.operations.context import OperationContext
-from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.configuration import subscriptions, tenants
-from fencepost.store.each_node import earliest_time
-from fencepost.store.history import deliveries
+from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk as bulk_store
 
-MAX_BACKLOG_COUNTED: Final = 100_000
 DISCARD_TIMEOUT_SECONDS: Final = 10.0
 """How long resuming waits for the backlog to be discarded.
 
@@ -33,46 +33,36 @@ _DISCARD_POLL_INTERVAL_SECONDS: Final = 0.1
 _DISCARD_REASON: Final = "discarded on resuming"
 
 
-class WaitingDeliveries(NamedTuple):
-    """The deliveries that a resume would send, counted up to ``MAX_BACKLOG_COUNTED``."""
-
-    number: int
-    oldest_at: datetime | None
-
-    def in_words(self, now: datetime) -> str:
-        """Describe the number of waiting deliveries and the age of the oldest."""
-        if self.oldest_at is None:
-            return "No event waits."
-        age = format_duration((now - self.oldest_at).total_seconds() * 1000)
-        if self.number == 1:
-            return f"1 event has waited for {age}."
-        if self.number > MAX_BACKLOG_COUNTED:
-            count = f"Over {MAX_BACKLOG_COUNTED:,}"
-        else:
-            count = f"{self.number:,}"
-        return f"{count} events wait, the oldest for {age}."
+def stop_subscription(
+    ctx: OperationContext, id_: UUID, *, off: bool = False, reason: str | None = None
+) -> Subscription:
+    """Pause a subscription, or turn it off."""
+    stop = subscriptions.turn_off_subscription if off else subscriptions.pause_subscription
+    asked = {"reason": reason, "off": off or None}
+    with ctx.audited_transaction("subscription.pause", id_, request_params=asked) as (conn, actor):
+        return stop(conn, id_, reason=reason, actor=actor, cause=ctx.caller.cause)
 
 
-def subscription_backlog_filter(id_: UUID) -> DeliveryFilter:
-    """Return the list filter for a subscription's waiting deliveries."""
-    return DeliveryFilter(sub=(id_,), state=tuple(sorted(WAITING)))
+def remove_subscription(ctx: OperationContext, id_: UUID) -> Subscription:
+    """Remove a subscription. Its waiting deliveries become dead letters."""
+    with ctx.audited_transaction("subscription.remove", id_) as (conn, actor):
+        return subscriptions.remove_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
 
 
-def tenant_backlog_filter(tenant: str) -> DeliveryFilter:
-    """Return the list filter for a tenant's waiting deliveries."""
-    return DeliveryFilter(tenant=(tenant,), state=tuple(sorted(WAITING)))
+def count_held_by_subscription(
+    ctx: OperationContext, sub: Subscription, until: datetime | None = None
+) -> Account:
+    """Return the account of what a subscription lacks. A resume sends what it has as ``held``."""
+    return accounts.count_lacking_deliveries(ctx, [sub.id], sub.tenant, until=until)[sub.id]
 
 
-def count_waiting_deliveries(ctx: OperationContext, scope: DeliveryFilter) -> WaitingDeliveries:
-    """Count the waiting deliveries on all reachable nodes."""
-    count = partial(
-        deliveries.count_and_oldest_created_at, scope=scope, maximum=MAX_BACKLOG_COUNTED + 1
-    )
-    counts_by_node = ctx.run_on_each_node(count, nodes_for_list_filter(ctx, scope))
-    return WaitingDeliveries(
-        sum(number for number, _ in counts_by_node),
-        earliest_time(oldest for _, oldest in counts_by_node),
-    )
+def count_held_by_tenant(
+    ctx: OperationContext, tenant: str, until: datetime | None = None
+) -> Account:
+    """Return the same for a tenant, without the subscriptions that are paused or off themselves."""
+    active, _ = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
+    counts = accounts.count_lacking_deliveries(ctx, active, tenant, until=until)
+    return sum(counts.values(), Account())
 
 
 def resume_subscription(
@@ -80,15 +70,21 @@ def resume_subscription(
     id_: UUID,
     *,
     discard: bool = False,
+    shown: Shown | None = None,
     patience: float = DISCARD_TIMEOUT_SECONDS,
 ) -> Subscription:
-    """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first."""
-    if discard:
+    """Resume or turn on a subscription. With ``discard``, discard its waiting deliveries first.
+
+    Raises MoreThanShownError.
+    """
+    if discard or shown:
         ctx.switch_to_owner_node()
-        if subscriptions.get_subscription(ctx.conn, id_).state == "paused":
-            _discard_backlog(ctx, subscription_backlog_filter(id_), patience)
+        if (sub := subscriptions.get_subscription(ctx.conn, id_)).is_stopped:
+            until = _check_held(ctx, shown, partial(count_held_by_subscription, ctx, sub))
+            if discard:
+                _discard_backlog(ctx, DeliveryFilter(sub=(id_,), until=until), patience)
     with ctx.audited_transaction("subscription.resume", id_) as (conn, actor):
-        return subscriptions.resume_subscription(conn, id_, actor=actor)
+        return subscriptions.resume_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
 
 
 def resume_tenant(
@@ -96,19 +92,48 @@ def resume_tenant(
     tenant: str,
     *,
     discard: bool = False,
+    shown: Shown | None = None,
     patience: float = DISCARD_TIMEOUT_SECONDS,
 ) -> Tenant:
-    """Resume a tenant. With ``discard``, discard its waiting deliveries first."""
-    if discard:
+    """Resume a tenant. With ``discard``, first discard the deliveries that this would send.
+
+    Raises MoreThanShownError.
+    """
+    if discard or shown:
         ctx.switch_to_owner_node()
         if tenants.get_tenant(ctx.conn, tenant).state == "paused":
-            _discard_backlog(ctx, tenant_backlog_filter(tenant), patience)
+            until = _check_held(ctx, shown, partial(count_held_by_tenant, ctx, tenant))
+            for subs in _active_subscriptions_in_groups(ctx, tenant) if discard else ():
+                scope = DeliveryFilter(tenant=(tenant,), sub=subs, until=until)
+                _discard_backlog(ctx, scope, patience)
     with ctx.audited_transaction("tenant.resume", tenant) as (conn, actor):
         return tenants.resume_tenant(conn, tenant, actor=actor)
 
 
+def _check_held(
+    ctx: OperationContext, shown: Shown | None, count_until: Callable[[datetime], Account]
+) -> datetime | None:
+    """Check that no more is held than was shown, and return the time up to which that holds."""
+    if shown is None:
+        return None
+    until = shown.until or read_database_time(ctx.conn)
+    account = count_until(until)
+    accounts.require_no_more_than_shown(shown, account.held, account)
+    return until
+
+
+def _active_subscriptions_in_groups(ctx: OperationContext, tenant: str) -> list[tuple[UUID, ...]]:
+    """Return values for the filter ``sub`` that leave out those which are paused or off."""
+    active, stopped = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
+    if not stopped:
+        return [()]
+    starts = range(0, len(active), MAX_VALUES_PER_FILTER)
+    return [tuple(active[start : start + MAX_VALUES_PER_FILTER]) for start in starts]
+
+
 def _discard_backlog(ctx: OperationContext, scope: DeliveryFilter, max_wait_seconds: float) -> None:
     """Discard the deliveries that are waiting now. Raise ConflictError if that takes too long."""
+    scope = replace(scope, state=tuple(sorted(WAITING)))
     deadline = time.monotonic() + max_wait_seconds
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:

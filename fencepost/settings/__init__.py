@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from fencepost.encryption.keyring import Keyring, ParsedKeySetting
 from fencepost.encryption.kms import WrappedKeyStore
 from fencepost.errors import InvalidInputError, SettingsError
+from fencepost.models import DEFAULT_RETENTION
 from fencepost.settings import database_files
 from fencepost.settings import values as read
 from fencepost.settings.secrets import (
@@ -267,7 +268,7 @@ class Settings:
     retention_days: int = declare_setting(
         read.integer_parser(1, 3650),
         "how long finished deliveries are kept; DLQ entries stay until resolved",
-        default="30",
+        default=str(DEFAULT_RETENTION.days),
         unit="days",
     )
     header_prefix: str = declare_setting(

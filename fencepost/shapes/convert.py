@@ -21,6 +21,7 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import TransformedBody
+from fencepost.health.account import Account
 from fencepost.health.alerts import Alert
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.health.incidents import Incident
@@ -353,10 +354,21 @@ def detailed_incident_json(story: IncidentReport, *, for_customer: bool) -> shap
 
 
 def sent_missing_events_json(
-    replay: models.Replay | None, *, was_resumed: bool
+    replay: models.Replay | None, backfills: Sequence[models.Replay], *, was_resumed: bool
 ) -> shapes.SentMissing:
     """Convert the result of sending an incident's missing events."""
-    return {"resumed": was_resumed, "replay": bulk_replay_json(replay) if replay else None}
+    return {
+        "resumed": was_resumed,
+        "replay": bulk_replay_json(replay) if replay else None,
+        "backfills": [bulk_replay_json(each) for each in backfills],
+    }
+
+
+def discarded_missing_events_json(
+    discards: Sequence[models.Discard], passed_by: int
+) -> shapes.DiscardedMissing:
+    """Convert the result of giving up on an incident's missing events."""
+    return {"discards": [bulk_discard_json(each) for each in discards], "passed_by": passed_by}
 
 
 def audit_entry_json(
@@ -445,6 +457,7 @@ def refused_row_json(row: RefusedRowSummary) -> shapes.RefusedRow:
     return json_from_attributes(shapes.RefusedRow, row)
 
 
-def waiting_deliveries_json(count: int, oldest_at: datetime | None) -> shapes.WaitingDeliveries:
+def waiting_deliveries_json(account: Account) -> shapes.WaitingDeliveries:
     """Convert the count of deliveries that resuming would send, and the time of the oldest."""
-    return {"count": count, "oldest_at": None if oldest_at is None else format_rfc3339(oldest_at)}
+    oldest_at = account.oldest_held_at
+    return {"count": account.held, "oldest_at": format_rfc3339(oldest_at) if oldest_at else None}

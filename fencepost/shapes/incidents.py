@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import (
     Annotated,
     Literal,
+    NotRequired,
     TypedDict,
 )
 
 from msgspec import Meta
 
-from fencepost.health.incidents import HistoryStepKind, IncidentStage
+from fencepost.health.incidents import HistoryStepKind, IncidentEnd, IncidentStage
 from fencepost.health.story import IncidentTimelineEntryKind
-from fencepost.shapes.bulk import Replay
+from fencepost.shapes.bulk import Discard, Replay
 from fencepost.shapes.common import Count, Id, Moment
 from fencepost.shapes.tenants import Address
 
@@ -37,18 +38,31 @@ class Incident(TypedDict):
         str | None, Meta(description="while it is paused: gone, failing or manual")
     ]
     recovered_at: Annotated[Moment | None, Meta(description="the success that ended the trouble")]
-    settled_at: Annotated[Moment | None, Meta(description="when no event was missing any more")]
+    settled_at: Annotated[Moment | None, Meta(description="since when nothing is left to do")]
+    ended_by: NotRequired[
+        Annotated[
+            str | None,
+            Meta(description=f"once it is closed: {', '.join(IncidentEnd)}"),
+        ]
+    ]
     relapses: Annotated[int, Meta(description="how often it failed again soon after a recovery")]
 
 
 class IncidentAccount(TypedDict):
-    """What has become of the deliveries that an incident delayed or lost."""
+    """Where an incident's events are. Until it is settled, it has all that its endpoint lacks."""
 
     touched: Annotated[int, Meta(description="all of them")]
     arrived: Annotated[int, Meta(description="delivered since")]
     waiting: Annotated[int, Meta(description="queued, in flight or waiting to retry")]
+    held: NotRequired[Annotated[int, Meta(description="waiting for the end of a pause")]]
     dead: Annotated[int, Meta(description="in the dead letter queue")]
     discarded: Count
+    erased: NotRequired[Annotated[int, Meta(description="erased before they arrived")]]
+    passed_by: NotRequired[Annotated[int, Meta(description="published while the endpoint was off")]]
+    missing: NotRequired[Annotated[int, Meta(description="those that `send-missing` would send")]]
+    stranded: NotRequired[
+        Annotated[int, Meta(description="those that `discard-missing` would give up on")]
+    ]
     is_capped: Annotated[bool, Meta(description="a count has stopped above 100,000")]
 
 
@@ -77,11 +91,32 @@ class DetailedIncident(Incident):
     timeline: Annotated[list[IncidentEntry], Meta(description="what happened, oldest first")]
 
 
+class Confirmation(TypedDict, total=False):
+    """A request to act on an incident's events."""
+
+    count: Annotated[
+        Annotated[int, Meta(ge=0, le=2**53 - 1)] | None,
+        Meta(description="if set, the call is refused if it would act on more events"),
+    ]
+
+
+class DiscardedMissing(TypedDict):
+    """What was done to give up on an incident's missing events."""
+
+    discards: Annotated[
+        list[Discard], Meta(description="of its dead letters, and of erased events that still wait")
+    ]
+    passed_by: Annotated[int, Meta(description="events that had passed it by, and were given up")]
+
+
 class SentMissing(TypedDict):
     """What was done to send an incident's missing events."""
 
     resumed: Annotated[bool, Meta(description="whether the subscription was resumed")]
     replay: Annotated[Replay | None, Meta(description="null if nothing had to be sent again")]
+    backfills: NotRequired[
+        Annotated[list[Replay], Meta(description="one for each time in which events passed it by")]
+    ]
 
 
 class NewTestMail(TypedDict):

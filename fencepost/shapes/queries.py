@@ -14,6 +14,7 @@ from msgspec import Meta
 from fencepost import events
 from fencepost.deliveries import filters
 from fencepost.deliveries.filters import AUDIT_OUTCOMES
+from fencepost.deliveries.places import DELIVERY_PLACES
 from fencepost.deliveries.states import Phase, State
 from fencepost.models import ErrorClass
 from fencepost.shapes.common import (
@@ -95,7 +96,14 @@ class DeadTraits(TypedDict, total=False):
         Text, Meta(description="delivery or event id prefix, or exact idempotency key or reference")
     ]
     replay: Annotated[Id, Meta(description="last touched by this replay")]
-    incident: Annotated[Id, Meta(description="delayed or lost by this incident")]
+    incident: Annotated[Id, Meta(description="in this incident's account")]
+    account: Annotated[
+        str,
+        Meta(
+            description="its place in its endpoint's account",
+            extra_json_schema={"enum": [*DELIVERY_PLACES]},
+        ),
+    ]
     worker: Annotated[Text, Meta(description="leased by this worker at any time")]
     fenced: Annotated[Flag, Meta(description="whether the delivery has a fenced write")]
 
@@ -160,6 +168,9 @@ class EventQuery(Window, Range, total=False):
     tenant: TenantId
     q: Annotated[Text, Meta(description="a reference, idempotency key or id")]
     type: Annotated[Glob, Meta(description="an event type or pattern")]
+    passed_by: Annotated[
+        Id, Meta(description="a subscription that it passed by while that was off")
+    ]
 
 
 class IncidentQuery(Window, Range, total=False):

@@ -386,6 +386,9 @@ class Subscription(TypedDict):
         ]
     ]
     paused_reason: str | None
+    stop_cause: NotRequired[
+        Annotated[str | None, Meta(description="why it is not active, as a code such as `gone`")]
+    ]
     created_at: Moment
     removed_at: Moment | None
 

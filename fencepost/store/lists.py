@@ -23,6 +23,7 @@ from fencepost.deliveries.filters import (
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.deliveries.timeline import SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
+from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
 from fencepost.subscriptions.conventions import (
     FENCEPOST_EVENT_PREFIX_PATTERN,
@@ -182,8 +183,9 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
         yield _search_text_condition(scope)
     if scope.replay is not None:
         yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
-    if scope.incident is not None:
-        yield affected_by_incident_sql(_SQL.of_incident), {"f_incident": scope.incident}
+    if scope.incident or scope.account:
+        params = account_conditions.incident_params(scope.incident, scope.incident_span)
+        yield _account_condition(scope), params
     if scope.worker is not None:
         yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
     if scope.fenced is not None:
@@ -194,14 +196,16 @@ def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_Condition
         yield sql.SQL(condition), {}
 
 
-def affected_by_incident_sql(column: LiteralString) -> sql.Composed:
-    """Return the condition that an incident delayed or lost delivery ``d``.
-
-    ``column`` is an SQL template that reads the incident's column ``{}``.
-    """
-    names = ("subscription_id", "oldest_delivery_id", "began_at", "recovered_at", "closed_at")
-    columns = {name: sql.SQL(column).format(sql.Identifier(name)) for name in names}
-    return sql.SQL(_SQL.touched).format(**columns)
+def _account_condition(scope: DeliveryFilter) -> sql.Composable:
+    sub = scope.sub[0] if len(scope.sub) == 1 else None
+    is_indexed = bool(scope.id or (scope.state and one_index_covers_states(scope.state)))
+    return account_conditions.list_condition(
+        scope.incident,
+        sub,
+        scope.account,
+        is_indexed=is_indexed,
+        has_span=bool(scope.incident_span),
+    )
 
 
 def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:

@@ -115,19 +115,6 @@ k.tenant = ANY (%(f_q_tenants)s)
 -- name: replay
 d.replay_id = %(f_replay)s
 
--- name: touched
--- The deliveries that an incident delayed or lost: those from its oldest failed delivery up to its recovery, except those that
--- finished before it began or succeeded promptly at the first attempt (which takes five trail rows).
-d.subscription_id = {subscription_id} AND d.id >= {oldest_delivery_id}
-AND d.id < fencepost_uuid7_floor(coalesce({recovered_at}, {closed_at}, '9999-01-01') + interval '1 millisecond')
-AND d.created_at <= coalesce({recovered_at}, {closed_at}, 'infinity')
-AND (coalesce(d.dead_at, d.updated_at) >= {began_at} OR d.current_state = 'ENCRYPTED')
-AND NOT (d.current_state = 'DELIVERED' AND d.seq <= 5 AND d.updated_at < d.created_at + interval '1 minute')
-AND d.dead_reason IS DISTINCT FROM 'filtered'
-
--- name: of_incident
-(SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
-
 -- name: counted
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
 -- statistics/rollups.sql, that row's own time decides which period it belongs to. Row b is the one before it.

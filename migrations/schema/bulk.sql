@@ -127,6 +127,29 @@ GRANT UPDATE (fraction)
     ON TABLE public_fencepost_tenant.webhook_replay_parts TO fencepost_tenant;
 
 
+-- The replays that have touched each subscription. A tenant sees those of operators too, for its incidents.
+CREATE VIEW webhook_started_replays AS
+ SELECT r.id,
+    r.started_at,
+    p.subscription_id
+   FROM (webhook_replays r
+     JOIN webhook_replay_parts p ON ((p.replay_id = r.id)))
+  WHERE (r.started_at IS NOT NULL);
+GRANT SELECT ON TABLE webhook_started_replays TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_started_replays TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_started_replays AS
+ SELECT id,
+    started_at,
+    subscription_id
+   FROM webhook_started_replays r
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = r.subscription_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_started_replays TO fencepost_tenant;
+
+
 -- What became of replayed deliveries, until a worker adds it to their replay. Inserting here waits for no lock.
 CREATE TABLE webhook_replay_outcomes (
     id bigint NOT NULL,

@@ -204,7 +204,8 @@ BEGIN
     CASE relation
     WHEN 'webhook_subscriptions' THEN
         UPDATE webhook_subscriptions s
-           SET state = 'paused', paused_reason = r.paused_reason, paused_at = r.paused_at, updated_at = fencepost_now()
+           SET state = 'paused', stop_cause = coalesce(r.stop_cause, s.stop_cause), paused_reason = r.paused_reason,
+               paused_at = r.paused_at, updated_at = fencepost_now()
           FROM jsonb_populate_record(NULL::webhook_subscriptions, learned) r
          WHERE s.id = id AND s.state = 'active' AND r.state = 'paused'
            AND s.config_version = r.config_version AND s.resumed_at IS NOT DISTINCT FROM r.resumed_at;

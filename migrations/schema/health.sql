@@ -38,7 +38,8 @@ CREATE TABLE webhook_incidents (
     failed integer DEFAULT 0 NOT NULL,
     delivered integer DEFAULT 0 NOT NULL,
     dead integer DEFAULT 0 NOT NULL,
-    review_at timestamp with time zone
+    review_at timestamp with time zone,
+    ended_by text
 )
 WITH (fillfactor='50', autovacuum_vacuum_scale_factor='0.05');
 ALTER TABLE ONLY webhook_incidents
@@ -48,9 +49,10 @@ CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree 
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
 CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_at) WHERE ((closed_at IS NOT NULL) AND (NOT is_end_told));
+CREATE TRIGGER webhook_incidents_end BEFORE INSERT OR UPDATE OF closed_at ON webhook_incidents FOR EACH ROW WHEN (((new.closed_at IS NOT NULL) AND (new.ended_by IS NULL))) EXECUTE FUNCTION webhook_guess_incident_end();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at)
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by)
     ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -90,7 +92,8 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     failed,
     delivered,
     dead,
-    review_at
+    review_at,
+    ended_by
    FROM webhook_incidents i
   WHERE (tenant = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
@@ -118,12 +121,14 @@ CREATE VIEW public_fencepost_tenant.webhook_open_incidents AS
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_open_incidents TO fencepost_tenant;
 
 
--- What has happened to an incident: who was told, pauses, recoveries and relapses.
+-- What has happened to an incident: who was told, pauses, recoveries, relapses and discards.
 CREATE TABLE webhook_incident_steps (
     incident_id uuid NOT NULL,
     at timestamp with time zone NOT NULL,
     kind text NOT NULL,
-    note text
+    note text,
+    actor text,
+    is_by_customer boolean DEFAULT false NOT NULL
 );
 ALTER TABLE ONLY webhook_incident_steps
     ADD CONSTRAINT webhook_incident_steps_pkey PRIMARY KEY (incident_id, at, kind);
@@ -137,12 +142,38 @@ CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
  SELECT incident_id,
     at,
     kind,
-    note
+    note,
+        CASE
+            WHEN is_by_customer THEN actor
+            ELSE NULL::text
+        END AS actor,
+    is_by_customer
    FROM webhook_incident_steps s
   WHERE ( SELECT true
            FROM public_fencepost_tenant.webhook_incidents i
           WHERE (i.id = s.incident_id));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incident_steps TO fencepost_tenant;
+
+
+-- Sets ended_by for workers of 0.5.0, and keeps them from settling the incident of an endpoint that is off.
+CREATE FUNCTION webhook_guess_incident_end() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    s CONSTANT webhook_subscriptions := (SELECT s FROM webhook_subscriptions s WHERE s.id = NEW.subscription_id);
+BEGIN
+    NEW.ended_by := CASE WHEN NEW.recovered_at IS NOT NULL THEN 'recovered'
+                         WHEN s.removed_at <= NEW.closed_at THEN 'removed'
+                         WHEN NEW.tenant IS NULL AND s.tenant_since <= NEW.closed_at AND s.tenant <> '*' THEN 'reassigned'
+                         ELSE 'off' END;
+    IF NEW.ended_by = 'off' AND s.off_at = NEW.closed_at AND s.removed_at IS NULL THEN
+        NEW.settled_at := NULL;
+        NEW.paused_at := s.off_at;
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_guess_incident_end() FROM PUBLIC;
 
 
 -- How far the trail has been read for incidents.

@@ -46,7 +46,7 @@ CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_nodes FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy();
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_sessions FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy('last_seen_at');
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_signing_secrets FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy();
-CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_subscriptions FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy('state', 'paused_reason', 'paused_at', 'updated_at');
+CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_subscriptions FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy('state', 'stop_cause', 'paused_reason', 'paused_at', 'updated_at');
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_tenant_sessions FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy();
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_tenant_tokens FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy('last_used_at');
 CREATE TRIGGER webhook_fleet_guard BEFORE INSERT OR DELETE OR UPDATE ON webhook_tenants FOR EACH ROW WHEN ((CURRENT_USER <> 'fencepost_owner'::name)) EXECUTE FUNCTION webhook_guard_copy();

@@ -6,6 +6,8 @@
 --   tenant_patterns      the same if it does; they are found by tenant, and stay out of the others' indexes
 --   former_types         its last 20 sets of patterns, for events that were published before an edit
 --   off_at               since when it is off, which is a pause in which it matches no event
+--   stop_cause           why it was last paused, turned off or removed; see fencepost/subscriptions/states.py
+--   off_periods          when it was off, with its event types then, and whether somebody gave up on what passed it by
 --   former_signatures    the signature's settings under each scheme that it has left
 --   needs_revision       workers of an earlier revision skip it, because they lack one of its options
 --   keeps_bodies         it has had a transformation, whose stored bodies retries still send
@@ -71,6 +73,8 @@ CREATE TABLE webhook_subscriptions (
     former_signatures jsonb,
     off_when_gone boolean DEFAULT false NOT NULL,
     off_at timestamp with time zone,
+    stop_cause text,
+    off_periods jsonb,
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -95,15 +99,17 @@ CREATE INDEX webhook_subscriptions_retyped ON webhook_subscriptions USING btree 
 CREATE INDEX webhook_subscriptions_unowned ON webhook_subscriptions USING btree (id) WHERE ((COALESCE(tenant, '*'::text) = '*'::text) OR (tenant_since IS NOT NULL));
 CREATE INDEX webhook_subscriptions_wild ON webhook_subscriptions USING btree (id) WHERE ((removed_at IS NULL) AND fencepost_has_wildcard(event_type_patterns));
 CREATE TRIGGER webhook_subscriptions_bodies BEFORE INSERT OR UPDATE OF transform ON webhook_subscriptions FOR EACH ROW WHEN ((new.transform IS NOT NULL)) EXECUTE FUNCTION webhook_keep_bodies();
+CREATE TRIGGER webhook_subscriptions_cause BEFORE UPDATE OF state, off_at ON webhook_subscriptions FOR EACH ROW WHEN (((new.state = 'paused'::text) AND (NOT (new.stop_cause IS DISTINCT FROM old.stop_cause)) AND ((new.state IS DISTINCT FROM old.state) OR (new.off_at IS DISTINCT FROM old.off_at)))) EXECUTE FUNCTION webhook_guess_stop_cause();
 CREATE TRIGGER webhook_subscriptions_flow AFTER INSERT OR UPDATE OF tenant, max_in_flight, rate_limit_per_second, ordered, removed_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_flow();
 CREATE TRIGGER webhook_subscriptions_off BEFORE UPDATE OF state, off_at, event_type_patterns ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_off();
 CREATE TRIGGER webhook_subscriptions_redirect AFTER UPDATE OF endpoint_sealed ON webhook_subscriptions FOR EACH ROW WHEN (((old.tenant_since IS NOT NULL) AND (new.endpoint_sealed <> old.endpoint_sealed) AND (CURRENT_USER = 'fencepost_tenant'::name))) EXECUTE FUNCTION webhook_refuse_redirect();
 CREATE TRIGGER webhook_subscriptions_removed_tenant AFTER INSERT OR UPDATE OF tenant ON webhook_subscriptions FOR EACH ROW WHEN ((new.tenant <> '*'::text)) EXECUTE FUNCTION webhook_refuse_removed_tenant();
 CREATE TRIGGER webhook_subscriptions_tenant BEFORE INSERT OR UPDATE OF tenant, event_type_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_tenant();
 CREATE TRIGGER webhook_subscriptions_types BEFORE UPDATE OF event_type_patterns, tenant_patterns, state, off_at ON webhook_subscriptions FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_types();
+CREATE TRIGGER webhook_subscriptions_was_off BEFORE UPDATE OF state, off_at, event_types ON webhook_subscriptions FOR EACH ROW WHEN (((new.off_at IS DISTINCT FROM old.off_at) OR ((new.off_at IS NOT NULL) AND (new.event_types <> old.event_types)))) EXECUTE FUNCTION webhook_keep_off_periods();
 GRANT SELECT ON TABLE webhook_subscriptions TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_subscriptions TO fencepost_dashboard;
-GRANT UPDATE (state, paused_reason, paused_at, updated_at)
+GRANT UPDATE (state, paused_reason, paused_at, updated_at, stop_cause)
     ON TABLE webhook_subscriptions TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -167,7 +173,9 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     http_method,
     former_signatures,
     off_when_gone,
-    off_at
+    off_at,
+    stop_cause,
+    off_periods
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
@@ -239,7 +247,7 @@ CREATE FUNCTION webhook_keep_off() RETURNS trigger
 BEGIN
     IF NEW.state = 'active' THEN
         NEW.off_at := NULL;
-    ELSIF OLD.state = 'active' AND NEW.off_when_gone AND NEW.paused_reason = 'the endpoint answered 410 Gone' THEN
+    ELSIF OLD.state = 'active' AND NEW.off_when_gone AND NEW.stop_cause = 'gone' THEN
         NEW.off_at := NEW.paused_at;
     END IF;
     IF NEW.off_at IS NOT NULL THEN
@@ -250,6 +258,46 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_keep_off() FROM PUBLIC;
+
+
+-- Records the periods in which a subscription is off.
+CREATE FUNCTION webhook_keep_off_periods() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+DECLARE
+    -- The fan-out goes by types_since when a subscription is turned on.
+    changed_at CONSTANT timestamptz := CASE WHEN OLD.off_at IS NULL THEN NEW.off_at
+                                            WHEN NEW.off_at IS NULL THEN NEW.types_since
+                                            ELSE fencepost_now() END;
+BEGIN
+    IF OLD.off_at IS NOT NULL THEN
+        NEW.off_periods := jsonb_set(NEW.off_periods, '{-1, until}', to_jsonb(changed_at));
+    END IF;
+    IF NEW.off_at IS NOT NULL THEN
+        NEW.off_periods := coalesce(NEW.off_periods, '[]')
+                           || jsonb_build_object('since', changed_at, 'until', NULL, 'event_types', NEW.event_types);
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_off_periods() FROM PUBLIC;
+
+
+-- Sets stop_cause for programs of 0.5.0, which store only a reason.
+CREATE FUNCTION webhook_guess_stop_cause() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    NEW.stop_cause := CASE
+        WHEN current_user = 'fencepost_tenant' THEN 'customer'
+        WHEN NEW.paused_at = NEW.created_at THEN 'configuration'
+        WHEN current_user = 'fencepost_dashboard' THEN 'operator'
+        WHEN NEW.paused_reason = 'the endpoint answered 410 Gone' THEN 'gone'
+        WHEN starts_with(NEW.paused_reason, 'failing without one success since ') THEN 'failing'
+        ELSE 'operator' END;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_guess_stop_cause() FROM PUBLIC;
 
 
 -- Turns a subscription's event types into LIKE patterns.

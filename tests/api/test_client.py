@@ -204,6 +204,7 @@ def use_incidents(fencepost, records):
     assert [each["id"] for each in fencepost.incidents.list(sub=sub)] == [str(id_)]
     assert fencepost.incidents.get(id_)["timeline"]
     assert fencepost.incidents.send_missing(id_)["replay"]
+    assert fencepost.incidents.discard_missing(id_, count=0) == {"discards": [], "passed_by": 0}
     message = fencepost.mail.test("ops@example.com")
     assert fencepost.mail.get_test(message["id"])["state"] == "waiting"
 

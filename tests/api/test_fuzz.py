@@ -72,6 +72,7 @@ PLAUSIBLE: dict[str, list[Any]] = {
     "q": ["0", "a%_b", "\\", "'"],
     "replay": [str(UUID(int=0))],
     "incident": [str(UUID(int=0))],
+    "account": ["arrived", "held", "erased", "passed_by"],
     "counted": ["delivered", "total"],
     "worker": ["w-1", "%"],
     "fenced": ["0", "1"],

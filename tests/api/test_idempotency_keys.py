@@ -27,6 +27,7 @@ MAKE_NOTHING = {
     "cancel_discard", "set_role", "disable_user", "enable_user", "end_sessions",
     "end_portal_sessions", "pause_source", "resume_source", "retry_refused_rows",
     "discard_refused_rows",
+    "discard_missing",  # discards nothing twice
     "send_missing",  # finds the replay that it has started
 }  # fmt: skip
 

@@ -99,6 +99,7 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
         ("GET", "/incidents", {}),
         ("GET", f"/incidents/{id_}", {}),
         ("POST", f"/incidents/{id_}/send-missing", {}),
+        ("POST", f"/incidents/{id_}/discard-missing", {}),
         ("POST", "/mail/tests", {"json": {"recipient": "ops@example.com"}}),
         ("GET", f"/mail/tests/{id_}", {}),
         ("GET", "/sources", {}),

@@ -5,18 +5,15 @@ from __future__ import annotations
 import html
 import re
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from fencepost.deliveries.filters import FILTER_PARAMETERS
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.health import mail
 from fencepost.store.history import events
-from fencepost.store.schema import head_revision
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -48,7 +45,7 @@ def sub(records):
 
 @pytest.fixture
 def incident(records, sub):
-    """Three dead letters and a retry. An older dead letter and a success are not its own."""
+    """Three dead letters and a retry. The endpoint lacks an older dead letter too."""
     pass_time(records.conn, -7200)
     records.dead(sub, 1)
     pass_time(records.conn, -7100)
@@ -73,9 +70,9 @@ def deliver_what_is_due(records):
 def test_one_button_leads_to_nothing_is_missing(operator, post, records, incident):
     page = operator.get(url := f"/incidents/{incident}").text
     assert text(page, "headline", "</h1>") == "acme/erp is failing"
-    assert counts(page) == {"touched": 4, "arrived": 0, "waiting": 1, "dead": 3}
+    assert counts(page) == {"touched": 5, "arrived": 0, "waiting": 1, "dead": 4}
     assert '<blockquote class="mono">no such &lt;b&gt;route<' in page
-    assert text(page, "send-missing", "</button>") == "Send 4 events now"
+    assert text(page, "send-missing", "</button>") == "Send 5 events now"
 
     for _ in range(2):  # a double click
         assert post(operator, f"{url}/send-missing").location == url
@@ -84,11 +81,11 @@ def test_one_button_leads_to_nothing_is_missing(operator, post, records, inciden
 
     page = operator.get(f"/_f{url}").text
     assert text(page, "headline", "</h1>") == "Nothing is missing"
-    assert counts(page) == {"touched": 4, "arrived": 4, "waiting": 0, "dead": 0}
+    assert counts(page) == {"touched": 5, "arrived": 5, "waiting": 0, "dead": 0}
     kinds = ["first_failure", "last_failure", "replay", "recovered", "settled"]
     assert re.findall(r'data-kind="(\w+)"', page) == kinds
     assert "send-missing" not in page
-    assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL") == 1
+    assert records.value("SELECT count(*) FROM webhook_deliveries WHERE dead_at IS NOT NULL") == 0
 
 
 def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident):
@@ -96,12 +93,12 @@ def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident)
     records.discard(records.value(dead, 0))
     records.send_again(arrived := records.value(dead, 1))
     records.send(arrived, 200)
-    expected = {"touched": 4, "arrived": 1, "waiting": 1, "dead": 1, "discarded": 1}
+    expected = {"touched": 5, "arrived": 1, "waiting": 1, "dead": 2, "discarded": 1}
     for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
         page = client.get(f"{root}/incidents/{incident}").text
         assert counts(page) == expected
         for count, url in account(page).values():
-            assert not url or matches(client, url) == str(count), url
+            assert matches(client, url) == str(count), url
 
 
 def test_pages_lead_to_it(app, viewer, records, sub, incident):
@@ -122,7 +119,7 @@ def test_a_recovered_incident_needs_attention_until_nothing_is_missing(
     track(records.conn)
     assert "events are still missing" in text(viewer.get("/overview").text, "unsettled", "</li>")
     page = viewer.get(f"/incidents/{incident}").text
-    assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 4 events"
+    assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 5 events"
     assert "send-missing" not in page  # a viewer's
     missing = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
     for (id_,) in records.conn.execute(missing).fetchall():
@@ -186,8 +183,8 @@ def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
 
 
 def test_a_customer_resumes_and_sends_but_sees_no_other_tenants(app, records, sub, incident):
-    with records.conn.transaction():
-        pause_subscription(records.conn, sub, actor="test")
+    records.send(records.deliveries(sub)[0], 410)
+    track(records.conn)
     (held,) = records.deliveries(sub)
     url = f"/portal/incidents/{incident}"
     stranger = portal_client(app, records, records.subscription(tenant="globex").tenant)
@@ -196,7 +193,7 @@ def test_a_customer_resumes_and_sends_but_sees_no_other_tenants(app, records, su
     assert matches(stranger, f"/portal/deliveries?incident={incident}") == "0"
 
     customer = portal_client(app, records)
-    assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and send 5 events"
+    assert text(customer.get(url).text, "send-missing", "</button>") == "Resume and send 7 events"
     assert customer.post(f"{url}/send-missing").status_code == 303
     deliver_what_is_due(records)
     assert text(customer.get(url).text, "headline", "</h1>") == "Nothing is missing"
@@ -214,7 +211,7 @@ def test_erased_events_are_refused_with_the_reason(operator, post, records, sub)
             events.erase_event(records.conn, event, actor="test")
     url = operator.get("/incidents/latest").location
     refused = post(operator, f"{url}/send-missing")
-    assert (refused.status_code, "2 payload erased" in refused.text) == (409, True)
+    assert (refused.status_code, "2 events were erased" in refused.text) == (409, True)
 
 
 def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_url):
@@ -232,28 +229,25 @@ def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_
     )
     shown = api.get(f"/incidents/{incident}")
     assert shown == command.json("incident", "show", incident)
-    assert (shown["account"]["dead"], shown["summary"]) == (3, "acme/erp is failing")
+    assert (shown["account"]["dead"], shown["summary"]) == (4, "acme/erp is failing")
     assert "First failure" in command.run("incident", "show", incident).stdout
 
     narrow = {"Authorization": f"Bearer {records.token('operator', scopes=['incidents'])}"}
     send = partial(api.call, "POST", f"/incidents/{incident}/send-missing")
     assert "replays" in send(headers=narrow, status=403).json["detail"]
     sent = send(status=200).json
-    assert (sent["resumed"], sent["replay"]["eligible"]) == (False, 4)
+    assert (sent["resumed"], sent["replay"]["eligible"]) == (False, 5)
     assert command.json("incident", "send-missing", incident) == sent
 
 
-def test_an_old_worker_is_given_no_filter_that_it_does_not_know(
-    app, records, incident, monkeypatch
-):
-    newer = replace(FILTER_PARAMETERS["incident"], since=head_revision())
-    monkeypatch.setitem(FILTER_PARAMETERS, "incident", newer)
+def test_an_old_worker_is_given_no_filter_that_it_does_not_know(app, records, incident):
     api = Api(app.test_client(), {"admin": records.token("admin")})
-    draft = partial(api.call, "POST", "/replays", json={"filter": {"incident": str(incident)}})
-    assert draft(status=201).json["eligible"] == 3
+    scope = {"incident": str(incident), "account": "dead"}
+    draft = partial(api.call, "POST", "/replays", json={"filter": scope})
+    assert draft(status=201).json["eligible"] == 4
     records.beat()
     records.conn.execute("UPDATE webhook_workers SET revision = '0103'")
-    assert "filter incident" in draft(status=409).json["detail"]
+    assert "filter account" in draft(status=409).json["detail"]
 
 
 def test_a_replay_that_fails_again_is_on_the_timeline(operator, post, records, incident):

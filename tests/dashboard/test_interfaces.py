@@ -182,6 +182,7 @@ CASES = [
 
 MEANT = {
     "subscription.try command json.data.*.result": "a field that the command had before",
+    "subscription.* portal subscriptions.1.stop_cause": "the customer did it, not an operator",
     "*.start page audit.0.params.reason": "the page asks for the reason after the draft",
     "discard.start command json.*": "the command waits for the end, and the API does not",
     "tenant.update page audit.0.params.rate_*": "a form sets both limits",

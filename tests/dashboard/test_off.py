@@ -117,7 +117,8 @@ def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
     incident = make_failing(records, sub)
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     track(records.conn)
-    assert api.get(f"/incidents/{incident}")["stage"] == "settled"
+    ended = api.get(f"/incidents/{incident}")
+    assert (ended["stage"], ended["ended_by"]) == ("paused", "off")
     assert [
         one.kind for one in alerts.read_threshold_breaches(records.conn) if one.subscription_id
     ] == []
@@ -192,8 +193,8 @@ def test_whoever_resumes_sees_what_waits_and_chooses(
     assert (api.get(path)["state"], states(records)) == ("active", left)
 
 
-@pytest.mark.usefixtures("paused")
-def test_a_tenants_backlog_can_be_discarded_too(api, records):
+def test_a_tenants_backlog_can_be_discarded_too(api, records, paused):
+    api.post(f"/subscriptions/{paused}/resume")
     assert api.post("/tenants/acme/pause")["waiting"]["count"] == 3
     assert api.post("/tenants/acme/resume", json={"waiting": "discard"})["state"] == "active"
     assert states(records) == {"ENCRYPTED": 1, "DLQ": 3}

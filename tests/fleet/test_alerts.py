@@ -14,6 +14,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.fleet import nodes
 from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
+from fencepost.subscriptions.states import ChangeCause
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import WORKER
@@ -39,7 +40,7 @@ def look(keyring):
                 url=node.url,
                 incidents=tracker(db),
             )()
-            SendNoticesStep(db, Producer(keyring), url=node.url, incidents=tracker(db))()
+            SendNoticesStep(db, Producer(keyring), incidents=tracker(db))()
         for id_, type_, sealed in node.rows(
             "SELECT e.id, e.event_type, p.sealed FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id WHERE e.tenant IS NULL"
@@ -126,20 +127,17 @@ def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, lo
     assert [one.node for one in alerts.read_open_alerts(fleet.b.records.conn)] == ["b"]
 
 
-def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet, look, monkeypatch):
+def test_a_notice_waits_for_a_move_but_not_for_the_owner(fleet, look, monkeypatch):
     def notices():
         return [subject for _, kind, _, subject in look(fleet.b) if kind == "endpoint.paused"]
 
     fleet.tenant("acme", "b")
     owner = fleet.a.records.conn
     make_subscription(owner, tenant="acme")
-    for name in ("by us", "by them"):
+    for name, cause in (("by us", ChangeCause.OPERATOR), ("by them", ChangeCause.CUSTOMER)):
         with owner.transaction():
             id_ = make_subscription(owner, name=name, tenant="acme")
-            if name == "by them":
-                owner.execute("SET LOCAL fencepost.tenant = 'acme'")
-                owner.execute("SET LOCAL search_path = public_fencepost_tenant, public")
-            pause_subscription(owner, id_, actor="Dana")
+            pause_subscription(owner, id_, actor="Dana", cause=cause)
     fleet.catch_up()
 
     leave = "UPDATE webhook_residents SET state = 'leaving', peer = 'a'"
@@ -155,6 +153,6 @@ def test_a_notice_waits_for_a_move_and_for_the_owner_who_knows_who_paused(fleet,
 
     fleet.b.rows("UPDATE webhook_residents SET state = 'here'")
     fleet.a.crash()
-    assert notices() == []
-    fleet.a.start()
     assert notices() == ["by us"]
+    fleet.a.start()
+    assert notices() == []

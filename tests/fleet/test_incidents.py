@@ -2,10 +2,15 @@
 
 from contextlib import closing
 
-from fencepost.store.fleet import moves
+import pytest
+
+from fencepost.store.connections import connect
+from fencepost.store.fleet import moves, report_row_changes_to_owner
+from fencepost.worker.health import SettleIncidentsStep
+from fencepost.worker.loop import ReconnectingDbConnection
 from support.dashboard import Api
-from support.factories import pass_time
-from support.moves import track
+from support.factories import fan_out, pass_time
+from support.moves import acting_as, track
 
 
 def test_it_moves_and_what_is_missing_is_sent_from_the_new_node(fleet, new_app):
@@ -34,3 +39,123 @@ def test_it_moves_and_what_is_missing_is_sent_from_the_new_node(fleet, new_app):
     pass_time(fleet.a.records.conn, 60)
     track(fleet.a.records.conn)
     assert api.get(url)["stage"] == "settled"
+
+
+@pytest.fixture
+def api(fleet, new_app):
+    fleet.tenant("acme", "b")
+    fleet.tenant("globex", "a")
+    return Api(new_app(fleet.a).test_client(), {"admin": fleet.a.records.token("admin")})
+
+
+def publish(node, tenant, count):
+    for _ in range(count):
+        node.publish(tenant=tenant)
+    fan_out(node.records.conn)
+
+
+def list_waiting(node):
+    query = "SELECT id FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
+    return [id_ for (id_,) in node.rows(query)]
+
+
+def answer_410_on_b(fleet, api):
+    """Return the path of the incident."""
+    fleet.catch_up()
+    publish(fleet.b, "acme", 1)
+    records = fleet.b.records
+    records.attempt(lease := records.claim(*list_waiting(fleet.b)))
+    with records.conn.transaction(), acting_as(records.conn, "worker"):
+        records.settle(lease, 410)
+    track(records.conn)
+    with connect(fleet.b.url, role="worker") as conn, connect(fleet.a.url, role="worker") as owner:
+        report_row_changes_to_owner(conn, owner)
+    fleet.catch_up()
+    (incident,) = api.get("/incidents")["data"]
+    return f"/incidents/{incident['id']}"
+
+
+def deliver_all(fleet):
+    fleet.catch_up()
+    for node in (fleet.a, fleet.b):
+        track(node.records.conn)
+        node.records.requeue()
+        for id_ in list_waiting(node):
+            node.records.send(id_, 200)
+        track(node.records.conn)
+
+
+def review(fleet, seconds):
+    for node in (fleet.a, fleet.b):
+        pass_time(node.records.conn, seconds)
+    track(fleet.b.records.conn)
+    with closing(ReconnectingDbConnection(fleet.b.url, name="test")) as db:
+        SettleIncidentsStep(db, url=fleet.b.url)()
+
+
+def move_to_a(fleet):
+    with closing(moves.TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
+        list(mover.move_tenant("acme", "a"))
+
+
+def test_a_410_on_a_node_turns_it_off_and_its_account_moves(fleet, api):
+    path = f"/subscriptions/{api.subscribe(tenant='acme', off_when_gone=True)['id']}"
+    url = answer_410_on_b(fleet, api)
+    assert (api.get(path)["state"], api.get(path)["stop_cause"]) == ("off", "gone")
+    publish(fleet.b, "acme", 2)
+    account = api.get(url)["account"]
+    assert (account["dead"], account["passed_by"]) == (1, 2)
+
+    move_to_a(fleet)
+    assert api.get(url)["account"] == account
+    sent = api.post(f"{url}/send-missing", json={"count": 3})
+    assert (sent["resumed"], sent["backfills"][0]["eligible"]) == (True, 2)
+
+
+def test_what_a_backfill_has_brought_still_counts_after_a_move(fleet, api):
+    sub = api.subscribe(tenant="acme", off_when_gone=True)["id"]
+    url = answer_410_on_b(fleet, api)
+    publish(fleet.b, "acme", 5)
+    api.post(f"/subscriptions/{sub}/resume")
+    fleet.catch_up()
+    publish(fleet.b, "acme", 1)
+    deliver_all(fleet)
+    api.post(f"{url}/send-missing")
+    deliver_all(fleet)
+    review(fleet, 60)
+    assert api.get(url)["account"]["arrived"] == 6
+    move_to_a(fleet)
+    assert api.get(url)["account"]["arrived"] == 6
+
+
+def test_what_passed_by_on_another_node_keeps_it_unsettled_and_is_fetched(fleet, api):
+    sub = api.subscribe(tenant="*", off_when_gone=True)["id"]
+    url = answer_410_on_b(fleet, api)
+    publish(fleet.a, "globex", 20)
+    api.post(f"/subscriptions/{sub}/resume")
+    fleet.b.records.send_again(fleet.b.value("SELECT id FROM webhook_deliveries"))
+    deliver_all(fleet)
+    review(fleet, 60)
+    incident = api.get(url)
+    assert (incident["stage"], incident["account"]["missing"]) == ("recovered", 20)
+
+    api.post(f"{url}/send-missing", json={"count": 19}, status=409)
+    api.post(f"{url}/send-missing", json={"count": 20})
+    deliver_all(fleet)
+    review(fleet, 120)
+    incident = api.get(url)
+    assert (incident["stage"], incident["account"]["arrived"]) == ("settled", 21)
+
+
+def test_what_was_discarded_on_another_node_is_told_and_listed(fleet, api):
+    sub = api.subscribe(tenant="*")["id"]
+    url = answer_410_on_b(fleet, api)
+    publish(fleet.a, "globex", 20)
+    api.post(f"/subscriptions/{sub}/resume", json={"waiting": "discard"})
+    api.post(f"{url}/send-missing")
+    deliver_all(fleet)
+    review(fleet, 60)
+    incident = api.get(url)
+    assert "20 were discarded by token ci admin" in incident["summary"]
+    listed = api.get(f"/deliveries?incident={incident['id']}&account=discarded")
+    assert len(listed["data"]) == 20

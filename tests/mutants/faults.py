@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
+from mutants.mutant import HISTORIES, INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
+_ACCOUNT: Final = "tests/dashboard/test_account.py"
 _CASES: Final = "tests/postgres/sending/test_cases.py"
 _CRASHES: Final = "tests/chaos/test_crashes.py"
 _CRASH_COSTS: Final = "tests/postgres/leases/test_crash_costs.py"
 _REQUEUE: Final = "tests/postgres/bulk/test_requeue.py"
+_TEST_EVENTS: Final = "tests/postgres/sending/test_test_events.py"
 _WORKER: Final = "tests/postgres/sending/test_worker.py"
 _WORKER_FAULTS: Final = "tests/postgres/sending/test_worker_faults.py"
 
@@ -56,7 +58,7 @@ FAULTS: Final = [
             ("tests/postgres/fan_out/test_direct_leases.py",),
         )
         for what, condition in (
-            ("a pause", "s.state = 'active'"),
+            ("a pause", "  s.state = 'active'"),
             ("order", "NOT s.ordered"),
             ("a rate limit", "s.rate_limit_per_second IS NULL"),
             ("a backlog", "d.next_attempt_at > made_at"),
@@ -254,7 +256,7 @@ FAULTS: Final = [
     Fault(
         "a paused subscription is sent what was claimed before",
         "worker/prepare.py",
-        "if sealed.is_paused:",
+        "if sealed.is_paused and not claimed.is_test:",
         "if False:",
         (_WORKER_FAULTS,),
     ),
@@ -299,6 +301,239 @@ FAULTS: Final = [
         "if failure.is_ours or not has_stalled:",
         "if True:",
         (_CRASH_COSTS,),
+    ),
+    Fault(
+        "successes do not end the incident of a filter that was removed",
+        "fencepost/health/incidents.py",
+        "FILTER_OR_TRANSFORM_ERRORS and has_expression:",
+        "FILTER_OR_TRANSFORM_ERRORS:",
+        ("tests/unit/test_incident_rules.py", HISTORIES),
+    ),
+    Fault(
+        "an incident's button lifts any pause",
+        "fencepost/health/story.py",
+        "sub.is_stopped and is_automatic and is_current",
+        "sub.is_stopped",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a button acts on more events than it showed",
+        "fencepost/operations/accounts.py",
+        "if shown and count > shown.number and",
+        "if False and",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a tenant's resume discards the events of its paused subscriptions",
+        "fencepost/operations/pauses.py",
+        "if not stopped:",
+        "if True:",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "erased events count as dead letters",
+        "fencepost/store/health/accounts.sql",
+        "THEN 'erased'\n",
+        "THEN 'dead'\n",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "erased dead letters are ready to replay",
+        "dashboard/views/dlq.py",
+        "replace(outlook, ready=ready, erased=outlook.ready - ready)",
+        "outlook",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "the account leaves out dead letters from after a recovery",
+        "fencepost/store/health/accounts.sql",
+        "d.dead_at IS NOT NULL AND d.discarded_at IS NULL\n",
+        "d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND (d.created_at >"
+        " (SELECT max(r.recovered_at) FROM webhook_incidents r"
+        " WHERE r.subscription_id = {sub})) IS NOT TRUE\n",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "no event was lost, although some were discarded",
+        "fencepost/health/account.py",
+        "not (is_lacking or self.given_up_in_words(for_customer=False))",
+        "not is_lacking",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "the timeline has no discards",
+        "fencepost/store/health/tracking.py",
+        "    _add_discard_steps(conn, discards)\n",
+        "",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "turning an endpoint off settles its incident",
+        "fencepost/health/incidents.py",
+        "self._close(at, IncidentEnd.OFF)",
+        "self._close(at, IncidentEnd.OFF); self.settled_at = at",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "the account leaves out what passed an endpoint by",
+        "fencepost/store/health/accounts.py",
+        "replace(account, off_periods=periods, given_up=",
+        "replace(account, given_up=",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "the operator does not hear that a 410 turned an endpoint off",
+        "fencepost/subscriptions/states.py",
+        "_OFF, ChangeCause.GONE, _CUSTOMER + _OPERATOR",
+        "_OFF, ChangeCause.GONE, _CUSTOMER",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "pausing an endpoint that is off does nothing",
+        "fencepost/subscriptions/states.py",
+        "(_ACTIVE, _OFF), _PAUSED, ChangeCause.OPERATOR",
+        "(_ACTIVE,), _PAUSED, ChangeCause.OPERATOR",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a healthy subscription has a current failure",
+        "templates/_subscription_table.html",
+        ' and not (row.diagnosis and row.diagnosis.health == "healthy")',
+        "",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "an endpoint that was resumed keeps failing without a new failure",
+        "fencepost/store/health/notices.sql",
+        " AND {is_still_failing}",
+        "",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a backfill's number ignores the filter",
+        "dashboard/views/replays.py",
+        "may_be_filtered=_is_filtered_backfill(replay)",
+        "may_be_filtered=False",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a 410 right after an endpoint is turned on begins another incident",
+        "fencepost/store/health/tracking.sql",
+        "(s.off_at IS DISTINCT FROM i.closed_at OR s.id = ANY (%(subs)s::uuid[]))",
+        "s.off_at IS NULL",
+        (_ACCOUNT,),
+    ),
+    Fault(
+        "what a filter leaves out counts as discarded",
+        "fencepost/store/health/tracking.sql",
+        "WHEN NOT e.detail ? 'condition'",
+        "WHEN true",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a test lets the events of a paused subscription out",
+        "fencepost/store/sending/leases.sql",
+        "WHEN v.is_paused THEN 0",
+        "",
+        (_TEST_EVENTS, HISTORIES),
+    ),
+    Fault(
+        "a test is the head of an ordered subscription",
+        "fencepost/store/sending/leases.sql",
+        "AND v.is_ordered AND NOT fencepost_is_test(d.event_type)",
+        "AND v.is_ordered",
+        (_TEST_EVENTS, HISTORIES),
+    ),
+    Fault(
+        "a test is retried",
+        "worker/send.py",
+        "1 if claimed.is_test else claimed.max_attempts",
+        "claimed.max_attempts",
+        (_TEST_EVENTS,),
+    ),
+    Fault(
+        "a 410 to a test pauses the endpoint",
+        "worker/send.py",
+        "outcome.pauses and not claimed.is_test",
+        "outcome.pauses",
+        (_TEST_EVENTS, HISTORIES),
+    ),
+    Fault(
+        "a test is queued like any event",
+        "migrations/sql/0105_test_events.sql",
+        "left(event_type, 14) = 'fencepost.test'",
+        "false",
+        (_TEST_EVENTS, HISTORIES),
+    ),
+    Fault(
+        "a session's reader is taken for its writer",
+        "fencepost/connections/session_routing.py",
+        "session._flushing = True",
+        "session._flushing = False",
+        ("tests/postgres/publishing/test_routing.py",),
+    ),
+    Fault(
+        "a refused commit of a session keeps its event",
+        "fencepost/connections/session_routing.py",
+        "committing.connection.rollback()",
+        "pass",
+        ("tests/postgres/publishing/test_routing.py",),
+    ),
+    Fault(
+        "Django's routers are ignored",
+        "fencepost/connections/on_django.py",
+        "if is_elsewhere:",
+        "if False:",
+        ("tests/postgres/publishing/test_routing.py",),
+    ),
+    Fault(
+        "export does not escape texts in lists",
+        "fencepost/operations/configuration/writing.py",
+        "type(value)(map(_escape_variables, value))",
+        "value",
+        ("tests/unit/test_config_file.py",),
+    ),
+    Fault(
+        "a schema's unions are checked branch by branch",
+        "fencepost/catalogue/schema_validator.py",
+        "if _wrap_unions_in_conditions(schema):",
+        "if False:",
+        ("tests/unit/test_schema_limits.py",),
+    ),
+    Fault(
+        "a schema with unions is taken for cheap",
+        "fencepost/catalogue/schema_costs.py",
+        "self._has_unions and self._weight",
+        "False and self._weight",
+        ("tests/unit/test_schema_limits.py",),
+    ),
+    Fault(
+        "credentials in custom headers are not masked",
+        "worker/prepare.py",
+        "credentials_in_request(self.url, self.headers)",
+        "credentials_in_request(self.url)",
+        ("tests/postgres/sending/test_masked_responses.py",),
+    ),
+    Fault(
+        "a cached region outlives its login",
+        "dashboard/ui/htmx.py",
+        "repr((tag, read_session_cookie()))",
+        "repr((tag,))",
+        ("tests/dashboard/test_cached_regions.py",),
+    ),
+    Fault(
+        "lists call the time of the fan-out received",
+        "dashboard/charts/rows.py",
+        "time_of_receipt(row, trail_began_at)",
+        "row.created_at",
+        ("tests/dashboard/test_rows.py",),
+    ),
+    Fault(
+        "viewers see alert addresses",
+        "fencepost/operations/context.py",
+        "return has_role and self.tenant is None",
+        "return self.tenant is None",
+        ("tests/dashboard/test_mail_page.py",),
     ),
 ]
 

@@ -28,10 +28,11 @@ _NOTICE: Final = {
         MODEL,
     ),
     "settlements.sql": (LEASES, "tests/postgres/leases/test_settlements.py", INTERLEAVINGS),
-    "tracking.sql": ("tests/postgres/health/test_pausing.py",),
     "subscriptions.sql": (
         "tests/postgres/configuration/test_subscriptions.py",
         "tests/dashboard/test_off.py",
+        "tests/postgres/health/test_pausing.py",
+        "tests/postgres/leases/test_settlements.py",
     ),
     "events.sql": ("tests/postgres/erasing/test_erasure.py",),
     "bodies.sql": ("tests/postgres/fan_out/test_filters.py",),

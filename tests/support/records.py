@@ -47,7 +47,7 @@ _PASSWORD_HASH = hash_password(PASSWORD)
 _LOOPBACK = (ip_network("127.0.0.0/8"),)
 RULES = EndpointEgressRules(allow_http=True, allow_networks=_LOOPBACK, tenant_networks=_LOOPBACK)
 _LEASE = timedelta(seconds=30)
-_OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY, 404: Cause.REJECT, 301: Cause.REJECT}
+_OUTCOMES = {200: Cause.SUCCEED, 503: Cause.RETRY} | dict.fromkeys((301, 404, 410), Cause.REJECT)
 
 
 class Records:
@@ -203,6 +203,7 @@ class Records:
                     delay=timedelta(seconds=delay) if cause is Cause.RETRY else None,
                     error=_error(status),
                     reason="not_retryable" if cause is Cause.REJECT else None,
+                    pauses=status == 410,
                 )
             ],
             worker_id=lease.worker_id,
@@ -286,8 +287,8 @@ class Records:
 
 
 def _error(status: int) -> ErrorClass | None:
-    return {503: ErrorClass.HTTP_5XX, 404: ErrorClass.HTTP_4XX, 301: ErrorClass.REDIRECT}.get(
-        status
+    return {5: ErrorClass.HTTP_5XX, 4: ErrorClass.HTTP_4XX, 3: ErrorClass.REDIRECT}.get(
+        status // 100
     )
 
 

@@ -50,6 +50,7 @@ def test_every_parameter_is_read_and_written_back() -> None:
         "q": ["ord_88213"],
         "replay": [OTHER],
         "incident": [SUB],
+        "account": ["held"],
         "counted": ["total"],
         "worker": ["worker-a1"],
         "fenced": ["1"],

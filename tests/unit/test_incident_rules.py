@@ -8,7 +8,6 @@ from uuid import UUID, uuid4
 import pytest
 
 from fencepost.health.incidents import (
-    HTTP_GONE_PAUSE_REASON,
     MAX_RELAPSES_IN_HISTORY,
     AttemptOutcome,
     SubscriptionSnapshot,
@@ -98,10 +97,10 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
 
 
 def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
-    paused = SubscriptionSnapshot(SUB, paused_reason=HTTP_GONE_PAUSE_REASON, paused_at=at(1))
+    paused = SubscriptionSnapshot(SUB, state="paused", stop_cause="gone", stopped_at=at(1))
     (incident,) = play(failures(0, is_dead=True), 2, paused)
     assert (incident.stage, incident.pause_cause) == ("paused", "gone")
-    resumed = SubscriptionSnapshot(SUB, paused_at=at(1), resumed_at=at(9 * DAY))
+    resumed = SubscriptionSnapshot(SUB, resumed_at=at(9 * DAY))
     play(failures(9 * DAY + 1), 9 * DAY + 2, resumed, incident)
     assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY))
     play(successes(10 * DAY), 10 * DAY, resumed, incident)
@@ -115,3 +114,17 @@ def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
 def test_many_successes_in_a_row_show_before_the_incident_ends(since, health):
     (incident,) = incidents(failures(*range(50)) + since, 53)
     assert (incident.health, incident.is_open) == (health, True)
+
+
+@pytest.mark.parametrize(("has_filter", "stage"), [(True, "failing"), (False, "recovered")])
+def test_a_success_ends_the_incident_of_a_filter_that_was_removed(has_filter, stage):
+    refusal = AttemptOutcome(SUB, at(0), 1, uuid4(), "filter_failed", is_dead=True)
+    endpoint = SubscriptionSnapshot(SUB, has_expression=has_filter)
+    (incident,) = play([refusal, *successes(60, count=41)], 120, endpoint)
+    assert incident.stage == stage
+
+
+def test_turning_off_ends_an_incident_without_settling_it():
+    off = SubscriptionSnapshot(SUB, state="off", stop_cause="gone", stopped_at=at(1))
+    (incident,) = play(failures(0, is_dead=True), 2, off)
+    assert (incident.stage, incident.ended_by, incident.settled_at) == ("paused", "off", None)

@@ -44,6 +44,7 @@ from fencepost.subscriptions.spec import (
     check_expressions,
     parse_subscription_spec,
 )
+from fencepost.subscriptions.states import ChangeCause
 from fencepost.text import mask_url
 
 _T = TypeVar("_T")
@@ -545,12 +546,13 @@ class Plan:
         if state == sub.shown_state:
             return
         if state == "off":
-            subscriptions.turn_off_subscription(conn, sub.id, actor=actor, is_quiet=True)
-            return
-        if sub.state == "paused":
+            cause = ChangeCause.CONFIGURATION
+            subscriptions.turn_off_subscription(conn, sub.id, actor=actor, cause=cause)
+        elif state == "paused":
+            cause = ChangeCause.CONFIGURATION if is_new else self._ctx.caller.cause
+            subscriptions.pause_subscription(conn, sub.id, actor=actor, cause=cause)
+        else:
             subscriptions.resume_subscription(conn, sub.id, actor=actor)
-        if state == "paused":
-            subscriptions.pause_subscription(conn, sub.id, actor=actor, is_new=is_new)
 
     def _update_subscription(
         self, old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, state: str
@@ -647,9 +649,11 @@ def _unmask_oauth2(oauth2: dict[str, Any], secrets: SubscriptionSecrets | None) 
         url = client.token_url
         if secret == CREDENTIAL_MASK:
             secret = client.client_secret
+    if secret == CREDENTIAL_MASK:
+        _restore_masked_value("oauth2", secret, None)  # raises: none is stored for this URL
     return oauth2 | {
         "token_url": _restore_masked_value("oauth2", url, None),
-        "client_secret": _restore_masked_value("oauth2", secret, None),
+        "client_secret": secret,
     }
 
 

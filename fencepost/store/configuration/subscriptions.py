@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import Any, cast
+from typing import Any, LiteralString, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -48,6 +48,13 @@ from fencepost.subscriptions.spec import (
     SubscriptionChange,
     SubscriptionSpec,
     parse_subscription_tenant,
+)
+from fencepost.subscriptions.states import (
+    GONE_REASON,
+    ChangeCause,
+    StateChange,
+    SubscriptionState,
+    find_change,
 )
 from fencepost.subscriptions.urls import ValidatedUrl
 from fencepost.text import (
@@ -132,6 +139,14 @@ def serialize_tenant_limit_checks(conn: Connection[Any], tenant: str) -> None:
 def count_tenant_subscriptions(conn: Connection[Any], tenant: str) -> int:
     """Count a tenant's subscriptions, except removed ones."""
     return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
+
+
+def list_active_and_stopped_ids(
+    conn: Connection[Any], tenant: str
+) -> tuple[list[UUID], list[UUID]]:
+    """Return the ids of a tenant's active subscriptions, and of those that are paused or off."""
+    ((active, stopped),) = conn.execute(_SQL.list_active_and_stopped, {"tenant": tenant})
+    return active or [], stopped or []
 
 
 def count_recent_test_events(conn: Connection[Any], tenant: str) -> int:
@@ -338,31 +353,20 @@ def _updated_former_signatures(previous: Subscription, scheme: str) -> Jsonb | N
     return Jsonb(former) if former else None
 
 
+# Changes of state. Each is a row of ``states.CHANGES``, and does nothing in any other state.
+
+
 def pause_subscription(
     conn: Connection[Any],
     subscription_id: UUID,
     *,
     reason: str | None = None,
     actor: str,
-    is_new: bool = False,
+    cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
-    """Hold a subscription's deliveries until it is resumed. Does nothing if already paused.
-
-    With ``is_new`` it counts as created paused, which causes no alert and no notice.
-    """
-    previous = lock_subscription(conn, subscription_id)
-    why = check_single_line_text(
-        reason or f"paused by {actor}", field="reason", max_length=MAX_AUDIT_REASON_LENGTH
-    )
-    paused = _fetch_subscription(
-        conn, _SQL.pause_subscription, {"id": subscription_id, "reason": why, "is_new": is_new}
-    )
-    if paused is None:
-        return previous
-    _audit_change(conn, "pause", paused, actor, reason=why)
-    # A tenant may read a pause's reason only once it is in the audit log. The row was fetched
-    # before that, so put the reason back.
-    return replace(paused, paused_reason=why)
+    """Hold a subscription's deliveries, and new ones too, until it is resumed."""
+    change = find_change(SubscriptionState.PAUSED, cause)
+    return _stop_subscription(conn, subscription_id, change, reason or f"paused by {actor}", actor)
 
 
 def turn_off_subscription(
@@ -371,49 +375,78 @@ def turn_off_subscription(
     *,
     reason: str | None = None,
     actor: str,
-    is_quiet: bool = False,
+    cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
-    """Stop giving a subscription new events until it is resumed, and hold its waiting deliveries.
+    """Give a subscription no new events until it is resumed, and hold its waiting deliveries."""
+    change = find_change(SubscriptionState.OFF, cause)
+    why = reason or f"turned off by {actor}"
+    return _stop_subscription(conn, subscription_id, change, why, actor)
 
-    With ``is_quiet`` its customer gets no notice.
-    """
+
+def _stop_subscription(
+    conn: Connection[Any], subscription_id: UUID, change: StateChange, reason: str, actor: str
+) -> Subscription:
     previous = lock_subscription(conn, subscription_id)
-    why = check_single_line_text(
-        reason or f"turned off by {actor}", field="reason", max_length=MAX_AUDIT_REASON_LENGTH
-    )
-    turned_off = _fetch_subscription(
-        conn, _SQL.turn_off, {"id": subscription_id, "reason": why, "is_quiet": is_quiet}
-    )
-    if turned_off is None:
+    why = check_single_line_text(reason, field="reason", max_length=MAX_AUDIT_REASON_LENGTH)
+    stopped = _change_state(conn, _SQL.stop_subscription, subscription_id, change, reason=why)
+    if stopped is None:
         return previous
-    # Audit turning off as a pause, because the audit entry of a pause decides who may read the
-    # reason, and who is notified.
-    _audit_change(conn, "pause", turned_off, actor, reason=why, off=True)
-    return replace(turned_off, paused_reason=why)
+    # Turning off is audited as a pause, because that entry decides who may read the reason.
+    is_off = {"off": True} if change.target is SubscriptionState.OFF else {}
+    _audit_change(conn, "pause", stopped, actor, reason=why, **is_off)
+    # A tenant may read a pause's reason only once it is in the audit log. The row was fetched
+    # before that, so put the reason back.
+    return replace(stopped, paused_reason=why)
 
 
 def resume_subscription(
-    conn: Connection[Any], subscription_id: UUID, *, actor: str
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    actor: str,
+    cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
-    """Turn a subscription on, and release its held deliveries. Does nothing if it is active."""
+    """Turn a subscription on, and release its held deliveries."""
     previous = lock_subscription(conn, subscription_id)
-    resumed = _fetch_subscription(conn, _SQL.resume_subscription, {"id": subscription_id})
+    change = find_change(SubscriptionState.ACTIVE, cause)
+    resumed = _change_state(conn, _SQL.resume_subscription, subscription_id, change)
     if resumed is not None:
         _audit_change(conn, "resume", resumed, actor)
     return resumed or previous
 
 
 def remove_subscription(
-    conn: Connection[Any], subscription_id: UUID, *, actor: str
+    conn: Connection[Any],
+    subscription_id: UUID,
+    *,
+    actor: str,
+    cause: ChangeCause = ChangeCause.OPERATOR,
 ) -> Subscription:
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     lock_subscription(conn, subscription_id)
-    query = _SQL.remove_subscription
+    change = find_change(SubscriptionState.REMOVED, cause)
     removed = _subscription_or_not_found(
-        _fetch_subscription(conn, query, {"id": subscription_id}), subscription_id
+        _change_state(conn, _SQL.remove_subscription, subscription_id, change), subscription_id
     )
     _audit_change(conn, "remove", removed, actor, name=removed.name)
     return removed
+
+
+def _change_state(
+    conn: Connection[Any], statement: str, id_: UUID, change: StateChange, **params: str
+) -> Subscription | None:
+    row = {"sources": list(map(str, change.sources)), "target": change.target}
+    return _fetch_subscription(conn, statement, {"id": id_, "cause": change.cause, **row, **params})
+
+
+def with_automatic_stop(statement: LiteralString, cause: ChangeCause) -> LiteralString:
+    """Put the CTEs with which a worker stops subscriptions into one of its statements."""
+    sources = list(map(str, find_change(SubscriptionState.PAUSED, cause).sources))
+    stop = sql.SQL(_SQL.stop_automatically).format(
+        state=sql.SQL(_SQL.state), sources=sources, cause=str(cause)
+    )
+    composed = sql.SQL(statement).format(stop_automatically=stop, gone_reason=GONE_REASON)
+    return composed.as_string()
 
 
 def _options_as_sql_params(terms: SubscriptionOptions) -> dict[str, Any]:
@@ -437,7 +470,10 @@ def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
     composed = sql.SQL(query).format(
-        columns=_SUBSCRIPTION_COLUMNS, terms=_OPTION_COLUMNS_SQL, values=_OPTION_PLACEHOLDERS_SQL
+        columns=_SUBSCRIPTION_COLUMNS,
+        terms=_OPTION_COLUMNS_SQL,
+        values=_OPTION_PLACEHOLDERS_SQL,
+        state=sql.SQL(_SQL.state),
     )
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         try:

@@ -3,7 +3,8 @@
 
 -- name: columns
 id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pause_reason(id, paused_reason) AS paused_reason,
-created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at
+created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at,
+CASE WHEN state = 'paused' OR removed_at IS NOT NULL THEN stop_cause END AS stop_cause
 
 -- name: make_ids
 -- Generate the ids of a subscription and its secret before the insert, because sealed values are bound to these ids.
@@ -52,6 +53,10 @@ SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(
 
 -- name: count_endpoints
 SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
+
+-- name: list_active_and_stopped
+SELECT array_agg(id) FILTER (WHERE state = 'active'), array_agg(id) FILTER (WHERE state = 'paused')
+  FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: count_tests
 -- Count the last minute's test events among the tenant's newest 1000 audit entries, because the audit log has no index on time.
@@ -120,35 +125,57 @@ UPDATE webhook_subscriptions
    AND removed_at IS NULL                              -- guard: not removed
 RETURNING {columns}
 
--- name: pause_subscription
-UPDATE webhook_subscriptions
-   SET state = 'paused', paused_reason = %(reason)s,
-       paused_at = CASE WHEN %(is_new)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
+-- name: state
+-- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
+CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
+
+-- name: stop_subscription
+-- Pause a subscription, or turn it off. While off_at is set, a trigger makes it match no event. Workers of 0.5.0 tell nobody of a
+-- pause that is as old as its subscription.
+UPDATE webhook_subscriptions s
+   SET state = 'paused', stop_cause = %(cause)s, paused_reason = %(reason)s,
+       off_at = CASE WHEN %(target)s = 'off' THEN fencepost_now() END,
+       paused_at = CASE WHEN %(cause)s = 'configuration' THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND state = 'active' AND removed_at IS NULL         -- guard: paused once; the first reason stays
+   AND {state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
 RETURNING {columns}
 
--- name: turn_off
--- While off_at is set, a trigger makes the subscription match no event.
-UPDATE webhook_subscriptions
-   SET state = 'paused', paused_reason = %(reason)s, off_at = fencepost_now(),
-       paused_at = CASE WHEN %(is_quiet)s THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
- WHERE id = %(id)s
-   AND off_at IS NULL AND removed_at IS NULL           -- guard: turned off once; the first reason stays
-RETURNING {columns}
+-- name: stop_automatically
+-- CTEs that stop the subscriptions in the caller's CTE "to_stop". A locked one is skipped, so that it cannot block a worker. For a
+-- subscription with off_when_gone, a trigger turns the pause for a 410 into off.
+stoppable AS MATERIALIZED (
+    SELECT s.id, w.reason
+      FROM to_stop w, webhook_subscriptions s
+     WHERE s.id = w.id
+       AND {state} = ANY ({sources})                   -- guard: paused once
+       AND (s.resumed_at > w.judged_resumed_at) IS NOT TRUE   -- guard: not resumed meanwhile
+       FOR NO KEY UPDATE OF s SKIP LOCKED
+),
+paused AS (
+    UPDATE webhook_subscriptions s
+       SET state = 'paused', stop_cause = {cause}, paused_reason = g.reason, paused_at = t.now, updated_at = t.now
+      FROM stoppable g CROSS JOIN t
+     WHERE s.id = g.id
+    RETURNING s.id, s.paused_reason
+),
+noted AS (
+    INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
+    SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text, jsonb_build_object('reason', p.paused_reason), 1, 'done'
+      FROM paused p
+)
 
 -- name: resume_subscription
-UPDATE webhook_subscriptions
+UPDATE webhook_subscriptions s
    SET state = 'active', paused_reason = NULL, resumed_at = fencepost_now(), updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND state = 'paused' AND removed_at IS NULL         -- guard: resumed once
+   AND {state} = ANY (%(sources)s)                     -- guard: resumed once
 RETURNING {columns}
 
 -- name: remove_subscription
-UPDATE webhook_subscriptions
-   SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
+UPDATE webhook_subscriptions s
+   SET removed_at = fencepost_now(), stop_cause = %(cause)s, config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
-   AND removed_at IS NULL                              -- guard: removed once
+   AND {state} = ANY (%(sources)s)                     -- guard: removed once
 RETURNING {columns}
 
 -- name: rotate_secret

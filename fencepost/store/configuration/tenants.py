@@ -191,6 +191,11 @@ def update_tenant(
     return _audit_and_reload_tenant(conn, "update", tenant, actor, limits)
 
 
+def is_tenant_paused(conn: Connection[Any], id_: str | None) -> bool:
+    """Return whether a subscription's tenant is paused. It may have none, or ``*``."""
+    return bool(fetch_value(conn, _SQL.is_paused, {"id": id_}))
+
+
 def pause_tenant(
     conn: Connection[Any], tenant: str, *, reason: str | None = None, actor: str
 ) -> Tenant:

@@ -88,6 +88,9 @@ SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 -- name: is_removed
 SELECT removed_at IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
 
+-- name: is_paused
+SELECT paused_reason IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
+
 -- name: is_scanning
 SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s
 
@@ -115,7 +118,7 @@ UPDATE webhook_subscriptions
        endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
        oauth2 = NULL, oauth2_sealed = NULL, certificate_subject = NULL, certificate_expires_at = NULL, certificate_sealed = NULL,
        certificate_authority = NULL,
-       filter = NULL, transform = NULL,
+       filter = NULL, transform = NULL, stop_cause = CASE WHEN removed_at IS NULL THEN 'tenant_removed' ELSE stop_cause END,
        removed_at = coalesce(removed_at, fencepost_now()), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE tenant = %(id)s
 

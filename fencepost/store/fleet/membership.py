@@ -51,7 +51,7 @@ REPLICATED_TABLES: Final[Mapping[str, tuple[str, ...]]] = {
     # Copy webhook_nodes first: the trigger that assigns a tenant to a node reads it.
     "webhook_nodes": (),
     "webhook_tenants": (),
-    "webhook_subscriptions": ("state", "paused_reason", "paused_at", "updated_at"),
+    "webhook_subscriptions": ("state", "stop_cause", "paused_reason", "paused_at", "updated_at"),
     "webhook_signing_secrets": (),
     "webhook_wrapped_keys": (),
     "webhook_event_types": (),

@@ -39,7 +39,7 @@ from fencepost.store.configuration.tenants import (
     is_erasure_scan_running,
 )
 from fencepost.store.fleet import missed, read_fleet, wait_for_replication, write_replication_mark
-from fencepost.store.health.tracking import unsettle_incidents_after_move
+from fencepost.store.health.tracking import review_incidents_after_move
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.verify import CONFIG_EDIT_GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
@@ -128,7 +128,8 @@ _HEALTH_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_incidents": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
     "webhook_incident_steps": _TableMoveRule(_SQL.of_incidents, ending=_ON_CONFLICT_DO_NOTHING),
     "webhook_alerts": _TableMoveRule(
-        _SQL.of_subscriptions + " AND closed_at IS NULL", ending=_ON_CONFLICT_DO_NOTHING
+        _SQL.of_subscriptions + " AND (closed_at IS NULL OR kind = 'subscription.off')",
+        ending=_ON_CONFLICT_DO_NOTHING,
     ),
 }
 _CROSS_TENANT_TABLE_RULES: Final[Mapping[str, _TableMoveRule]] = {
@@ -428,7 +429,7 @@ class SingleTenantMove:
             self._copy_tables_to_target(_CROSS_TENANT_TABLE_RULES)
             target.execute(_SQL.forget_stray_keys, self.params)
             target.execute(_SQL.forget_receipts, self.params)
-            unsettle_incidents_after_move(target, self.tenant)
+            review_incidents_after_move(target, self.tenant)
         yield MovePhase.HISTORY
         with _move_step_transaction(self._source_connection) as source:
             self._delete_tenant_rows(source, _HEALTH_TABLE_MOVE_RULES)

@@ -33,6 +33,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending import workers
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
+from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
 _SQL = load_named_statements("health/alerts.sql")
 
@@ -82,7 +83,9 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
 
 
 def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
-    query = sql.SQL(_SQL.subscription_failing).format(is_lasting=sql.SQL(_SQL.is_lasting))
+    query = sql.SQL(_SQL.subscription_failing).format(
+        is_lasting=sql.SQL(_SQL.is_lasting), is_still_failing=sql.SQL(_SQL.is_still_failing)
+    )
     rows = conn.execute(query, {"tell_after": NOTIFY_AFTER_FAILING_FOR}).fetchall()
     return [
         ThresholdBreach(
@@ -159,7 +162,9 @@ def open_and_close_alerts(
         "notes": [reading.note for reading in breaches],
         "beginnings": [reading.since for reading in breaches],
     }
-    changed = _fetch_alerts_by_query(conn, _SQL.follow, params)
+    told_offs = causes_told_to(Audience.OPERATOR, SubscriptionState.OFF)
+    changed = _fetch_alerts_by_query(conn, _SQL.note_turned_off, {"told_offs": told_offs})
+    changed += _fetch_alerts_by_query(conn, _SQL.follow, params)
     if worker_gap is not None:
         params = {"kind": AlertKind.WORKERS_GONE, "since": worker_gap[0], "until": worker_gap[1]}
         changed += _fetch_alerts_by_query(conn, _SQL.note_past, params)
@@ -191,6 +196,7 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
         "death_window": DLQ_GROWTH_WINDOW,
         "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
         "silence": WORKER_HEARTBEAT_TIMEOUT,
+        "told_pauses": causes_told_to(Audience.OPERATOR, SubscriptionState.PAUSED),
     }
 
 
@@ -209,7 +215,9 @@ def _fetch_alerts_by_query(
 ) -> list[Alert]:
     all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
     columns = sql.SQL(_SQL.columns).format(everything=all_subscriptions)
-    composed = sql.SQL(query).format(columns=columns, everything=all_subscriptions)
+    composed = sql.SQL(query).format(
+        columns=columns, everything=all_subscriptions, is_ours=sql.SQL(_SQL.is_ours)
+    )
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
         rows = cur.execute(composed, params).fetchall()
     # Add no node names for a request that is bound to a tenant: tenants must not see them.

@@ -86,12 +86,15 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
 -- name: subscription_failing
--- List the subscriptions whose incident has lasted long enough to report. A resumed subscription is listed only once it has failed
--- again.
+-- List the subscriptions whose incident has lasted long enough to report.
 SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE {is_lasting} AND i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
+ WHERE {is_lasting} AND {is_still_failing}
+
+-- name: is_still_failing
+-- A resumed subscription counts as failing only once it has failed again.
+i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
 
 -- name: is_lasting
 -- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the
@@ -104,8 +107,7 @@ AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM
 -- Skip subscriptions that get only Fencepost's own events, so that an endpoint that rejects alerts does not cause another alert.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
- WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.paused_at IS DISTINCT FROM s.created_at   -- skip those created paused
-   AND s.off_at IS NULL
+ WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.off_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
    AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
    -- Keep an alert that is already open on this node. Otherwise moving the tenant would close the alert, and announce that the
    -- pause has ended.
@@ -212,7 +214,7 @@ a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name
 a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
 (SELECT i.id FROM webhook_incidents i
   WHERE i.subscription_id = a.subscription_id AND i.opened_at IS NOT NULL
-    AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') > a.since
+    AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') >= a.since
   ORDER BY i.id DESC LIMIT 1) AS incident_id
 
 -- name: note_past
@@ -224,6 +226,21 @@ WITH a AS (
     RETURNING *
 )
 SELECT {columns} FROM a LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
+
+-- name: note_turned_off
+-- Record each subscription that a worker has just turned off, once, as an already closed alert: it may stay off for good. An hour
+-- is far longer than the evaluations are apart, and far shorter than alerts are kept.
+WITH a AS (
+    INSERT INTO webhook_alerts (id, kind, subscription_id, value, note, since, seen_at, opened_at, closed_at)
+    SELECT fencepost_uuid7(t.now), 'subscription.off', s.id, 0, s.paused_reason, s.off_at, t.now, t.now, t.now
+      FROM webhook_subscriptions s
+     CROSS JOIN (SELECT fencepost_now() AS now) t
+     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[]) AND {is_ours}
+       AND s.off_at > (SELECT coalesce(e.at, t.now) - interval '1 hour' FROM webhook_alerts_evaluated e)
+       AND (s.id, s.off_at) NOT IN (SELECT o.subscription_id, o.since FROM webhook_alerts o WHERE o.kind = 'subscription.off')
+    RETURNING *
+)
+SELECT {columns} FROM a JOIN webhook_subscriptions s ON s.id = a.subscription_id
 
 -- name: read_open
 SELECT {columns}

@@ -70,11 +70,12 @@ class ReleasedDelivery(NamedTuple):
 
 
 class SubscriptionPauseCounts(NamedTuple):
-    """The number of subscriptions, of paused ones, and of those whose tenant is paused."""
+    """How many subscriptions exist, are paused, are paused by their tenant, or off by a 410."""
 
     total: int
     paused: int
     tenant_paused: int
+    gone: int
 
 
 def diagnose_subscriptions(

@@ -18,7 +18,7 @@ SELECT s.id, s.name, s.tenant,
   LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
   LEFT JOIN LATERAL (
        SELECT * FROM webhook_incidents i
-        WHERE i.subscription_id = s.id AND {is_troubled}
+        WHERE i.subscription_id = s.id AND ({is_troubled} OR (i.ended_by = 'off' AND i.settled_at IS NULL AND s.off_at IS NOT NULL))
         ORDER BY i.closed_at DESC NULLS FIRST
         LIMIT 1) i ON true
 
@@ -234,8 +234,10 @@ SELECT s.id, s.name FROM webhook_subscriptions s
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
 -- name: count_subscriptions
--- Count all subscriptions, those that are paused themselves, and those whose tenant is paused.
+-- Count all subscriptions, those that are paused themselves, those whose tenant is paused, and those that a 410 turned off.
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
+       (SELECT count(*) FROM webhook_subscriptions s
+         WHERE s.state = 'paused' AND s.off_at IS NOT NULL AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NULL AND s.removed_at IS NULL
            AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL) AS paused,

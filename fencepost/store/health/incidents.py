@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields
 from datetime import datetime
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row
 
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
-from fencepost.deliveries.states import HELD, WAITING
+from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import NotFoundError
 from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
-from fencepost.health.story import (
-    MAX_DELIVERIES_COUNTED,
-    AffectedDeliveryCounts,
-    TrailFailure,
-    affected_delivery_filters,
-)
-from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, filter_to_sql
+from fencepost.health.story import TrailFailure
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/incidents.sql")
@@ -49,18 +43,24 @@ def fetch_incidents_by_query(
     conn: Connection[Any], query: sql.Composed, params: Mapping[str, Any]
 ) -> list[Incident]:
     """Run a query that selects every column of an incident, and return the incidents."""
-    with conn.cursor(row_factory=kwargs_row(_incident_from_row), binary=True) as cur:
+    with conn.cursor(row_factory=kwargs_row(incident_from_row), binary=True) as cur:
         return cur.execute(query, params).fetchall()
 
 
-def _incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row
+def incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> Incident:  # noqa: ANN401 - a row
+    """Return the incident that a row's columns describe."""
     return Incident(minutes=[MinuteOutcomeCounts(*minute) for minute in minutes], **columns)
+
+
+def find_incident(conn: Connection[Any], id_: UUID) -> Incident | None:
+    """Return an incident, if this node has it."""
+    query = sql.SQL(_SQL.get_incident).format(columns=_INCIDENT_COLUMNS_SQL)
+    return next(iter(fetch_incidents_by_query(conn, query, {"id": id_})), None)
 
 
 def get_incident(conn: Connection[Any], id_: UUID) -> Incident:
     """Return an incident, or raise NotFoundError."""
-    query = sql.SQL(_SQL.get_incident).format(columns=_INCIDENT_COLUMNS_SQL)
-    for incident in fetch_incidents_by_query(conn, query, {"id": id_}):
+    if incident := find_incident(conn, id_):
         return incident
     raise NotFoundError(f"There is no incident {id_}.")
 
@@ -82,7 +82,7 @@ def list_incidents(
         conn,
         sql.SQL(_SQL.list_incidents),
         params,
-        row_factory=kwargs_row(_incident_from_row),
+        row_factory=kwargs_row(incident_from_row),
         position=lambda incident: KeysetPosition(incident.id),
         limit=limit,
         after=after,
@@ -96,21 +96,10 @@ def read_incident_history(conn: Connection[Any], id_: UUID) -> list[IncidentHist
     return fetch_all(conn, IncidentHistoryStep, _SQL.read_steps, {"id": id_})
 
 
-def count_affected_deliveries(conn: Connection[Any], id_: UUID) -> AffectedDeliveryCounts:
-    """Count an incident's deliveries by outcome, with the filters that its delivery lists use."""
-    filters = affected_delivery_filters(id_)
-    waiting = filters.pop("waiting")
-    # Count queued and leased deliveries separately, because each kind has its own partial index.
-    filters["queued"] = replace(waiting, state=tuple(WAITING))
-    filters["held"] = replace(waiting, state=tuple(HELD))
-    counts = {
-        name: sql.SQL(_SQL.count).format(conditions=filter_to_sql(scope)[0])
-        for name, scope in filters.items()
-    }
-    _, filter_params = filter_to_sql(DeliveryFilter(incident=id_))
-    params = filter_params | {"maximum": MAX_DELIVERIES_COUNTED + 1}
-    query = sql.SQL(_SQL.read_account).format(**counts)
-    return cast("AffectedDeliveryCounts", fetch_one(conn, AffectedDeliveryCounts, query, params))
+def find_newer_open_incident(conn: Connection[Any], incident: Incident) -> UUID | None:
+    """Return the id of a later incident of the same subscription that has not recovered."""
+    params = {"sub": incident.subscription_id, "id": incident.id}
+    return fetch_value(conn, _SQL.find_newer_open, params)
 
 
 def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:

@@ -29,18 +29,19 @@ i.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND i.began_a
 i.settled_at IS NULL
 
 -- name: stalled
+-- A subscription's unsettled incidents all lack the same events, so only the newest is listed.
 i.settled_at IS NULL AND (i.recovered_at IS NOT NULL OR i.paused_at IS NOT NULL)
-AND (SELECT s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+AND (SELECT true FROM webhook_incidents n
+      WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1) IS NULL
 
 -- name: read_steps
 SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s ORDER BY s.at
 
--- name: count
-(SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) d)
-
--- name: read_account
--- All counts are in one statement, so that a delivery that changes state meanwhile is counted once.
-SELECT {arrived} AS arrived, least({queued} + {held}, %(maximum)s) AS waiting, {dead} AS dead, {discarded} AS discarded
+-- name: find_newer_open
+SELECT i.id FROM webhook_incidents i
+ WHERE i.subscription_id = %(sub)s AND i.id > %(id)s AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
+ ORDER BY i.id DESC LIMIT 1
 
 -- name: read_failure
 SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail ->> 'class' AS error, f.error_message AS message,

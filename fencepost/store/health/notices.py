@@ -8,34 +8,39 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import timedelta
 from functools import cache
-from typing import Any, Final, LiteralString
+from typing import Any, Final, LiteralString, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
 
 from fencepost.deliveries.customer_wording import describe_attempt_outcome, suggest_fix_for_failure
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.places import Place
+from fencepost.deliveries.states import State
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
-from fencepost.health.incidents import HistoryStepKind, IncidentHistoryStep, PauseCause
+from fencepost.health.incidents import HistoryStepKind, Incident, IncidentHistoryStep, PauseCause
 from fencepost.health.messages import MailItem, mail_topic_for_notice, notice_to_mail_item
 from fencepost.health.notices import (
     MAX_RECIPIENT_ENDPOINTS,
     NOTICE_DAYS_BEFORE_CERT_EXPIRY,
     EndpointNotice,
 )
-from fencepost.models import CERTIFICATE_WARNING_PERIOD
+from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
 from fencepost.publish import NewEvent, Producer, SealedEvent, publish_internal_events
-from fencepost.store.health import mail
+from fencepost.store.health import accounts, mail
+from fencepost.store.health.incidents import get_incident
 from fencepost.store.health.tracking import append_incident_history
+from fencepost.store.history.deliveries import count_deliveries_up_to_cap
 from fencepost.store.lists import (
-    affected_by_incident_sql,
     fetch_all,
-    fetch_column,
     read_database_time,
 )
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.subscriptions.conventions import InstallationConventions
+from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
 _SQL = load_named_statements("health/notices.sql")
 
@@ -46,7 +51,8 @@ _NOTICE_CLAIM_PARAMS: Final = {
     "stages": list(NOTICE_DAYS_BEFORE_CERT_EXPIRY),
     "tell_after": incidents.NOTIFY_AFTER_FAILING_FOR,
     "remind_before": incidents.AUTO_PAUSE_REMINDER_LEAD_TIME,
-    "many": incidents.FAILURES_TO_OPEN_INCIDENT,
+    "told_pauses": causes_told_to(Audience.CUSTOMER, SubscriptionState.PAUSED),
+    "told_offs": causes_told_to(Audience.CUSTOMER, SubscriptionState.OFF),
 }
 _INCIDENT_STEP_BY_NOTICE: Final = {
     "failing": HistoryStepKind.TOLD,
@@ -55,36 +61,42 @@ _INCIDENT_STEP_BY_NOTICE: Final = {
 }
 
 
-def claim_due_notices(conn: Connection[Any]) -> Sequence[EndpointNotice]:
+def claim_due_notices(
+    conn: Connection[Any], *, keep: timedelta = DEFAULT_RETENTION
+) -> Sequence[EndpointNotice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
-    due = [
-        *_claim_notices_by_query(conn, _SQL.end_notices),
-        *_claim_notices_by_query(conn, _SQL.claim_recoveries),
-    ]
+    due = _claim_notices_by_query(conn, _SQL.end_notices)
+    for notice in _claim_notices_by_query(conn, _SQL.claim_recoveries):
+        incident = get_incident(conn, cast("UUID", notice.incident_id))
+        if incident.told_at or _has_left_many_dead_letters(conn, incident):
+            account = accounts.read_account(conn, incident, keep=keep, for_customer=True)
+            reason = "complete" if account.have_all_arrived else "incomplete"
+            due.append(replace(notice, reason=reason, account=account))
     due += _claim_notices_by_query(conn, _SQL.claim_failing)
     due += _claim_notices_by_query(conn, _SQL.claim_reminders)
     for notice in _claim_notices_by_query(conn, _SQL.claim_pauses):
-        cause = PauseCause.from_reason_text(notice.reason) if notice.reason else "off"
-        due.append(replace(notice, reason=cause))
+        is_off = notice.reason == SubscriptionState.OFF
+        reason = notice.reason if is_off else PauseCause.from_stop_cause(notice.reason)
+        due.append(replace(notice, reason=reason))
     return due + _claim_notices_by_query(conn, _SQL.claim_certificates)
+
+
+def _has_left_many_dead_letters(conn: Connection[Any], incident: Incident) -> bool:
+    """Return whether an incident is worth a mail, although it ended before it was told."""
+    many = incidents.FAILURES_TO_OPEN_INCIDENT
+    scope = DeliveryFilter(
+        sub=(incident.subscription_id,),
+        state=(State.DLQ,),
+        since=incident.began_at,
+        account=Place.DEAD,
+    )
+    return count_deliveries_up_to_cap(conn, scope, many) >= many
 
 
 def _claim_notices_by_query(
     conn: Connection[Any], statement: LiteralString
 ) -> list[EndpointNotice]:
     return fetch_all(conn, EndpointNotice, _expand_sql_fragments(statement), _NOTICE_CLAIM_PARAMS)
-
-
-def list_paused_by_customers(owner: Connection[Any], ids: Sequence[UUID]) -> list[UUID]:
-    """Return the subscriptions that their own tenant paused, by the owner node's audit log."""
-    return fetch_column(
-        owner, _expand_sql_fragments(_SQL.list_paused_by_customers), {"ids": list(ids)}
-    )
-
-
-def unclaim_pause_notices(conn: Connection[Any], ids: Sequence[UUID]) -> None:
-    """Unclaim the pause notices of these subscriptions, so that they are due again."""
-    conn.execute(_SQL.put_off_pauses, {"ids": list(ids)})
 
 
 def publish_notices(
@@ -192,14 +204,11 @@ def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
 
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    by_customer = sql.SQL(_SQL.is_paused_by_customer)
     alerts = load_named_statements("health/alerts.sql")
     return sql.SQL(statement).format(
         endpoint=sql.SQL(_SQL.endpoint),
         recipients=sql.SQL(_SQL.recipients),
         is_ours=sql.SQL(alerts.is_ours),
         is_lasting=sql.SQL(alerts.is_lasting),
-        is_paused_by_customer=by_customer,
-        is_news=sql.SQL(_SQL.is_news).format(is_paused_by_customer=by_customer),
-        touched=affected_by_incident_sql("i.{}"),
+        is_still_failing=sql.SQL(alerts.is_still_failing),
     )

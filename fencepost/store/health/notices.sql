@@ -21,7 +21,7 @@ due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-     WHERE i.told_at IS NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
+     WHERE i.told_at IS NULL AND {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
      ORDER BY i.began_at
      LIMIT %(limit)s
 ),
@@ -52,8 +52,7 @@ SELECT {endpoint}, 'reminder' AS kind, 'failing' AS reason, n.failing_since AS s
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
 
 -- name: claim_recoveries
--- Announce a recovery only once the incident is closed, because until then the failures can resume. A customer who was never told
--- of the incident gets this notice only if it left many dead letters.
+-- Announce a recovery only once the incident is closed, because until then the failures can resume. The caller adds the account.
 WITH
 told AS (
     UPDATE webhook_incidents i SET is_end_told = true
@@ -63,18 +62,13 @@ told AS (
                      ORDER BY i.closed_at LIMIT %(limit)s)
     RETURNING i.*
 )
-SELECT {endpoint}, 'recovered' AS kind, CASE m.missing WHEN 0 THEN 'complete' ELSE 'incomplete' END AS reason, i.began_at AS since,
-       i.id AS incident_id, m.missing
+SELECT {endpoint}, 'recovered' AS kind, 'complete' AS reason, i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter
   FROM told i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
- CROSS JOIN LATERAL (
-       SELECT count(*) AS missing FROM webhook_deliveries d WHERE {touched} AND d.dead_at >= i.began_at AND d.discarded_at IS NULL) m
- WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events AND (i.told_at IS NOT NULL OR m.missing >= %(many)s)
+ WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events
 
 -- name: claim_pauses
--- Return the notices of new pauses, and mark them as sent. The column reason is the pause's free text, or empty if the
--- subscription was turned off (a pause in which it gets no new events). That text is not meant for customers, so the caller
--- replaces it with a code.
+-- Return the notices of subscriptions that were paused or turned off, and mark them as sent.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
@@ -87,27 +81,14 @@ told AS (
      LIMIT %(limit)s
     RETURNING *
 )
-SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.paused_reason ELSE '' END AS reason,
+SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.stop_cause ELSE 'off' END AS reason,
        greatest(n.since, s.tenant_since) AS since,
-       (SELECT f.id FROM webhook_open_incidents f WHERE f.subscription_id = s.id) AS incident_id, {recipients}
+       (SELECT i.id FROM webhook_incidents i
+         WHERE i.subscription_id = s.id AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
+         ORDER BY i.id DESC LIMIT 1) AS incident_id, {recipients}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
- WHERE {is_news}
-
--- name: is_news
--- Whether pause n of subscription s needs a notice. It does not if the customer paused it, or if it was created paused.
-NOT ({is_paused_by_customer} OR n.since = s.created_at)
-
--- name: is_paused_by_customer
-((SELECT o.tenant FROM webhook_operator_actions o
-   WHERE o.target = s.id::text AND o.action = 'subscription.pause' AND o.outcome = 'done'
-   ORDER BY o.id DESC LIMIT 1) IS NOT NULL)
-
--- name: list_paused_by_customers
-SELECT s.id FROM unnest(%(ids)s::uuid[]) AS s(id) WHERE {is_paused_by_customer}
-
--- name: put_off_pauses
-DELETE FROM webhook_notices WHERE kind = 'paused' AND subscription_id = ANY (%(ids)s)
+ WHERE s.stop_cause = ANY (CASE WHEN s.off_at IS NULL THEN %(told_pauses)s::text[] ELSE %(told_offs)s::text[] END)
 
 -- name: end_notices
 -- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each.
@@ -123,7 +104,7 @@ over AS (
     RETURNING *
 )
 SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_expiring' END AS kind, n.since,
-       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL AND {is_news}
+       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
                  AND (SELECT true FROM webhook_incidents i
                        WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.told_at IS NOT NULL) IS NULL
             THEN 'manual' ELSE 'withdrawn' END AS reason

@@ -12,38 +12,50 @@ import secrets
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any, Final, LiteralString
+from typing import Any, Final, LiteralString, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import args_row
+from psycopg.rows import args_row, dict_row
 
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.health import incidents
+from fencepost.health.account import Account
 from fencepost.health.incidents import (
     AttemptOutcome,
     Incident,
+    IncidentEnd,
     IncidentHistoryStep,
     MinuteOutcomeCounts,
     SubscriptionSnapshot,
 )
 from fencepost.publish import uuid7
-from fencepost.store.health.incidents import INCIDENT_COLUMN_NAMES, fetch_incidents_by_query
-from fencepost.store.lists import affected_by_incident_sql, fetch_column, fetch_value
+from fencepost.store.configuration.subscriptions import with_automatic_stop
+from fencepost.store.health import account_conditions, accounts
+from fencepost.store.health.incidents import (
+    INCIDENT_COLUMN_NAMES,
+    fetch_incidents_by_query,
+    incident_from_row,
+)
+from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import (
     encode_text_array,
     encode_timestamp_array,
     encode_uuid_array,
     load_named_statements,
 )
+from fencepost.subscriptions.states import ChangeCause
 
 _SQL = load_named_statements("health/tracking.sql")
+_PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing, ChangeCause.FAILING)
 
 TRAIL_ROWS_PER_BATCH = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
 
+_EVENTS_SEARCHED_QUICKLY: Final = 5_000
+_RECHECK_SETTLED_FOR: Final = timedelta(minutes=15)
 _MAX_XID: Final = 2**63 - 1
 _RECEIVER_FAULT_CODES: Final = [
     code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
@@ -71,6 +83,27 @@ class IncidentUpdateResult:
     paused: Sequence[UUID] = ()
 
 
+class _Discards(NamedTuple):
+    """What one person discarded of a subscription's deliveries within a second."""
+
+    subscription_id: UUID
+    at: datetime
+    actor: str
+    are_erased: bool
+    number: int
+
+
+class _SettlingFacts(NamedTuple):
+    """The columns that ``list_to_settle`` adds to an incident."""
+
+    lacks_deliveries: bool
+    was_off: bool
+    is_off: bool
+    removed_at: datetime | None
+    is_reassigned: bool
+    is_spread: bool
+
+
 def try_lock_incidents(conn: Connection[Any]) -> bool:
     """Take the incident and notice lock for this transaction. Return False if it is held."""
     return bool(fetch_value(conn, _SQL.take_incidents))
@@ -92,39 +125,47 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         "stop": stop or _MAX_XID,
         "causes": _RECEIVER_FAULT_CODES,
     }
-    outcomes = _read_attempt_outcomes(conn, params)
+    outcomes, discards = _read_outcomes_and_discards(conn, params)
     conn.execute(_SQL.unpin_plan)
+    conn.execute(
+        _expand_sql_fragments(_SQL.reopen_after_off),
+        {"now": now, "subs": encode_uuid_array(outcomes)},
+    )
     if is_caught_up:
-        for id_ in fetch_column(conn, _SQL.list_to_review, {"now": now}):
+        for id_ in fetch_column(conn, _expand_sql_fragments(_SQL.list_to_review), {"now": now}):
             outcomes.setdefault(id_, [])
     if not outcomes:
         return IncidentUpdateResult(is_caught_up)
     as_of = now if is_caught_up else None
     records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
     _save_incidents(conn, records)
-    complete = fetch_incidents_by_query(
-        conn, _expand_sql_fragments(_SQL.list_complete), {"subs": encode_uuid_array(outcomes)}
-    )
-    for incident in complete:
-        incident.mark_no_events_missing(now)
-    _save_incidents(conn, complete)
+    _add_discard_steps(conn, discards)
+    _settle_incidents(conn, outcomes, now)
     paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]
     return IncidentUpdateResult(is_caught_up, steps, paused)
 
 
-def _read_attempt_outcomes(
+def _read_outcomes_and_discards(
     conn: Connection[Any], params: Mapping[str, Any]
-) -> dict[UUID, list[AttemptOutcome]]:
+) -> tuple[dict[UUID, list[AttemptOutcome]], list[_Discards]]:
     """Return each subscription's outcomes by time. At equal times, a success comes last."""
-    with conn.cursor(row_factory=args_row(AttemptOutcome), binary=True) as cur:
+    with conn.cursor(binary=True) as cur:
         rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
     outcomes: dict[UUID, list[AttemptOutcome]] = {}
-    for row in sorted(rows, key=lambda row: (row.at, row.cause is None)):
-        endpoint_outcomes = outcomes.setdefault(row.subscription_id, [])
-        if row.attempts:
-            endpoint_outcomes.append(row)
-    return outcomes
+    discards = []
+    for *columns, actor, are_erased, discarded in rows:
+        outcome = AttemptOutcome(*columns)
+        endpoint_outcomes = outcomes.setdefault(outcome.subscription_id, [])
+        if outcome.attempts:
+            endpoint_outcomes.append(outcome)
+        elif discarded:
+            discards.append(
+                _Discards(outcome.subscription_id, outcome.at, actor, are_erased, discarded)
+            )
+    for endpoint_outcomes in outcomes.values():
+        endpoint_outcomes.sort(key=lambda outcome: (outcome.at, outcome.cause is None))
+    return outcomes, discards
 
 
 def _apply_outcomes_to_incidents(
@@ -219,15 +260,99 @@ def _pause_failing_subscriptions(
         "reasons": encode_text_array(record.auto_pause_reason_if_due for record in due),
         "resumes": encode_timestamp_array(record.resumed_at for record in due),
     }
-    return fetch_column(conn, _SQL.pause_failing, params)
+    return fetch_column(conn, _PAUSE_FAILING, params)
 
 
-def unsettle_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
-    """Mark a moved tenant's incidents as unsettled again if they still have missing events.
+def _add_discard_steps(conn: Connection[Any], discards: Sequence[_Discards]) -> None:
+    if discards:
+        names = ("subs", "times", "actors", "are_erased", "numbers")
+        columns = map(list, zip(*discards, strict=True))
+        conn.execute(_SQL.add_discard_steps, dict(zip(names, columns, strict=True)))
+
+
+def _settle_incidents(
+    conn: Connection[Any],
+    subs: Collection[UUID],
+    now: datetime,
+    *,
+    is_thorough: bool = False,
+    settled_after: datetime | None = None,
+    clear_elsewhere: Collection[UUID] = (),
+) -> None:
+    """Mark the incidents whose trouble is over as settled if their endpoint lacks nothing.
+
+    Unless ``is_thorough``, a long time in which an endpoint was off is not searched to its end.
+    Those settled after ``settled_after`` are checked again. One whose events are spread over a
+    fleet is settled only if it is in ``clear_elsewhere``.
+    """
+    params = {"subs": encode_uuid_array(subs), "settled_after": settled_after}
+    with conn.cursor(row_factory=dict_row, binary=True) as cur:
+        rows = cur.execute(_expand_sql_fragments(_SQL.list_to_settle), params).fetchall()
+    changed = []
+    for row in rows:
+        facts = _SettlingFacts(*map(row.pop, _SettlingFacts._fields))
+        incident = incident_from_row(**row)
+        was_settled = bool(incident.settled_at)
+        if facts.removed_at:
+            incident.end_for_good(facts.removed_at, IncidentEnd.REMOVED)
+        elif facts.is_reassigned:
+            incident.end_for_good(now, IncidentEnd.REASSIGNED)
+        elif incident.recovered_at or not facts.is_off:
+            is_lacking = (
+                facts.lacks_deliveries
+                or (facts.is_spread and not was_settled and incident.id not in clear_elsewhere)
+                or (facts.was_off and _has_events_to_fetch(conn, incident, is_thorough=is_thorough))
+            )
+            incident.set_settled(now, is_settled=not is_lacking)
+        if bool(incident.settled_at) != was_settled:
+            changed.append(incident)
+    _save_incidents(conn, changed)
+
+
+def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorough: bool) -> bool:
+    periods = accounts.read_off_periods(
+        conn,
+        incident.subscription_id,
+        accounts.read_trouble_since(conn, incident),
+        incident.settled_at,
+        maximum=None if is_thorough else _EVENTS_SEARCHED_QUICKLY,
+    )
+    if incident.settled_at:  # an unfinished search is no reason to take that back
+        return any(period.to_fetch for period in periods)
+    return Account(off_periods=periods).has_missing
+
+
+def list_spread_incidents(conn: Connection[Any]) -> Sequence[Incident]:
+    """Return the recovered incidents that cannot be settled without asking the other nodes."""
+    return fetch_incidents_by_query(conn, _expand_sql_fragments(_SQL.list_spread), {})
+
+
+def settle_unwatched_incidents(
+    conn: Connection[Any], clear_elsewhere: Sequence[Incident] = ()
+) -> None:
+    """Settle the incidents that no new row of the trail would. Needs the incidents' lock.
+
+    ``clear_elsewhere`` are the spread incidents for which no other node has events.
+    """
+    now = read_database_time(conn)
+    settled_after = now - _RECHECK_SETTLED_FOR
+    subs = fetch_column(conn, _SQL.list_unwatched, {"settled_after": settled_after})
+    if subs := [*subs, *(each.subscription_id for each in clear_elsewhere)]:
+        clear = {each.id for each in clear_elsewhere}
+        _settle_incidents(
+            conn, subs, now, is_thorough=True, settled_after=settled_after, clear_elsewhere=clear
+        )
+
+
+def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
+    """Note a moved tenant's replays on its incidents, and unsettle those that lack events.
 
     They may have been settled before the tenant's dead letters arrived on this node.
     """
-    conn.execute(_expand_sql_fragments(_SQL.unsettle), {"tenant": tenant})
+    conn.execute(_SQL.add_replay_steps, {"tenant": tenant})
+    subs = fetch_column(conn, _SQL.list_of_moved_tenant, {"tenant": tenant})
+    ever = datetime.fromtimestamp(0, UTC)
+    _settle_incidents(conn, subs, read_database_time(conn), settled_after=ever)
 
 
 def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
@@ -247,5 +372,9 @@ def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
         columns=sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),
         is_ours=sql.SQL(load_named_statements("health/alerts.sql").is_ours),
-        is_missing=sql.SQL(_SQL.is_missing).format(touched=affected_by_incident_sql("i.{}")),
+        state=sql.SQL(load_named_statements("configuration/subscriptions.sql").state),
+        is_newest=sql.SQL(_SQL.is_newest),
+        is_spread=sql.SQL(_SQL.is_spread),
+        stopped_at=sql.SQL(_SQL.stopped_at),
+        lacks_deliveries=account_conditions.fragments("i.subscription_id")["lacks_deliveries"],
     )

@@ -21,8 +21,8 @@ SELECT p.upto, p.pending,
   FROM webhook_incident_progress p
 
 -- name: read_outcomes
--- Read each new trail row once, by its transaction id, as statistics/rollups.py explains. A discard is returned with a count of 0
--- attempts.
+-- Read each new trail row once, by its transaction id, as statistics/rollups.py explains. Discards are returned with a count of
+-- 0 attempts, and with who discarded how many.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -35,7 +35,7 @@ fresh AS NOT MATERIALIZED (
 ),
 ends AS MATERIALIZED (
     SELECT a.delivery_id, a.seq, a.state, a.created_at AS at, a.http_status_code AS status,
-           CASE a.state WHEN 'FAILED' THEN a.detail END AS detail
+           CASE WHEN a.state <> 'DELIVERED' THEN a.detail END AS detail
       FROM fresh a
      WHERE a.state IN ('FAILED', 'DELIVERED', 'DISCARDED')
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
@@ -54,41 +54,55 @@ failures AS MATERIALIZED (
      CROSS JOIN LATERAL (SELECT d.subscription_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
      CROSS JOIN LATERAL (
            SELECT n.state, n.detail FROM webhook_delivery_attempts n WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
-     WHERE e.state = 'FAILED' AND d.event_type NOT LIKE 'fencepost.test%%'
+     WHERE e.state = 'FAILED' AND NOT fencepost_is_test(d.event_type)
        -- Ignore failures caused by a worker that stalled or aborted the request: they say nothing about the endpoint.
        AND e.detail ->> 'code' IS DISTINCT FROM 'aborted' AND n.detail ->> 'reason' IS DISTINCT FROM 'stalled'
        AND coalesce(e.detail ->> 'class', 'failed') = ANY (%(causes)s::text[])
 ),
 watched AS MATERIALIZED (
-    SELECT w.id, (SELECT s.filter IS NOT NULL OR s.keeps_bodies FROM webhook_subscriptions s WHERE s.id = w.id) AS has_expression
+    SELECT w.id, (SELECT s.filter IS NOT NULL OR s.transform IS NOT NULL FROM webhook_subscriptions s WHERE s.id = w.id) AS has_expression
       FROM (SELECT f.subscription_id AS id FROM failures f
             UNION
             SELECT i.subscription_id FROM webhook_incidents i
              WHERE (i.closed_at IS NULL OR i.settled_at IS NULL) AND EXISTS (SELECT FROM ends)) w
 ),
 others AS MATERIALIZED (
-    SELECT d.subscription_id, d.event_id, e.delivery_id, e.at,
-           e.state = 'DELIVERED' AND d.event_type NOT LIKE 'fencepost.test%%' AS is_success
+    SELECT d.subscription_id, d.event_id, e.delivery_id, e.at, e.state = 'DELIVERED' AS is_success,
+           CASE WHEN NOT e.detail ? 'condition' THEN e.detail ->> 'operator' END AS actor,   -- a filter's discard is nobody's
+           CASE WHEN e.detail ? 'operator' THEN (SELECT v.erased_at <= e.at FROM webhook_events v WHERE v.id = d.event_id) END IS TRUE AS is_erased
       FROM ends e
      CROSS JOIN LATERAL (SELECT d.subscription_id, d.event_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
-     WHERE e.state <> 'FAILED' AND EXISTS (SELECT FROM watched)
+     WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
 )
-SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own FROM failures f
+SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, NULL, false, 0::bigint
+  FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
        -- The newest delivery that went through its subscription's filter or transformation. Events addressed to one subscription
        -- are skipped, because they bypass its filter. The id is wrapped in an array, because uuid has no max().
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
-       NULL, NULL, 0, false, false
+       NULL, NULL, 0, false, false, o.actor, o.is_erased, count(o.actor)
   FROM others o JOIN watched w ON w.id = o.subscription_id
- GROUP BY o.subscription_id, o.is_success, date_bin('1 second', o.at, 'epoch')
+ GROUP BY o.subscription_id, o.is_success, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')
 
 -- name: unpin_plan
 SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergejoin, enable_sort}'::text[]) AS name
 
+-- name: reopen_after_off
+-- An incident that ended when its endpoint was turned off goes on if that was turned on since, however briefly, or if requests that
+-- were in flight have ended. The rules close it again if the endpoint is off.
+UPDATE webhook_incidents i SET closed_at = NULL, ended_by = NULL, is_end_told = false, review_at = %(now)s
+ WHERE i.ended_by = 'off' AND i.settled_at IS NULL
+   AND (SELECT s.removed_at IS NULL AND (s.off_at IS DISTINCT FROM i.closed_at OR s.id = ANY (%(subs)s::uuid[]))
+          FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+   AND {is_newest}
+
+-- name: is_newest
+(SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id LIMIT 1) IS NULL
+
 -- name: list_to_review
--- The subscriptions whose open incident may have changed without an attempt: by time passing (review_at), a pause, a resume or an
+-- The subscriptions whose open incident may have changed without an attempt: by time passing (review_at), a change of state or an
 -- edit.
 SELECT i.subscription_id
   FROM webhook_incidents i
@@ -96,16 +110,18 @@ SELECT i.subscription_id
   LEFT JOIN webhook_tenants n ON n.id = s.tenant
  WHERE i.closed_at IS NULL
    AND (i.review_at <= %(now)s
-        OR (s.state = 'paused') <> (i.paused_at IS NOT NULL)
+        OR {stopped_at} IS DISTINCT FROM i.paused_at
         OR greatest(s.resumed_at, n.resumed_at) IS DISTINCT FROM i.resumed_at
-        OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant
-        OR coalesce(s.removed_at, s.off_at) IS NOT NULL)
+        OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant)
+
+-- name: stopped_at
+coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at END)
 
 -- name: read_endpoints
 -- In a fleet, only a tenant's own node tracks its incidents. A subscription without a single tenant has separate incidents on every
 -- node.
-SELECT s.id, nullif(s.tenant, '*') AS tenant, s.paused_reason, s.paused_at, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-       coalesce(s.removed_at, s.off_at) AS removed_at
+SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause, {stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
+       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
@@ -139,47 +155,79 @@ INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT * FROM unnest(%(ids)s::uuid[], %(times)s::timestamptz[], %(kinds)s::text[], %(notes)s::text[])
     ON CONFLICT DO NOTHING
 
--- name: is_missing
--- Whether a delivery that incident i delayed or lost is still dead or unfinished. Each of the three tests uses its own index.
-((SELECT true FROM webhook_deliveries d WHERE {touched} AND d.dead_at >= i.began_at AND d.discarded_at IS NULL LIMIT 1)
- OR (SELECT true FROM webhook_deliveries d WHERE {touched} AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL LIMIT 1)
- OR (SELECT true FROM webhook_deliveries d WHERE {touched} AND d.worker_id IS NOT NULL LIMIT 1)) IS TRUE
+-- name: add_discard_steps
+-- Note discards on each incident whose history they belong to. An operator's token may have the name of a customer's, so they are
+-- the customer's only if the tenant was discarding at that moment.
+INSERT INTO webhook_incident_steps (incident_id, at, kind, note, actor, is_by_customer)
+SELECT i.id, g.at, CASE WHEN g.is_erased THEN 'erased' ELSE 'discarded' END, g.number::text, g.actor,
+       ((SELECT true FROM (SELECT * FROM webhook_discards b WHERE b.tenant = i.tenant ORDER BY b.id DESC LIMIT 100) b
+          WHERE b.started_by = g.actor AND b.started_at <= g.at AND (b.finished_at < g.at) IS NOT TRUE LIMIT 1)
+        OR (SELECT true FROM (SELECT * FROM webhook_operator_actions o WHERE o.tenant = i.tenant ORDER BY o.id DESC LIMIT 1000) o
+             WHERE o.actor = g.actor AND o.action = 'delivery.discard' AND o.outcome = 'done'
+               AND o.created_at BETWEEN g.at - interval '1 second' AND g.at + interval '1 second' LIMIT 1)) IS TRUE
+  FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(actors)s::text[], %(are_erased)s::boolean[], %(numbers)s::bigint[])
+       AS g(subscription_id, at, actor, is_erased, number)
+  JOIN webhook_incidents i ON i.subscription_id = g.subscription_id AND g.at >= i.began_at
+ WHERE i.closed_at IS NULL OR i.settled_at IS NULL OR g.at <= i.closed_at
+    ON CONFLICT DO NOTHING
 
--- name: list_complete
+-- name: list_to_settle
+-- The incidents whose trouble is over, each with what decides whether it is settled. Until its end is told, the newest is looked at
+-- even if it is settled, because the endpoint may lack something again.
+SELECT i.*, {lacks_deliveries} AS lacks_deliveries, s.off_periods IS NOT NULL AS was_off, s.off_at IS NOT NULL AS is_off, s.removed_at,
+       nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned, {is_spread} AS is_spread
+  FROM (SELECT {columns} FROM webhook_incidents i
+         WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND (i.recovered_at IS NOT NULL OR i.ended_by = 'off')
+           AND (i.settled_at IS NULL
+                OR (i.recovered_at IS NOT NULL AND (i.settled_at > %(settled_after)s OR NOT i.is_end_told) AND {is_newest}))) i
+  JOIN webhook_subscriptions s ON s.id = i.subscription_id
+
+-- name: is_spread
+-- Whether other nodes may have held or passed by events while subscription s was stopped in incident i.
+(i.tenant IS NULL AND s.resumed_at >= i.began_at AND (SELECT count(*) > 1 FROM webhook_nodes)) IS TRUE
+
+-- name: list_spread
 SELECT {columns} FROM webhook_incidents i
- WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.settled_at IS NULL AND i.recovered_at IS NOT NULL AND NOT {is_missing}
+ WHERE i.settled_at IS NULL AND i.recovered_at IS NOT NULL
+   AND (SELECT {is_spread} FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 
--- name: unsettle
-UPDATE webhook_incidents i SET settled_at = NULL WHERE i.tenant = %(tenant)s AND i.settled_at >= i.recovered_at AND {is_missing}
+-- name: list_unwatched
+-- The subscriptions whose incidents may have become settled without a new trail row: they were removed or given to a tenant, or
+-- what passed them by was given up, erased or deleted. A worker of 0.5.0 settles without looking at that, so look again.
+SELECT DISTINCT i.subscription_id
+  FROM webhook_incidents i
+  JOIN webhook_subscriptions s ON s.id = i.subscription_id
+ WHERE (i.settled_at IS NULL AND (s.removed_at IS NOT NULL OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant))
+    OR (s.off_periods IS NOT NULL AND i.recovered_at IS NOT NULL AND (i.settled_at <= %(settled_after)s) IS NOT TRUE)
+
+-- name: list_of_moved_tenant
+SELECT DISTINCT i.subscription_id FROM webhook_incidents i WHERE i.tenant = %(tenant)s
+
+-- name: add_replay_steps
+INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
+SELECT i.id, min(d.updated_at), 'replayed', d.replay_id::text
+  FROM webhook_incidents i
+  JOIN webhook_deliveries d ON d.subscription_id = i.subscription_id AND d.replay_id >= fencepost_uuid7_floor(i.began_at - interval '1 hour')
+ WHERE i.tenant = %(tenant)s AND d.updated_at >= i.began_at AND (d.updated_at <= greatest(i.settled_at, i.closed_at) OR i.settled_at IS NULL)
+ GROUP BY i.id, d.replay_id
+    ON CONFLICT DO NOTHING
 
 -- name: pause_failing
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-failing AS MATERIALIZED (
-    SELECT s.id, f.reason
+to_stop (id, reason, judged_resumed_at) AS (
+    SELECT f.id, f.reason, coalesce(f.resumed_at, '-infinity')
       FROM unnest(%(subs)s::uuid[], %(reasons)s::text[], %(resumes)s::timestamptz[]) AS f(id, reason, resumed_at)
-      JOIN webhook_subscriptions s ON s.id = f.id
-     WHERE s.removed_at IS NULL
-       AND s.state = 'active'                                                         -- guard: paused once
-       AND (s.resumed_at IS NULL OR s.resumed_at <= f.resumed_at)                     -- guard: not resumed meanwhile
-       FOR NO KEY UPDATE OF s SKIP LOCKED
 ),
-paused AS (
-    UPDATE webhook_subscriptions s SET state = 'paused', paused_reason = f.reason, paused_at = t.now, updated_at = t.now
-      FROM failing f CROSS JOIN t
-     WHERE s.id = f.id
-    RETURNING s.id, s.paused_reason
-)
-INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text, jsonb_build_object('reason', p.paused_reason), 1, 'done'
-  FROM paused p
-RETURNING target::uuid
+{stop_automatically}
+SELECT id FROM paused
 
 -- name: forget_incidents
--- An incident is kept until all its events are delivered or discarded, unless its subscription was removed. Also delete the
+-- An incident is kept until it is settled, unless its subscription has been off or removed all that time. Also delete the
 -- incidents of removed tenants.
 DELETE FROM webhook_incidents i
  WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
         AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)
-             OR (SELECT s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)))
+             OR (SELECT coalesce(s.removed_at, s.off_at) < (SELECT fencepost_now() - %(keep)s)
+                   FROM webhook_subscriptions s WHERE s.id = i.subscription_id)))
     OR i.tenant IN (SELECT n.id FROM webhook_tenants n WHERE n.removed_at IS NOT NULL)

@@ -587,16 +587,3 @@ def _indexed_part_of_filter(scope: DeliveryFilter) -> DeliveryFilter:
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
-
-
-def count_and_oldest_created_at(
-    conn: Connection[Any], scope: DeliveryFilter, maximum: int
-) -> tuple[int, datetime | None]:
-    """Count up to ``maximum`` matching deliveries, and return when the oldest was created.
-
-    ``scope`` must have absolute times (see ``resolve_relative_times``).
-    """
-    conditions, params = filter_to_sql(scope)
-    query = sql.SQL(_SQL.count_with_oldest).format(conditions=conditions)
-    ((count, oldest),) = conn.execute(query, params | {"maximum": maximum})
-    return count, oldest

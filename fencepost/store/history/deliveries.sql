@@ -299,7 +299,3 @@ SELECT j.from_state, j.obstacle FROM judged j
 
 -- name: any_row
 true
-
--- name: count_with_oldest
-SELECT count(*), min(d.created_at)
-  FROM (SELECT d.created_at FROM webhook_deliveries d WHERE {conditions} ORDER BY d.next_attempt_at LIMIT %(maximum)s) d

@@ -15,6 +15,7 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Delivery, Event, EventRoutingStatus
+from fencepost.store.health.account_conditions import HAS_PASSED_BY
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import list_deliveries_of_events
 from fencepost.store.lists import fetch_one, fetch_page, id_range_of_prefix
@@ -38,6 +39,7 @@ class EventListFilter:
     since: datetime | None = None
     until: datetime | None = None
     type: str | None = None  # a glob, such as invoice.*
+    passed_by: UUID | None = None  # a subscription that was off, and so did not get the event
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +83,14 @@ def list_events(
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
     indexed_conditions = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
-    all_conditions = indexed_conditions
+    scanned_conditions: list[sql.Composable] = []
     if scope.type:
         params["type"] = glob_to_sql_like(scope.type)
-        all_conditions = sql.SQL(_SQL.of_type).format(indexed=indexed_conditions)
+        scanned_conditions.append(sql.SQL(_SQL.of_type))
+    if scope.passed_by:
+        params["passed_by"] = scope.passed_by
+        scanned_conditions.append(HAS_PASSED_BY)
+    all_conditions = sql.SQL(" AND ").join([indexed_conditions, *scanned_conditions])
 
     def find_last_row_to_scan(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
@@ -106,7 +112,7 @@ def list_events(
         after=after,
         before=before,
         parts={"columns": events.EVENT_COLUMNS_SQL, "conditions": all_conditions},
-        scan_end_finder=find_last_row_to_scan if scope.type else None,
+        scan_end_finder=find_last_row_to_scan if scanned_conditions else None,
     )
     return Page(build_logged_events(conn, keyring, page.rows), page.next, page.prev)
 

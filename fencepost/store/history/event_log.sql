@@ -7,7 +7,7 @@ SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHER
 SELECT e.id FROM webhook_events e WHERE {conditions} AND {keyset} ORDER BY {order} OFFSET %(reach)s LIMIT 1
 
 -- name: of_type
-{indexed} AND e.event_type LIKE %(type)s
+e.event_type LIKE %(type)s
 
 -- name: everything
 true

@@ -872,18 +872,22 @@ def draft_backfill(
     since: datetime,
     until: datetime | None = None,
     *,
+    event_types: Sequence[str] = (),
     reason: str | None = None,
     rate: float | None = None,
     actor: str,
     portion_of: UUID | None = None,
 ) -> Replay:
-    """Draft a replay of the events that a subscription would get today but has no delivery for."""
+    """Draft a replay of the events that a subscription would get today but has no delivery for.
+
+    With ``event_types``, only those that also match one of these.
+    """
     sub = get_subscription(conn, subscription_id)
     if until is not None and until < since:
         raise InvalidInputError("until", "the end of the period is before its start")
     stored_filter = {
         "sub": [str(sub.id)],
-        "type": list(sub.event_types),
+        "type": list(event_types or sub.event_types),
         MISSED_SINCE_FILTER_KEY: format_time_bound(since),
         "to": format_time_bound(until or read_database_time(conn)),
     }

@@ -15,6 +15,7 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.states import Cause, Fact, State, move
 from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingEncryptionKeyBacklog
 from fencepost.store import queries
+from fencepost.store.configuration.subscriptions import with_automatic_stop
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bool_array,
@@ -26,8 +27,11 @@ from fencepost.store.queries import (
     fetch_all_with_raw_cursor,
 )
 from fencepost.store.sending.refused_rows import write_batch_bisecting
+from fencepost.subscriptions.states import ChangeCause
 
 _SQL = queries.load_named_statements("sending/settlements.sql")
+_SETTLE_MANY = with_automatic_stop(_SQL.settle_many, ChangeCause.GONE)
+_PAUSE_GONE = with_automatic_stop(_SQL.pause_gone, ChangeCause.GONE)
 
 _CAUSES_THAT_END_ATTEMPT = frozenset(
     {Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE}
@@ -141,7 +145,7 @@ def _write_lease_outcomes(
         **_transition_params(settlements),
         **_attempt_result_sql_params(settlements),
     }
-    rows = fetch_all_with_raw_cursor(conn, _SQL.settle_many, params, args_row(OutcomeWriteResult))
+    rows = fetch_all_with_raw_cursor(conn, _SETTLE_MANY, params, args_row(OutcomeWriteResult))
     by_lease = {(row.id, row.token): row for row in rows}
     return [by_lease[item.lease.delivery_id, item.lease.fencing_token] for item in settlements]
 
@@ -198,7 +202,7 @@ def pause_after_410_gone(
 ) -> set[UUID]:
     """Pause subscriptions that returned 410 Gone. Return the ids that a lock kept from pausing."""
     with conn.cursor(row_factory=scalar_row) as cur:
-        rows = cur.execute(_SQL.pause_gone, {"worker_id": worker_id, "ids": list(ids)})
+        rows = cur.execute(_PAUSE_GONE, {"worker_id": worker_id, "ids": list(ids)})
         return set(rows.fetchall())
 
 

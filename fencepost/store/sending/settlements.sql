@@ -111,26 +111,8 @@ kept AS (
     SELECT m.id, m.attempt_count, m.response, t.now FROM moved m CROSS JOIN t WHERE m.response IS NOT NULL
 ),
 -- The subscriptions to pause after a 410 Gone. A locked one is skipped so that it cannot block the batch; pause_gone pauses it later.
-gone AS MATERIALIZED (
-    SELECT s.id
-      FROM webhook_subscriptions s
-     WHERE s.id IN (SELECT m.subscription_id FROM moved m WHERE m.pauses)
-       AND s.state = 'active' AND s.removed_at IS NULL          -- guard: paused once
-       FOR NO KEY UPDATE OF s SKIP LOCKED
-),
-paused AS (
-    UPDATE webhook_subscriptions s
-       SET state = 'paused', paused_reason = 'the endpoint answered 410 Gone', paused_at = t.now, updated_at = t.now
-      FROM gone g CROSS JOIN t
-     WHERE s.id = g.id
-    RETURNING s.id, s.paused_reason
-),
-noted AS (
-    INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-    SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text,
-           jsonb_build_object('reason', p.paused_reason), 1, 'done'
-      FROM paused p
-),
+to_stop (id, reason, judged_resumed_at) AS (SELECT DISTINCT m.subscription_id, {gone_reason}, NULL::timestamptz FROM moved m WHERE m.pauses),
+{stop_automatically},
 -- The outcomes that were not written. Match the fencing token too: after a worker froze, its batch can hold the outcomes of both
 -- a stale and a current lease on one delivery.
 missed AS MATERIALIZED (
@@ -179,26 +161,8 @@ SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i
 -- Pauses the subscriptions that settle_many found locked, and returns those that are still locked.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
-gone AS MATERIALIZED (
-    SELECT s.id
-      FROM webhook_subscriptions s
-     WHERE s.id = ANY (%(ids)s)
-       AND s.state = 'active' AND s.removed_at IS NULL          -- guard: paused once
-       FOR NO KEY UPDATE OF s SKIP LOCKED
-),
-paused AS (
-    UPDATE webhook_subscriptions s
-       SET state = 'paused', paused_reason = 'the endpoint answered 410 Gone', paused_at = t.now, updated_at = t.now
-      FROM gone g CROSS JOIN t
-     WHERE s.id = g.id
-    RETURNING s.id, s.paused_reason
-),
-noted AS (
-    INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-    SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text,
-           jsonb_build_object('reason', p.paused_reason), 1, 'done'
-      FROM paused p
-)
+to_stop (id, reason, judged_resumed_at) AS (SELECT unnest(%(ids)s::uuid[]), {gone_reason}, NULL::timestamptz),
+{stop_automatically}
 SELECT s.id
   FROM webhook_subscriptions s
  WHERE s.id = ANY (%(ids)s) AND s.state = 'active' AND s.removed_at IS NULL

@@ -253,7 +253,7 @@ def test_counts_and_times_are_followed_together(watch):
     "kind",
     sorted(
         {kind for kind in RULE_BY_ALERT_KIND if not kind.is_about_fleet_node}
-        - {AlertKind.WORKERS_GONE}
+        - {AlertKind.WORKERS_GONE, AlertKind.SUBSCRIPTION_OFF}
     ),
 )
 def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(

@@ -30,7 +30,7 @@ from fencepost.models import ErrorClass
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
-from fencepost.store.health import incidents, notices, tracking
+from fencepost.store.health import accounts, incidents, notices, tracking
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.health import SendNoticesStep, TrackIncidentsStep
@@ -237,11 +237,12 @@ class World:
             "                  AND a.state = 'FAILED' AND a.created_at BETWEEN %s AND %s)",
             *(incident.subscription_id, end, incident.began_at, end),
         )
-        account = incidents.count_affected_deliveries(self.db, incident.id)
-        assert account.waiting_or_dead >= lost
-        assert bool(incident.settled_at) == bool(
-            incident.recovered_at and not account.waiting_or_dead
-        )
+        lacks = accounts.read_account(self.db, incident, keep=timedelta(days=30))
+        if incident.settled_at:
+            assert (lost, bool(incident.recovered_at)) == (0, True)
+        else:
+            assert lacks.missing >= lost
+            assert lacks.missing or not incident.recovered_at
 
 
 @pytest.mark.parametrize("seed", range(STORIES))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import signal
 from contextlib import closing
+from datetime import timedelta
 
 import psycopg
 import pytest
 
 from fencepost.publish import Producer
-from fencepost.store.health import incidents, mail
+from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate
 from fencepost.worker.health import SendNoticesStep
@@ -23,6 +24,7 @@ from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
+KEEP = timedelta(days=30)
 TOLD = """
 SELECT e.id, e.event_type, p.sealed FROM webhook_events e
   JOIN webhook_payloads p ON p.event_id = e.id
@@ -106,12 +108,47 @@ def test_what_0_4_0_has_begun_goes_on(
         found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
         stages = {each.subscription_id: each.stage for each in found}
         assert stages == {early: "told", late: "told", paused: "paused"}
-        assert [incidents.count_affected_deliveries(db, each.id).dead for each in found] == [
-            1,
-            1,
-            1,
-        ]
+        assert [accounts.read_account(db, each, keep=KEEP).dead for each in found] == [1, 1, 1]
         assert told(db, keyring) == [("gone", "gone"), ("late", "failing")]
+
+
+@pytest.mark.parametrize("is_migrated_first", [False, True])
+def test_what_a_410_has_stopped_under_0_5_0_is_kept_and_told_once(
+    is_migrated_first, empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
+):
+    allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
+    before = allowed | of_release("0.5.0", allowed)
+    migrate_as(before, tmp_path / "migrate.log")
+    name = psycopg.conninfo.conninfo_to_dict(empty_db_url)["dbname"]
+    publish = "SELECT webhook_publish('a', '{}', tenant => t) FROM unnest('{off,paused}'::text[]) t"
+    with psycopg.connect(server.superuser_url(name), autocommit=True) as db, Receiver(410) as gone:
+        off, paused = (
+            subscribe(db, endpoint_keyring, gone.url, name=each, tenant=each, off_when_gone=is_off)[
+                0
+            ]
+            for each, is_off in (("off", True), ("paused", False))
+        )
+        if is_migrated_first:
+            migrate(empty_db_url)
+        db.execute(publish)
+        with Program(before, tmp_path / "old.log", name="old"):
+            eventually(lambda: len(told(db, keyring)) == 2)
+            db.execute(publish)
+            eventually(lambda: not db.execute("SELECT FROM webhook_outboxes").rowcount)
+        migrate(empty_db_url)
+        with closing(ReconnectingDbConnection(empty_db_url, name="test")) as link:
+            for seconds in (0, 700, 1400):
+                pass_time(db, seconds)
+                SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
+        found = incidents.list_incidents(db, IncidentFilter(), limit=10).rows
+        ends = {each.subscription_id: (each.stage, each.ended_by) for each in found}
+        assert ends == {off: ("paused", "off"), paused: ("paused", None)}
+        causes = db.execute("SELECT DISTINCT stop_cause FROM webhook_subscriptions").fetchall()
+        assert causes == [("gone",)]
+        by_sub = {each.subscription_id: each for each in found}
+        lacks = [accounts.read_account(db, by_sub[sub], keep=KEEP) for sub in (off, paused)]
+        assert [(each.dead, each.held, each.passed_by) for each in lacks] == [(1, 0, 1), (1, 1, 0)]
+        assert told(db, keyring) == [("off", "off"), ("paused", "gone")]
 
 
 @pytest.fixture

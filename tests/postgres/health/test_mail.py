@@ -130,7 +130,9 @@ def at(db, db_url, keyring, configured, inbox):
             SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
             while send() == 0:
                 pass
-            return [each["Subject"].removeprefix("[acme] ") for each in inbox.messages[known:]]
+            # A subject that was folded before its first word is parsed with a leading space.
+            subjects = [each["Subject"].lstrip() for each in inbox.messages[known:]]
+            return [subject.removeprefix("[acme] ") for subject in subjects]
 
         yield run
 
@@ -166,7 +168,8 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     deliver(db, make_deliveries(db, sub))
     roll(db)
     follow_alerts(db, 9000)
-    assert [at(9700), at(10_000), at(DAY)] == [[], ["Your webhook endpoint <b>erp works again"], []]
+    recovery = "Your webhook endpoint <b>erp works again, but has missed 2 events"
+    assert [at(9700), at(10_000), at(DAY)] == [[], [recovery], []]
 
 
 def test_each_incident_is_told_although_its_reason_is_the_same(db, at):

@@ -14,6 +14,7 @@ from fencepost.store.configuration.subscriptions import pause_subscription, resu
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout
 from fencepost.store.sending.settlements import pause_after_410_gone
+from fencepost.subscriptions.states import ChangeCause
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
@@ -103,9 +104,7 @@ def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
     assert [due(db), due(db)] == [[("paused", "gone")], []]
     act(db, resume_subscription, sub)
     with db.transaction():
-        db.execute("SET LOCAL fencepost.tenant = 'acme'")
-        db.execute("SET LOCAL search_path = public_fencepost_tenant, public")
-        act(db, pause_subscription, sub)
+        pause_subscription(db, sub, actor="guest", cause=ChangeCause.CUSTOMER)
     assert due(db) == []
     act(db, resume_subscription, sub)
     for seconds in (0, 100, 6 * 24 * HOUR):

@@ -1,0 +1,208 @@
+"""The account of what an endpoint lacks, and the words for it.
+
+Headlines, mail, lists, the portal, commands and buttons all take their figures from here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+from fencepost.deliveries.explanation import format_duration
+from fencepost.deliveries.places import Place
+from fencepost.text import format_count_with_noun
+
+MAX_COUNTED: Final = 100_000
+"""The cap on each count. A higher count means "more than this"."""
+
+
+class GivenUp(NamedTuple):
+    """Somebody gave up on events. ``actor`` is None if it is unknown, or hidden from the reader.
+
+    Attributes:
+        is_aged: it happened so long ago that retention may have deleted the events.
+    """
+
+    at: datetime
+    place: str
+    number: int
+    actor: str | None
+    is_by_customer: bool
+    is_aged: bool = False
+
+    def by_whom(self, *, for_customer: bool) -> str:
+        """Name who did it, as the object of a sentence."""
+        if for_customer:
+            return "you" if self.is_by_customer else "us"
+        return "the customer" if self.is_by_customer else self.actor or "an operator"
+
+
+class OffPeriod(NamedTuple):
+    """A time in which an endpoint was off, with the events that passed it by.
+
+    Attributes:
+        erased: those of them that were erased since.
+        to_fetch: those of them that a backfill would bring, unless somebody has given up on them.
+        is_cut: the period has too many events to look at all of them.
+    """
+
+    since: datetime
+    until: datetime
+    event_types: Sequence[str]
+    passed_by: int
+    erased: int
+    to_fetch: int
+    is_cut: bool
+    given_up_at: datetime | None
+    given_up: int | None
+    is_by_customer: bool | None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has events to fetch, or may have."""
+        return bool(self.to_fetch) or (self.is_cut and not self.given_up_at)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Account:
+    """How many events are in each ``Place``.
+
+    Attributes:
+        to_close: the erased events that are not discarded yet. ``erased_waiting`` of them are
+            no dead letters yet.
+        untried: the missing deliveries that a filter may still leave out.
+        oldest_at: when the oldest missing delivery was created.
+        later: what the endpoint lacks now, if this is the account of a settled incident.
+        nodes_away: the nodes that may have its events, and could not be asked.
+        expired_before: retention may have deleted events that passed it by before this time.
+    """
+
+    arrived: int = 0
+    waiting: int = 0
+    held: int = 0
+    dead: int = 0
+    discarded: int = 0
+    erased: int = 0
+    to_close: int = 0
+    erased_waiting: int = 0
+    untried: int = 0
+    later: int = 0
+    nodes_away: int = 0
+    oldest_at: datetime | None = None
+    oldest_held_at: datetime | None = None
+    off_periods: tuple[OffPeriod, ...] = ()
+    given_up: tuple[GivenUp, ...] = ()
+    expired_before: datetime | None = None
+
+    def __add__(self, other: Account) -> Account:
+        """Add the accounts of several nodes, endpoints or kinds of delivery."""
+        sums = {}
+        for name in (each.name for each in fields(self)):
+            ours, theirs = getattr(self, name), getattr(other, name)
+            if isinstance(ours, int | tuple):
+                sums[name] = ours + theirs
+            else:
+                sums[name] = min(filter(None, (ours, theirs)), default=None)
+        return replace(self, **sums)
+
+    @property
+    def passed_by(self) -> int:
+        """The events that were published while the endpoint was off, and never sent to it."""
+        return sum(period.passed_by for period in self.off_periods)
+
+    @property
+    def to_fetch(self) -> int:
+        """The events that passed it by, and that a backfill should bring."""
+        return sum(period.to_fetch for period in self.off_periods)
+
+    @property
+    def touched(self) -> int:
+        """All events of the account."""
+        return sum(getattr(self, place) for place in Place)
+
+    @property
+    def missing(self) -> int:
+        """The events that have not arrived, and still can."""
+        return self.waiting + self.held + self.dead + self.to_fetch
+
+    @property
+    def stranded(self) -> int:
+        """The events that stay where they are until somebody sends or discards them."""
+        return self.dead + self.to_close + self.to_fetch
+
+    @property
+    def is_lower_bound(self) -> bool:
+        """Whether more events may be missing than were counted."""
+        is_cut = any(period.is_cut and period.is_open for period in self.off_periods)
+        return is_cut or max(self.waiting, self.held, self.dead) > MAX_COUNTED
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether any count has stopped early, so that the real number may be higher."""
+        return self.is_lower_bound or any(getattr(self, place) > MAX_COUNTED for place in Place)
+
+    @property
+    def has_missing(self) -> bool:
+        """Whether any event is missing, or may be."""
+        return bool(self.missing) or self.is_lower_bound
+
+    @property
+    def have_all_arrived(self) -> bool:
+        """Whether there is evidence that nothing is missing and nothing was given up."""
+        is_lacking = self.has_missing or self.later or self.nodes_away
+        return not (is_lacking or self.given_up_in_words(for_customer=False))
+
+    def in_words(self, count: int, *, has_filter: bool = False) -> str:
+        """Return a count of missing events with its noun, and say so if it is only a bound."""
+        events = format_count_with_noun(min(count, MAX_COUNTED), "event")
+        if count > MAX_COUNTED:
+            return f"over {events}"
+        if self.is_lower_bound:
+            return f"at least {events}" if count else "events"
+        may_be_filtered = has_filter and (self.untried or self.to_fetch)
+        return f"up to {events}" if may_be_filtered else events
+
+    def held_in_words(self, now: datetime) -> str:
+        """Say how many events a pause holds, and how old the oldest is."""
+        if self.oldest_held_at is None:
+            return "No event waits."
+        age = format_duration((now - self.oldest_held_at).total_seconds() * 1000)
+        if self.held == 1:
+            return f"1 event has waited for {age}."
+        count = f"Over {MAX_COUNTED:,}" if self.held > MAX_COUNTED else f"{self.held:,}"
+        return f"{count} events wait, the oldest for {age}."
+
+    def given_up_in_words(self, *, for_customer: bool) -> str:
+        """Say what will not arrive, and who gave it up. Empty if there is nothing."""
+        periods = self.off_periods
+        given_up = sum(each.passed_by - each.erased for each in periods if each.given_up_at)
+        erased = sum(each.erased for each in periods)
+        kinds = (
+            (Place.DISCARDED, self.discarded, "cancelled" if for_customer else "discarded"),
+            (Place.ERASED, self.erased + erased, "erased"),
+            (Place.PASSED_BY, given_up, "given up"),
+        )
+        clauses = []
+        for place, stored, verb in kinds:
+            records = [each for each in self.given_up if each.place == place]
+            is_aged = any(each.is_aged for each in records)
+            count = max(stored, sum(each.number for each in records)) if is_aged else stored
+            if count:
+                names = sorted({each.by_whom(for_customer=for_customer) for each in records})
+                clauses.append(_describe_given_up(place, count, verb, names))
+        if unwanted := self.passed_by - given_up - erased - self.to_fetch:
+            types = "is of a type" if unwanted == 1 else "are of types"
+            clauses.append(f"{unwanted:,} that passed it by {types} that it no longer takes")
+        if self.expired_before:
+            day = f"{self.expired_before.astimezone(UTC):%Y-%m-%d}"
+            clauses.append(f"any that passed it by before {day} are no longer stored")
+        return ", and ".join(clauses)
+
+
+def _describe_given_up(place: Place, count: int, verb: str, names: Sequence[str]) -> str:
+    number = f"over {MAX_COUNTED:,}" if count > MAX_COUNTED else f"{count:,}"
+    which = " that passed it by" if place is Place.PASSED_BY else ""
+    by = f" by {' and '.join(names)}" if names else ""
+    return f"{number}{which} {'was' if count == 1 else 'were'} {verb}{by}"

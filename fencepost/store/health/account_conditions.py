@@ -1,0 +1,102 @@
+"""Builds the conditions of ``accounts.sql``, for an account's counts and the lists behind them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Final
+from uuid import UUID
+
+from psycopg import sql
+
+from fencepost.deliveries.places import IncidentSpan, Place
+from fencepost.store.queries import load_named_statements
+
+_SQL = load_named_statements("health/accounts.sql")
+
+LACKING: Final = ("queued", "leased", "dead")
+"""The fragments that together select the deliveries that an endpoint lacks."""
+HISTORY: Final = ("delayed", "resent", "given_up")
+"""Those that select an incident's finished deliveries."""
+
+_PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
+    None: LACKING + HISTORY,
+    Place.ARRIVED: ("delayed", "resent"),
+    Place.WAITING: ("queued", "leased"),
+    Place.HELD: ("queued",),
+    Place.DEAD: ("dead",),
+    Place.DISCARDED: ("given_up",),
+    Place.ERASED: ("queued", "dead", "given_up"),
+}
+_FRAGMENTS_IN_ORDER_OF_USE: Final = (
+    "reach", "end", "was_delayed", "is_stopped", "is_awaited", "place", *LACKING, *HISTORY,
+    "shows_lacks", "lacks_deliveries",
+)  # fmt: skip
+
+PERIOD_FRAGMENTS: Final = {name: sql.SQL(getattr(_SQL, name)) for name in ("periods", "passed_by")}
+HAS_PASSED_BY: Final = sql.SQL(_SQL.has_passed_by).format(**PERIOD_FRAGMENTS)
+"""The condition that event ``e`` passed by the subscription in the parameter ``passed_by``."""
+
+
+@cache
+def fragments(sub: str, *, has_span: bool = False) -> Mapping[str, sql.SQL]:
+    """Return the fragments by name. ``sub`` is the SQL for the subscription's id.
+
+    Those about an incident take ``incident_params``. Without its span they read its row.
+    """
+    incident = {name: _incident_column(name, has_span=has_span) for name in IncidentSpan._fields}
+    reach_of_u = _SQL.reach.format(i={name: f"u.{name}" for name in IncidentSpan._fields})
+    texts: dict[str, str] = {}
+    for name in _FRAGMENTS_IN_ORDER_OF_USE:
+        texts[name] = getattr(_SQL, name).format(
+            sub=sub, i=incident, reach_of_u=reach_of_u, **texts
+        )
+    return {name: sql.SQL(text) for name, text in texts.items()}
+
+
+def _incident_column(name: str, *, has_span: bool) -> str:
+    if not has_span:
+        return _SQL.of_incident.format(name)
+    return f"%(i_{name})s::{'uuid' if name.endswith('_id') else 'timestamptz'}"
+
+
+def incident_params(id_: UUID | None, span: IncidentSpan | None) -> dict[str, object]:
+    """Return the parameters of the fragments about an incident."""
+    columns = span._asdict() if span else {}
+    return {"f_incident": id_} | {f"i_{name}": value for name, value in columns.items()}
+
+
+def list_condition(
+    incident: UUID | None,
+    sub: UUID | None,
+    place: Place | None,
+    *,
+    is_indexed: bool,
+    has_span: bool,
+) -> sql.Composable:
+    """Return the condition that delivery ``d`` is in an account, or in one of its places.
+
+    The account is that of the parameter ``f_incident`` if there is an incident, and otherwise that
+    of ``f_sub`` or of each delivery's own subscription. ``is_indexed`` says that the list's other
+    conditions already select by a partial index.
+    """
+    sub_sql = "%(f_sub)s" if sub else "d.subscription_id"
+    if incident:
+        sub_sql = _incident_column("subscription_id", has_span=has_span)
+    named = fragments(sub_sql, has_span=has_span)
+    is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(named["place"], place)
+    parts = _PARTS_BY_PLACE[place]
+    if not incident and not set(parts) <= set(LACKING):
+        return is_in_place
+    conditions = [
+        sql.SQL("{} AND {}").format(named[part], named["shows_lacks"])
+        if incident and part in LACKING
+        else named[part]
+        for part in parts
+    ]
+    if len(parts) > 1 and (incident or sub) and not is_indexed:
+        ids = [sql.SQL(_SQL.listed_ids).format(part=each) for each in conditions]
+        is_selected = sql.SQL(_SQL.is_one_of).format(ids=sql.SQL(" UNION ALL ").join(ids))
+    else:
+        is_selected = sql.SQL("(({}))").format(sql.SQL(") OR (").join(conditions))
+    return sql.SQL("{} AND {}").format(is_selected, is_in_place)

@@ -1,0 +1,203 @@
+"""Reads the account of what an endpoint lacks. ``account_conditions`` has its SQL fragments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import cache, partial
+from typing import Any, Final, Protocol, TypeVar, cast
+from uuid import UUID
+
+from psycopg import Connection, sql
+from psycopg.rows import dict_row
+
+from fencepost.deliveries.places import Place
+from fencepost.health.account import MAX_COUNTED, Account, GivenUp, OffPeriod
+from fencepost.health.incidents import Incident
+from fencepost.store.each_node import earliest_time
+from fencepost.store.health import account_conditions as conditions
+from fencepost.store.history.audit import log_single_object_action
+from fencepost.store.lists import fetch_all, fetch_value, read_database_time
+from fencepost.store.queries import encode_uuid_array, load_named_statements
+
+_SQL = load_named_statements("health/accounts.sql")
+_EACH_SUBSCRIPTION: Final = "o.id"
+T = TypeVar("T")
+
+
+class OnEachNode(Protocol):
+    """Runs work on each node that may have an endpoint's events, and returns the results."""
+
+    def __call__(self, work: Callable[[Connection[Any]], T], /) -> Sequence[T]:
+        """Leave out the nodes that cannot be reached."""
+
+
+def count_lacking_deliveries(
+    conn: Connection[Any],
+    subs: Collection[UUID],
+    *,
+    until: datetime | None = None,
+    for_customer: bool = False,
+    maximum: int = MAX_COUNTED,
+) -> Mapping[UUID, Account]:
+    """Count each subscription's deliveries that have not arrived and were not discarded.
+
+    ``until`` leaves out those created since. ``for_customer`` leaves out those from before the
+    subscription had its tenant, as a tenant's own connection does anyway.
+    """
+    params = {"until": until, "for_customer": for_customer, "maximum": maximum + 1}
+    return _count_places(conn, conditions.LACKING, subs, params)
+
+
+def _count_places(
+    conn: Connection[Any], parts: tuple[str, ...], subs: Collection[UUID], params: dict[str, Any]
+) -> dict[UUID, Account]:
+    with conn.cursor(row_factory=dict_row) as cur:
+        rows = cur.execute(_count_statement(parts), params | {"subs": encode_uuid_array(subs)})
+        return {row.pop("id"): Account(**row) for row in rows}
+
+
+@cache
+def _count_statement(parts: tuple[str, ...]) -> sql.Composed:
+    fragments = conditions.fragments(_EACH_SUBSCRIPTION, has_span=True)
+    rows = [
+        sql.SQL(_SQL.counted_rows).format(place=fragments["place"], part=fragments[part])
+        for part in parts
+    ]
+    return sql.SQL(_SQL.count_places).format(rows=sql.SQL(" UNION ALL ").join(rows))
+
+
+def read_trouble_since(conn: Connection[Any], incident: Incident) -> datetime:
+    """Return from when on an incident counts what passed its endpoint by."""
+    params = {"sub": incident.subscription_id, "began_at": incident.began_at}
+    return cast("datetime", fetch_value(conn, _SQL.read_trouble_since, params))
+
+
+def read_off_periods(
+    conn: Connection[Any],
+    sub: UUID,
+    since: datetime,
+    until: datetime | None = None,
+    *,
+    maximum: int | None = MAX_COUNTED + 1,
+) -> tuple[OffPeriod, ...]:
+    """Count what passed a subscription by on this node, in periods ending after ``since``."""
+    query = sql.SQL(_SQL.count_passed_by).format(**conditions.PERIOD_FRAGMENTS)
+    params = {"sub": sub, "since": since, "until": until, "maximum": maximum}
+    return tuple(fetch_all(conn, OffPeriod, query, params))
+
+
+def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime) -> bool:
+    """Return whether this node has events for an incident's endpoint that nothing is sending."""
+    sub = incident.subscription_id
+    lacks = count_lacking_deliveries(conn, [sub], maximum=1)[sub]
+    periods = read_off_periods(conn, sub, since, incident.settled_at, maximum=None)
+    return bool(lacks.held or replace(lacks, off_periods=periods).stranded)
+
+
+def read_account(
+    conn: Connection[Any],
+    incident: Incident,
+    *,
+    keep: timedelta,
+    until: datetime | None = None,
+    removed_at: datetime | None = None,
+    for_customer: bool = False,
+    on_each_node: OnEachNode | None = None,
+) -> Account:
+    """Return an incident's account: its history and, until it is settled, the endpoint's lacks.
+
+    ``conn`` has the incident. ``keep`` is how long retention keeps events, and ``removed_at`` when
+    the endpoint was removed. For ``until`` and ``for_customer``, see ``count_lacking_deliveries``.
+    """
+
+    def run(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
+        return on_each_node(work) if on_each_node else [work(conn)]
+
+    def add_up(work: Callable[[Connection[Any]], Account]) -> Account:
+        return sum(run(work), Account())
+
+    sub, settled_at = incident.subscription_id, incident.settled_at
+    since = read_trouble_since(conn, incident)
+    count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
+    lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
+    if settled_at and not (removed_at and settled_at >= removed_at):
+        starts = run(lambda node: fetch_value(node, _SQL.read_unsettled_since, {"sub": sub}))
+        if start := earliest_time(starts):
+            later = max(start, settled_at)
+            lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
+        lacks = Account(later=lacks.missing + lacks.to_close)
+    until = earliest_time([until, settled_at])
+    has_erased = bool(lacks.erased)
+    account = lacks + add_up(
+        lambda node: _read_history(node, incident, since, until, lacks_erased=has_erased)
+    )
+    return _note_what_has_aged(account, settled_at, read_database_time(conn), keep)
+
+
+def _read_history(
+    conn: Connection[Any],
+    incident: Incident,
+    since: datetime,
+    until: datetime | None,
+    *,
+    lacks_erased: bool,
+) -> Account:
+    """Return what has arrived late, was given up or has passed the endpoint by on this node."""
+    sub = incident.subscription_id
+    params = conditions.incident_params(incident.id, incident.span)
+    params |= {"until": None, "for_customer": False, "maximum": MAX_COUNTED + 1}
+    account = _count_places(conn, conditions.HISTORY, [sub], params)[sub]
+    periods = read_off_periods(conn, sub, since, until)
+    in_place = partial(
+        conditions.list_condition, incident.id, None, is_indexed=False, has_span=True
+    )
+    rows = conn.execute(_SQL.read_discards, params).fetchall()
+    if account.discarded and incident.tenant is None:
+        query = sql.SQL(_SQL.read_discards_elsewhere).format(is_discarded=in_place(Place.DISCARDED))
+        rows += conn.execute(query, params)
+    if account.erased or lacks_erased:
+        events = sql.SQL(_SQL.erased_deliveries).format(is_erased=in_place(Place.ERASED))
+        rows += conn.execute(sql.SQL(_SQL.read_erasers).format(events=events), params)
+    if erased := [period for period in periods if period.erased]:
+        events = sql.SQL(_SQL.erased_passers).format(has_passed_by=conditions.HAS_PASSED_BY)
+        params = {"passed_by": sub, "since": erased[0].since}
+        rows += conn.execute(sql.SQL(_SQL.read_erasers).format(events=events), params)
+    return replace(account, off_periods=periods, given_up=tuple(GivenUp(*row) for row in rows))
+
+
+def _note_what_has_aged(
+    account: Account, settled_at: datetime | None, now: datetime, keep: timedelta
+) -> Account:
+    """Add who gave up on periods, and mark what retention may have deleted since."""
+    records = [each._replace(is_aged=each.at < now - keep) for each in account.given_up]
+    for period in {each.since: each for each in account.off_periods}.values():  # once for all nodes
+        if period.given_up_at and period.given_up:
+            who = (None, bool(period.is_by_customer))
+            is_aged = period.since < now - keep
+            records.append(
+                GivenUp(period.given_up_at, Place.PASSED_BY, period.given_up, *who, is_aged)
+            )
+    expired_before = (settled_at or now) - keep
+    has_expired = any(
+        period.since < expired_before and not period.given_up_at for period in account.off_periods
+    )
+    return replace(
+        account,
+        given_up=tuple(sorted(records, key=lambda each: each.at)),
+        expired_before=expired_before if has_expired else None,
+    )
+
+
+def give_up_passed_by(
+    conn: Connection[Any], sub: UUID, periods: Sequence[OffPeriod], *, actor: str
+) -> None:
+    """Give up on what passed a subscription by in these periods. Needs a transaction."""
+    numbers = dict.fromkeys((period.since for period in periods), 0)
+    for period in periods:
+        numbers[period.since] += period.to_fetch
+    params = {"sub": sub, "starts": list(numbers), "numbers": list(numbers.values())}
+    conn.execute(_SQL.give_up_passed_by, params)
+    events = {"events": sum(numbers.values())}
+    log_single_object_action(conn, actor, "subscription.give_up", sub, events)

@@ -1,0 +1,212 @@
+-- The account of an endpoint's events (health/account.py). Its counts and its lists are built from the same fragments.
+--
+-- What an endpoint lacks belongs to no single incident: it is all that is missing now, however old. An incident adds its history,
+-- which is what has arrived late or was discarded since it began.
+--
+-- In a fragment, d is a delivery and {sub} the id of its subscription. {i[column]} reads a column of the incident.
+
+-- name: place
+-- NULL for a delivery that is in no account: it is a test, was left out by the filter, or is simply on its first way.
+CASE WHEN d.dead_reason = 'filtered' THEN NULL
+     WHEN fencepost_is_test(d.event_type) AND (d.dead_at IS NULL OR d.discarded_at IS NOT NULL) THEN NULL
+     WHEN d.current_state = 'DELIVERED' THEN 'arrived'
+     WHEN (SELECT true FROM webhook_events e WHERE e.erased_at IS NOT NULL LIMIT 1)   -- usually none is, which saves the lookups
+          AND (SELECT e.erased_at FROM webhook_events e WHERE e.id = d.event_id AND e.erased_at IS NOT NULL)
+              <= coalesce(d.discarded_at, 'infinity') THEN 'erased'
+     WHEN d.discarded_at IS NOT NULL THEN 'discarded'
+     WHEN d.dead_at IS NOT NULL THEN 'dead'
+     WHEN d.worker_id IS NULL AND {is_stopped} THEN 'held'
+     WHEN {is_awaited} OR d.last_error IS NOT NULL OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
+
+-- name: is_stopped
+(SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+   FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL)
+
+-- name: is_awaited
+-- Whether an incident waits for this unfinished delivery: it was created before the trouble ended, or was asked for again. A later
+-- retry does not count, or the incident of a busy endpoint would never be settled.
+(d.lane = 1 OR d.replay_id IS NOT NULL
+ OR d.created_at <= (SELECT max({reach_of_u}) FROM webhook_incidents u
+                      WHERE u.subscription_id = {sub} AND u.opened_at IS NOT NULL AND u.settled_at IS NULL))
+
+-- name: reach
+-- When an incident's trouble ended. Failures after a recovery belong to it until it is closed.
+CASE WHEN {i[recovered_at]} IS NOT NULL THEN greatest({i[recovered_at]}, {i[last_failure_at]})
+     WHEN {i[settled_at]} IS NOT NULL THEN {i[closed_at]} ELSE '9999-01-01' END
+
+-- name: end
+-- When an incident's history ends.
+CASE WHEN {i[settled_at]} IS NULL OR {i[closed_at]} IS NULL THEN '9999-01-01' ELSE greatest({i[settled_at]}, {i[closed_at]}) END
+
+-- name: queued
+-- This and the next five fragments select disjoint sets of deliveries, each by one index.
+d.subscription_id = {sub} AND d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+
+-- name: leased
+d.subscription_id = {sub} AND d.worker_id IS NOT NULL
+
+-- name: dead
+d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+
+-- name: delayed
+d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
+
+-- name: resent
+-- Older and newer deliveries that a replay or backfill has brought since the incident began. Only the index by replay serves this.
+-- Replays stay behind when a tenant moves, so the move notes them as steps.
+d.replay_id = ANY (ARRAY(
+    SELECT r.id FROM webhook_started_replays r
+     WHERE r.subscription_id = {sub} AND r.id >= fencepost_uuid7_floor({i[began_at]} - interval '1 hour')
+       AND r.started_at BETWEEN {i[began_at]} AND {end}
+    UNION
+    SELECT s.note::uuid FROM webhook_incident_steps s WHERE s.incident_id = %(f_incident)s AND s.kind = 'replayed'))
+AND (d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND NOT ({was_delayed})) IS TRUE
+
+-- name: given_up
+d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at BETWEEN {i[began_at]} AND {end}
+
+-- name: was_delayed
+-- From an incident's oldest failed delivery to the end of its trouble, except those that arrived before it began, or promptly at
+-- their first attempt (which takes five trail rows) and without waiting for a resume.
+d.id >= {i[oldest_delivery_id]} AND d.id < fencepost_uuid7_floor({reach} + interval '1 millisecond')
+AND d.created_at <= {reach} AND d.updated_at >= {i[began_at]}
+AND (d.seq > 5 OR d.updated_at >= d.created_at + interval '1 minute' OR {i[resumed_at]} BETWEEN d.created_at AND d.updated_at) IS TRUE
+
+-- name: shows_lacks
+-- Whether an incident's account includes what its endpoint lacks. A removal settles an incident with events left.
+({i[settled_at]} IS NULL OR {i[settled_at]} >= (SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = {sub})) IS TRUE
+
+-- name: of_incident
+(SELECT i.{} FROM webhook_incidents i WHERE i.id = %(f_incident)s)
+
+-- name: listed_ids
+SELECT d.id FROM webhook_deliveries d WHERE {part}
+
+-- name: is_one_of
+-- The array makes the planner start from these ids, instead of reading the subscription's whole history in the list's order.
+d.id = ANY (ARRAY({ids}))
+
+-- name: counted_rows
+(SELECT {place} AS place, d.dead_at, d.discarded_at, d.attempt_count, d.created_at
+   FROM webhook_deliveries d
+  WHERE {part} AND (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE
+  LIMIT %(maximum)s)
+
+-- name: count_places
+-- All counts are in one statement, so that a delivery that changes state meanwhile is counted once.
+SELECT o.id, c.*
+  FROM unnest(%(subs)s::uuid[]) AS o(id)
+ CROSS JOIN LATERAL (
+       SELECT count(*) FILTER (WHERE d.place = 'arrived') AS arrived,
+              count(*) FILTER (WHERE d.place = 'waiting') AS waiting,
+              count(*) FILTER (WHERE d.place = 'held') AS held,
+              count(*) FILTER (WHERE d.place = 'dead') AS dead,
+              count(*) FILTER (WHERE d.place = 'discarded') AS discarded,
+              count(*) FILTER (WHERE d.place = 'erased') AS erased,
+              count(*) FILTER (WHERE d.place = 'erased' AND d.discarded_at IS NULL) AS to_close,
+              count(*) FILTER (WHERE d.place = 'erased' AND d.dead_at IS NULL) AS erased_waiting,
+              count(*) FILTER (WHERE d.attempt_count = 0 AND d.place IN ('waiting', 'held', 'dead')) AS untried,
+              min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
+              min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_held_at
+         FROM ({rows} OFFSET 0) d) c
+
+-- name: lacks_deliveries
+-- Whether an incident of the subscription still has deliveries to wait for.
+((SELECT true FROM webhook_deliveries d WHERE {dead} LIMIT 1)
+ OR (SELECT true FROM webhook_deliveries d
+      WHERE {queued} AND ({is_awaited} OR {is_stopped}) AND NOT fencepost_is_test(d.event_type) LIMIT 1)
+ OR (SELECT true FROM webhook_deliveries d WHERE {leased} AND {is_awaited} AND NOT fencepost_is_test(d.event_type) LIMIT 1)) IS TRUE
+
+-- name: periods
+-- The periods p in which subscription s was off.
+webhook_subscriptions s
+CROSS JOIN jsonb_to_recordset(s.off_periods)
+        AS p(since timestamptz, until timestamptz, event_types text[], given_up_at timestamptz, given_up integer, is_by_customer boolean)
+
+-- name: passed_by
+-- Whether event e passed subscription s by in period p: it would have got the event then, and has no delivery.
+e.created_at >= p.since AND (e.created_at < least(p.until, s.removed_at)) IS NOT FALSE
+AND (s.tenant = '*' OR e.tenant IS NOT DISTINCT FROM s.tenant) AND (e.created_at < s.tenant_since) IS NOT TRUE
+AND e.event_type LIKE ANY ((SELECT fencepost_patterns(p.event_types))::text[])
+AND e.event_type <> ALL ((SELECT webhook_closed_types(s.tenant))::text[])
+AND (SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = s.id) IS NULL
+AND CASE WHEN e.erased_at IS NULL THEN (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id)
+         ELSE e.only_subscription_id IS NULL AND e.event_type NOT LIKE 'fencepost.%%' END
+
+-- name: has_passed_by
+(SELECT true FROM {periods} WHERE s.id = %(passed_by)s AND {passed_by} LIMIT 1)
+
+-- name: read_trouble_since
+-- When the trouble that an incident belongs to began: with the oldest incident that was not settled yet when this one began.
+SELECT least(%(began_at)s, min(u.began_at))
+  FROM webhook_incidents u
+ WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL AND (u.settled_at < %(began_at)s) IS NOT TRUE
+
+-- name: read_unsettled_since
+SELECT min(u.began_at) FROM webhook_incidents u WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL AND u.settled_at IS NULL
+
+-- name: count_passed_by
+-- The periods that end after %(since)s. A backfill brings only the types that the subscription takes today. An event's id has the
+-- producer's time, so allow five minutes of difference from the database's.
+SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN p.given_up_at IS NULL THEN c.wanted ELSE 0 END AS to_fetch,
+       (c.scanned = %(maximum)s) IS TRUE AS is_cut, p.given_up_at, p.given_up, p.is_by_customer
+  FROM {periods}
+ CROSS JOIN LATERAL (SELECT least(p.until, s.removed_at, %(until)s, fencepost_now()) AS until OFFSET 0) b
+ CROSS JOIN LATERAL (
+       SELECT fencepost_uuid7_floor(p.since - interval '5 minutes') AS low, fencepost_uuid7_floor(b.until + interval '5 minutes') AS high) r
+ CROSS JOIN LATERAL (
+       SELECT count(*) AS scanned, count(*) FILTER (WHERE e.has_passed) AS passed_by,
+              count(e.erased_at) FILTER (WHERE e.has_passed) AS erased,
+              count(*) FILTER (WHERE e.has_passed AND e.erased_at IS NULL AND e.is_wanted) AS wanted
+         FROM (SELECT e.erased_at, {passed_by} AS has_passed,
+                      e.event_type LIKE ANY ((SELECT fencepost_patterns(s.event_types))::text[]) AS is_wanted
+                 FROM (SELECT * FROM webhook_events e
+                        WHERE s.tenant <> '*' AND e.tenant = s.tenant AND e.id >= r.low AND e.id < r.high
+                       UNION ALL
+                       SELECT * FROM webhook_events e
+                        WHERE coalesce(s.tenant, '*') = '*' AND e.id >= r.low AND e.id < r.high) e
+                WHERE e.created_at >= p.since AND e.created_at < b.until
+                LIMIT %(maximum)s) e) c
+ WHERE s.id = %(sub)s AND p.since <= b.until AND coalesce(p.until, 'infinity') > %(since)s
+ ORDER BY p.since
+
+-- name: give_up_passed_by
+-- Mark the periods that begin at the given times, each with how many events are given up.
+UPDATE webhook_subscriptions s
+   SET off_periods = (
+       SELECT jsonb_agg(CASE WHEN g.number IS NULL THEN p.period
+                             ELSE p.period || jsonb_build_object('given_up_at', fencepost_now(), 'given_up', g.number,
+                                                                 'is_by_customer', fencepost_tenant() IS NOT NULL) END ORDER BY p.place)
+         FROM jsonb_array_elements(s.off_periods) WITH ORDINALITY AS p(period, place)
+         LEFT JOIN unnest(%(starts)s::timestamptz[], %(numbers)s::integer[]) AS g(since, number)
+           ON g.since = (p.period ->> 'since')::timestamptz AND p.period ->> 'until' IS NOT NULL)
+ WHERE s.id = %(sub)s
+
+-- name: read_discards
+-- The steps outlive the deliveries, which retention deletes. A bulk discard has a step for each few seconds, so they are added up.
+SELECT max(s.at), s.kind, sum(s.note::integer), s.actor, s.is_by_customer
+  FROM webhook_incident_steps s
+ WHERE s.incident_id = %(f_incident)s AND s.kind IN ('discarded', 'erased')
+ GROUP BY s.kind, s.actor, s.is_by_customer, date_bin('10 minutes', s.at, 'epoch')
+
+-- name: read_discards_elsewhere
+-- On a node that lacks the incident's row, only the trail says who discarded.
+SELECT max(d.discarded_at), 'discarded', count(*), a.detail ->> 'operator', false
+  FROM (SELECT d.id, d.seq, d.discarded_at FROM webhook_deliveries d WHERE {is_discarded} LIMIT %(maximum)s) d
+  JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'DISCARDED' AND a.seq >= d.seq - 1
+ WHERE (SELECT true FROM webhook_incidents i WHERE i.id = %(f_incident)s) IS NULL
+ GROUP BY 4
+
+-- name: erased_deliveries
+SELECT d.event_id FROM webhook_deliveries d WHERE {is_erased} LIMIT 100
+
+-- name: erased_passers
+SELECT e.id FROM webhook_events e WHERE e.erased_at >= %(since)s AND e.created_at >= %(since)s AND {has_passed_by} LIMIT 100
+
+-- name: read_erasers
+-- Who erased these events. A tenant's audit log lacks what operators did.
+SELECT max(e.erased_at), 'erased', 0, o.actor, o.tenant IS NOT NULL
+  FROM ({events}) d(event_id)
+  JOIN webhook_events e ON e.id = d.event_id
+  LEFT JOIN webhook_operator_actions o ON o.target = e.id::text AND o.action = 'event.erase' AND o.outcome = 'done'
+ GROUP BY o.actor, o.tenant IS NOT NULL

@@ -1,0 +1,441 @@
+"""What is said about an endpoint's events stays true where two features meet.
+
+The simulation looks for such cases by chance. These are the ones that were once wrong.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from fencepost.publish import Producer
+from fencepost.store.access.accounts import create_token
+from fencepost.store.health import alerts, tracking
+from fencepost.store.history.retention import delete_expired_events
+from fencepost.store.sending import bulk
+from fencepost.store.sending.settlements import record_lease_outcomes
+from fencepost.worker.health import SendNoticesStep
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.prepare import filtered_out_settlement
+from support.commands import Commands, findings
+from support.dashboard import Api, portal_client
+from support.factories import fan_out, pass_time
+from support.judge import text_of
+from support.moves import acting_as, make_failing, track, tracker
+from support.world import forms_of
+
+DAY = 86_400
+
+
+@pytest.fixture
+def api(app, records):
+    return Api(app.test_client(), {"admin": records.token("admin")})
+
+
+@pytest.fixture
+def sub(records):
+    return records.subscription("erp", tenant="acme").id
+
+
+@pytest.fixture
+def fickle(records):
+    """A subscription that a 410 turns off."""
+    return records.subscription("erp", tenant="acme", off_when_gone=True).id
+
+
+def publish(records, count, tenant="acme"):
+    query = "SELECT webhook_publish('a.b', '{}', tenant => %s) FROM generate_series(1, %s)"
+    ids = [id_ for (id_,) in records.conn.execute(query, (tenant, count))]
+    fan_out(records.conn)
+    return ids
+
+
+def recover(records, sub, after=1000):
+    track(records.conn)
+    records.send(records.deliveries(sub)[0], 200)
+    pass_time(records.conn, after)
+    track(records.conn)
+
+
+def deliver_all(records):
+    track(records.conn)
+    records.requeue()
+    waiting = "SELECT id FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
+    for (id_,) in records.conn.execute(waiting).fetchall():
+        records.send(id_, 200)
+    track(records.conn)
+
+
+def review(records, *times):
+    for seconds in times:
+        pass_time(records.conn, seconds)
+        track(records.conn)
+        with records.conn.transaction(), acting_as(records.conn, "worker"):
+            tracking.settle_unwatched_incidents(records.conn)
+
+
+def leave_20_passed_by(api, records, sub, *, turned_on_after=0):
+    """Let a 410 turn it off, and repair all but what has passed it by. Return the incident."""
+    url = answer_410(records, sub)
+    publish(records, 20)
+    pass_time(records.conn, turned_on_after)
+    api.post(f"/subscriptions/{sub}/resume")
+    records.send_again(records.value("SELECT id FROM webhook_deliveries"))
+    deliver_all(records)
+    review(records, turned_on_after + 100)
+    return url
+
+
+def answer_410(records, sub):
+    records.send(records.deliveries(sub)[0], 410)
+    track(records.conn)
+    return latest_incident(records)
+
+
+def latest_incident(records):
+    return f"/incidents/{records.value('SELECT id FROM webhook_incidents ORDER BY id DESC')}"
+
+
+def finish_discards(records):
+    with records.conn.transaction():
+        while running := bulk.lock_running_discard(records.conn):
+            bulk.run_discard_batch(records.conn, running)
+    track(records.conn)
+
+
+@pytest.fixture
+def new_mail(api, records, db_url, keyring):
+    """Returns what a worker now queues for acme's contact."""
+    api.call("POST", "/tenants", json={"tenant": "acme", "contacts": ["ops@acme.test"]})
+
+    def queue():
+        with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+            SendNoticesStep(link, Producer(keyring), incidents=tracker(link), operators=())()
+        rows = records.conn.execute("DELETE FROM webhook_mail RETURNING items")
+        return [f"{item['title']}. {item['text']}" for (items,) in rows for item in items]
+
+    return queue
+
+
+def button(page, verb):
+    return next((form for form in forms_of(page) if form.action.endswith(verb)), None)
+
+
+def test_a_button_does_not_lift_a_pause_by_hand(api, operator, records, sub):
+    records.dead(sub, 24)
+    recover(records, sub)
+    url = latest_incident(records)
+    offered = button(operator.get(url).text, "send-missing")
+    assert offered.label == "Send 24 events now"
+    api.post(f"/subscriptions/{sub}/pause")
+    assert operator.post(offered.action, data=offered.fields).status_code == 409
+    records.deliveries(sub, 40)
+
+    page = operator.get(url).text
+    assert button(page, "send-missing") is None
+    assert f"{sub}/confirm/resume" in page
+    assert api.get(url)["account"].items() >= {"dead": 24, "held": 40, "missing": 64}.items()
+    assert api.post(f"{url}/send-missing")["resumed"] is False
+    assert api.get(f"/subscriptions/{sub}")["state"] == "paused"
+
+
+def test_a_button_asks_again_with_the_new_number(api, operator, records, sub):
+    url = answer_410(records, sub)
+    offered = button(operator.get(url).text, "send-missing")
+    assert offered.label == "Resume and send 1 event"
+    records.deliveries(sub, 2)
+    api.post(f"{url}/send-missing", json={"count": 1}, status=409)
+    again = button(operator.post(offered.action, data=offered.fields).text, "send-missing")
+    assert again.label == "Resume and send 3 events"
+    assert api.get(f"/subscriptions/{sub}")["state"] == "paused"
+    records.deliveries(sub)  # steady traffic
+    assert operator.post(again.action, data=again.fields).status_code == 303
+    assert api.get(f"/subscriptions/{sub}")["state"] == "active"
+
+
+def test_a_resume_discards_no_more_than_its_dialog_showed(api, operator, records, sub):
+    api.post(f"/subscriptions/{sub}/pause")
+    records.deliveries(sub, 2)
+    form = button(operator.get(f"/subscriptions/{sub}/confirm/resume").text, "resume")
+    records.deliveries(sub, 3)
+    page = operator.post(form.action, data=form.fields | {"waiting": "discard"}).text
+    assert text_of(page, "waiting", "p").startswith("5 events wait")
+    assert api.get(f"/subscriptions/{sub}")["waiting"]["count"] == 5
+
+
+def test_a_tenants_resume_discards_only_what_it_would_send(api, records, sub):
+    api.post(f"/subscriptions/{sub}/pause")
+    records.deliveries(sub, 3)
+    records.deliveries(other := records.subscription("crm", tenant="acme").id, 2)
+    assert api.post("/tenants/acme/pause")["waiting"]["count"] == 2
+    api.post("/tenants/acme/resume", json={"waiting": "discard"})
+    assert api.get(f"/subscriptions/{sub}")["waiting"]["count"] == 3
+    discarded = api.get("/deliveries?discarded=1")["data"]
+    assert [each["subscription_id"] for each in discarded] == [str(other)] * 2
+
+
+def test_erased_events_are_counted_apart_and_can_be_closed(api, operator, records, sub):
+    dead = records.dead(sub, 6)
+    recover(records, sub)
+    for id_ in dead[:3]:
+        api.post(f"/events/{api.get(f'/deliveries/{id_}')['event_id']}/erase")
+    url = latest_incident(records)
+    assert api.get(url)["account"].items() >= {"dead": 3, "erased": 3, "missing": 3}.items()
+    outlook = text_of(operator.get("/dlq").text, "outlook", "p")
+    assert re.fullmatch("3 are ready to replay.*3 payloads were erased.*", outlook)
+
+    send = button(operator.get(url).text, "send-missing")
+    assert operator.post(send.action, data=send.fields).status_code == 303
+    records.requeue()
+    for id_ in dead[3:]:
+        records.send(id_, 200)
+    discard = button(operator.get(f"{url}/discard-missing").text, "discard-missing")
+    assert discard.label == "Discard 3 events"
+    operator.post(discard.action, data=discard.fields)
+    finish_discards(records)
+    closed = api.get(url)
+    assert closed["stage"] == "settled"
+    assert "not all events arrived: 3 were erased" in closed["summary"]
+
+
+def test_a_dead_letter_from_after_the_recovery_is_missing(api, records, sub):
+    first = records.dead(sub, 2)
+    recover(records, sub, after=100)
+    records.dead(sub, 1)
+    for id_ in first:
+        records.send_again(id_)
+        records.send(id_, 200)
+    track(records.conn)
+    incident = api.get(latest_incident(records))
+    assert incident["summary"] == "acme/erp works again, but has missed 1 event"
+    assert incident["stage"] == "recovered"
+
+
+def test_the_customer_is_told_what_was_cancelled(api, records, sub, new_mail):
+    url = answer_410(records, sub)
+    assert new_mail()
+    records.deliveries(sub, 20)
+    api.post(f"/subscriptions/{sub}/resume", json={"waiting": "discard"})
+    api.post(f"{url}/send-missing")
+    records.requeue()
+    (waiting,) = api.get("/deliveries?account=waiting")["data"]
+    track(records.conn)
+    records.send(waiting["id"], 200)
+    for seconds in (100, 1000):
+        pass_time(records.conn, seconds)
+        track(records.conn)
+    assert "20 were cancelled by us." in new_mail()[-1]
+    assert any("discarded 20 events" in each["summary"] for each in api.get(url)["timeline"])
+
+
+def test_what_passed_an_endpoint_by_is_counted_listed_and_fetched(app, api, operator, records):
+    sub = records.subscription("erp", tenant="acme", off_when_gone=True).id
+    records.subscription("crm", tenant="acme")
+    url = answer_410(records, sub)
+    passed = publish(records, 20)
+    publish(records, 1, "globex")
+    incident = api.get(url)
+    assert incident["summary"] == "acme/erp was turned off by a 410; 20 events passed it by"
+    assert (incident["stage"], incident["account"]["touched"]) == ("paused", 21)
+    for client, root in ((operator, ""), (portal_client(app, records), "/portal")):
+        link = re.search(r'href="([^"]*passed_by=[^"]*)"', client.get(root + url).text)[1]
+        page = client.get(link.replace("&amp;", "&")).text
+        assert set(re.findall(r'id="(?:row|line)-([0-9a-f-]{36})', page)) == set(map(str, passed))
+    stranger = portal_client(app, records, "globex")
+    assert 'data-testid="line"' not in stranger.get(f"/portal/events?passed_by={sub}").text
+    assert stranger.post(f"/portal{url}/discard-missing").status_code == 404
+
+    form = button(operator.get(url).text, "send-missing")
+    assert form.label == "Turn on and send 21 events"
+    operator.post(form.action, data=form.fields)
+    records.requeue()
+    assert api.get(url)["account"].items() >= {"waiting": 21, "passed_by": 0}.items()
+
+
+def test_the_list_of_events_opens_if_one_has_passed_every_endpoint_by(api, viewer, records, sub):
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    publish(records, 1)
+    assert "was turned off" in viewer.get("/events").text
+
+
+def test_the_operator_hears_once_that_a_410_turned_it_off(api, records, environ, db_url):
+    sub = records.subscription("erp", off_when_gone=True).id
+    answer_410(records, sub)
+    heard = []
+    for seconds in (0, 60, 7200):
+        pass_time(records.conn, seconds)
+        with records.conn.transaction():
+            heard += alerts.open_and_close_alerts(records.conn, [])
+    assert [alert.kind for alert in heard if alert.subscription_id] == ["subscription.off"]
+    assert any("1 is off after a 410" in line for line in findings(Commands(environ, db_url)))
+    paused = api.post(f"/subscriptions/{sub}/pause")
+    assert (paused["state"], paused["stop_cause"]) == ("paused", "operator")
+
+
+def test_a_healthy_subscription_has_no_current_failure(viewer, records, sub):
+    records.dead(sub, 1)
+    recover(records, sub)
+    page = viewer.get("/subscriptions").text
+    assert ("Healthy" in page, "HTTP 404" in page) == (True, False)
+
+
+def test_a_resumed_endpoint_keeps_failing_only_once_it_has_failed_again(
+    api, records, sub, new_mail
+):
+    make_failing(records, sub)
+    for verb in ("pause", "resume"):
+        api.post(f"/subscriptions/{sub}/{verb}")
+    pass_time(records.conn, 700)
+    track(records.conn)
+    assert new_mail() == []
+
+
+def test_a_backfill_says_that_the_filter_may_leave_events_out(operator, post, records):
+    publish(records, 2)
+    sub = records.subscription(tenant="acme", filter="payload.total > 100").id
+    draft = post(operator, f"/subscriptions/{sub}/backfill", since="-1h").location
+    assert button(operator.get(draft).text, "start").label == "Send up to 2"
+
+
+def test_a_later_incident_tells_what_was_given_up_in_it(api, records, fickle, new_mail):
+    leave_20_passed_by(api, records, fickle)
+    review(records, 5000)
+    make_failing(records, fickle)
+    review(records, 5700)
+    assert "keeps failing" in new_mail()[-1]
+    deliver_all(records)
+    api.post(f"{latest_incident(records)}/discard-missing", json={"count": 20})
+    review(records, 5800, 6800)
+    assert api.get(latest_incident(records))["stage"] == "settled"
+    assert "20 that passed it by were given up by us." in new_mail()[-1]
+
+
+def test_what_was_given_up_is_told_after_retention_has_deleted_it(api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
+    api.post(f"{url}/discard-missing")
+    review(records, 10 * DAY + 200, 31 * DAY)
+    delete_expired_events(records.conn, keep=timedelta(days=30))
+    incident = api.get(url)
+    assert incident["account"]["passed_by"] == 0
+    assert "20 that passed it by were given up" in incident["summary"]
+
+
+def test_what_passed_by_stays_counted_if_its_type_is_dropped(api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle)
+    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
+    review(records, 200, 9000)
+    incident = api.get(url)
+    assert (incident["stage"], incident["account"]["passed_by"]) == ("settled", 20)
+    assert incident["summary"].endswith("20 that passed it by are of types that it no longer takes")
+    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["*"]})
+    assert api.post(f"{url}/send-missing")["backfills"][0]["eligible"] == 20
+
+
+def test_what_passed_by_is_told_as_erased_or_as_lost_with_its_endpoint(api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle)
+    api.post(f"/events/{api.get(f'/events?passed_by={fickle}')['data'][0]['id']}/erase")
+    assert api.get(url)["summary"].endswith("missed 19 events; 1 was erased by token ci admin")
+    api.call("DELETE", f"/subscriptions/{fickle}", status=204)
+    review(records, 200)
+    assert api.get(url)["summary"] == "acme/erp was removed; 20 events never arrived"
+
+
+def test_what_0_5_0_has_settled_too_early_is_taken_back(api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle)
+    records.conn.execute("UPDATE webhook_incidents SET settled_at = fencepost_now()")
+    assert api.get(url)["account"]["missing"] == 20
+    review(records, 160)
+    assert api.get(url)["stage"] == "recovered"
+
+
+def test_an_erased_event_that_waits_for_a_retry_can_be_discarded(api, records, sub):
+    make_failing(records, sub)
+    api.post(f"/events/{records.value('SELECT id FROM webhook_events')}/erase")
+    recover(records, sub)
+    api.post(f"{latest_incident(records)}/discard-missing", json={"count": 1})
+    finish_discards(records)
+    assert api.get(latest_incident(records))["stage"] == "settled"
+
+
+@pytest.mark.parametrize(("used", "state", "waiting"), [(0, "active", 21), (1, "off", 0)])
+def test_a_customers_last_replay_does_all_or_nothing(
+    make_app, api, records, fickle, used, state, waiting
+):
+    customer = portal_client(make_app(tenant_replays_per_hour=1), records)
+    for id_ in records.dead(records.subscription(tenant="acme").id, 1)[:used]:
+        customer.post(f"/portal/deliveries/{id_}/replay")
+    url = answer_410(records, fickle)
+    publish(records, 20)
+    assert customer.post(f"/portal{url}/send-missing").status_code == (429 if used else 303)
+    records.requeue()
+    assert api.get(f"/subscriptions/{fickle}")["state"] == state
+    assert api.get(url)["account"]["waiting"] == waiting
+
+
+def test_an_operators_discard_is_not_the_customers_despite_their_names(app, api, records, sub):
+    with records.conn.transaction():
+        _, token = create_token(records.conn, "ci admin", role="customer", actor="x", tenant="acme")
+    customer = Api(app.test_client(), {"admin": token})
+    records.dead(sub, 3)
+    track(records.conn)
+    customer.post(f"{(url := latest_incident(records))}/discard-missing")
+    finish_discards(records)
+    pass_time(records.conn, 100)
+    records.dead(sub, 2)
+    api.post(f"{url}/discard-missing")
+    finish_discards(records)
+    lines = [each["summary"] for each in customer.get(url)["timeline"]]
+    assert {"You cancelled 3 events", "We cancelled 2 events"} <= set(lines)
+
+
+def test_pressing_too_early_goes_on_with_the_same_incident(api, records, fickle):
+    url = answer_410(records, fickle)
+    for _ in range(2):
+        assert api.post(f"{url}/send-missing")["resumed"]
+        records.requeue()
+        records.send(records.value("SELECT id FROM webhook_deliveries"), 410)
+        track(records.conn)
+    assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
+
+
+def test_a_late_answer_begins_no_second_incident(api, records, fickle):
+    records.attempt(slow := records.claim(records.deliveries(fickle)[0]))
+    answer_410(records, fickle)
+    records.settle(slow, 503)
+    track(records.conn)
+    assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
+
+
+def test_turning_it_off_on_purpose_leaves_a_settled_incident_alone(api, records, sub):
+    make_failing(records, sub)
+    deliver_all(records)
+    review(records, 100)
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    publish(records, 20)
+    review(records, 200)
+    incident = api.get(latest_incident(records))
+    assert (incident["stage"], incident["account"]["missing"]) == ("settled", 0)
+
+
+def test_an_incident_is_settled_when_its_subscription_goes_to_a_tenant(api, records):
+    sub = records.subscription().id
+    records.dead(sub, 3)
+    recover(records, sub)
+    api.patch(f"/subscriptions/{sub}", json={"tenant": "acme"})
+    review(records, 1100)
+    assert api.get(latest_incident(records))["stage"] == "settled"
+
+
+def test_what_a_filter_leaves_out_was_not_discarded(api, records, sub):
+    make_failing(records, sub)
+    lease = records.claim(records.deliveries(sub)[0])
+    outcome = filtered_out_settlement(SimpleNamespace(lease=lease), "payload.total > 100")
+    record_lease_outcomes(records.conn, [outcome], worker_id=lease.worker_id)
+    track(records.conn)
+    assert "discarded" not in [
+        each["kind"] for each in api.get(latest_incident(records))["timeline"]
+    ]
