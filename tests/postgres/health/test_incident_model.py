@@ -225,7 +225,8 @@ class World:
         if not is_paused and last and last.is_open and streak:
             began = max(streak[0], last.opened_at, resumed_at or streak[0])
             assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures pause it"
-            if self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
+            has_failed_since_resume = streak[-1] >= (resumed_at or streak[-1])
+            if has_failed_since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
                 assert last.told_at, "it is told after ten minutes"
 
     def check_account(self, incident):
