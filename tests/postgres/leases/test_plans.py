@@ -30,6 +30,7 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
     record_attempt_starts,
 )
+from fencepost.store.sending.settlements import _SETTLE_MANY
 from support.factories import make_deliveries, make_subscription
 from support.moves import deliver
 from support.postgres import Explained
@@ -193,6 +194,8 @@ def test_no_plan_reads_a_table_or_a_whole_index(
         if name in claims
         else (getattr(load_named_statements(f"sending/{file}"), name), name)
     )
+    if name == "settle_many":
+        text = _SETTLE_MANY  # with the CTEs that stop a subscription
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))
         conn.execute(f"SET LOCAL plan_cache_mode = {mode}")
