@@ -18,8 +18,9 @@ from fencepost.store.connections import (
     set_statement_timeout,
     set_timeout_and_async_commit,
 )
-from fencepost.store.health import mail, tracking
+from fencepost.store.health import mail
 from fencepost.store.health.diagnoses import delete_old_release_reasons
+from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
 from fencepost.store.relay import refusals
@@ -60,7 +61,7 @@ class DeleteExpiredRecordsStep:
         with self._db.borrow() as conn, ExitStack() as tasks:
             tasks.callback(delete_expired_keys, conn)
             tasks.callback(mail.delete_old_mail, conn, keep=self._retention)
-            tasks.callback(tracking.delete_old_incidents, conn, keep=self._retention)
+            tasks.callback(delete_old_incidents, conn, keep=self._retention)
             tasks.callback(refusals.prune_discarded_refusals, conn, keep=self._retention)
             tasks.callback(refusals.erase_for_removed_tenants, conn)
             for delete in (

@@ -142,11 +142,11 @@ def send_missing(incident_id: UUID, count: int | None, *, as_json: bool) -> None
     """
     with open_session() as db:
         result = ops.incidents.send_missing_events(db, incident_id, _shown(count))
+        if as_json:
+            replay, was_resumed, backfills = result
+            print_json(sent_missing_events_json(replay, backfills, was_resumed=was_resumed))
+            return
         report = ops.incidents.read_incident_report(db, incident_id)
-    if as_json:
-        replay, was_resumed, backfills = result
-        print_json(sent_missing_events_json(replay, backfills, was_resumed=was_resumed))
-        return
     if result.was_resumed:
         click.echo("The subscription was resumed.")
     if result.replay:
