@@ -67,6 +67,7 @@ def test_a_regions_button_works_after_another_login(
     records.user("lovelace", "operator")
     incident = make_failing(records, records.subscription("relogin").id)
     for _ in range(2):
+        page.goto("about:blank")  # an open page would notice the logout, and navigate by itself
         page.context.clear_cookies()
         page.goto(f"/incidents/{incident}")
         page.get_by_label("Name").fill("lovelace")
