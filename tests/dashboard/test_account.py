@@ -439,3 +439,14 @@ def test_what_a_filter_leaves_out_was_not_discarded(api, records, sub):
     assert "discarded" not in [
         each["kind"] for each in api.get(latest_incident(records))["timeline"]
     ]
+
+
+def test_an_old_dead_letter_that_is_replayed_by_itself_counts_as_arrived(api, records, sub):
+    (old,) = records.dead(sub, 1)
+    recover(records, sub)
+    make_failing(records, sub)
+    url = latest_incident(records)
+    assert api.get(url)["account"]["touched"] == 2
+    api.call("POST", f"/deliveries/{old}/replay")
+    deliver_all(records)
+    assert api.get(url)["account"]["arrived"] == 2

@@ -112,7 +112,8 @@ def test_a_410_on_a_node_turns_it_off_and_its_account_moves(fleet, api):
     assert (sent["resumed"], sent["backfills"][0]["eligible"]) == (True, 2)
 
 
-def test_what_a_backfill_has_brought_still_counts_after_a_move(fleet, api):
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_what_a_backfill_brings_still_counts_after_a_move(fleet, api, has_arrived):
     sub = api.subscribe(tenant="acme", off_when_gone=True)["id"]
     url = answer_410_on_b(fleet, api)
     publish(fleet.b, "acme", 5)
@@ -121,10 +122,13 @@ def test_what_a_backfill_has_brought_still_counts_after_a_move(fleet, api):
     publish(fleet.b, "acme", 1)
     deliver_all(fleet)
     api.post(f"{url}/send-missing")
-    deliver_all(fleet)
-    review(fleet, 60)
-    assert api.get(url)["account"]["arrived"] == 6
+    fleet.b.records.requeue()
+    if has_arrived:
+        deliver_all(fleet)
+        review(fleet, 60)
+        assert api.get(url)["account"]["arrived"] == 6
     move_to_a(fleet)
+    deliver_all(fleet)
     assert api.get(url)["account"]["arrived"] == 6
 
 

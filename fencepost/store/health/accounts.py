@@ -61,11 +61,9 @@ def _count_places(
 @cache
 def _count_statement(parts: tuple[str, ...]) -> sql.Composed:
     fragments = conditions.fragments(_EACH_SUBSCRIPTION, has_span=True)
-    rows = [
-        sql.SQL(_SQL.counted_rows).format(place=fragments["place"], part=fragments[part])
-        for part in parts
-    ]
-    return sql.SQL(_SQL.count_places).format(rows=sql.SQL(" UNION ALL ").join(rows))
+    rows = [sql.SQL(_SQL.counted_rows).format(part=fragments[part]) for part in parts]
+    all_rows = sql.SQL(" UNION ALL ").join(rows)
+    return sql.SQL(_SQL.count_places).format(place=fragments["place"], rows=all_rows)
 
 
 def read_trouble_since(conn: Connection[Any], incident: Incident) -> datetime:
@@ -83,6 +81,8 @@ def read_off_periods(
     maximum: int | None = MAX_COUNTED + 1,
 ) -> tuple[OffPeriod, ...]:
     """Count what passed a subscription by on this node, in periods ending after ``since``."""
+    if not fetch_value(conn, _SQL.was_ever_off, {"sub": sub}):  # saves planning the count
+        return ()
     query = sql.SQL(_SQL.count_passed_by).format(**conditions.PERIOD_FRAGMENTS)
     params = {"sub": sub, "since": since, "until": until, "maximum": maximum}
     return tuple(fetch_all(conn, OffPeriod, query, params))

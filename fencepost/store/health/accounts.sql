@@ -52,14 +52,16 @@ d.subscription_id = {sub} AND d.dead_at IS NOT NULL AND d.discarded_at IS NULL
 d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND {was_delayed}
 
 -- name: resent
--- Older and newer deliveries that a replay or backfill has brought since the incident began. Only the index by replay serves this.
--- Replays stay behind when a tenant moves, so the move notes them as steps.
-d.replay_id = ANY (ARRAY(
-    SELECT r.id FROM webhook_started_replays r
-     WHERE r.subscription_id = {sub} AND r.id >= fencepost_uuid7_floor({i[began_at]} - interval '1 hour')
-       AND r.started_at BETWEEN {i[began_at]} AND {end}
-    UNION
-    SELECT s.note::uuid FROM webhook_incident_steps s WHERE s.incident_id = %(f_incident)s AND s.kind = 'replayed'))
+-- Older and newer deliveries that a replay or backfill has brought since the incident began. Replays stay behind when a tenant
+-- moves, so the move notes them as steps. Other steps name the deliveries that were sent again outside any of these replays.
+(d.replay_id = ANY (ARRAY(
+     SELECT r.id FROM webhook_started_replays r
+      WHERE r.subscription_id = {sub} AND r.id >= fencepost_uuid7_floor({i[began_at]} - interval '1 hour')
+        AND r.started_at BETWEEN {i[began_at]} AND {end}
+     UNION ALL
+     SELECT s.note::uuid FROM webhook_incident_steps s WHERE s.incident_id = %(f_incident)s AND s.kind = 'replayed'))
+ OR d.id = ANY (ARRAY(
+     SELECT unnest(s.note::uuid[]) FROM webhook_incident_steps s WHERE s.incident_id = %(f_incident)s AND s.kind = 'resent')))
 AND (d.subscription_id = {sub} AND d.current_state = 'DELIVERED' AND NOT ({was_delayed})) IS TRUE
 
 -- name: given_up
@@ -87,7 +89,8 @@ SELECT d.id FROM webhook_deliveries d WHERE {part}
 d.id = ANY (ARRAY({ids}))
 
 -- name: counted_rows
-(SELECT {place} AS place, d.dead_at, d.discarded_at, d.attempt_count, d.created_at
+(SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
+        d.dead_reason, d.created_at, d.dead_at, d.discarded_at
    FROM webhook_deliveries d
   WHERE {part} AND (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE
   LIMIT %(maximum)s)
@@ -108,7 +111,7 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE d.attempt_count = 0 AND d.place IN ('waiting', 'held', 'dead')) AS untried,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_held_at
-         FROM ({rows} OFFSET 0) d) c
+         FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at FROM ({rows}) d OFFSET 0) d) c
 
 -- name: lacks_deliveries
 -- Whether an incident of the subscription still has deliveries to wait for.
@@ -144,6 +147,9 @@ SELECT least(%(began_at)s, min(u.began_at))
 
 -- name: read_unsettled_since
 SELECT min(u.began_at) FROM webhook_incidents u WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL AND u.settled_at IS NULL
+
+-- name: was_ever_off
+SELECT s.off_periods IS NOT NULL FROM webhook_subscriptions s WHERE s.id = %(sub)s
 
 -- name: count_passed_by
 -- The periods that end after %(since)s. A backfill brings only the types that the subscription takes today. An event's id has the

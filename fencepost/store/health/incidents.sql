@@ -36,7 +36,7 @@ AND (SELECT true FROM webhook_incidents n
       WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1) IS NULL
 
 -- name: read_steps
-SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s ORDER BY s.at
+SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s AND s.kind <> 'resent' ORDER BY s.at
 
 -- name: find_newer_open
 SELECT i.id FROM webhook_incidents i

@@ -93,6 +93,19 @@ class _Discards(NamedTuple):
     number: int
 
 
+class _TrailBatch(NamedTuple):
+    """What a batch of trail rows means for incidents.
+
+    Attributes:
+        outcomes: each subscription's, by time. At equal times, a success comes last.
+        resent: the deliveries that somebody sent again, and that have arrived.
+    """
+
+    outcomes: dict[UUID, list[AttemptOutcome]]
+    discards: list[_Discards]
+    resent: list[UUID]
+
+
 class _SettlingFacts(NamedTuple):
     """The columns that ``list_to_settle`` adds to an incident."""
 
@@ -125,7 +138,7 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         "stop": stop or _MAX_XID,
         "causes": _RECEIVER_FAULT_CODES,
     }
-    outcomes, discards = _read_outcomes_and_discards(conn, params)
+    outcomes, discards, resent = _read_trail(conn, params)
     conn.execute(_SQL.unpin_plan)
     conn.execute(
         _expand_sql_fragments(_SQL.reopen_after_off),
@@ -140,21 +153,22 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
     records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
     _save_incidents(conn, records)
     _add_discard_steps(conn, discards)
+    if resent:
+        conn.execute(_SQL.add_resent_steps, {"ids": encode_uuid_array(resent)})
     _settle_incidents(conn, outcomes, now)
     paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]
     return IncidentUpdateResult(is_caught_up, steps, paused)
 
 
-def _read_outcomes_and_discards(
-    conn: Connection[Any], params: Mapping[str, Any]
-) -> tuple[dict[UUID, list[AttemptOutcome]], list[_Discards]]:
-    """Return each subscription's outcomes by time. At equal times, a success comes last."""
+def _read_trail(conn: Connection[Any], params: Mapping[str, Any]) -> _TrailBatch:
     with conn.cursor(binary=True) as cur:
         rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
     outcomes: dict[UUID, list[AttemptOutcome]] = {}
     discards = []
-    for *columns, actor, are_erased, discarded in rows:
+    resent: list[UUID] = []
+    for *columns, actor, are_erased, discarded, resent_ids in rows:
+        resent += resent_ids or ()
         outcome = AttemptOutcome(*columns)
         endpoint_outcomes = outcomes.setdefault(outcome.subscription_id, [])
         if outcome.attempts:
@@ -165,7 +179,7 @@ def _read_outcomes_and_discards(
             )
     for endpoint_outcomes in outcomes.values():
         endpoint_outcomes.sort(key=lambda outcome: (outcome.at, outcome.cause is None))
-    return outcomes, discards
+    return _TrailBatch(outcomes, discards, resent)
 
 
 def _apply_outcomes_to_incidents(

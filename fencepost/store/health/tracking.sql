@@ -22,7 +22,7 @@ SELECT p.upto, p.pending,
 
 -- name: read_outcomes
 -- Read each new trail row once, by its transaction id, as statistics/rollups.py explains. Discards are returned with a count of
--- 0 attempts, and with who discarded how many.
+-- 0 attempts, and with who discarded how many. Successes name the deliveries that somebody had sent again.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -67,14 +67,15 @@ watched AS MATERIALIZED (
              WHERE (i.closed_at IS NULL OR i.settled_at IS NULL) AND EXISTS (SELECT FROM ends)) w
 ),
 others AS MATERIALIZED (
-    SELECT d.subscription_id, d.event_id, e.delivery_id, e.at, e.state = 'DELIVERED' AS is_success,
+    SELECT d.subscription_id, d.event_id, d.lane, e.delivery_id, e.at, e.state = 'DELIVERED' AS is_success,
            CASE WHEN NOT e.detail ? 'condition' THEN e.detail ->> 'operator' END AS actor,   -- a filter's discard is nobody's
            CASE WHEN e.detail ? 'operator' THEN (SELECT v.erased_at <= e.at FROM webhook_events v WHERE v.id = d.event_id) END IS TRUE AS is_erased
       FROM ends e
-     CROSS JOIN LATERAL (SELECT d.subscription_id, d.event_id, d.event_type FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
+     CROSS JOIN LATERAL (
+           SELECT d.subscription_id, d.event_id, d.event_type, d.lane FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
      WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
 )
-SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, NULL, false, 0::bigint
+SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
@@ -82,7 +83,8 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
        -- are skipped, because they bypass its filter. The id is wrapped in an array, because uuid has no max().
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
-       NULL, NULL, 0, false, false, o.actor, o.is_erased, count(o.actor)
+       NULL, NULL, 0, false, false, o.actor, o.is_erased, count(o.actor),
+       array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1)
   FROM others o JOIN watched w ON w.id = o.subscription_id
  GROUP BY o.subscription_id, o.is_success, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')
 
@@ -169,6 +171,19 @@ SELECT i.id, g.at, CASE WHEN g.is_erased THEN 'erased' ELSE 'discarded' END, g.n
        AS g(subscription_id, at, actor, is_erased, number)
   JOIN webhook_incidents i ON i.subscription_id = g.subscription_id AND g.at >= i.began_at
  WHERE i.closed_at IS NULL OR i.settled_at IS NULL OR g.at <= i.closed_at
+    ON CONFLICT DO NOTHING
+
+-- name: add_resent_steps
+-- Note the arrivals that an incident's account cannot find by their bulk replay: those that were replayed one by one, or whose
+-- replay stayed on another node.
+INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
+SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
+  FROM unnest(%(ids)s::uuid[]) AS o(id)
+ CROSS JOIN LATERAL (SELECT d.id, d.subscription_id, d.replay_id, d.updated_at FROM webhook_deliveries d WHERE d.id = o.id OFFSET 0) d
+  JOIN webhook_incidents i ON i.subscription_id = d.subscription_id AND d.updated_at >= i.began_at
+ WHERE (i.closed_at IS NULL OR i.settled_at IS NULL OR d.updated_at <= i.closed_at)
+   AND (d.replay_id > fencepost_uuid7_floor(i.began_at)) IS NOT TRUE
+ GROUP BY i.id
     ON CONFLICT DO NOTHING
 
 -- name: list_to_settle
