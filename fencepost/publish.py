@@ -49,6 +49,7 @@ _MAX_EVENTS_PER_STATEMENT: Final = 1000
 # time.
 _WORKER_KEYS_TTL_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
+_MAX_SHARED_CHECK_NANOSECONDS: Final = 250_000_000  # for all events of a shared commit
 _MAX_CACHED_VALIDATORS: Final = 10_000
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNSUPPORTED_DRIVER_ADVICE: Final = (
@@ -233,6 +234,9 @@ def _validate_events(
     events: Sequence[NewEvent], producer: Producer, run: connections.StatementRunner
 ) -> None:
     for position, event in enumerate(events, start=1):
+        # This statement also keeps PostgreSQL from ending the transaction as idle in a slow batch.
+        if producer.catalogue.has_expired(now := producer.clock()):
+            connections.run_statements(producer.catalogue.refresh(now), run)
         try:
             document = producer.check(event)
             if not producer.catalogue.is_known_valid(event, document):
@@ -248,11 +252,12 @@ def validate_and_seal_events(
 ) -> list[SealedEvent | None]:
     """Validate and encrypt each event independently, without writing anything.
 
-    The result has None for each invalid event, and for each whose schema check is slow, so that
-    it does not hold up the others. Always use ``producer`` with the same database, because it
-    caches that database's keys and schemas.
+    The result has None for each invalid event, and for each whose schema check is slow or comes
+    after slow ones, so that it does not hold up the others. Always use ``producer`` with the same
+    database, because it caches that database's keys and schemas.
     """
     producer = _load_keys_and_get_producer(producer, run, None)
+    deadline = producer.clock() + _MAX_SHARED_CHECK_NANOSECONDS
 
     def seal_if_valid(event: NewEvent) -> SealedEvent | None:
         try:
@@ -262,6 +267,8 @@ def validate_and_seal_events(
         catalogue = producer.catalogue
         if not catalogue.knows_type(event.event_type):
             connections.run_statements(catalogue.load_validator(event.event_type), run)
+        if catalogue.cached_validator(event.event_type) and producer.clock() > deadline:
+            return None
         return producer.seal(event) if catalogue.is_known_valid(event, document) else None
 
     return [seal_if_valid(event) for event in events]
@@ -439,11 +446,8 @@ def _producer_for_database(producer: Producer, database: object) -> StatementGen
     cached = producer.cached_for(database)
     if cached is None:
         return (yield from _read_keys_and_catalogue(producer, database))
-    now = producer.clock()
-    read_at = cached.catalogue.read_at
-    if read_at is not None and not 0 <= now - read_at < _CATALOGUE_CACHE_NANOSECONDS:
-        yield from cached.catalogue.load_validator(None)
-        cached.catalogue.read_at = now
+    if cached.catalogue.has_expired(now := producer.clock()):
+        yield from cached.catalogue.refresh(now)
     return cached
 
 
@@ -476,6 +480,21 @@ class _JsonSchemaCache:
     # the dashboard creates a producer for each request.
     validators: ClassVar[dict[tuple[str | None, str | None], PayloadSchema | None]] = {}
 
+    def has_expired(self, now: int) -> bool:
+        """Return whether it is time to ``refresh``."""
+        if self.read_at is None:
+            return False
+        return not 0 <= now - self.read_at < _CATALOGUE_CACHE_NANOSECONDS
+
+    def refresh(self, now: int) -> StatementGenerator[None]:
+        """Read the catalogue's version again."""
+        yield from self.load_validator(None)
+        self.read_at = now
+
+    def cached_validator(self, event_type: str) -> PayloadSchema | None:
+        """Return the type's enforced JSON Schema, if the cache has it."""
+        return self.validators.get((self.version, event_type))
+
     def knows_type(self, event_type: str) -> bool:
         """Return whether the cache has the type's JSON Schema, or knows that it enforces none."""
         return self.version is None or (self.version, event_type) in self.validators
@@ -492,31 +511,42 @@ class _JsonSchemaCache:
 
     def check(self, event: NewEvent) -> StatementGenerator[None]:
         """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
-        # Reread the event type's JSON Schema: a stale cache must not reject an event.
-        validator = yield from self.load_validator(event.event_type)
-        if validator:
-            yield from self._refuse_if_mismatched(event, self._find_mismatch(event, validator))
+        if validator := (yield from self._load_validator_unless_repeated(event)):
+            self._refuse_if_mismatched(event, validator)
 
     async def check_without_blocking(
         self, event: NewEvent, document: object, run: connections.AsyncStatementRunner
     ) -> None:
         """Like ``is_known_valid`` and then ``check``, but wait for a child process in a thread."""
-        cached = self.validators.get((self.version, event.event_type))
+        cached = self.cached_validator(event.event_type)
         if cached is None or cached.is_checked_in_process(bytes(event.payload)):
             is_valid = self.is_known_valid(event, document)
         else:
             is_valid = await asyncio.to_thread(self.is_known_valid, event, document)
         if is_valid:
             return
-        loading = self.load_validator(event.event_type)
+        loading = self._load_validator_unless_repeated(event)
         if validator := await connections.run_statements_async(loading, run):
-            mismatch = await asyncio.to_thread(self._find_mismatch, event, validator)
-            await connections.run_statements_async(self._refuse_if_mismatched(event, mismatch), run)
+            await asyncio.to_thread(self._refuse_if_mismatched, event, validator)
 
-    def _find_mismatch(self, event: NewEvent, validator: PayloadSchema) -> str | None:
-        """Return the violation, if any. What cannot be checked here is left for workers to note."""
+    def _load_validator_unless_repeated(
+        self, event: NewEvent
+    ) -> StatementGenerator[PayloadSchema | None]:
+        # Reread the event type's JSON Schema: a stale cache must not reject an event.
+        validator = yield from self.load_validator(event.event_type)
+        if not validator or not event.idempotency_key:
+            return validator
+        # A repeated publish returns the first event's id, even if the JSON Schema has changed
+        # since. Ask before checking, or each event of a batch could use up its time limit.
+        parameters = {"key": event.idempotency_key, "tenant": event.tenant}
+        ((is_used,),) = yield _qualify_sql_with_schema(_SQL.is_key_used, self.schema), parameters
+        return None if is_used else validator
+
+    def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
+        """Raise PayloadMismatchError. What cannot be checked here is left for workers to note."""
+        mismatch = None
         try:
-            return json_schemas.find_schema_violation(
+            mismatch = json_schemas.find_schema_violation(
                 validator, bytes(event.payload), may_quote_keys=True
             )
         except CheckerUnavailableError as error:
@@ -527,23 +557,8 @@ class _JsonSchemaCache:
             key = self.version, event.event_type
             if self.validators.get(key) is validator:
                 self.validators[key] = None
-        return None
-
-    def _refuse_if_mismatched(
-        self, event: NewEvent, mismatch: str | None
-    ) -> StatementGenerator[None]:
         if not mismatch:
             return
-        if event.idempotency_key:
-            parameters = {"key": event.idempotency_key, "tenant": event.tenant}
-            ((is_used,),) = yield (
-                _qualify_sql_with_schema(_SQL.is_key_used, self.schema),
-                parameters,
-            )
-            if is_used:
-                # A repeated publish returns the first event's id, even if the JSON Schema has
-                # changed since.
-                return
         raise PayloadMismatchError(
             "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"
         )

@@ -30,6 +30,8 @@ from fencepost.worker.relay.link import NodeConnections
 log = logging.getLogger(__name__)
 
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
+MAX_BATCH_CHECK_SECONDS: Final = 1.0
+"""A batch ends with the row by which its schema checks have taken this long."""
 _CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
 _INVALID_ROW_ERRORS: Final = (
     psycopg.DataError,
@@ -62,15 +64,19 @@ class NodeLostEventsError(Exception):
 
 @dataclass(slots=True)
 class BatchWriteResult:
-    """The result of writing a batch. A row that is not in ``done`` waits for its tenant's node.
+    """The result of writing a batch. A row that is not in ``done`` must be read again.
 
     Attributes:
         done: the rows whose event or refusal is committed, grouped by the time of the write on the
             clock of the node that stored it.
+        cut_at: the index of the first row that was not looked at, if schema checks took too long.
+        slowest_tenant: the tenant whose checks took longest in a batch that was cut.
     """
 
     done: dict[datetime, list[Row]] = field(default_factory=lambda: defaultdict(list))
     refused: list[tuple[Row, RowRefusedError]] = field(default_factory=list)
+    cut_at: int | None = None
+    slowest_tenant: str | None = None
 
     @property
     def relayed_or_refused_rows(self) -> list[Row]:
@@ -136,7 +142,7 @@ class SourceEventWriter:
         return bool(reachable_tenants)
 
     def write_rows_as_events(self, rows: Sequence[Row]) -> BatchWriteResult:
-        """Write each row as an event or a refusal, in order.
+        """Write each row as an event or a refusal, in order, until the time for checks is used up.
 
         Raises SourceLeaseLostError and NodeLostEventsError.
         """
@@ -146,7 +152,12 @@ class SourceEventWriter:
         seen_event_ids = set(prepared.done)
         # Rows that have the same event id as an earlier row of the batch.
         duplicates: list[Row] = []
-        for row in rows:
+        check_seconds: dict[str | None, float] = defaultdict(float)  # by tenant
+        for index, row in enumerate(rows):
+            if sum(check_seconds.values()) >= MAX_BATCH_CHECK_SECONDS:
+                outcome.cut_at = index
+                outcome.slowest_tenant = max(check_seconds, key=check_seconds.__getitem__)
+                break
             if row.event_id in seen_event_ids:
                 if row.event_id in prepared.done:
                     outcome.done[prepared.now].append(row)
@@ -154,8 +165,12 @@ class SourceEventWriter:
                     duplicates.append(row)
                 continue
             seen_event_ids.add(row.event_id)
+            began = self._context.clock()
             if accepted := self._validate_and_seal_row(row, prepared, outcome):
                 by_node[prepared.homes.get(row.tenant or "")].append(accepted)
+            if row.event_type in prepared.rules.schemas:
+                tenant = rules.tenant_if_valid(row, prepared.rules.codec)
+                check_seconds[tenant] += self._context.clock() - began
         for name, batch in by_node.items():
             self._publish_to_node(name, batch, outcome)
         self._store_refused_rows(prepared, outcome)

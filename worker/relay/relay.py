@@ -30,6 +30,7 @@ from fencepost.store.relay.sources import (
 )
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.relay.intake import (
+    MAX_BATCH_CHECK_SECONDS,
     BatchWriteResult,
     NodeLostEventsError,
     SharedRelayResources,
@@ -98,6 +99,9 @@ class Relay:
         # were measured.
         self._backlog: tuple[int, float, float] | None = None
         self._first_held_row_id: int | None = None
+        # Reads skip the tenants whose schema checks were slow, until the others have had a turn.
+        self._slow_tenants: set[str] = set()
+        self._skip_slow_tenants_until = -math.inf
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None once the source keeps no relayed rows.
         self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS
@@ -175,6 +179,7 @@ class Relay:
             self._maintained_at = -math.inf if has_more else self._clock()
         self._resume_reachable_tenants()
         read = self._relay_next_batch()
+        has_more |= self._resume_slow_tenants(read)
         if read.is_full or has_more:
             return 0
         self._source.reset_statement_timeout()
@@ -185,10 +190,16 @@ class Relay:
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
     def _relay_next_batch(self) -> OutboxReadResult:
+        params = self._outbox_read_params()
+        params = replace(params, held=[*params.held, *self._slow_tenants])
         with self._source.borrow_outbox() as outbox:
-            read = outbox.read_waiting_rows(self._cursor, self._outbox_read_params())
+            read = outbox.read_waiting_rows(self._cursor, params)
         if read.rows:
             outcome = self._event_writer.write_rows_as_events(read.rows)
+            read = _without_unchecked_rows(read, outcome)
+            if outcome.slowest_tenant is not None:
+                self._slow_tenants.add(outcome.slowest_tenant)
+                self._skip_slow_tenants_until = self._clock() + MAX_BATCH_CHECK_SECONDS
             self._remove_relayed_rows(outcome, is_kept=self.lease.keep_seconds > 0)
             self._record_first_unrelayed_row(read.rows, outcome)
             self._last_row_at = self._clock()
@@ -201,6 +212,15 @@ class Relay:
         )
         self._measure_backlog(read)
         return read
+
+    def _resume_slow_tenants(self, read: OutboxReadResult) -> bool:
+        """Go back to the skipped rows, and return True, once other tenants have had their turn."""
+        is_others_turn = read.is_full and read.began < self._skip_slow_tenants_until
+        if not self._slow_tenants or is_others_turn:
+            return False
+        self._slow_tenants.clear()
+        self._cursor.restart_from_beginning()
+        return True
 
     def _outbox_read_params(self) -> OutboxReadParams:
         limit = self._event_writer.max_payload_bytes + _ROW_OVERHEAD_BYTES
@@ -254,7 +274,7 @@ class Relay:
 
     def _measure_backlog(self, read: OutboxReadResult) -> None:
         is_first = self._backlog is None
-        if not read.is_full and not self._event_writer.held:
+        if not (read.is_full or self._event_writer.held or self._slow_tenants):
             self._caught_up = LocalAndSourceTime(read.began, read.ended.theirs)
             self._backlog = (0, 0.0, read.began)
         elif (
@@ -264,6 +284,8 @@ class Relay:
             start_ids = [row.id for row in read.rows[-1:]]
             if self._first_held_row_id:
                 start_ids.append(self._first_held_row_id)
+            if self._slow_tenants:
+                start_ids.append(ID_BELOW_ALL_ROWS)
             with self._source.borrow_outbox() as outbox:
                 count, lag = outbox.measure_backlog(
                     min(start_ids, default=ID_BELOW_ALL_ROWS), self._caught_up
@@ -361,9 +383,9 @@ class Relay:
                 self._outbox_read_params(), after=after, before=now - keep
             )
         if read.rows:
-            self._remove_relayed_rows(
-                self._event_writer.write_rows_as_events(read.rows), is_kept=False
-            )
+            outcome = self._event_writer.write_rows_as_events(read.rows)
+            read = _without_unchecked_rows(read, outcome)
+            self._remove_relayed_rows(outcome, is_kept=False)
             self._expiry_scan_cursor = read.rows[-1].id
         elif not keep and after == ID_BELOW_ALL_ROWS and not self._event_writer.held:
             self._expiry_scan_cursor = None
@@ -390,3 +412,10 @@ class Relay:
     def _reset_outbox_read_position(self) -> None:
         """Reset the cursor: a new connection may reach a restored database with lower ids."""
         self._cursor = OutboxCursor()
+
+
+def _without_unchecked_rows(read: OutboxReadResult, outcome: BatchWriteResult) -> OutboxReadResult:
+    """Return a read that ends where its batch was cut, so that no cursor passes the other rows."""
+    if outcome.cut_at is None:
+        return read
+    return replace(read, rows=read.rows[: outcome.cut_at], is_full=True)

@@ -22,8 +22,8 @@ from fencepost import (
     connections,
     publish,
 )
-from fencepost.catalogue import schema_checker
-from fencepost.catalogue.json_schemas import compile_schema, find_schema_violation
+from fencepost.catalogue import json_schemas, schema_checker
+from fencepost.catalogue.json_schemas import PayloadSchema, compile_schema, find_schema_violation
 from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_event_batch, validate_and_seal_events
 from fencepost.store.history.events import (
@@ -185,6 +185,53 @@ def test_without_a_checker_a_payload_is_published_with_a_warning(db, producer, m
     monkeypatch.setattr(schema_checker.CheckerPool, "run", Mock(side_effect=BlockingIOError))
     publish(db, TYPE, BAD, producer=producer)
     assert "is not checked" in caplog.text
+
+
+@pytest.fixture
+def slow_checks(db, producer, monkeypatch):
+    """A mock that is called for each check, which takes a second on the producer's clock."""
+    describe(db, schema=SCHEMA, validation="refuse")
+    on_check = Mock()
+    is_quickly_valid = PayloadSchema.is_quickly_valid
+
+    def check_slowly(*arguments):
+        on_check()
+        producer.clock.return_value += SECOND
+        return is_quickly_valid(*arguments)
+
+    monkeypatch.setattr(PayloadSchema, "is_quickly_valid", check_slowly)
+    return on_check
+
+
+def test_slow_checks_do_not_leave_a_batchs_transaction_idle(
+    db, superuser_url, producer, slow_checks
+):
+    query = "SELECT state_change FROM pg_stat_activity WHERE pid = %s"
+    idle_since = []
+    with psycopg.connect(superuser_url, autocommit=True) as watcher:
+        slow_checks.side_effect = lambda: idle_since.extend(
+            watcher.execute(query, [db.info.backend_pid]).fetchone()
+        )
+        assert len(publish_event_batch(db, [NewEvent(TYPE, GOOD)] * 20, producer=producer)) == 20
+    assert max(map(idle_since.count, idle_since)) <= 5
+
+
+def test_a_shared_commit_has_one_time_limit_for_its_checks(db, producer, slow_checks):
+    events = [NewEvent(TYPE, GOOD)] * 3 + [NewEvent("has.no_schema", GOOD)]
+    sealed = validate_and_seal_events(connections.join_transaction(db), events, producer=producer)
+    assert [each is not None for each in sealed] == [True, False, False, True]
+    assert slow_checks.call_count == 1
+
+
+def test_a_batch_looks_for_only_one_violation(db, keyring, producer, monkeypatch):
+    publish(db, TYPE, BAD, idempotency_key="used", producer=Producer(keyring))
+    describe(db, schema=SCHEMA, validation="refuse")
+    find = Mock(wraps=find_schema_violation)
+    monkeypatch.setattr(json_schemas, "find_schema_violation", find)
+    events = [NewEvent(TYPE, BAD, idempotency_key="used")] * 3 + [NewEvent(TYPE, BAD)] * 3
+    with pytest.raises(PayloadMismatchError, match="event 4"):
+        publish_event_batch(db, events, producer=producer)
+    assert find.call_count == 1
 
 
 def test_one_mismatch_refuses_the_whole_batch(db, producer):
