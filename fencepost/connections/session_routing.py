@@ -28,14 +28,13 @@ _GUARD_INFO_KEY: Final = "fencepost.commit_guard"
 def connection_for_writing(session: AnyConnection) -> AnyConnection:
     """Return the connection that carries the session's change, or raise NotInTransactionError.
 
-    If the session can use several, its commit is refused should another one write too.
+    If the session can use several, its commit is refused should another one write too, unless it
+    commits in two phases.
     """
     if guard := _guard_of(session):
         return _connect(session, guard.joined)
     if bind := _only_bind(session):
         return _connect(session, bind)
-    if session.twophase:  # all its connections commit, or none
-        return _connect(session, _default_write_bind(session))
     connection = _connect(session, _find_writer(session))
     _CommitGuard(session, connection).install()
     return connection
@@ -94,6 +93,9 @@ def _open_connections(session: AnyConnection) -> set[AnyConnection]:
 
 def _find_writer(session: AnyConnection) -> AnyConnection:
     """Return the bind that has written or is about to, or else the default one for writes."""
+    if session.twophase:  # all its connections commit or none, so the default one will do
+        with suppress(NotInTransactionError):
+            return _default_write_bind(session)
     unflushed = [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
     writers = {_connect(session, bind) for bind in _binds_of_objects(session, unflushed)}
     writers |= _flushed_in_autocommit(session)
@@ -107,8 +109,7 @@ def _find_writer(session: AnyConnection) -> AnyConnection:
     writers.update(filter(_has_written, others))
     if len(writers) > 1:
         raise NotInTransactionError(
-            "the session writes through several connections, which commit separately:"
-            f" {WHAT_TO_USE_ADVICE}"
+            f"the session writes through several connections: {WHAT_TO_USE_ADVICE}"
         )
     return writers.pop() if writers else _default_write_bind(session)
 
@@ -215,7 +216,7 @@ class _CommitGuard:
         from sqlalchemy import event  # noqa: PLC0415 - not a dependency
 
         connections = _open_connections(self._session)
-        if len(connections) > 1:
+        if len(connections) > 1 and not self._session.twophase:
             for connection in connections - self._watched:
                 event.listen(connection, "commit", self._check_before_commit)
             self._watched = connections
