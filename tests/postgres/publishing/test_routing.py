@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy
 from django import db as django_db
 from django.apps import apps
-from django.db.transaction import atomic
+from django.db.transaction import atomic, set_rollback
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import event, insert, select, text
@@ -411,12 +411,12 @@ def test_a_session_with_one_engine_runs_no_further_statement(new_engine, send, k
 
 
 @contextmanager
-def django_with(url, **alias_by_model):
+def django_with(url, driver="psycopg", **alias_by_model):
     """Give Django the aliases default and other, and a router for models of these names."""
     router = mock.Mock(db_for_write=alias_by_model.get)
     settings = django_db.connections
     with (
-        doors.django_at(url),
+        doors.django_at(url, driver),
         mock.patch.dict(settings.settings, other=settings.settings["default"]),
         mock.patch.object(django_db.router, "routers", [router] if alias_by_model else []),
         mock.patch.object(apps, "get_models", return_value=list(alias_by_model)),
@@ -469,3 +469,88 @@ def test_django_publishes_where_the_change_is_known_to_be(url, send, committed):
         with atomic(using="other"):
             send(django_db.connections["other"])
     assert committed() == (1, 3, 0)
+
+
+def run_in_django(transactions, steps, join):
+    """Run steps in transactions on these aliases. A step is "join", or an alias to write to."""
+    with ExitStack() as stack:
+        for alias in transactions:
+            stack.enter_context(atomic(using=alias))
+        for step in steps:
+            if step == "join":
+                join(django_db.connection)
+            else:
+                add_order(step)
+
+
+BOTH_NESTINGS = [["default", "other"], ["other", "default"]]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize("transactions", BOTH_NESTINGS)
+def test_django_commits_nothing_if_the_change_follows_in_another_transaction(
+    url, producer, committed, transactions, driver
+):
+    def join(connection):
+        assert Inbox(connection).once(HEADERS)
+        for options in ({}, {"tenant": "acme", "refs": {"order": 1}}):
+            publish(connection, "a.b", {}, idempotency_key="k", producer=producer, **options)
+
+    with django_with(url, driver):
+        with pytest.raises(NotInTransactionError, match=r'connections\["other"\]'):
+            run_in_django(transactions, ["join", "other"], join)
+        assert committed() == (0, 0, 0)
+        run_in_django(transactions, ["other"], join)
+        for connection in django_db.connections.all():
+            assert not connection.execute_wrappers
+            assert "commit" not in vars(connection)
+    assert committed() == (1, 0, 0)
+
+
+@pytest.mark.parametrize(("outer", "inner"), BOTH_NESTINGS)
+def test_catching_djangos_refused_commit_commits_no_half(url, send, committed, outer, inner):
+    with django_with(url), atomic(using=outer), pytest.raises(NotInTransactionError):
+        run_in_django([inner], ["join", "other"], send)
+    assert committed() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("transactions", [[], ["other"]])
+def test_django_warns_of_a_change_that_has_committed_elsewhere(
+    url, send, committed, caplog, transactions
+):
+    with django_with(url), atomic():
+        send(django_db.connection)
+        run_in_django(transactions, ["other"], send)
+    assert 'connections["other"]' in caplog.text
+    assert committed() == (1, 1, 0)
+
+
+@pytest.mark.parametrize("transactions", [["default"], *BOTH_NESTINGS])
+def test_django_may_write_elsewhere_besides_its_change(url, send, committed, caplog, transactions):
+    with django_with(url):
+        run_in_django(transactions, ["default", "join", "other"], send)
+        run_in_django(transactions, ["join", "other", "default"], send)
+        run_in_django(transactions, ["join"], send)
+        run_in_django(
+            transactions, ["join", "other"], lambda _: send(django_db.connections["default"])
+        )
+    assert "connections[" not in caplog.text
+    assert committed() == (5, 4, 0)
+
+
+def test_django_may_write_elsewhere_once_the_event_is_rolled_back(url, send, committed):
+    with django_with(url), atomic(using="other"), atomic():
+        with atomic():
+            send(django_db.connection)
+            set_rollback(True)
+        add_order("other")
+    assert committed() == (1, 0, 0)
+
+
+def test_djangos_own_execute_wrappers_end_with_their_block(url, send):
+    wrapper = mock.Mock()
+    with django_with(url), atomic():
+        other = django_db.connections["other"]
+        with other.execute_wrapper(wrapper):
+            send(django_db.connection)
+        assert wrapper not in other.execute_wrappers
