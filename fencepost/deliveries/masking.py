@@ -16,7 +16,6 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from fencepost.deliveries.compression import compress_body, decompress_body
-from fencepost.deliveries.retry import get_response_header
 from fencepost.models import MAX_STORED_RESPONSE_BYTES, AttemptResult
 from fencepost.text import looks_like_secret
 
@@ -29,7 +28,7 @@ _STUB_LENGTH: Final = 4
 _MAX_ESCAPING_DEPTH: Final = 3  # such as a URL in JSON in HTML
 _MAX_SEARCHED_HEADER_BYTES: Final = 8 * 1024
 """Later values are masked whole, so that a receiver cannot keep the sending thread busy."""
-_UNREADABLE_CODINGS: Final = frozenset({"br", "compress", "zstd"})
+_UNREADABLE_CODINGS: Final = frozenset({"br", "compress", "x-compress", "zstd"})
 
 _CREDENTIAL_NAME_PATTERN: Final = re.compile(
     r"auth|bearer|code|cred|jwt|key|pass|pin\b|pw|secret|session|sig|token", re.IGNORECASE
@@ -75,11 +74,19 @@ def credentials_in_request(url: str, headers: Iterable[tuple[str, str]] = ()) ->
 def credentials_in_basic_login(encoded: str) -> list[str]:
     """Return ``user:password`` in base64, and the secret parts of it."""
     with suppress(ValueError):
-        user, _, password = base64.b64decode(encoded, validate=True).decode().partition(":")
+        login = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
+        user, _, password = _decode_login(login).partition(":")
         # Many APIs take their key as the user, with an empty or a dummy password.
         is_user_secret = len(password) < _MIN_CREDENTIAL_LENGTH or looks_like_secret(user)
         return [encoded, password, user] if is_user_secret else [encoded, password]
     return [encoded]
+
+
+def _decode_login(login: bytes) -> str:
+    try:
+        return login.decode()
+    except UnicodeDecodeError:
+        return login.decode("latin-1")
 
 
 def _credentials_in_field(name: str, value: str) -> Iterator[str]:
@@ -94,6 +101,7 @@ def _credentials_in_field(name: str, value: str) -> Iterator[str]:
     elif _CREDENTIAL_NAME_PATTERN.search(name):
         yield value
         yield value.rpartition(" ")[2]  # without a scheme that we do not know
+        yield value.rpartition(":")[2]  # without a user
     elif len(value) >= _PIECE_LENGTH:
         yield value
     for inner_name, inner_value in _PARAMETER_PATTERN.findall(token):
@@ -131,17 +139,24 @@ class CredentialMask:
         return replace(reply, headers=headers, body=body, body_truncated=is_cut)
 
     def mask_headers(self, headers: tuple[tuple[str, str], ...]) -> tuple[tuple[str, str], ...]:
-        """Mask the values of a response's headers."""
-        values = "\n".join(value for _, value in headers)
-        if len(values) <= _MAX_SEARCHED_HEADER_BYTES and self.mask_text(values) == values:
+        """Mask a response's headers, and the names that hold a whole credential."""
+        lines = "\n".join(f"{name} {value}" for name, value in headers)
+        if len(lines) <= _MAX_SEARCHED_HEADER_BYTES and self.mask_text(lines) == lines:
             return headers
         masked = []
         size = 0
         for name, value in headers:
             size += len(value)
             is_searched = size <= _MAX_SEARCHED_HEADER_BYTES
-            masked.append((name, self.mask_text(value) if is_searched else _MASK.decode()))
+            masked_value = self.mask_text(value) if is_searched else _MASK.decode()
+            masked.append((self._mask_name(name), masked_value))
         return tuple(masked)
+
+    def _mask_name(self, name: str) -> str:
+        """Ignore pieces and short words, which may be those of a name such as Content-Encoding."""
+        text = _fold(name.encode(errors="replace"))
+        has_credential = any(form in text for form in self._forms if len(form) >= _PIECE_LENGTH)
+        return self.mask_text(name) if has_credential else name
 
     def mask_text(self, text: str) -> str:
         """Mask a text, such as an error's description."""
@@ -159,8 +174,9 @@ class CredentialMask:
 
     def _mask_body(self, reply: AttemptResult) -> tuple[bytes, bool]:
         """Return the masked body, and whether it is incomplete."""
-        coding = (get_response_header(reply, "content-encoding") or "").strip().lower()
-        if coding in _UNREADABLE_CODINGS:
+        codings = [value for name, value in reply.headers if name.lower() == "content-encoding"]
+        coding = ",".join(codings).strip().lower()
+        if coding in _UNREADABLE_CODINGS or "," in coding:
             return b"", bool(reply.body)
         plain, has_more = decompress_body(reply.body, coding, limit=MAX_STORED_RESPONSE_BYTES + 1)
         is_cut = reply.body_truncated or has_more or len(plain) > MAX_STORED_RESPONSE_BYTES

@@ -46,8 +46,8 @@ def test_each_spelling_is_masked(secret, spell):
     assert CredentialMask([secret]).mask_text(f"got [{spell(secret)}] é") == "got [***] é"
 
 
-def basic(login):
-    return "Basic " + base64.b64encode(login.encode()).decode()
+def basic(login, charset="utf-8"):
+    return "Basic " + base64.b64encode(login.encode(charset)).decode()
 
 
 @pytest.mark.parametrize(
@@ -59,6 +59,9 @@ def basic(login):
         (URL, {"Authorization": basic("dana:hush")}, basic("dana:hush"), "Basic ***"),
         (URL, {"Authorization": basic("dana:hush")}, "dana:hush", "dana:***"),
         (URL, {"Authorization": basic("thekey:X")}, "user thekey", "user ***"),
+        (URL, {"Authorization": basic("al:hush").rstrip("=")}, "al:hush", "al:***"),
+        (URL, {"Authorization": basic("jü:hush", "latin-1")}, "not hush", "not ***"),
+        (URL, {"Authorization": "shop:hunter2"}, "not hunter2", "not ***"),
         (URL, {"X-Api-Key": "test"}, "test is not the latest", "*** is not the latest"),
         (URL, {"X-Shop": "swordfish"}, "HTTP_X_SHOP=swordfish", "HTTP_X_SHOP=***"),
         (URL, {"X-Shop": KEY}, f"{KEY[:5]}... or {KEY[-9:]}", "***... or ***"),
@@ -109,8 +112,10 @@ def test_a_compressed_body_is_masked_inside(coding, pack, unpack):
     assert unpack(CredentialMask([KEY]).mask_response(reply).body) == b"***"
 
 
-def test_a_body_that_cannot_be_searched_is_kept_only_without_credentials():
-    reply = AttemptResult(400, headers=(("Content-Encoding", "br"),), body=b"\x0b\x02\x80")
+@pytest.mark.parametrize("codings", [["br"], ["identity, gzip"], ["identity", "gzip"]])
+def test_a_body_that_cannot_be_searched_is_kept_only_without_credentials(codings):
+    headers = tuple(("Content-Encoding", each) for each in codings)
+    reply = AttemptResult(400, headers=headers, body=b"\x0b\x02\x80")
     assert CredentialMask([KEY]).mask_response(reply).body == b""
     assert mask_for().mask_response(reply) == reply
 
@@ -124,3 +129,9 @@ def test_headers_that_are_too_long_to_search_are_masked_whole():
     headers = (("A", f"is {KEY}"), *[("B", "b" * 1000)] * 9, ("C", KEY[:3]))
     masked = CredentialMask([KEY]).mask_headers(headers)
     assert (masked[:2], masked[-1]) == ((("A", "is ***"), headers[1]), ("C", "***"))
+
+
+def test_a_headers_name_is_masked_only_for_a_whole_credential():
+    headers = (("X-Quota-content-k3y", "0"), ("Content-Type", "text/plain"))
+    masked = CredentialMask(["content-k3y"]).mask_headers(headers)
+    assert masked == (("X-Quota-***", "0"), headers[1])
