@@ -168,7 +168,8 @@ class TokenCache:
                 has_failed = state.failure is not None and state.answered_at >= since
                 if not has_failed:
                     self._request_token_if_due(delivery, state, now)
-                if now < state.usable_until:
+                awaits_renewal = state.is_asking and delivery.claimed.is_test
+                if now < state.usable_until and not awaits_renewal:
                     headers = (*delivery.endpoint.headers, state.header)
                     ready.append(
                         replace(delivery, endpoint=replace(delivery.endpoint, headers=headers))
@@ -199,7 +200,11 @@ class TokenCache:
                 return timedelta(seconds=retry_seconds)
             if state.header not in delivery.endpoint.headers:
                 return timedelta()  # the rejected token has already been replaced
-            if not state.is_refused:
+            if delivery.claimed.is_test:
+                # The next test gets a new token. Events keep this one: only tests may be refused.
+                if state.failure is None:
+                    state.urgent_at = state.issued_at + MAX_URGENT_TOKEN_RETRY_SECONDS
+            elif not state.is_refused:
                 self._mark_token_rejected(state, now)
             wait = state.usable_until - now
             return timedelta(seconds=wait if 0 < wait <= MAX_TOKEN_RETRY_SECONDS else 0)

@@ -42,11 +42,19 @@ class Worker:
         body = json.dumps({"access_token": str(self.now), "expires_in": DAY}).encode()
         done(request, self.refusal or AttemptResult(200, body=body))
 
-    def attempt(self, now, *, attempts=1, is_replay=False):
+    def attempt(self, now, *, attempts=1, is_replay=False, event_type="a"):
         self.now = now
         began = None if is_replay else datetime(2026, 1, 1, tzinfo=UTC)
         claimed = ClaimedDelivery(
-            Lease(SEALED.id, "w", 1), SEALED.id, "a", SEALED.id, attempts, 0, 24, began, False
+            Lease(SEALED.id, "w", 1),
+            SEALED.id,
+            event_type,
+            SEALED.id,
+            attempts,
+            0,
+            24,
+            began,
+            False,
         )
         (one,) = self.tokens.attach_tokens_or_queue(
             [PreparedDelivery(claimed, ENDPOINT, "text/plain", b"")]
@@ -95,3 +103,14 @@ def test_retry_after_of_the_token_server_is_obeyed():
     worker.attempt(599, is_replay=True)
     worker.attempt(600)
     assert worker.asked == [0, 600]
+
+
+def test_a_refused_test_costs_no_event_its_token_and_the_next_test_gets_a_new_one():
+    worker = Worker()
+    worker.tokens.record_missing_or_rejected(worker.attempt(0, event_type="fencepost.test"))
+    assert issued_at(worker.attempt(20)) == 0
+    worker.refusal = AttemptResult(503)
+    worker.attempt(30, event_type="fencepost.test")
+    assert issued_at(worker.attempt(31)) == 0
+    worker.refusal = None
+    assert issued_at(worker.attempt(60, event_type="fencepost.test")) == 60
