@@ -8,6 +8,7 @@ import shlex
 import socket
 import ssl
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from datetime import timedelta
 from email import message_from_bytes, policy
 from email.message import EmailMessage
@@ -416,8 +417,13 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
                     (alert.kind.event_type, alert_json(alert)),
                 ]
                 publish_internal_events(db, events, producer=Producer(keyring))
+        off = replace(alert, kind=AlertKind.SUBSCRIPTION_OFF)
+        with db.transaction():
+            events = [(off.kind.event_type, alert_json(off))]
+            publish_internal_events(db, events, producer=Producer(keyring))
         with WorkerThread(Worker(settings(db_url))):
-            opened, closed = (json.loads(each.body) for each in pagerduty.wait_for(2)[:2])
+            opened, closed, last = (json.loads(each.body) for each in pagerduty.wait_for(3)[:3])
+    assert last["event_action"] == "trigger"
     assert (opened["event_action"], closed["event_action"]) == ("trigger", "resolve")
     assert opened["dedup_key"] == closed["dedup_key"] == str(alert.id)
     assert opened["routing_key"] == "YOUR_INTEGRATION_KEY"
