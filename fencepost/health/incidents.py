@@ -41,6 +41,7 @@ AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
+_EXPRESSION_REPAIRED_AFTER: Final = timedelta(days=1)
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -267,6 +268,8 @@ class Incident:
         self._add_to_minute_counts(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
         self.is_of_own_events &= failure.is_own
+        if self._restarts_days_until_pause(failure):
+            self.pauses_at = failure.at + AUTO_PAUSE_AFTER
         if failure.at >= self.last_failure_at:
             self.last_failure_id = delivery_id
             self.last_failure_seq = failure.seq
@@ -281,6 +284,22 @@ class Incident:
         # Open the incident at once: retries cannot fix a filter or a transform.
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
+
+    def _restarts_days_until_pause(self, failure: AttemptOutcome) -> bool:
+        """Return whether the time before a failure is no evidence that the endpoint kept failing.
+
+        That is so after a resume, and after an expression has long stopped failing.
+        """
+        was_expression_repaired = (
+            self.cause in FILTER_OR_TRANSFORM_ERRORS
+            and failure.cause not in FILTER_OR_TRANSFORM_ERRORS
+            and failure.at - self.last_failure_at >= _EXPRESSION_REPAIRED_AFTER
+        )
+        return was_expression_repaired or not self._has_failed_since_resume
+
+    @property
+    def _has_failed_since_resume(self) -> bool:
+        return self.resumed_at is None or self.last_failure_at >= self.resumed_at
 
     def _add_successes(self, successes: AttemptOutcome, *, has_expression: bool) -> None:
         """Count successes, and end the failure streak unless they predate it."""
@@ -464,10 +483,13 @@ class Incident:
     def update_derived_columns(self, now: datetime) -> None:
         """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
         self.health = self._subscription_health
-        self.pauses_at = None
-        if self.is_open and self.opened_at and self.failing_since and not self.paused_at:
+        is_failing = self.is_open and self.failing_since and self._has_failed_since_resume
+        if is_failing and not self.paused_at:
+            restart = self.pauses_at and self.pauses_at - AUTO_PAUSE_AFTER
             starts = (self.failing_since, self.opened_at, self.resumed_at, self.last_success_at)
-            self.pauses_at = max(filter(None, starts)) + AUTO_PAUSE_AFTER
+            self.pauses_at = max(filter(None, (*starts, restart))) + AUTO_PAUSE_AFTER
+        else:
+            self.pauses_at = None
         self.review_at = (
             None if self.closed_at else min(self._times_to_reevaluate(now), default=None)
         )

@@ -33,7 +33,7 @@ _NOTICE_WORDING: Final = {
     ),
     ("paused", "off"): ("was turned off", "It gets no events until you turn it on."),
     ("resumed", "manual"): ("was resumed", "We send it events again."),
-    ("recovered", "complete"): ("works again", "No event was lost."),
+    ("recovered", "complete"): ("works again", "No event was lost. {rest}"),
     ("recovered", "incomplete"): ("works again, but {lack}", "It began to fail at {since}. {rest}"),
     ("certificate_expiring", "expiring"): (
         "has a client certificate that expires soon",
@@ -137,12 +137,14 @@ def _describe_account(notice: EndpointNotice) -> dict[str, str]:
     account = notice.account
     given_up = account.given_up_in_words(for_customer=True)
     sentences = [f"{given_up[0].upper()}{given_up[1:]}."] if given_up else []
-    lack = "not all events arrived"
+    lack = "not all events arrived" if given_up else "we could not check all of its events"
     if account.has_missing or account.later:
         missing = account.in_words(account.missing + account.later, has_filter=notice.has_filter)
         lack = f"has missed {missing}"
         is_on_its_way = account.waiting and account.waiting == account.missing
         sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
+    if notice.stopped_as:
+        sentences.append(f"It is {notice.stopped_as} now, so nothing is sent to it.")
     return {"lack": lack, "rest": " ".join(sentences)}
 
 

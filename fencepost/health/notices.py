@@ -39,6 +39,7 @@ class EndpointNotice:
         recipients: the tenant's other endpoints.
         due_at: when a certificate expires, or from when a failure pauses the endpoint.
         account: what has become of a recovered incident's events.
+        stopped_as: ``paused`` or ``off``, if a recovered endpoint has been stopped since.
     """
 
     id: UUID
@@ -56,6 +57,7 @@ class EndpointNotice:
     due_at: datetime | None = None
     account: Account = field(default_factory=Account)
     has_filter: bool = False
+    stopped_as: str | None = None
 
     @property
     def is_published_as_event(self) -> bool:

@@ -380,11 +380,11 @@ class Judge:
         details = notice["summary"]
         if notice["type"].endswith("failing"):
             self._check_still_fails(endpoint, at, details)
+            resumes = [stop.until for stop in endpoint.stops if stop.until and stop.until < at]
             alike = [
-                each
-                for _, each in self._ledger.notices
-                if (each["type"], each.get("incident_id"))
-                == (notice["type"], notice["incident_id"])
+                then
+                for then in self._times_told_failing(notice["incident_id"])
+                if max(resumes, default=then) <= then <= at
             ]
             require(len(alike) == 1, "each notice comes once", details)
             return
@@ -395,6 +395,13 @@ class Judge:
             "off": ("off", "gone", "operator"),
         }[notice["reason"]]
         self._hear_of_stop(endpoint, "notice", at, state, causes, details)
+
+    def _times_told_failing(self, incident_id):
+        return [
+            at
+            for at, each in self._ledger.notices
+            if each["type"].endswith("failing") and each["incident_id"] == incident_id
+        ]
 
     def _check_alert(self, at, alert):
         details = alert["summary"]
@@ -481,6 +488,9 @@ class Judge:
             alerts = [each for _, each in ledger.alerts if each["subscription_id"] == endpoint.id]
             states = [each["state"] for each in alerts if each["kind"] == "subscription.failing"]
             require(states[-1:] == ["open"], "an outage is told", details)
+            if endpoint.stops and (stop := endpoint.stops[-1]).heard["notice"]:
+                is_told = any(at > stop.at for at in self._times_told_failing(incident.id))
+                require(is_told, "a pause is not the last word on an outage", details)
         if not (endpoint.customer and incident.recovered_at and lost):
             return
         about = [

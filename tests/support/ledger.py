@@ -317,8 +317,8 @@ class Ledger:
         """Only the product knows the moment of a pause for failing, but it must be deserved."""
         if endpoint.state != "active":
             return
-        streak = endpoint.failure_streak
-        since = max(filter(None, [*streak[:1], endpoint.resumed_at]), default=self.now)
+        streak = [at for at in endpoint.failure_streak if at >= (endpoint.resumed_at or at)]
+        since = min(streak, default=self.now)
         require(
             streak and streak[-1] - since >= PAUSE_AFTER,
             "only five days without a success pause an endpoint",

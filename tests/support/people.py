@@ -230,7 +230,8 @@ class People:
         for each in endpoints() if discards else ():
             ledger.give_up(each, ledger.at(each, "held"), person.role)
             for test in each.tests.values():
-                test.is_due = test.state != "waiting"
+                if test.state == "waiting":
+                    test.state = "discarded"
             for owed in ledger.at(each, "erased"):
                 if owed.state == "waiting" and not owed.is_closed:
                     owed.is_closed = None  # unless it has become a dead letter unseen

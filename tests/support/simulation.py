@@ -186,6 +186,10 @@ class Simulation:
         number = len(self._links)
         name = f"w{number}"
         self._links.append(ReconnectingDbConnection(self.url, name=name))
+        with self._links[-1].borrow() as conn:  # plan each statement once, as claims always do
+            conn.execute("SET plan_cache_mode = force_generic_plan")
+            conn.prepare_threshold = 0
+            conn.prepared_max = None
         worker = SteppedWorker(
             self._settings(
                 self.url,

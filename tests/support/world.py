@@ -256,7 +256,7 @@ class World:
             other
             for _, notice in ledger.notices[earlier:]
             for other in ledger.of_tenant(notice["tenant"])
-            if other in were_active and other.kind != "ordered"
+            if other in were_active and (other.kind != "ordered" or other.types == "*")
             if other.id != notice["endpoint"]["id"]
         ]
         for other in {*expected, *addressees}:

@@ -102,7 +102,7 @@ def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
     assert (incident.stage, incident.pause_cause) == ("paused", "gone")
     resumed = SubscriptionSnapshot(SUB, resumed_at=at(9 * DAY))
     play(failures(9 * DAY + 1), 9 * DAY + 2, resumed, incident)
-    assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY))
+    assert (incident.stage, incident.pauses_at) == ("failing", at(14 * DAY + 1))
     play(successes(10 * DAY), 10 * DAY, resumed, incident)
     assert incident.stage == "recovered"
 
@@ -128,3 +128,9 @@ def test_turning_off_ends_an_incident_without_settling_it():
     off = SubscriptionSnapshot(SUB, state="off", stop_cause="gone", stopped_at=at(1))
     (incident,) = play(failures(0, is_dead=True), 2, off)
     assert (incident.stage, incident.ended_by, incident.settled_at) == ("paused", "off", None)
+
+
+def test_one_503_does_not_pause_an_endpoint_whose_filter_last_failed_days_ago():
+    refusal = AttemptOutcome(SUB, at(0), 1, uuid4(), "filter_failed", is_dead=True)
+    (incident,) = play([refusal, *failures(6 * DAY)], 6 * DAY)
+    assert (incident.pauses_at, incident.auto_pause_reason_if_due) == (at(11 * DAY), None)

@@ -44,7 +44,7 @@ from fencepost.subscriptions.spec import (
     check_expressions,
     parse_subscription_spec,
 )
-from fencepost.subscriptions.states import ChangeCause
+from fencepost.subscriptions.states import Audience, ChangeCause, SubscriptionState, causes_told_to
 from fencepost.text import mask_url
 
 _T = TypeVar("_T")
@@ -546,7 +546,9 @@ class Plan:
         if state == sub.shown_state:
             return
         if state == "off":
-            cause = ChangeCause.CONFIGURATION
+            # A customer who has heard that events wait must hear that they no longer do.
+            was_told = sub.stop_cause in causes_told_to(Audience.CUSTOMER, SubscriptionState.PAUSED)
+            cause = ChangeCause.OPERATOR if was_told else ChangeCause.CONFIGURATION
             subscriptions.turn_off_subscription(conn, sub.id, actor=actor, cause=cause)
         elif state == "paused":
             cause = ChangeCause.CONFIGURATION if is_new else self._ctx.caller.cause

@@ -90,7 +90,10 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
 SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE {is_lasting} AND {is_still_failing}
+ WHERE {is_lasting} AND i.recovered_at IS NULL
+   -- A resume opens no alert, and closes none.
+   AND ({is_still_failing}
+        OR (SELECT true FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id))
 
 -- name: is_still_failing
 -- A resumed subscription counts as failing only once it has failed again.

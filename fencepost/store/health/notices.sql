@@ -16,17 +16,22 @@ ARRAY(SELECT o.id FROM webhook_subscriptions o
        LIMIT %(max_told)s) AS recipients
 
 -- name: claim_failing
+-- An incident is told once, and again if it goes on after a stop of which the customer was told: they think that its events wait.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-     WHERE i.told_at IS NULL AND {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
+     WHERE {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
+       AND (i.told_at IS NULL
+            OR (i.tenant IS NOT NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
+                AND s.resumed_at <= (SELECT fencepost_now() - %(tell_after)s)
+                AND (SELECT max(t.at) FROM webhook_incident_steps t WHERE t.incident_id = i.id AND t.kind = 'told') <= s.resumed_at))
      ORDER BY i.began_at
      LIMIT %(limit)s
 ),
 told AS (
-    UPDATE webhook_incidents i SET told_at = fencepost_now() FROM due WHERE i.id = due.id
+    UPDATE webhook_incidents i SET told_at = coalesce(i.told_at, fencepost_now()) FROM due WHERE i.id = due.id
     RETURNING i.*, 'failing' AS kind
 )
 SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients}
@@ -62,9 +67,12 @@ told AS (
                      ORDER BY i.closed_at LIMIT %(limit)s)
     RETURNING i.*
 )
-SELECT {endpoint}, 'recovered' AS kind, 'complete' AS reason, i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter
+SELECT {endpoint}, 'recovered' AS kind, 'complete' AS reason, i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter,
+       CASE WHEN s.off_at IS NOT NULL THEN 'off'
+            WHEN s.state = 'paused' OR n.paused_reason IS NOT NULL THEN 'paused' END AS stopped_as
   FROM told i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id AND s.tenant = i.tenant AND s.removed_at IS NULL
+  LEFT JOIN webhook_tenants n ON n.id = s.tenant
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events
 
 -- name: claim_pauses
@@ -93,7 +101,7 @@ SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.stop_cause ELSE 'of
 -- name: end_notices
 -- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each.
 -- If the customer was told of an incident that is still open, a resume gets the reason 'withdrawn' and is not announced: the
--- incident's recovery will be.
+-- incident's recovery will be, or that it goes on.
 WITH
 over AS (
     DELETE FROM webhook_notices n

@@ -93,12 +93,24 @@ SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergej
 
 -- name: reopen_after_off
 -- An incident that ended when its endpoint was turned off goes on if that was turned on since, however briefly, or if requests that
--- were in flight have ended. The rules close it again if the endpoint is off.
+-- were in flight have ended. The rules close it again if the endpoint is off. A worker of 0.5.0 may have read
+-- successes from the trail meanwhile, so return the time of the latest.
 UPDATE webhook_incidents i SET closed_at = NULL, ended_by = NULL, is_end_told = false, review_at = %(now)s
  WHERE i.ended_by = 'off' AND i.settled_at IS NULL
    AND (SELECT s.removed_at IS NULL AND (s.off_at IS DISTINCT FROM i.closed_at OR s.id = ANY (%(subs)s::uuid[]))
           FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
    AND {is_newest}
+RETURNING i.subscription_id,
+          (SELECT max(d.updated_at)
+             FROM (SELECT * FROM webhook_deliveries d WHERE d.subscription_id = i.subscription_id ORDER BY d.id DESC LIMIT 100) d
+            WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
+              AND d.updated_at > greatest(i.paused_at, i.last_success_at))
+
+-- name: settle_superseded
+-- A worker of 0.5.0 begins a new incident when an endpoint fails after it was off. That one's account takes over.
+UPDATE webhook_incidents i SET settled_at = i.closed_at
+ WHERE i.ended_by = 'off' AND i.settled_at IS NULL
+   AND (SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1)
 
 -- name: is_newest
 (SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id LIMIT 1) IS NULL

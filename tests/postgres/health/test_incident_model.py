@@ -72,6 +72,7 @@ class World:
         self.failure_rates = dict.fromkeys(self.subs, 1.0)
         self.slow = stack.enter_context(psycopg.connect(records.url))
         self.workers = []
+        self.resumes = []
         for name in "abc":
             link = stack.enter_context(
                 closing(ReconnectingDbConnection(db_url, name=f"test {name}"))
@@ -140,6 +141,8 @@ class World:
             with self.db.transaction():
                 act = resume_subscription if is_paused else pause_subscription
                 act(self.db, sub, actor="dana")
+        if is_paused:
+            self.resumes.append((str(sub), self.now))
 
     def crash(self, _sub):
         """Let a worker do all of a step's work, and die before it commits."""
@@ -174,19 +177,23 @@ class World:
     # What must hold
 
     def told(self):
-        """Count the operator's copies of the notices, by incident and type."""
+        """Count the operator's copies of the notices, by incident and the resume before."""
         rows = self.db.execute(
-            "SELECT e.id, e.event_type, p.sealed FROM webhook_events e"
+            "SELECT e.id, e.event_type, p.sealed, e.created_at FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id"
             " WHERE e.event_type = 'fencepost.endpoint.failing' AND e.tenant IS NULL"
         )
-        opened = (
-            self.keyring.unseal_payload(
+        told = Counter()
+        for id_, kind, sealed, at in rows:
+            payload = self.keyring.unseal_payload(
                 sealed, event_id=id_, event_type=kind, content_type="application/json"
             )
-            for id_, kind, sealed in rows
-        )
-        return Counter(json.loads(payload)["incident_id"] for payload in opened)
+            notice = json.loads(payload)
+            resumes = sum(
+                sub == notice["endpoint"]["id"] and then < at for sub, then in self.resumes
+            )
+            told[notice["incident_id"], resumes] += 1
+        return told
 
     def check(self, sub):
         trail = self.db.execute(TRAIL, (sub,)).fetchall()
@@ -223,10 +230,10 @@ class World:
             assert streak[-1] - streak[0] >= AUTO_PAUSE_AFTER
             assert self.now - (resumed_at or streak[0]) >= AUTO_PAUSE_AFTER
         if not is_paused and last and last.is_open and streak:
-            began = max(streak[0], last.opened_at, resumed_at or streak[0])
+            since_resume = [at for at in streak if at >= (resumed_at or at)]
+            began = max(min(since_resume, default=self.now), last.opened_at)
             assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures pause it"
-            has_failed_since_resume = streak[-1] >= (resumed_at or streak[-1])
-            if has_failed_since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
+            if since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
                 assert last.told_at, "it is told after ten minutes"
 
     def check_account(self, incident):
