@@ -739,7 +739,7 @@ class Producer:
     clock: Callable[[], int] = time.time_ns
     """Returns nanoseconds since 1970, for cache expiry and for the timestamp in event ids.
 
-    In an id, a wrong time only harms index locality.
+    Backfills and lists of events miss an id whose time is wrong by more than an hour.
     """
     catalogue: _JsonSchemaCache = field(default_factory=_JsonSchemaCache, repr=False, compare=False)
     """Internal: set by ``cache_for``."""

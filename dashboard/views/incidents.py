@@ -121,7 +121,7 @@ def discard_missing_events(incident_id: str) -> BaseResponse:
 
 def _render_question(id_: UUID, verb: str, *, is_asked_again: bool) -> Response:
     until = read_database_time(ctx.conn) if is_asked_again else None
-    report = ops.incidents.read_incident_report(ctx, id_, until=until)
+    report = ops.incidents.read_incident_report(ctx, id_, until=until, is_thorough=True)
     step = incidents.suggest_next_step(report)
     return render_page_or_fragment(
         "incidents/confirm.html",

@@ -153,7 +153,11 @@ def send_missing(incident_id: UUID, count: int | None, *, as_json: bool) -> None
         click.echo(f"Replay {result.replay.id} sends {result.replay.eligible} again.")
     for backfill in result.backfills:
         click.echo(f"Backfill {backfill.id} sends {backfill.eligible} that passed it by.")
-    if not (result.replay or result.backfills):
+    if report.account.later:
+        missed = report.count_in_words(report.account.later)
+        click.echo(f"This incident is settled, so it does not send the {missed} missed since.")
+        click.echo("Use a newer incident, or `fencepost dlq replay`.")
+    elif not (result.replay or result.backfills):
         click.echo("Nothing has to be sent again.")
     if report.subscription.is_stopped or report.is_tenant_paused:
         paused = "tenant" if report.is_tenant_paused else "subscription"

@@ -22,7 +22,8 @@ class GivenUp(NamedTuple):
     """Somebody gave up on events. ``actor`` is None if it is unknown, or hidden from the reader.
 
     Attributes:
-        is_aged: it happened so long ago that retention may have deleted the events.
+        is_undone: all of the events were sent again since, or are no longer stored.
+        is_uncounted: the count of their place may lack them, as after retention.
     """
 
     at: datetime
@@ -30,7 +31,8 @@ class GivenUp(NamedTuple):
     number: int
     actor: str | None
     is_by_customer: bool
-    is_aged: bool = False
+    is_undone: bool = False
+    is_uncounted: bool = False
 
     def by_whom(self, *, for_customer: bool) -> str:
         """Name who did it, as the object of a sentence."""
@@ -44,8 +46,10 @@ class OffPeriod(NamedTuple):
 
     Attributes:
         erased: those of them that were erased since.
+        hidden: those of them that a customer cannot list, as their type has become private.
         to_fetch: those of them that a backfill would bring, unless somebody has given up on them.
         is_cut: the period has too many events to look at all of them.
+        is_settled: a worker has looked at all of them, and found none to fetch.
     """
 
     since: datetime
@@ -53,16 +57,19 @@ class OffPeriod(NamedTuple):
     event_types: Sequence[str]
     passed_by: int
     erased: int
+    hidden: int
     to_fetch: int
     is_cut: bool
     given_up_at: datetime | None
     given_up: int | None
     is_by_customer: bool | None
+    given_up_by: str | None
+    is_settled: bool = False
 
     @property
     def is_open(self) -> bool:
         """Whether it has events to fetch, or may have."""
-        return bool(self.to_fetch) or (self.is_cut and not self.given_up_at)
+        return bool(self.to_fetch) or (self.is_cut and not (self.given_up_at or self.is_settled))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +117,7 @@ class Account:
     @property
     def passed_by(self) -> int:
         """The events that were published while the endpoint was off, and never sent to it."""
-        return sum(period.passed_by for period in self.off_periods)
+        return sum(period.passed_by - period.hidden for period in self.off_periods)
 
     @property
     def to_fetch(self) -> int:
@@ -151,7 +158,8 @@ class Account:
     @property
     def have_all_arrived(self) -> bool:
         """Whether there is evidence that nothing is missing and nothing was given up."""
-        is_lacking = self.has_missing or self.later or self.nodes_away
+        is_unknown = self.nodes_away or any(period.is_cut for period in self.off_periods)
+        is_lacking = self.has_missing or self.later or is_unknown
         return not (is_lacking or self.given_up_in_words(for_customer=False))
 
     def in_words(self, count: int, *, has_filter: bool = False) -> str:
@@ -187,12 +195,14 @@ class Account:
         clauses = []
         for place, stored, verb in kinds:
             records = [each for each in self.given_up if each.place == place]
-            is_aged = any(each.is_aged for each in records)
-            count = max(stored, sum(each.number for each in records)) if is_aged else stored
+            records = [each for each in records if each.is_uncounted or not each.is_undone]
+            count = stored
+            if any(each.is_uncounted for each in records):
+                count = max(stored, sum(each.number for each in records))
             if count:
                 names = sorted({each.by_whom(for_customer=for_customer) for each in records})
                 clauses.append(_describe_given_up(place, count, verb, names))
-        if unwanted := self.passed_by - given_up - erased - self.to_fetch:
+        if unwanted := sum(each.passed_by for each in periods) - given_up - erased - self.to_fetch:
             types = "is of a type" if unwanted == 1 else "are of types"
             clauses.append(f"{unwanted:,} that passed it by {types} that it no longer takes")
         if self.expired_before:

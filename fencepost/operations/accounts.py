@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
+
+from psycopg import Connection
 
 from fencepost.errors import ConflictError
 from fencepost.health.account import MAX_COUNTED, Account
 from fencepost.health.incidents import Incident
 from fencepost.models import Subscription
+from fencepost.operations.bulk import SLOW_DRAFT_STATEMENT_TIMEOUT
 from fencepost.operations.context import OperationContext
 from fencepost.store.health import accounts
-from fencepost.text import format_count_with_noun
+
+_EVENTS_SEARCHED_THOROUGHLY: Final = 400_000
+T = TypeVar("T")
 
 
 class Shown(NamedTuple):
@@ -36,26 +41,49 @@ class MoreThanShownError(ConflictError):
 
 
 def require_no_more_than_shown(shown: Shown | None, count: int, account: Account) -> None:
-    """Raise MoreThanShownError if a count has grown. One that was only a lower bound may."""
-    if shown and count > shown.number and not (shown.until and account.is_lower_bound):
+    """Raise MoreThanShownError if a count has grown, or is only a lower bound that nobody saw."""
+    if shown is None:
+        return
+    is_confirmed = count <= shown.number
+    if account.is_lower_bound:
+        is_confirmed = bool(shown.until) or (is_confirmed and count > MAX_COUNTED)
+    if not is_confirmed:
+        advice = "leave out the count" if account.is_lower_bound else "confirm the new number"
         raise MoreThanShownError(
-            f"This would act on {format_count_with_noun(count, 'event')}, not on {shown.number:,}."
-            " Nothing was changed; confirm the new number."
+            f"This would act on {account.in_words(count)}, and you confirmed {shown.number:,}."
+            f" Nothing was changed; {advice}."
         )
 
 
 def read_account(
-    ctx: OperationContext, incident: Incident, sub: Subscription, until: datetime | None = None
+    ctx: OperationContext,
+    incident: Incident,
+    sub: Subscription,
+    until: datetime | None = None,
+    *,
+    is_thorough: bool = False,
 ) -> Account:
-    """Return the account of an incident on the current node. It covers the other nodes too."""
+    """Return the account of an incident on the current node. It covers the other nodes too.
+
+    Before an action it ``is_thorough``: it searches longer for what passed the endpoint by.
+    """
     nodes = ctx.nodes_to_query(sub.tenant)
+
+    def run_patiently(work: Callable[[Connection[Any]], T], _: Connection[Any]) -> T:
+        with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
+            return work(conn)
+
+    def on_each_node(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
+        return ctx.run_on_each_node(partial(run_patiently, work) if is_thorough else work, nodes)
+
     account = accounts.read_account(
         ctx.conn,
         incident,
         keep=timedelta(days=ctx.settings.retention_days),
         until=until,
         removed_at=sub.removed_at,
-        on_each_node=partial(ctx.run_on_each_node, among=nodes),
+        searched=_EVENTS_SEARCHED_THOROUGHLY if is_thorough else MAX_COUNTED + 1,
+        on_each_node=on_each_node,
     )
     return replace(
         account, nodes_away=sum(each.name in ctx.unreachable_node_names for each in nodes)

@@ -453,6 +453,16 @@ def start_drafted_action(
     )
 
 
+def start_own_draft(
+    ctx: OperationContext, draft: BulkActionT, *, is_follow_up: bool = False
+) -> BulkActionT:
+    """Start a draft as it is, for an operation that has just made it."""
+    kind = type(draft)
+    begin = partial(bulk.start_action, kind=kind, id_=draft.id)
+    asked = {"reason": draft.reason}
+    return start_drafted_action(ctx, kind, draft.id, begin, asked=asked, is_follow_up=is_follow_up)
+
+
 def change_action_state(
     ctx: OperationContext,
     kind: type[BulkActionT],

@@ -284,7 +284,7 @@ class OperationContext(ABC):
             return
         if not maximum:
             raise ForbiddenError("Replays are turned off.")
-        wait = read_replay_rate_limit_wait(conn, self.caller.tenant, maximum - planned)
+        wait = read_replay_rate_limit_wait(conn, self.caller.tenant, max(0, maximum - planned))
         if wait is not None:
             seconds = max(1, math.ceil(wait.total_seconds()))
             raise RateLimitedError(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -17,7 +17,7 @@ from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.account import Account, OffPeriod
 from fencepost.health.incidents import Incident
 from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
-from fencepost.models import AuditEntry, Discard, Replay
+from fencepost.models import AuditEntry, Discard, Replay, Subscription
 from fencepost.operations import bulk, pauses
 from fencepost.operations.accounts import (
     MoreThanShownError,
@@ -33,7 +33,7 @@ from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending.bulk import get_actions, start_action, start_replay
+from fencepost.store.sending.bulk import get_actions
 from fencepost.text import format_count_with_noun
 
 _MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
@@ -76,17 +76,18 @@ def list_incident_page(
 
 
 def read_incident_report(
-    ctx: OperationContext, id_: UUID, *, until: datetime | None = None
+    ctx: OperationContext, id_: UUID, *, until: datetime | None = None, is_thorough: bool = False
 ) -> IncidentReport:
     """Switch to an incident's node, and read the incident's report. Raises NotFoundError.
 
-    With ``until``, its account lacks only events from before then.
+    With ``until``, its account lacks only events from before then. For ``is_thorough``, see
+    ``read_account``.
     """
     ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
     incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
     sub = get_subscription(ctx.conn, incident.subscription_id, with_removed=True)
-    account = read_account(ctx, incident, sub, until)
+    account = read_account(ctx, incident, sub, until, is_thorough=is_thorough)
     conn = ctx.conn
     tenant = incident.tenant
     return IncidentReport(
@@ -149,31 +150,45 @@ def send_missing_events(
         erased = format_count_with_noun(account.to_close, "event")
         raise ConflictError(f"Nothing can be sent again: the payloads of {erased} were erased.")
     sub = report.subscription
-    if account.dead or account.to_fetch or account.missing > account.untried:
+    has_replay = bool(account.dead) or account.missing - account.to_fetch > account.untried
+    if planned := has_replay + len(_periods_to_fetch(account)):
         with ctx.transaction() as conn:  # first, so that a refusal changes nothing
-            ctx.check_replay_limit(conn, planned=1)
+            ctx.check_replay_limit(conn, planned=planned)
     if resumes:
         with ctx.using_node(ctx.current_node):
             pauses.resume_subscription(ctx, sub.id)
-        # What came since it was counted is no longer held, so what passed it by since is sent too.
-        until = None
+        until = None  # what came since it was counted is no longer held
+    if resumes and sub.off_at:  # and what passed it by since is sent too
         account = replace(account, off_periods=read_account(ctx, report.incident, sub).off_periods)
     reason = f"missing from incident {id_}"
-    if running := _find_running_replay(ctx, report, reason):
-        return MissingEventsReplayResult(running, resumes)
+    for earlier in (each for each in report.replays if each.reason == reason):
+        if earlier.state == "RUNNING" and not resumes:
+            running = bulk.get_merged_action(ctx, Replay, earlier.id)
+            return MissingEventsReplayResult(running, was_resumed=False)
+        if earlier.state in {"RUNNING", "PAUSED"}:
+            with suppress(ConflictError):  # it has just finished
+                bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
+    replay, backfills = _start_replay_and_backfills(ctx, sub, account, until, reason)
+    return MissingEventsReplayResult(replay, resumes, backfills)
+
+
+def _start_replay_and_backfills(
+    ctx: OperationContext, sub: Subscription, account: Account, until: datetime | None, reason: str
+) -> tuple[Replay | None, list[Replay]]:
     replay = None
     if account.oldest_at:
         scope = DeliveryFilter(sub=(sub.id,), until=until)
         # Beyond the cap of the count, older deliveries may be missing.
         since = sub.created_at if account.is_lower_bound else account.oldest_at
         draft = bulk.draft_replay(ctx, scope, failed_since=since, reason=reason)
-        replay = _start_unless_empty(ctx, draft, is_follow_up=False)
+        replay = bulk.start_own_draft(ctx, draft) if draft.eligible else None
     backfills: list[Replay] = []
     for period in _periods_to_fetch(account):
         draft = _draft_backfill(ctx, sub.id, period, reason)
-        if started := _start_unless_empty(ctx, draft, is_follow_up=bool(replay or backfills)):
-            backfills.append(started)
-    return MissingEventsReplayResult(replay, resumes, backfills)
+        if draft.eligible:
+            is_follow_up = bool(replay or backfills)
+            backfills.append(bulk.start_own_draft(ctx, draft, is_follow_up=is_follow_up))
+    return replay, backfills
 
 
 def discard_missing_events(
@@ -202,7 +217,7 @@ def discard_missing_events(
         bulk.draft_discard(ctx, replace(scope, sub=(sub.id,), until=until), reason=reason)
         for scope in scopes
     ]
-    discards = [_start_discard(ctx, draft) for draft in drafts if draft.eligible]
+    discards = [bulk.start_own_draft(ctx, draft) for draft in drafts if draft.eligible]
     if periods := [each for each in account.off_periods if each.is_open]:
         with ctx.audited_transaction("subscription.give_up", sub.id) as (conn, actor):
             accounts.give_up_passed_by(conn, sub.id, periods, actor=actor)
@@ -214,7 +229,7 @@ def _read_report_to_act_on(
 ) -> tuple[IncidentReport, datetime | None]:
     """Return the report, and the time up to which it has counted if a number is confirmed."""
     until = shown and (shown.until or read_database_time(ctx.conn))
-    report = read_incident_report(ctx, id_, until=until)
+    report = read_incident_report(ctx, id_, until=until, is_thorough=True)
     if report.subscription.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
     return report, until
@@ -228,18 +243,6 @@ def _require_token_scopes(ctx: OperationContext, needed: Sequence[str]) -> None:
         raise ForbiddenError(f"For this, the token needs the scope {' and '.join(lacking)} too.")
 
 
-def _find_running_replay(
-    ctx: OperationContext, report: IncidentReport, reason: str
-) -> Replay | None:
-    """Return the replay of an earlier call if it still runs. Cancel one that has paused."""
-    for earlier in report.replays:
-        if earlier.reason == reason and earlier.state == "RUNNING":
-            return bulk.get_merged_action(ctx, Replay, earlier.id)
-        if earlier.reason == reason and earlier.state == "PAUSED":
-            bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
-    return None
-
-
 def _periods_to_fetch(account: Account) -> Collection[OffPeriod]:
     """Return each period that has events to fetch once, however many nodes have some."""
     return {each.since: each for each in account.off_periods if each.is_open}.values()
@@ -248,22 +251,5 @@ def _periods_to_fetch(account: Account) -> Collection[OffPeriod]:
 def _draft_backfill(ctx: OperationContext, sub: UUID, period: OffPeriod, reason: str) -> Replay:
     until = max(period.since, period.until - _MICROSECOND)  # a backfill includes its end
     return bulk.draft_backfill(
-        ctx, sub, period.since, until, event_types=period.event_types, reason=reason
+        ctx, sub, period.since, until, types_while_off=period.event_types, reason=reason
     )
-
-
-def _start_unless_empty(
-    ctx: OperationContext, draft: Replay, *, is_follow_up: bool
-) -> Replay | None:
-    if not draft.eligible:
-        return None
-    begin = partial(start_replay, replay_id=draft.id)
-    asked = {"reason": draft.reason}
-    return bulk.start_drafted_action(
-        ctx, Replay, draft.id, begin, asked=asked, is_follow_up=is_follow_up
-    )
-
-
-def _start_discard(ctx: OperationContext, draft: Discard) -> Discard:
-    begin = partial(start_action, kind=Discard, id_=draft.id)
-    return bulk.start_drafted_action(ctx, Discard, draft.id, begin, asked={"reason": draft.reason})

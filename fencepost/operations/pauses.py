@@ -21,7 +21,6 @@ from fencepost.operations.accounts import Shown
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk as bulk_store
 
 DISCARD_TIMEOUT_SECONDS: Final = 10.0
 """How long resuming waits for the backlog to be discarded.
@@ -138,10 +137,7 @@ def _discard_backlog(ctx: OperationContext, scope: DeliveryFilter, max_wait_seco
     action = bulk.draft_discard(ctx, scope, reason=_DISCARD_REASON)
     if not action.eligible:
         return
-    begin = partial(bulk_store.start_action, kind=Discard, id_=action.id, confirm=action.eligible)
-    action = bulk.start_drafted_action(
-        ctx, Discard, action.id, begin, asked={"reason": _DISCARD_REASON}
-    )
+    action = bulk.start_own_draft(ctx, action)
     while action.state == "RUNNING" and time.monotonic() < deadline:
         action = _run_or_await_discard_batch(ctx, action)
     if action.state != "DONE":

@@ -207,6 +207,38 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_note_replayed() FROM PUBLIC;
 
 
+-- The events that may have passed an endpoint by. A tenant counts those of types that were closed to it since, too.
+CREATE VIEW webhook_published_events AS
+ SELECT id,
+    event_type,
+    tenant,
+    only_subscription_id,
+    created_at,
+    erased_at,
+    ((erased_at IS NULL) AND (NOT (id IN ( SELECT o.event_id
+           FROM webhook_outboxes o))) AND (NOT (EXISTS ( SELECT
+           FROM webhook_erasures q
+          WHERE (q.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
+           FROM webhook_tenants t
+          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL)))))) AS is_sendable
+   FROM webhook_events e;
+GRANT SELECT ON TABLE webhook_published_events TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_published_events TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_published_events AS
+ SELECT id,
+    event_type,
+    tenant,
+    only_subscription_id,
+    created_at,
+    erased_at,
+    is_sendable
+   FROM webhook_published_events e
+  WHERE (tenant = fencepost_tenant());
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_events TO fencepost_tenant;
+
+
 -- The events that a backfill may send: no tests, and none of Fencepost's own.
 CREATE VIEW webhook_backfill_events AS
  SELECT id,

@@ -13,6 +13,7 @@ CREATE TABLE webhook_event_types (
     internal boolean DEFAULT false NOT NULL,
     feature text,
     label text DEFAULT ''::text NOT NULL,
+    former_access jsonb,
     CONSTRAINT internal_or_feature CHECK (((NOT internal) OR (feature IS NULL))),
     CONSTRAINT validation_known CHECK ((validation = ANY (ARRAY['off'::text, 'note'::text, 'refuse'::text]))),
     CONSTRAINT validation_needs_schema CHECK (((validation = 'off'::text) OR (schema IS NOT NULL)))
@@ -21,6 +22,7 @@ ALTER TABLE ONLY webhook_event_types
     ADD CONSTRAINT webhook_event_types_pkey PRIMARY KEY (name);
 CREATE INDEX webhook_event_types_checked ON webhook_event_types USING btree (validation, name) WHERE (validation <> 'off'::text);
 CREATE INDEX webhook_event_types_private ON webhook_event_types USING btree (name) WHERE (internal OR (feature IS NOT NULL));
+CREATE TRIGGER webhook_event_types_access BEFORE INSERT OR UPDATE OF internal, feature ON webhook_event_types FOR EACH ROW EXECUTE FUNCTION webhook_keep_former_access();
 CREATE TRIGGER webhook_event_types_private AFTER INSERT OR UPDATE ON webhook_event_types FOR EACH ROW WHEN ((new.internal OR (new.feature IS NOT NULL))) EXECUTE FUNCTION webhook_note_private_type();
 ALTER TABLE webhook_event_types ENABLE ALWAYS TRIGGER webhook_event_types_private;
 CREATE TRIGGER webhook_event_types_version BEFORE INSERT OR DELETE OR UPDATE ON webhook_event_types FOR EACH STATEMENT EXECUTE FUNCTION webhook_change_catalogue_version();
@@ -61,6 +63,75 @@ REVOKE ALL ON FUNCTION webhook_closed_types(whose text, only_type text) FROM PUB
 GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_worker;
 GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_dashboard;
 GRANT ALL ON FUNCTION webhook_closed_types(whose text, only_type text) TO fencepost_tenant;
+
+
+-- Returns when each private event type was closed to a tenant, as an object of multiranges.
+CREATE FUNCTION webhook_closed_periods(whose text) RETURNS jsonb
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN (
+        WITH
+        types AS (
+            SELECT t.name, was.internal, was.feature,
+                   tstzrange(lag(was.until) OVER (PARTITION BY t.name ORDER BY was.until), was.until) AS period
+              FROM webhook_event_types t
+             CROSS JOIN LATERAL (
+                   SELECT * FROM jsonb_to_recordset(t.former_access) AS f(until timestamptz, internal boolean, feature text)
+                   UNION ALL
+                   SELECT NULL, t.internal, t.feature) was
+             WHERE t.internal OR t.feature IS NOT NULL OR t.former_access IS NOT NULL
+        ),
+        features AS (
+            SELECT had.features, tstzrange(lag(had.until) OVER (ORDER BY had.until), had.until) AS period
+              FROM webhook_tenants n
+             CROSS JOIN LATERAL (
+                   SELECT * FROM jsonb_to_recordset(n.former_features) AS f(until timestamptz, features text[])
+                   UNION ALL
+                   SELECT NULL, n.features) had
+             WHERE n.id = whose
+        )
+        SELECT jsonb_object_agg(c.name, c.periods)
+          FROM (SELECT t.name, range_agg(t.period * f.period) AS periods
+                  FROM types t CROSS JOIN features f
+                 WHERE (t.internal OR t.feature IS NOT NULL) AND (t.feature = ANY (f.features)) IS NOT TRUE
+                 GROUP BY t.name) c);
+END $$;
+REVOKE ALL ON FUNCTION webhook_closed_periods(whose text) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_tenant;
+GRANT ALL ON FUNCTION webhook_closed_periods(whose text) TO fencepost_worker;
+
+
+-- Records who could get an event type before an edit.
+CREATE FUNCTION webhook_keep_former_access() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    -- A type is public until it is in the catalogue. A restored row brings its own history.
+    IF (NEW.internal, NEW.feature) IS DISTINCT FROM (OLD.internal IS TRUE, OLD.feature)
+       AND NEW.former_access IS NOT DISTINCT FROM OLD.former_access THEN
+        NEW.former_access := coalesce(OLD.former_access, '[]')
+                             || jsonb_build_object('until', fencepost_now(), 'internal', OLD.internal, 'feature', OLD.feature);
+    END IF;
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_former_access() FROM PUBLIC;
+
+
+-- Records the features that a tenant had before an edit.
+CREATE FUNCTION webhook_keep_former_features() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    NEW.former_features := coalesce(OLD.former_features, '[]')
+                           || jsonb_build_object('until', fencepost_now(), 'features', OLD.features);
+    RETURN NEW;
+END $$;
+REVOKE ALL ON FUNCTION webhook_keep_former_features() FROM PUBLIC;
 
 
 -- The types that have ever been private, whose events `verify` does not expect at tenants' subscriptions.

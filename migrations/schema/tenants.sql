@@ -16,6 +16,7 @@ CREATE TABLE webhook_tenants (
     contacts text[] DEFAULT '{}'::text[] NOT NULL,
     features text[] DEFAULT '{}'::text[] NOT NULL,
     told_reason text,
+    former_features jsonb,
     CONSTRAINT in_flight_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT rate_is_positive CHECK ((rate_limit_per_second > (0)::double precision)),
     CONSTRAINT tenant_form CHECK (fencepost_is_tenant(id))
@@ -23,6 +24,7 @@ CREATE TABLE webhook_tenants (
 ALTER TABLE ONLY webhook_tenants
     ADD CONSTRAINT webhook_tenants_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_tenants_paused ON webhook_tenants USING btree (id) WHERE ((paused_reason IS NOT NULL) AND (removed_at IS NULL));
+CREATE TRIGGER webhook_tenants_features BEFORE UPDATE OF features ON webhook_tenants FOR EACH ROW WHEN ((new.features IS DISTINCT FROM old.features)) EXECUTE FUNCTION webhook_keep_former_features();
 CREATE TRIGGER webhook_tenants_flow AFTER INSERT ON webhook_tenants FOR EACH ROW EXECUTE FUNCTION webhook_add_tenant_flow();
 CREATE TRIGGER webhook_tenants_forget_answers AFTER UPDATE ON webhook_tenants FOR EACH ROW WHEN ((new.removed_at IS DISTINCT FROM old.removed_at)) EXECUTE FUNCTION webhook_forget_answers();
 ALTER TABLE webhook_tenants ENABLE ALWAYS TRIGGER webhook_tenants_forget_answers;

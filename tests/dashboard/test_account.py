@@ -6,13 +6,16 @@ The simulation looks for such cases by chance. These are the ones that were once
 from __future__ import annotations
 
 import re
+import time
 from contextlib import closing
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
-from fencepost.publish import Producer
+from fencepost.publish import Producer, publish_internal_events
+from fencepost.publish import publish as publish_from_python
 from fencepost.store.access.accounts import create_token
 from fencepost.store.health import alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
@@ -62,12 +65,15 @@ def recover(records, sub, after=1000):
 
 
 def deliver_all(records):
+    """Return how many events have arrived."""
     track(records.conn)
     records.requeue()
     waiting = "SELECT id FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
-    for (id_,) in records.conn.execute(waiting).fetchall():
+    rows = records.conn.execute(waiting).fetchall()
+    for (id_,) in rows:
         records.send(id_, 200)
     track(records.conn)
+    return len(rows)
 
 
 def review(records, *times):
@@ -361,16 +367,19 @@ def test_an_erased_event_that_waits_for_a_retry_can_be_discarded(api, records, s
     assert api.get(latest_incident(records))["stage"] == "settled"
 
 
-@pytest.mark.parametrize(("used", "state", "waiting"), [(0, "active", 21), (1, "off", 0)])
+@pytest.mark.parametrize(
+    ("limit", "used", "state", "waiting"),
+    [(1, 0, "active", 21), (1, 1, "off", 0), (2, 1, "off", 0), (3, 1, "active", 21)],
+)
 def test_a_customers_last_replay_does_all_or_nothing(
-    make_app, api, records, fickle, used, state, waiting
+    make_app, api, records, fickle, limit, used, state, waiting
 ):
-    customer = portal_client(make_app(tenant_replays_per_hour=1), records)
+    customer = portal_client(make_app(tenant_replays_per_hour=limit), records)
     for id_ in records.dead(records.subscription(tenant="acme").id, 1)[:used]:
         customer.post(f"/portal/deliveries/{id_}/replay")
     url = answer_410(records, fickle)
     publish(records, 20)
-    assert customer.post(f"/portal{url}/send-missing").status_code == (429 if used else 303)
+    assert customer.post(f"/portal{url}/send-missing").status_code == (303 if waiting else 429)
     records.requeue()
     assert api.get(f"/subscriptions/{fickle}")["state"] == state
     assert api.get(url)["account"]["waiting"] == waiting
@@ -450,3 +459,199 @@ def test_an_old_dead_letter_that_is_replayed_by_itself_counts_as_arrived(api, re
     api.call("POST", f"/deliveries/{old}/replay")
     deliver_all(records)
     assert api.get(url)["account"]["arrived"] == 2
+
+
+def press(client, url, verb="send-missing"):
+    form = button(client.get(url).text, verb)
+    assert client.post(form.action, data=form.fields).status_code == 303
+    return form.label
+
+
+def test_addressed_events_alerts_and_those_of_a_slow_clock_are_fetched(operator, records, keyring):
+    sub = records.subscription(event_types=["a.*", "fencepost.*"], off_when_gone=True).id
+    other = records.subscription(off_when_gone=True).id
+    others_url = answer_410(records, other)
+    url = answer_410(records, sub)
+    slow = Producer(keyring, clock=lambda: time.time_ns() - 600 * 10**9)
+    with records.conn.transaction():
+        publish_from_python(records.conn, "a.b", {}, producer=slow)
+        publish_from_python(records.conn, "x.y", {}, subscription=sub, producer=slow)
+        publish_internal_events(records.conn, [("fencepost.queue.old", {})], producer=slow)
+    fan_out(records.conn)
+    assert (press(operator, url), deliver_all(records)) == ("Turn on and send 4 events", 4)
+    assert (press(operator, others_url), deliver_all(records)) == ("Turn on and send 2 events", 2)
+
+
+def test_what_passed_by_stays_counted_if_its_type_becomes_private(app, api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle)
+    api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
+    page = portal_client(app, records).get(f"/portal{url}").text
+    for words in (api.get(url)["summary"], text_of(page, "headline", "h1")):
+        assert words.endswith("20 that passed it by are of types that it no longer takes")
+    assert "account-passed_by" not in page
+
+
+def test_a_private_type_passes_an_endpoint_by_only_while_it_is_granted(
+    api, operator, records, fickle
+):
+    url = answer_410(records, fickle)
+    publish(records, 1)
+    api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
+    publish(records, 20)
+    api.patch("/tenants/acme", json={"features": ["pro"]})
+    publish(records, 2)
+    assert len(api.get(f"/events?passed_by={fickle}")["data"]) == 3
+    assert (press(operator, url), deliver_all(records)) == ("Turn on and send 4 events", 4)
+
+
+@pytest.fixture
+def crowded(records, monkeypatch):
+    """An endpoint that is off, whose 20 events come after more of others' than a page searches."""
+    monkeypatch.setattr("fencepost.operations.accounts.MAX_COUNTED", 4)
+    sub = records.subscription("erp", off_when_gone=True).id
+    url = answer_410(records, sub)
+    publish(records, 30, "globex")
+    publish(records, 20, None)
+    return sub, url
+
+
+def test_other_tenants_events_do_not_make_a_button_send_more(api, operator, records, crowded):
+    _, url = crowded
+    offered = button(operator.get(url).text, "send-missing")
+    assert offered.label == "Turn on and send at least 1 event"
+    again = button(operator.post(offered.action, data=offered.fields).text, "send-missing")
+    assert again.label == "Turn on and send 21 events"
+    operator.post(again.action, data=again.fields)
+    assert deliver_all(records) == 21
+    review(records, 100)
+    assert api.get(url)["summary"] == "erp works again"
+
+
+def test_other_tenants_events_do_not_hide_what_was_given_up(api, records, crowded):
+    sub, url = crowded
+    api.post(f"/subscriptions/{sub}/resume")
+    recover(records, sub)
+    api.post(f"{url}/discard-missing", json={"count": 1}, status=409)
+    api.post(f"{url}/discard-missing", json={"count": 21})
+    assert api.get(url)["summary"].endswith("20 that passed it by were given up by token ci admin")
+
+
+def test_a_backfill_does_not_send_what_was_given_up_since(api, operator, records, fickle):
+    url = leave_20_passed_by(api, records, fickle)
+    press(operator, url)
+    assert press(operator, f"{url}/discard-missing", "discard-missing") == "Discard 20 events"
+    assert deliver_all(records) == 0
+
+
+def test_a_second_press_sends_its_number_while_the_first_still_runs(operator, records, fickle):
+    url = answer_410(records, fickle)
+    publish(records, 5)
+    press(operator, url)
+    answer_410(records, fickle)
+    publish(records, 10)
+    assert (press(operator, url), deliver_all(records)) == ("Turn on and send 17 events", 17)
+
+
+def test_a_discard_that_was_undone_names_nobody(api, records, sub):
+    mistaken, *_ = records.dead(sub, 3)
+    recover(records, sub, after=100)
+    records.discard(mistaken)
+    records.send_again(mistaken)
+    deliver_all(records)
+    pass_time(records.conn, 200)
+    api.post(f"{latest_incident(records)}/discard-missing")
+    finish_discards(records)
+    summary = api.get(latest_incident(records))["summary"]
+    assert summary.endswith("2 were discarded by token ci admin")
+
+
+def test_the_command_says_what_a_settled_incident_does_not_send(records, sub, environ, db_url):
+    incident = make_failing(records, sub)
+    deliver_all(records)
+    review(records, 100, 1100)
+    records.dead(sub, 1)
+    printed = Commands(environ, db_url).run("incident", "send-missing", incident).stdout
+    assert "does not send the 1 event missed since" in printed
+
+
+@pytest.mark.usefixtures("sub")
+def test_apply_tells_a_customer_whose_events_no_longer_wait(new_mail, environ, db_url):
+    def apply(flags):
+        entry = f"{{name: erp, tenant: acme, url: 'https://127.0.0.1/in', {flags}}}"
+        Commands(environ, db_url).run("apply", "-f", "-", stdin=f"subscriptions: [{entry}]")
+        return new_mail()[-1]
+
+    assert "Its events wait" in apply("paused: true")
+    assert "was turned off" in apply("turned_off: true")
+    assert "was resumed" in apply("paused: false, turned_off: false")
+
+
+def test_quiet_days_after_a_resume_do_not_count_toward_a_pause(api, records, sub, new_mail):
+    answer_410(records, sub)
+    new_mail()
+    api.post(f"/subscriptions/{sub}/resume")
+    review(records, 6 * DAY)
+    assert new_mail() == []
+    for day, state in ((6.1, "active"), (11, "active"), (11.2, "paused")):
+        pass_time(records.conn, day * DAY)
+        records.send(records.deliveries(sub)[0], 503)
+        track(records.conn)
+        assert api.get(f"/subscriptions/{sub}")["state"] == state
+
+
+def test_a_customer_who_heard_that_events_wait_hears_once_that_they_fail(
+    api, records, sub, new_mail
+):
+    answer_410(records, sub)
+    new_mail()
+    api.post(f"/subscriptions/{sub}/resume")
+    records.dead(sub, 1)
+    review(records, 700)
+    assert "keeps failing" in new_mail()[-1]
+    assert new_mail() == []
+
+
+def test_the_mail_about_a_recovery_names_a_later_pause(api, records, sub, new_mail):
+    records.dead(sub, 10)
+    recover(records, sub, after=100)
+    api.post(f"/subscriptions/{sub}/pause")
+    new_mail()
+    review(records, 1100)
+    assert "It is paused now" in new_mail()[-1]
+
+
+def test_a_tenants_resume_closes_no_alert(api, records, sub):
+    def list_changes(*times):
+        for seconds in times:
+            review(records, seconds)
+            with records.conn.transaction():
+                breaches = alerts.read_threshold_breaches(records.conn)
+                changed = alerts.open_and_close_alerts(records.conn, breaches)
+            yield from (each.kind for each in changed if each.subscription_id)
+
+    records.dead(sub, 10)
+    assert list(list_changes(700, 720)) == ["subscription.failing"]
+    api.post("/tenants/acme/pause")
+    api.post("/tenants/acme/resume")
+    assert list(list_changes(740, 4000, 4020)) == []
+
+
+def test_a_success_that_0_5_0_has_tracked_ends_the_incident(api, records, fickle):
+    url = answer_410(records, fickle)
+    api.post(f"/subscriptions/{fickle}/resume")
+    records.send(records.deliveries(fickle)[0], 200)
+    records.conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
+    review(records, 100)
+    assert api.get(url)["stage"] == "recovered"
+
+
+def test_an_incident_that_0_5_0_has_begun_takes_over_from_one_that_was_off(api, records, fickle):
+    first = answer_410(records, fickle)
+    publish(records, 20)
+    api.post(f"/subscriptions/{fickle}/resume")
+    with patch.object(tracking, "_reopen_after_off"):
+        second = answer_410(records, fickle)
+    review(records, 100)
+    assert api.get(first)["stage"] == "settled"
+    api.post(f"{second}/send-missing", json={"count": 22})
+    assert deliver_all(records) == 22

@@ -118,7 +118,8 @@ def fan_out(conn: Connection[Any], *, worker: str = "a") -> None:
     """Fan out all published events. Their payloads cannot be decrypted."""
     sealed = fanout.NewlySealedPayload("k", b"sealed", None)
     while rows := fanout.read_outbox(conn, 1000):
-        fanout.fan_out(conn, [(row, sealed) for row in rows], worker_id=worker)
+        batch = [(row, None if row.key_id else sealed) for row in rows]
+        fanout.fan_out(conn, batch, worker_id=worker)
 
 
 def pass_time(conn: Connection[Any], seconds: float) -> None:

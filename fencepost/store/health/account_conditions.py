@@ -33,8 +33,27 @@ _FRAGMENTS_IN_ORDER_OF_USE: Final = (
     "shows_lacks", "lacks_deliveries",
 )  # fmt: skip
 
-PERIOD_FRAGMENTS: Final = {name: sql.SQL(getattr(_SQL, name)) for name in ("periods", "passed_by")}
-HAS_PASSED_BY: Final = sql.SQL(_SQL.has_passed_by).format(**PERIOD_FRAGMENTS)
+
+def passed_by_fragments(
+    patterns_then: str = "fencepost_patterns(p.event_types)",
+) -> Mapping[str, sql.SQL]:
+    """Return the fragments about an event ``e`` that may have passed a subscription by.
+
+    Their count, their list and the backfill that fetches them all use these.
+    """
+    column = _SQL.of_subscription.format
+    texts = {
+        "tenant": column("tenant"),
+        "tenant_since": column("tenant_since"),
+        "took": _SQL.takes.format(patterns=patterns_then),
+        "takes": _SQL.takes.format(patterns=f"fencepost_patterns({column('event_types')})"),
+    }
+    for name in ("periods", "was_meant", "is_closed", "is_wanted", "is_unsent", "has_passed_by"):
+        texts[name] = getattr(_SQL, name).format(**texts)
+    return {name: sql.SQL(text) for name, text in texts.items()}
+
+
+HAS_PASSED_BY: Final = passed_by_fragments()["has_passed_by"]
 """The condition that event ``e`` passed by the subscription in the parameter ``passed_by``."""
 
 

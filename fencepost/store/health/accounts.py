@@ -10,19 +10,24 @@ from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import dict_row
+from psycopg.rows import class_row, dict_row
 
 from fencepost.deliveries.places import Place
 from fencepost.health.account import MAX_COUNTED, Account, GivenUp, OffPeriod
-from fencepost.health.incidents import Incident
+from fencepost.health.incidents import Incident, IncidentEnd
 from fencepost.store.each_node import earliest_time
 from fencepost.store.health import account_conditions as conditions
 from fencepost.store.history.audit import log_single_object_action
-from fencepost.store.lists import fetch_all, fetch_value, read_database_time
+from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
 _EACH_SUBSCRIPTION: Final = "o.id"
+_COUNT_PASSED_BY: Final = sql.SQL(_SQL.count_passed_by).format(**conditions.passed_by_fragments())
+_READ_DISCARDS: Final = sql.SQL(_SQL.read_discards).format(
+    **conditions.fragments("%(sub)s", has_span=True)
+)
+_EVENTS_PASSED_PER_LOOKUP: Final = 5
 T = TypeVar("T")
 
 
@@ -80,12 +85,17 @@ def read_off_periods(
     *,
     maximum: int | None = MAX_COUNTED + 1,
 ) -> tuple[OffPeriod, ...]:
-    """Count what passed a subscription by on this node, in periods ending after ``since``."""
-    if not fetch_value(conn, _SQL.was_ever_off, {"sub": sub}):  # saves planning the count
+    """Count what passed a subscription by on this node, in periods ending after ``since``.
+
+    Each period is cut after ``maximum`` of its events, or after several times as many of others.
+    """
+    params = {"passed_by": sub, "since": since, "until": until, "maximum": maximum}
+    if not (tenants := fetch_column(conn, _SQL.read_tenant_if_ever_off, params)):
         return ()
-    query = sql.SQL(_SQL.count_passed_by).format(**conditions.PERIOD_FRAGMENTS)
-    params = {"sub": sub, "since": since, "until": until, "maximum": maximum}
-    return tuple(fetch_all(conn, OffPeriod, query, params))
+    params |= {"tenant": tenants[0], "reach": maximum and maximum * _EVENTS_PASSED_PER_LOOKUP}
+    with conn.cursor(row_factory=class_row(OffPeriod)) as cur:
+        # Do not prepare the statement: the right index depends on the tenant.
+        return tuple(cur.execute(_COUNT_PASSED_BY, params, prepare=False))
 
 
 def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime) -> bool:
@@ -104,12 +114,14 @@ def read_account(
     until: datetime | None = None,
     removed_at: datetime | None = None,
     for_customer: bool = False,
+    searched: int = MAX_COUNTED + 1,
     on_each_node: OnEachNode | None = None,
 ) -> Account:
     """Return an incident's account: its history and, until it is settled, the endpoint's lacks.
 
     ``conn`` has the incident. ``keep`` is how long retention keeps events, and ``removed_at`` when
     the endpoint was removed. For ``until`` and ``for_customer``, see ``count_lacking_deliveries``.
+    ``searched`` is the ``maximum`` of ``read_off_periods``.
     """
 
     def run(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
@@ -120,6 +132,7 @@ def read_account(
 
     sub, settled_at = incident.subscription_id, incident.settled_at
     since = read_trouble_since(conn, incident)
+    now = read_database_time(conn)  # first, because ``on_each_node`` may give ``conn`` back
     count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
     lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
     if settled_at and not (removed_at and settled_at >= removed_at):
@@ -129,33 +142,39 @@ def read_account(
             lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
         lacks = Account(later=lacks.missing + lacks.to_close)
     until = earliest_time([until, settled_at])
-    has_erased = bool(lacks.erased)
-    account = lacks + add_up(
-        lambda node: _read_history(node, incident, since, until, lacks_erased=has_erased)
+    read_history = partial(
+        _read_history, lacks_erased=bool(lacks.erased), for_customer=for_customer
     )
-    return _note_what_has_aged(account, settled_at, read_database_time(conn), keep)
+    account = lacks + add_up(
+        lambda node: read_history(
+            node, incident, read_off_periods(node, sub, since, until, maximum=searched)
+        )
+    )
+    return _note_what_has_aged(account, settled_at, now, keep)
 
 
 def _read_history(
     conn: Connection[Any],
     incident: Incident,
-    since: datetime,
-    until: datetime | None,
+    periods: tuple[OffPeriod, ...],
     *,
     lacks_erased: bool,
+    for_customer: bool,
 ) -> Account:
     """Return what has arrived late, was given up or has passed the endpoint by on this node."""
     sub = incident.subscription_id
     params = conditions.incident_params(incident.id, incident.span)
-    params |= {"until": None, "for_customer": False, "maximum": MAX_COUNTED + 1}
+    params |= {"sub": sub, "until": None, "for_customer": False, "maximum": MAX_COUNTED + 1}
     account = _count_places(conn, conditions.HISTORY, [sub], params)[sub]
-    periods = read_off_periods(conn, sub, since, until)
+    if incident.settled_at and incident.ended_by != IncidentEnd.REMOVED:
+        periods = tuple(each._replace(is_settled=True) for each in periods)
     in_place = partial(
         conditions.list_condition, incident.id, None, is_indexed=False, has_span=True
     )
-    rows = conn.execute(_SQL.read_discards, params).fetchall()
-    if account.discarded and incident.tenant is None:
-        query = sql.SQL(_SQL.read_discards_elsewhere).format(is_discarded=in_place(Place.DISCARDED))
+    rows = conn.execute(_READ_DISCARDS, params).fetchall()
+    if account.discarded and not (rows or for_customer):
+        is_discarded = in_place(Place.DISCARDED)
+        query = sql.SQL(_SQL.read_discards_from_trail).format(is_discarded=is_discarded)
         rows += conn.execute(query, params)
     if account.erased or lacks_erased:
         events = sql.SQL(_SQL.erased_deliveries).format(is_erased=in_place(Place.ERASED))
@@ -171,14 +190,14 @@ def _note_what_has_aged(
     account: Account, settled_at: datetime | None, now: datetime, keep: timedelta
 ) -> Account:
     """Add who gave up on periods, and mark what retention may have deleted since."""
-    records = [each._replace(is_aged=each.at < now - keep) for each in account.given_up]
-    for period in {each.since: each for each in account.off_periods}.values():  # once for all nodes
+    records = [each._replace(is_uncounted=each.at < now - keep) for each in account.given_up]
+    # Each node has each period, but only the owner's audit log says who gave it up.
+    periods = sorted(account.off_periods, key=lambda each: bool(each.given_up_by))
+    for period in {each.since: each for each in periods}.values():
         if period.given_up_at and period.given_up:
-            who = (None, bool(period.is_by_customer))
-            is_aged = period.since < now - keep
-            records.append(
-                GivenUp(period.given_up_at, Place.PASSED_BY, period.given_up, *who, is_aged)
-            )
+            who = (period.given_up_by, bool(period.is_by_customer))
+            record = GivenUp(period.given_up_at, Place.PASSED_BY, period.given_up, *who)
+            records.append(record._replace(is_uncounted=period.is_cut or period.since < now - keep))
     expired_before = (settled_at or now) - keep
     has_expired = any(
         period.since < expired_before and not period.given_up_at for period in account.off_periods

@@ -121,59 +121,93 @@ SELECT o.id, c.*
  OR (SELECT true FROM webhook_deliveries d WHERE {leased} AND {is_awaited} AND NOT fencepost_is_test(d.event_type) LIMIT 1)) IS TRUE
 
 -- name: periods
--- The periods p in which subscription s was off.
+-- The periods p in which subscription s was off. In the fragments that follow, its id is the parameter passed_by.
 webhook_subscriptions s
 CROSS JOIN jsonb_to_recordset(s.off_periods)
         AS p(since timestamptz, until timestamptz, event_types text[], given_up_at timestamptz, given_up integer, is_by_customer boolean)
 
--- name: passed_by
--- Whether event e passed subscription s by in period p: it would have got the event then, and has no delivery.
-e.created_at >= p.since AND (e.created_at < least(p.until, s.removed_at)) IS NOT FALSE
-AND (s.tenant = '*' OR e.tenant IS NOT DISTINCT FROM s.tenant) AND (e.created_at < s.tenant_since) IS NOT TRUE
-AND e.event_type LIKE ANY ((SELECT fencepost_patterns(p.event_types))::text[])
-AND e.event_type <> ALL ((SELECT webhook_closed_types(s.tenant))::text[])
-AND (SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = s.id) IS NULL
-AND CASE WHEN e.erased_at IS NULL THEN (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id)
-         ELSE e.only_subscription_id IS NULL AND e.event_type NOT LIKE 'fencepost.%%' END
+-- name: takes
+-- Whether the subscription takes event e if it has these patterns. One that is addressed to it needs none.
+CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = %(passed_by)s AND NOT fencepost_is_test(e.event_type)
+     WHEN e.event_type LIKE 'fencepost.%%' THEN fencepost_takes_type((SELECT {patterns}), e.event_type)
+     ELSE e.event_type LIKE ANY ((SELECT {patterns})::text[]) END
+
+-- name: of_subscription
+(SELECT o.{} FROM webhook_subscriptions o WHERE o.id = %(passed_by)s)
+
+-- name: was_meant
+-- Whether the subscription would have got event e, had it been on.
+({tenant} = '*' OR e.tenant IS NOT DISTINCT FROM {tenant}) AND (e.tenant IS NOT NULL AND e.created_at < {tenant_since}) IS NOT TRUE
+AND {took}
+AND (((SELECT webhook_closed_periods({tenant})) ->> e.event_type)::tstzmultirange @> e.created_at) IS NOT TRUE
+
+-- name: is_closed
+e.event_type = ANY ((SELECT webhook_closed_types({tenant}))::text[])
+
+-- name: is_wanted
+-- Whether event e can be sent to the subscription today.
+e.erased_at IS NULL AND {takes} AND NOT {is_closed}
+
+-- name: is_unsent
+(SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(passed_by)s) IS NULL
 
 -- name: has_passed_by
-(SELECT true FROM {periods} WHERE s.id = %(passed_by)s AND {passed_by} LIMIT 1)
+(SELECT true FROM {periods}
+  WHERE s.id = %(passed_by)s AND e.created_at >= p.since AND (e.created_at < least(p.until, s.removed_at)) IS NOT FALSE
+    AND {was_meant} AND {is_unsent}
+  LIMIT 1)
 
 -- name: read_trouble_since
 -- When the trouble that an incident belongs to began: with the oldest incident that was not settled yet when this one began.
+-- 0.5.0 settled an incident when its endpoint was turned off. Such a one counts until the endpoint has recovered.
 SELECT least(%(began_at)s, min(u.began_at))
   FROM webhook_incidents u
- WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL AND (u.settled_at < %(began_at)s) IS NOT TRUE
+ WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL
+   AND ((u.settled_at < %(began_at)s) IS NOT TRUE
+        OR (u.ended_by = 'off'
+            AND (SELECT true FROM webhook_incidents r
+                  WHERE r.subscription_id = %(sub)s AND r.id > u.id AND r.recovered_at IS NOT NULL AND r.settled_at < %(began_at)s
+                  LIMIT 1) IS NULL))
 
 -- name: read_unsettled_since
 SELECT min(u.began_at) FROM webhook_incidents u WHERE u.subscription_id = %(sub)s AND u.opened_at IS NOT NULL AND u.settled_at IS NULL
 
--- name: was_ever_off
-SELECT s.off_periods IS NOT NULL FROM webhook_subscriptions s WHERE s.id = %(sub)s
+-- name: read_tenant_if_ever_off
+SELECT nullif(s.tenant, '*') FROM webhook_subscriptions s WHERE s.id = %(passed_by)s AND s.off_periods IS NOT NULL
 
 -- name: count_passed_by
--- The periods that end after %(since)s. A backfill brings only the types that the subscription takes today. An event's id has the
--- producer's time, so allow five minutes of difference from the database's.
-SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN p.given_up_at IS NULL THEN c.wanted ELSE 0 END AS to_fetch,
-       (c.scanned = %(maximum)s) IS TRUE AS is_cut, p.given_up_at, p.given_up, p.is_by_customer
+-- The periods that end after %(since)s. An event's id has the producer's time, so allow an hour of difference from the database's,
+-- as a backfill does. The search passes at most %(reach)s events on either side of a period's start, and looks up the deliveries of
+-- at most %(maximum)s.
+WITH events AS NOT MATERIALIZED (SELECT * FROM webhook_published_events e WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s)
+SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepost_tenant() IS NULL THEN 0 ELSE c.closed END AS hidden,
+       CASE WHEN p.given_up_at IS NULL THEN c.wanted ELSE 0 END AS to_fetch,
+       (c.meant = %(maximum)s OR num_nonnulls(cut.low, cut.high) > 0) IS TRUE AS is_cut, p.given_up_at, p.given_up, p.is_by_customer,
+       (SELECT o.actor FROM webhook_operator_actions o
+         WHERE o.target = s.id::text AND o.action = 'subscription.give_up' AND o.outcome = 'done' AND o.created_at >= p.given_up_at
+         ORDER BY o.created_at LIMIT 1) AS given_up_by
   FROM {periods}
  CROSS JOIN LATERAL (SELECT least(p.until, s.removed_at, %(until)s, fencepost_now()) AS until OFFSET 0) b
  CROSS JOIN LATERAL (
-       SELECT fencepost_uuid7_floor(p.since - interval '5 minutes') AS low, fencepost_uuid7_floor(b.until + interval '5 minutes') AS high) r
+       SELECT fencepost_uuid7_floor(p.since - interval '1 hour') AS low, fencepost_uuid7_floor(p.since) AS start,
+              fencepost_uuid7_floor(b.until + interval '1 hour') AS high
+       OFFSET 0) r
+  LEFT JOIN LATERAL (
+       SELECT (SELECT e.id FROM events e WHERE e.id >= r.low AND e.id < r.start ORDER BY e.id DESC OFFSET %(reach)s LIMIT 1) AS low,
+              (SELECT e.id FROM events e WHERE e.id >= r.start AND e.id < r.high ORDER BY e.id OFFSET %(reach)s LIMIT 1) AS high
+        WHERE %(reach)s::bigint IS NOT NULL
+       OFFSET 0) cut ON true
  CROSS JOIN LATERAL (
-       SELECT count(*) AS scanned, count(*) FILTER (WHERE e.has_passed) AS passed_by,
-              count(e.erased_at) FILTER (WHERE e.has_passed) AS erased,
-              count(*) FILTER (WHERE e.has_passed AND e.erased_at IS NULL AND e.is_wanted) AS wanted
-         FROM (SELECT e.erased_at, {passed_by} AS has_passed,
-                      e.event_type LIKE ANY ((SELECT fencepost_patterns(s.event_types))::text[]) AS is_wanted
-                 FROM (SELECT * FROM webhook_events e
-                        WHERE s.tenant <> '*' AND e.tenant = s.tenant AND e.id >= r.low AND e.id < r.high
-                       UNION ALL
-                       SELECT * FROM webhook_events e
-                        WHERE coalesce(s.tenant, '*') = '*' AND e.id >= r.low AND e.id < r.high) e
-                WHERE e.created_at >= p.since AND e.created_at < b.until
-                LIMIT %(maximum)s) e) c
- WHERE s.id = %(sub)s AND p.since <= b.until AND coalesce(p.until, 'infinity') > %(since)s
+       SELECT count(*) AS meant, count(*) FILTER (WHERE e.is_unsent) AS passed_by,
+              count(e.erased_at) FILTER (WHERE e.is_unsent) AS erased,
+              count(*) FILTER (WHERE e.is_unsent AND e.is_closed) AS closed,
+              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted) AS wanted
+         FROM (SELECT e.erased_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
+                 FROM events e
+                WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
+                  AND e.created_at >= p.since AND e.created_at < b.until AND {was_meant}
+                LIMIT %(maximum)s OFFSET 0) e) c
+ WHERE s.id = %(passed_by)s AND p.since <= b.until AND coalesce(p.until, 'infinity') > %(since)s
  ORDER BY p.since
 
 -- name: give_up_passed_by
@@ -190,17 +224,22 @@ UPDATE webhook_subscriptions s
 
 -- name: read_discards
 -- The steps outlive the deliveries, which retention deletes. A bulk discard has a step for each few seconds, so they are added up.
-SELECT max(s.at), s.kind, sum(s.note::integer), s.actor, s.is_by_customer
+-- A discard is undone once none of its deliveries is discarded any more.
+SELECT max(s.at), s.kind, sum(s.note::integer), s.actor, s.is_by_customer,
+       NOT bool_or(date_trunc('second', s.at) = ANY (ARRAY(
+           SELECT DISTINCT date_trunc('second', d.discarded_at)
+             FROM (SELECT d.discarded_at FROM webhook_deliveries d WHERE {given_up} LIMIT %(maximum)s) d))) AS is_undone
   FROM webhook_incident_steps s
  WHERE s.incident_id = %(f_incident)s AND s.kind IN ('discarded', 'erased')
  GROUP BY s.kind, s.actor, s.is_by_customer, date_bin('10 minutes', s.at, 'epoch')
 
--- name: read_discards_elsewhere
--- On a node that lacks the incident's row, only the trail says who discarded.
+-- name: read_discards_from_trail
+-- There are no steps on a node that lacks the incident's row, nor for what 0.5.0 has tracked. The trail does not say which side
+-- discarded, so a customer is not told.
 SELECT max(d.discarded_at), 'discarded', count(*), a.detail ->> 'operator', false
   FROM (SELECT d.id, d.seq, d.discarded_at FROM webhook_deliveries d WHERE {is_discarded} LIMIT %(maximum)s) d
   JOIN webhook_delivery_attempts a ON a.delivery_id = d.id AND a.state = 'DISCARDED' AND a.seq >= d.seq - 1
- WHERE (SELECT true FROM webhook_incidents i WHERE i.id = %(f_incident)s) IS NULL
+ WHERE fencepost_tenant() IS NULL
  GROUP BY 4
 
 -- name: erased_deliveries

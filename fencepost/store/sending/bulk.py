@@ -40,6 +40,7 @@ from fencepost.models import (
 )
 from fencepost.publish import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.health.account_conditions import passed_by_fragments
 from fencepost.store.history.audit import (
     require_transaction,
     validate_action_reason,
@@ -80,6 +81,8 @@ BACKFILL_EVENTS_PER_BATCH: Final = 1000
 FAILED_SINCE_FILTER_KEY: Final = "failed_since"
 MISSED_SINCE_FILTER_KEY: Final = "missed_since"
 """Keys of bulk actions' stored filters only. ``MISSED_SINCE_FILTER_KEY`` marks a backfill."""
+_PASSED_BY_FILTER_KEY: Final = "passed_by"
+_PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
 AUTO_PAUSE_SAMPLE_SIZE: Final = 50
 AUTO_PAUSE_MAX_FAILURES: Final = 40
@@ -872,7 +875,7 @@ def draft_backfill(
     since: datetime,
     until: datetime | None = None,
     *,
-    event_types: Sequence[str] = (),
+    types_while_off: Sequence[str] = (),
     reason: str | None = None,
     rate: float | None = None,
     actor: str,
@@ -880,17 +883,20 @@ def draft_backfill(
 ) -> Replay:
     """Draft a replay of the events that a subscription would get today but has no delivery for.
 
-    With ``event_types``, only those that also match one of these.
+    With ``types_while_off``, it sends what passed the subscription by while it had those event
+    types. That includes alerts, and events that were addressed to it.
     """
     sub = get_subscription(conn, subscription_id)
     if until is not None and until < since:
         raise InvalidInputError("until", "the end of the period is before its start")
     stored_filter = {
         "sub": [str(sub.id)],
-        "type": list(event_types or sub.event_types),
+        "type": list(types_while_off or sub.event_types),
         MISSED_SINCE_FILTER_KEY: format_time_bound(since),
         "to": format_time_bound(until or read_database_time(conn)),
     }
+    if types_while_off:
+        stored_filter[_PASSED_BY_FILTER_KEY] = ["1"]
     return _store_backfill_draft(
         conn, sub, stored_filter, reason, rate, actor=actor, portion_of=portion_of
     )
@@ -929,8 +935,13 @@ def _store_backfill_draft(
         "rate": validate_replay_rate(rate),
         "actor": actor,
     }
-    events_sql = sql.SQL(_SQL.wanted).format(range=sql.SQL(_SQL.backfill_range))
+    events_sql = _wanted_events_sql(stored_filter, _SQL.backfill_range)
     return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=events_sql)
+
+
+def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:
+    query = _SQL.wanted_passed_by if _PASSED_BY_FILTER_KEY in stored_filter else _SQL.wanted
+    return sql.SQL(query).format(range=sql.SQL(id_range), **_PASSED_BY_FRAGMENTS)
 
 
 def _backfill_sql_params(
@@ -938,6 +949,7 @@ def _backfill_sql_params(
 ) -> dict[str, object]:
     return {
         "subscription_id": sub.id,
+        "passed_by": sub.id,
         "tenant": sub.tenant,
         "patterns": [glob_to_sql_like(glob) for glob in sub.event_types],
         "drafted_patterns": [glob_to_sql_like(glob) for glob in stored_filter["type"]],
@@ -952,13 +964,14 @@ def _run_backfill_batch(
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
-        wanted=sql.SQL(_SQL.wanted).format(range=sql.SQL(_DELIVERY_HISTORY_SQL.any_row)),
+        wanted=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.any_row),
         columns=action_columns_sql(Replay, "r"),
     )
     params: dict[str, object] = {
         "replay_id": replay.id,
         "subscription_id": part.subscription_id,
         "after": part.last_id or UUID(int=0),
+        "drafted_at": replay.created_at,
         "remaining": replay.remaining,
         "limit": min(limit, replay.remaining),
         "looks": BACKFILL_EVENTS_PER_BATCH,

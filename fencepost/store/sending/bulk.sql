@@ -448,6 +448,12 @@ SELECT e.id
    AND e.event_type LIKE ANY (%(drafted_patterns)s::text[]) AND e.event_type LIKE ANY (%(patterns)s::text[])
    AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
 
+-- name: wanted_passed_by
+-- The same for an incident's backfill: exactly the events that its account offers.
+SELECT e.id
+  FROM webhook_published_events e
+ WHERE {range} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant} AND {is_wanted} AND e.is_sendable
+
 -- name: draft_backfill
 WITH
 -- Use EXCEPT instead of a join: the statistics show no deliveries for a new subscription, so a join would become a quadratic
@@ -492,6 +498,12 @@ UPDATE webhook_replay_parts SET next_batch_at = fencepost_now() + interval '1 se
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 s AS MATERIALIZED (SELECT * FROM webhook_subscriptions WHERE id = %(subscription_id)s AND removed_at IS NULL),
+-- What somebody has given up since the draft is not sent, just as a replay skips what was discarded since.
+given_up AS MATERIALIZED (
+    SELECT range_agg(tstzrange(p.since, greatest(p.since, p.until))) AS periods
+      FROM s CROSS JOIN jsonb_to_recordset(s.off_periods) AS p(since timestamptz, until timestamptz, given_up_at timestamptz)
+     WHERE p.given_up_at > %(drafted_at)s
+),
 -- The last event id that this batch scans. It is rounded up to the end of its millisecond, because ids within one millisecond are
 -- in random order.
 edge AS MATERIALIZED (
@@ -504,8 +516,8 @@ edge AS MATERIALIZED (
 -- Scan this batch's events in publishing order. An event's position in that order comes from its deliveries to other
 -- subscriptions, because the outbox row that held the position is gone.
 looked AS MATERIALIZED (
-    SELECT e.id, own.subscription_id IS NULL AS is_missing, row_number() OVER published AS place,
-           max(own.position) OVER published AS behind
+    SELECT e.id, row_number() OVER published AS place, max(own.position) OVER published AS behind,
+           own.subscription_id IS NULL AND (e.created_at <@ (SELECT periods FROM given_up)) IS NOT TRUE AS is_missing
       FROM webhook_events e
       LEFT JOIN LATERAL (SELECT d.event_id, d.subscription_id, d.position FROM webhook_deliveries d
                           WHERE (d.event_id, d.subscription_id) >= (e.id, %(subscription_id)s)
