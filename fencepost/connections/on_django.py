@@ -6,7 +6,7 @@ import logging
 import os
 import re
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -117,7 +117,8 @@ def _other_possible_databases(connection: AnyConnection) -> list[AnyConnection]:
 
     if connection is not db.connection:
         return []
-    return [db.connections[alias] for alias in db.connections if alias != db.DEFAULT_DB_ALIAS]
+    default = db.connections[db.DEFAULT_DB_ALIAS]
+    return [each for each in db.connections.all() if each is not default]
 
 
 def _require_change_on_default_database(
@@ -158,11 +159,19 @@ def _has_own_transaction(connection: AnyConnection) -> bool:
 
 
 def _has_written(connection: AnyConnection) -> bool:
-    """Return whether a connection has uncommitted changes, and True if it cannot tell."""
+    """Return whether a connection has uncommitted changes. Only PostgreSQL can tell."""
     if connection.vendor != "postgresql":
-        return True
+        return False
     ((has_written,),) = join_transaction(connection, in_transaction=False)(HAS_WRITTEN_SQL, {})
     return bool(has_written)
+
+
+def _can_be_asked(connection: AnyConnection) -> bool:
+    """Return whether a connection is in a transaction of PostgreSQL that has not failed."""
+    if connection.vendor != "postgresql" or not connection.connection or connection.needs_rollback:
+        return False
+    status = connection.connection.info.transaction_status
+    return bool(status == psycopg.pq.TransactionStatus.INTRANS)
 
 
 def _has_only_test_transaction(connection: AnyConnection) -> bool:
@@ -187,6 +196,7 @@ class _CommitGuard:
         self._written: set[AnyConnection] = set()
         # The other connections whose transaction was open at the first publish, and still is.
         self._open: set[AnyConnection] = set()
+        self._rolled_back: set[AnyConnection] = set()
         self._undo = ExitStack()
 
     def install(self, others: list[AnyConnection]) -> None:
@@ -227,15 +237,27 @@ class _CommitGuard:
         self, connection: AnyConnection, name: str, end: Callable[[], None]
     ) -> None:
         try:
+            self._ask_open_transactions()
             if name == "commit":
                 self._check_before_commit(connection)
-            elif connection in self._open:
-                self._written.discard(connection)
+            elif connection in self._open & self._written:
+                self._rolled_back.add(connection)
             end()
         finally:
             self._open.discard(connection)
             if connection is self._default:
                 self._undo.close()
+
+    def _ask_open_transactions(self) -> None:
+        """Prefer what the server knows to the first words of statements."""
+        from django import db  # noqa: PLC0415 - not a dependency
+
+        for other in filter(_can_be_asked, self._open):
+            with suppress(db.Error):  # the end of its transaction reports a lost connection
+                if _has_written(other):
+                    self._written.add(other)
+                else:
+                    self._written.discard(other)
 
     def _check_before_commit(self, committing: AnyConnection) -> None:
         written = self._written
@@ -249,11 +271,11 @@ class _CommitGuard:
             f' pass connections["{alias}"] inside `with transaction.atomic(using="{alias}"):`, or'
             ' connections["default"] if the two need not be atomic'
         )
-        if not written <= self._open:
+        if not written <= self._open | self._rolled_back:
             # The change may have committed already, and then refusing would lose its event.
             log.warning("%s", problem)
             return
-        for connection in (self._default, *written):
+        for connection in (self._default, *written & self._open):
             if connection.in_atomic_block:
                 connection.set_rollback(True)
             else:
@@ -262,10 +284,7 @@ class _CommitGuard:
 
     def _has_only_events(self) -> bool:
         """Return whether the default database will commit just the rows of publish or Inbox."""
-        if self._default.connection is None:
-            return False
-        status = self._default.connection.info.transaction_status
-        if self._default.needs_rollback or status != psycopg.pq.TransactionStatus.INTRANS:
+        if not _can_be_asked(self._default):
             return False
         run = join_transaction(self._default, in_transaction=False)
         tables = {name for (name,) in run(_WRITTEN_TABLES_SQL, {})}

@@ -554,3 +554,40 @@ def test_djangos_own_execute_wrappers_end_with_their_block(url, send):
         with other.execute_wrapper(wrapper):
             send(django_db.connection)
         assert wrapper not in other.execute_wrappers
+
+
+def test_django_commits_no_event_after_its_change_was_rolled_back_elsewhere(url, send, committed):
+    def view():
+        with atomic(), atomic(using="other"):
+            run_in_django([], ["join", "other"], send)
+            set_rollback(True, using="other")
+
+    with django_with(url), pytest.raises(NotInTransactionError):
+        view()
+    assert committed() == (0, 0, 0)
+
+
+def test_django_asks_the_other_database_whether_it_has_changed(url, send, committed):
+    def view(statement):
+        with atomic(using="other"), atomic(), django_db.connections["other"].cursor() as cursor:
+            send(django_db.connection)
+            cursor.execute(statement)
+
+    with django_with(url):
+        view("DELETE FROM orders")
+        with pytest.raises(NotInTransactionError):
+            view("WITH o AS (INSERT INTO orders DEFAULT VALUES) SELECT")
+    assert committed() == (0, 1, 0)
+
+
+@pytest.mark.parametrize("other", ["SQLite", "the default connection"])
+def test_django_publishes_beside_an_alias_without_a_change_of_its_own(url, send, committed, other):
+    with django_with(url):
+        connections = django_db.connections
+        if other == "SQLite":
+            sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {}}
+            connections.settings["other"] = connections.settings["default"] | sqlite
+        else:
+            connections["other"] = connections["default"]
+        run_in_django(["other", "default"], ["default", "join"], send)
+    assert committed() == (1, 1, 0)
