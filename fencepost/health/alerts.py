@@ -219,6 +219,8 @@ class Alert:
     is_quiet: bool = False
     """Whether the alert is still open although no check has found its problem for a minute."""
     incident_id: UUID | None = None
+    is_closed_by_stop: bool = False
+    """Whether its subscription was paused, off or removed when it closed."""
 
     @property
     def summary(self) -> str:
@@ -240,4 +242,7 @@ class Alert:
         if self.closed_at is None or self.closed_at == self.opened_at:
             return f"Not seen lately: {text}" if self.is_quiet else text
         duration_seconds = (self.closed_at - self.since).total_seconds()
-        return f"Resolved after {format_duration(duration_seconds * 1000)}: {text}"
+        duration = format_duration(duration_seconds * 1000)
+        if self.is_closed_by_stop:
+            return f"Closed after {duration}, because the subscription was stopped: {text}"
+        return f"Resolved after {duration}: {text}"

@@ -41,7 +41,7 @@ AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
-_EXPRESSION_REPAIRED_AFTER: Final = timedelta(days=1)
+_EDIT_IS_REPAIR_AFTER: Final = timedelta(days=1)
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -154,6 +154,7 @@ class SubscriptionSnapshot(NamedTuple):
     stopped_at: datetime | None = None
     resumed_at: datetime | None = None
     has_expression: bool = True
+    edited_at: datetime | None = None
 
 
 class MinuteOutcomeCounts(NamedTuple):
@@ -178,7 +179,8 @@ class Incident:
         recovered_at: the success that ended the trouble. A relapse clears it.
         closed_at: failures after this time start a new incident. ``ended_by`` says why.
         settled_at: since when nothing is left to do: each event has arrived or was given up.
-        is_of_own_events: only alerts and notices have failed, so nobody is notified.
+        is_of_own_events: only alerts and notices have failed, so nobody is notified and nothing is
+            paused.
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
         oldest_delivery_id: the oldest delivery that has failed.
@@ -259,6 +261,8 @@ class Incident:
     def add_attempt_outcome(self, outcome: AttemptOutcome, endpoint: SubscriptionSnapshot) -> None:
         """Count one failed attempt, or all successful attempts of one second."""
         if outcome.cause and outcome.delivery_id:
+            if self._restarts_days_until_pause(outcome, endpoint.edited_at):
+                self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
             self._add_failure(outcome, outcome.delivery_id)
         else:
             self._add_successes(outcome, has_expression=endpoint.has_expression)
@@ -268,8 +272,6 @@ class Incident:
         self._add_to_minute_counts(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
         self.is_of_own_events &= failure.is_own
-        if self._restarts_days_until_pause(failure):
-            self.pauses_at = failure.at + AUTO_PAUSE_AFTER
         if failure.at >= self.last_failure_at:
             self.last_failure_id = delivery_id
             self.last_failure_seq = failure.seq
@@ -285,17 +287,13 @@ class Incident:
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
 
-    def _restarts_days_until_pause(self, failure: AttemptOutcome) -> bool:
-        """Return whether the time before a failure is no evidence that the endpoint kept failing.
-
-        That is so after a resume, and after an expression has long stopped failing.
-        """
-        was_expression_repaired = (
-            self.cause in FILTER_OR_TRANSFORM_ERRORS
-            and failure.cause not in FILTER_OR_TRANSFORM_ERRORS
-            and failure.at - self.last_failure_at >= _EXPRESSION_REPAIRED_AFTER
-        )
-        return was_expression_repaired or not self._has_failed_since_resume
+    def _restarts_days_until_pause(
+        self, failure: AttemptOutcome, edited_at: datetime | None
+    ) -> bool:
+        """Return whether the time before a failure is no evidence that real events kept failing."""
+        was_edited = edited_at is not None and edited_at > self.last_failure_at
+        was_repaired = was_edited and failure.at - self.last_failure_at >= _EDIT_IS_REPAIR_AFTER
+        return was_repaired or self.is_of_own_events or not self._has_failed_since_resume
 
     @property
     def _has_failed_since_resume(self) -> bool:
@@ -484,7 +482,7 @@ class Incident:
         """Recompute the derived columns ``health``, ``pauses_at`` and ``review_at``."""
         self.health = self._subscription_health
         is_failing = self.is_open and self.failing_since and self._has_failed_since_resume
-        if is_failing and not self.paused_at:
+        if is_failing and not (self.paused_at or self.is_of_own_events):
             restart = self.pauses_at and self.pauses_at - AUTO_PAUSE_AFTER
             starts = (self.failing_since, self.opened_at, self.resumed_at, self.last_success_at)
             self.pauses_at = max(filter(None, (*starts, restart))) + AUTO_PAUSE_AFTER

@@ -130,7 +130,16 @@ def test_turning_off_ends_an_incident_without_settling_it():
     assert (incident.stage, incident.ended_by, incident.settled_at) == ("paused", "off", None)
 
 
-def test_one_503_does_not_pause_an_endpoint_whose_filter_last_failed_days_ago():
-    refusal = AttemptOutcome(SUB, at(0), 1, uuid4(), "filter_failed", is_dead=True)
-    (incident,) = play([refusal, *failures(6 * DAY)], 6 * DAY)
+def test_one_503_does_not_pause_an_endpoint_that_was_edited_and_has_not_failed_for_days():
+    (incident,) = play(
+        failures(0, 60, 6 * DAY), 6 * DAY, SubscriptionSnapshot(SUB, edited_at=at(99))
+    )
     assert (incident.pauses_at, incident.auto_pause_reason_if_due) == (at(11 * DAY), None)
+
+
+def test_rejected_notices_do_not_count_toward_a_pause():
+    notices = [each._replace(is_own=True) for each in failures(0, 60, 6 * DAY)]
+    (incident,) = play(notices, 6 * DAY)
+    assert incident.pauses_at is None
+    play(failures(7 * DAY), 7 * DAY, current=incident)
+    assert incident.pauses_at == at(12 * DAY)

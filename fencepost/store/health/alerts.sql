@@ -96,8 +96,9 @@ SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delive
         OR (SELECT true FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id))
 
 -- name: is_still_failing
--- A resumed subscription counts as failing only once it has failed again.
+-- A subscription that was resumed, or whose failing expression was removed, counts as failing only once it has failed again.
 i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
+AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 
 -- name: is_lasting
 -- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the
@@ -215,6 +216,7 @@ SELECT {columns}
 -- name: columns
 a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name AS subscription, a.value, a.note, a.since,
 a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
+(coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at) IS TRUE AS is_closed_by_stop,
 (SELECT i.id FROM webhook_incidents i
   WHERE i.subscription_id = a.subscription_id AND i.opened_at IS NOT NULL
     AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') >= a.since

@@ -168,11 +168,18 @@ def queue_notice_mail(
     )
     by_tenant: defaultdict[str, list[MailItem]] = defaultdict(list)
     reminders = []
+    # A stop that follows another replaces its item, and is not the first word on the topic.
+    stopped_again = {each.subscription_id for each in notices if each.kind == "resumed"}
+    stopped_again &= {each.subscription_id for each in notices if each.kind == "paused"}
     for notice in sorted(notices, key=lambda notice: notice.name):
         cause = causes.get(notice.incident_id, "")
         if notice.tenant is None:
             if notice.kind == "reminder":
                 reminders.append(notice_to_mail_item(notice, cause, for_operator=True))
+        elif notice.subscription_id in stopped_again and notice.kind in {"resumed", "paused"}:
+            if notice.kind == "paused":
+                item = notice_to_mail_item(notice, cause)
+                by_tenant[notice.tenant].append(item | {"is_first": False})
         elif notice.reason == "withdrawn":
             mail.withdraw_mail_on_topic(
                 conn, notice.tenant, mail_topic_for_notice(notice.subscription_id, notice.kind)

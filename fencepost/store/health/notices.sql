@@ -48,6 +48,7 @@ due AS MATERIALIZED (
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
      WHERE i.pauses_at - %(remind_before)s <= (SELECT fencepost_now())
        AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s
+       AND i.last_failure_at >= s.updated_at           -- an edit may have repaired it
        AND i.told_at IS NOT NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
      LIMIT %(limit)s
 ),

@@ -117,7 +117,7 @@ UPDATE webhook_incidents i SET settled_at = i.closed_at
 
 -- name: list_to_review
 -- The subscriptions whose open incident may have changed without an attempt: by time passing (review_at), a change of state or an
--- edit.
+-- edit. A removal settles closed incidents too.
 SELECT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -127,6 +127,9 @@ SELECT i.subscription_id
         OR {stopped_at} IS DISTINCT FROM i.paused_at
         OR greatest(s.resumed_at, n.resumed_at) IS DISTINCT FROM i.resumed_at
         OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant)
+UNION
+SELECT i.subscription_id FROM webhook_incidents i
+ WHERE i.settled_at IS NULL AND (SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = i.subscription_id) IS NOT NULL
 
 -- name: stopped_at
 coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at END)
@@ -135,7 +138,7 @@ coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at E
 -- In a fleet, only a tenant's own node tracks its incidents. A subscription without a single tenant has separate incidents on every
 -- node.
 SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause, {stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression
+       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
@@ -219,13 +222,24 @@ SELECT {columns} FROM webhook_incidents i
    AND (SELECT {is_spread} FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 
 -- name: list_unwatched
--- The subscriptions whose incidents may have become settled without a new trail row: they were removed or given to a tenant, or
+-- The subscriptions whose incidents may have become settled without a new trail row: they were given to a tenant, or
 -- what passed them by was given up, erased or deleted. A worker of 0.5.0 settles without looking at that, so look again.
 SELECT DISTINCT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE (i.settled_at IS NULL AND (s.removed_at IS NOT NULL OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant))
+ WHERE (i.settled_at IS NULL AND nullif(s.tenant, '*') IS DISTINCT FROM i.tenant)
     OR (s.off_periods IS NOT NULL AND i.recovered_at IS NOT NULL AND (i.settled_at <= %(settled_after)s) IS NOT TRUE)
+
+-- name: list_settled_after_off
+-- A source can hand over an event long after it was published, and it then passes by an endpoint that was off at that time.
+SELECT {columns} FROM webhook_incidents i
+ WHERE EXISTS (SELECT FROM webhook_source_marks) AND i.settled_at IS NOT NULL AND i.recovered_at IS NOT NULL
+   AND (SELECT s.off_periods IS NOT NULL AND s.removed_at IS NULL AND nullif(s.tenant, '*') IS NOT DISTINCT FROM i.tenant
+          FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+
+-- name: unsettle
+-- Its end is told again, which corrects the last e-mail.
+UPDATE webhook_incidents SET settled_at = NULL, is_end_told = false WHERE id = ANY (%(ids)s::uuid[])
 
 -- name: list_of_moved_tenant
 SELECT DISTINCT i.subscription_id FROM webhook_incidents i WHERE i.tenant = %(tenant)s

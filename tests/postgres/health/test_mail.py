@@ -27,7 +27,7 @@ from fencepost.models import ErrorClass
 from fencepost.publish import Producer, publish_internal_events
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
-from fencepost.store.configuration.subscriptions import resume_subscription
+from fencepost.store.configuration.subscriptions import resume_subscription, turn_off_subscription
 from fencepost.store.health import alerts, mail
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker import smtp
@@ -429,6 +429,16 @@ def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
     assert opened["routing_key"] == "YOUR_INTEGRATION_KEY"
     assert opened["payload"].keys() >= {"summary", "source", "severity"}
     assert len(opened["payload"]["summary"]) <= 1024
+
+
+def test_a_resume_is_mailed_after_a_pause_and_a_brief_off(db, at):
+    sub = pause(db)
+    assert at(0)
+    for seconds, change in ((60, turn_off_subscription), (120, resume_subscription)):
+        with db.transaction():
+            change(db, sub, actor="test")
+        assert not at(seconds)
+    assert "was resumed" in str(at(700)[0])
 
 
 def test_new_trouble_does_not_wait_behind_a_message_that_said_all_was_well(db, at):
