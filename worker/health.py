@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 INCIDENT_POLL_SECONDS: Final = 2.0
 SETTLING_POLL_SECONDS: Final = 60.0
+_POLLS_PER_RECHECK: Final = 30  # of settled incidents
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=5)
 
 
@@ -80,16 +81,21 @@ class SettleIncidentsStep:
     ) -> None:
         self._db = db
         self._connect = partial(_connect_to_node, url=url, schema=schema)
+        self._polls = 0
 
     def __call__(self) -> float:
         """Ask the other nodes before taking the incidents' lock, since that can take seconds."""
         with self._db.borrow() as conn:
             clear = self._list_clear_on_all_nodes(conn)
+            self._polls += 1
+            is_recheck = self._polls % _POLLS_PER_RECHECK == 0
+            too_early = tracking.list_settled_too_early(conn) if is_recheck else []
             with conn.transaction():
                 set_short_lock_timeout(conn)
                 if not tracking.try_lock_incidents(conn):
                     return INCIDENT_POLL_SECONDS
                 tracking.settle_unwatched_incidents(conn, clear)
+                tracking.unsettle_incidents(conn, too_early)
         return SETTLING_POLL_SECONDS
 
     def _list_clear_on_all_nodes(self, conn: Connection[Any]) -> Sequence[Incident]:

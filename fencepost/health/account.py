@@ -67,6 +67,11 @@ class OffPeriod(NamedTuple):
     is_settled: bool = False
 
     @property
+    def unfetched(self) -> int:
+        """The events that were not erased, and that no backfill is to bring."""
+        return self.passed_by - self.erased - self.to_fetch
+
+    @property
     def is_open(self) -> bool:
         """Whether it has events to fetch, or may have."""
         return bool(self.to_fetch) or (self.is_cut and not (self.given_up_at or self.is_settled))
@@ -84,6 +89,7 @@ class Account:
         later: what the endpoint lacks now, if this is the account of a settled incident.
         nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
+        is_aged: it may have deleted some of them since, so their fate is no longer known.
     """
 
     arrived: int = 0
@@ -102,6 +108,7 @@ class Account:
     off_periods: tuple[OffPeriod, ...] = ()
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
+    is_aged: bool = False
 
     def __add__(self, other: Account) -> Account:
         """Add the accounts of several nodes, endpoints or kinds of delivery."""
@@ -158,7 +165,8 @@ class Account:
     @property
     def have_all_arrived(self) -> bool:
         """Whether there is evidence that nothing is missing and nothing was given up."""
-        is_unknown = self.nodes_away or any(period.is_cut for period in self.off_periods)
+        is_cut = any(period.is_cut for period in self.off_periods)
+        is_unknown = self.nodes_away or self.is_aged or is_cut
         is_lacking = self.has_missing or self.later or is_unknown
         return not (is_lacking or self.given_up_in_words(for_customer=False))
 
@@ -185,7 +193,7 @@ class Account:
     def given_up_in_words(self, *, for_customer: bool) -> str:
         """Say what will not arrive, and who gave it up. Empty if there is nothing."""
         periods = self.off_periods
-        given_up = sum(each.passed_by - each.erased for each in periods if each.given_up_at)
+        given_up = sum(each.unfetched for each in periods if each.given_up_at)
         erased = sum(each.erased for each in periods)
         kinds = (
             (Place.DISCARDED, self.discarded, "cancelled" if for_customer else "discarded"),
@@ -202,7 +210,7 @@ class Account:
             if count:
                 names = sorted({each.by_whom(for_customer=for_customer) for each in records})
                 clauses.append(_describe_given_up(place, count, verb, names))
-        if unwanted := sum(each.passed_by for each in periods) - given_up - erased - self.to_fetch:
+        if unwanted := sum(each.unfetched for each in periods if not each.given_up_at):
             types = "is of a type" if unwanted == 1 else "are of types"
             clauses.append(f"{unwanted:,} that passed it by {types} that it no longer takes")
         if self.expired_before:

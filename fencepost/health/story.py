@@ -20,7 +20,6 @@ from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
     HistoryStepKind,
     Incident,
-    IncidentEnd,
     IncidentHistoryStep,
     PauseCause,
 )
@@ -151,8 +150,9 @@ def incident_headline(report: IncidentReport, *, for_customer: bool) -> str:
         lost = report.account.touched - report.account.arrived + report.account.later
         never_arrived = f"; {report.count_in_words(lost)} never arrived" if lost else ""
         return f"{name} was removed{when}{never_arrived}"
-    if incident.ended_by == IncidentEnd.REASSIGNED:
-        return f"{name} was given to a tenant while it failed"
+    if sub.tenant not in {incident.tenant, "*"}:
+        when = "after it recovered" if incident.recovered_at else "while it failed"
+        return f"{name} was given to a tenant {when}"
     if incident.recovered_at or incident.settled_at or not (incident.is_open or sub.off_at):
         return _headline_after_trouble(report, name, for_customer=for_customer)
     return f"{name} {_describe_trouble(report)}"
@@ -186,10 +186,12 @@ def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: 
     elif account.later:
         complaints.append(f"has missed {report.count_in_words(account.later)} since")
     given_up = account.given_up_in_words(for_customer=for_customer)
-    if not complaints:
-        exception = f", but not all events arrived: {given_up}" if given_up else ""
-        return f"{name} {past}{exception}"
-    return f"{name} {past}, but {' and '.join(complaints)}{f'; {given_up}' if given_up else ''}"
+    # Only stored events show a loss. One that is just on record may have been made up for since.
+    is_loss_stored = replace(account, given_up=()).given_up_in_words(for_customer=for_customer)
+    if is_loss_stored and not complaints:
+        return f"{name} {past}, but not all events arrived: {given_up}"
+    but = f", but {' and '.join(complaints)}" if complaints else ""
+    return f"{name} {past}{but}{f'; {given_up}' if given_up else ''}"
 
 
 def _describe_new_trouble(report: IncidentReport) -> str | None:

@@ -8,6 +8,7 @@ retrying the request changes the rest.
 from __future__ import annotations
 
 import secrets
+import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -41,6 +42,7 @@ DRAFT_STATEMENT_TIMEOUT: Final = "5 s"
 # The statement timeout for drafting a backfill, or a replay of everything that failed since a given
 # time, and for redrafting. It is shorter than the 15 s that the dashboard's dialog waits.
 SLOW_DRAFT_STATEMENT_TIMEOUT: Final = "12 s"
+_POLL_SECONDS: Final = 0.1
 _PAST_TENSE_BY_VERB: Final = {
     "start": "started",
     "pause": "paused",
@@ -552,6 +554,12 @@ def _change_portions_on_nodes(
         with suppress(DatabaseUnavailableError), _using_named_node(ctx, name):
             ctx.audit_refused_action(f"{action.thing}.{verb}", action.id, message)
     raise ActionPartlyChangedError(message)
+
+
+def await_progress(ctx: OperationContext, action: BulkActionT) -> BulkActionT:
+    """Give the workers a moment, and return the action as it is then."""
+    threading.Event().wait(_POLL_SECONDS)
+    return get_merged_action(ctx, type(action), action.id)
 
 
 def run_discard_batch(ctx: OperationContext, discard: Discard) -> Discard:

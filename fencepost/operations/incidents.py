@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +18,7 @@ from fencepost.errors import ConflictError, ForbiddenError
 from fencepost.health.account import Account, OffPeriod
 from fencepost.health.incidents import Incident
 from fencepost.health.story import EDIT_LOOKBACK_PERIOD, IncidentReport
-from fencepost.models import AuditEntry, Discard, Replay, Subscription
+from fencepost.models import AuditEntry, Discard, Replay
 from fencepost.operations import bulk, pauses
 from fencepost.operations.accounts import (
     MoreThanShownError,
@@ -32,12 +33,14 @@ from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending.bulk import get_actions
 from fencepost.text import format_count_with_noun
 
 _MAX_PRE_INCIDENT_AUDIT_ENTRIES: Final = 10
 _MAX_AUDIT_ENTRIES_DURING: Final = 50
+_QUEUEING_TIMEOUT_SECONDS: Final = 10.0
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
@@ -149,46 +152,79 @@ def send_missing_events(
     if account.to_close and not (account.has_missing or resumes):
         erased = format_count_with_noun(account.to_close, "event")
         raise ConflictError(f"Nothing can be sent again: the payloads of {erased} were erased.")
-    sub = report.subscription
     has_replay = bool(account.dead) or account.missing - account.to_fetch > account.untried
     if planned := has_replay + len(_periods_to_fetch(account)):
         with ctx.transaction() as conn:  # first, so that a refusal changes nothing
             ctx.check_replay_limit(conn, planned=planned)
+    sending = _Sending(ctx, report)
     if resumes:
+        sending.resume_and_send()
+    else:
+        sending.send(until)
+    return MissingEventsReplayResult(sending.replay, resumes, sending.backfills)
+
+
+class _Sending:
+    """Starts the replay and the backfills that bring what an incident's report lacks."""
+
+    def __init__(self, ctx: OperationContext, report: IncidentReport) -> None:
+        self._ctx = ctx
+        self._report = report
+        self._sub = report.subscription
+        self._reason = f"missing from incident {report.incident.id}"
+        self._earlier = [each for each in report.replays if each.reason == self._reason]
+        self.replay: Replay | None = None
+        self.backfills: list[Replay] = []
+
+    def send(self, until: datetime | None) -> None:
+        """Send what is missing from before ``until``, unless an earlier call is doing so."""
+        if running := [each for each in self._earlier if each.state == "RUNNING"]:
+            self.replay = bulk.get_merged_action(self._ctx, Replay, running[0].id)
+            return
+        self._start_replay(until)
+        self._start_backfills(self._report.account)
+
+    def resume_and_send(self) -> None:
+        """Send all that is missing up to the resume, in order if the subscription has one."""
+        ctx = self._ctx
+        self._start_replay(None)
+        if self._sub.ordered and is_any_worker_alive(ctx.conn):
+            self._start_backfills(self._report.account)
+            self._wait_until_queued()
         with ctx.using_node(ctx.current_node):
-            pauses.resume_subscription(ctx, sub.id)
-        until = None  # what came since it was counted is no longer held
-    if resumes and sub.off_at:  # and what passed it by since is sent too
-        account = replace(account, off_periods=read_account(ctx, report.incident, sub).off_periods)
-    reason = f"missing from incident {id_}"
-    for earlier in (each for each in report.replays if each.reason == reason):
-        if earlier.state == "RUNNING" and not resumes:
-            running = bulk.get_merged_action(ctx, Replay, earlier.id)
-            return MissingEventsReplayResult(running, was_resumed=False)
-        if earlier.state in {"RUNNING", "PAUSED"}:
-            with suppress(ConflictError):  # it has just finished
-                bulk.change_action_state(ctx, Replay, earlier.id, "cancel")
-    replay, backfills = _start_replay_and_backfills(ctx, sub, account, until, reason)
-    return MissingEventsReplayResult(replay, resumes, backfills)
+            pauses.resume_subscription(ctx, self._sub.id)
+        self._start_backfills(read_account(ctx, self._report.incident, self._sub))
 
-
-def _start_replay_and_backfills(
-    ctx: OperationContext, sub: Subscription, account: Account, until: datetime | None, reason: str
-) -> tuple[Replay | None, list[Replay]]:
-    replay = None
-    if account.oldest_at:
-        scope = DeliveryFilter(sub=(sub.id,), until=until)
+    def _start_replay(self, until: datetime | None) -> None:
+        """Replace what earlier calls have left unfinished."""
+        for earlier in self._earlier:
+            if earlier.state in {"RUNNING", "PAUSED"}:
+                with suppress(ConflictError):  # it has just finished
+                    bulk.change_action_state(self._ctx, Replay, earlier.id, "cancel")
+        account = self._report.account
+        if account.oldest_at is None:
+            return
+        scope = DeliveryFilter(sub=(self._sub.id,), until=until)
         # Beyond the cap of the count, older deliveries may be missing.
-        since = sub.created_at if account.is_lower_bound else account.oldest_at
-        draft = bulk.draft_replay(ctx, scope, failed_since=since, reason=reason)
-        replay = bulk.start_own_draft(ctx, draft) if draft.eligible else None
-    backfills: list[Replay] = []
-    for period in _periods_to_fetch(account):
-        draft = _draft_backfill(ctx, sub.id, period, reason)
+        since = self._sub.created_at if account.is_lower_bound else account.oldest_at
+        draft = bulk.draft_replay(self._ctx, scope, failed_since=since, reason=self._reason)
         if draft.eligible:
-            is_follow_up = bool(replay or backfills)
-            backfills.append(bulk.start_own_draft(ctx, draft, is_follow_up=is_follow_up))
-    return replay, backfills
+            self.replay = bulk.start_own_draft(self._ctx, draft)
+
+    def _start_backfills(self, account: Account) -> None:
+        for period in _periods_to_fetch(account):
+            draft = _draft_backfill(self._ctx, self._sub.id, period, self._reason)
+            if draft.eligible:
+                is_follow_up = bool(self.replay or self.backfills)
+                started = bulk.start_own_draft(self._ctx, draft, is_follow_up=is_follow_up)
+                self.backfills.append(started)
+
+    def _wait_until_queued(self) -> None:
+        deadline = time.monotonic() + _QUEUEING_TIMEOUT_SECONDS
+        for started in filter(None, [self.replay, *self.backfills]):
+            action = started
+            while action.state == "RUNNING" and time.monotonic() < deadline:
+                action = bulk.await_progress(self._ctx, action)
 
 
 def discard_missing_events(
@@ -232,6 +268,8 @@ def _read_report_to_act_on(
     report = read_incident_report(ctx, id_, until=until, is_thorough=True)
     if report.subscription.removed_at:
         raise ConflictError("The endpoint was removed, so there is nowhere to send its events.")
+    if report.account.nodes_away:
+        raise ctx.node_unreachable_error(*sorted(ctx.unreachable_node_names))
     return report, until
 
 

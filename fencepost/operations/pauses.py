@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -28,7 +27,6 @@ DISCARD_TIMEOUT_SECONDS: Final = 10.0
 After that, workers finish the discard, and the subscription or tenant stays paused.
 """
 
-_DISCARD_POLL_INTERVAL_SECONDS: Final = 0.1
 _DISCARD_REASON: Final = "discarded on resuming"
 
 
@@ -152,5 +150,4 @@ def _run_or_await_discard_batch(ctx: OperationContext, action: Discard) -> Disca
         return bulk.run_discard_batch(ctx, action)
     # Wait for a worker to run the discard's batches. A tenant's database role cannot run them,
     # because it may not record which locked deliveries a batch has to leave for later.
-    threading.Event().wait(_DISCARD_POLL_INTERVAL_SECONDS)
-    return bulk.get_merged_action(ctx, Discard, action.id)
+    return bulk.await_progress(ctx, action)

@@ -215,8 +215,8 @@ CREATE VIEW webhook_published_events AS
     only_subscription_id,
     created_at,
     erased_at,
-    ((erased_at IS NULL) AND (NOT (id IN ( SELECT o.event_id
-           FROM webhook_outboxes o))) AND (NOT (EXISTS ( SELECT
+    COALESCE(relayed_at, created_at) AS stored_at,
+    ((erased_at IS NULL) AND (NOT (EXISTS ( SELECT
            FROM webhook_erasures q
           WHERE (q.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_tenants t
@@ -233,6 +233,7 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
     only_subscription_id,
     created_at,
     erased_at,
+    stored_at,
     is_sendable
    FROM webhook_published_events e
   WHERE (tenant = fencepost_tenant());

@@ -64,8 +64,8 @@ END $$;
 
 CREATE VIEW webhook_published_events AS
 SELECT e.id, e.event_type, e.tenant, e.only_subscription_id, e.created_at, e.erased_at,
+       coalesce(e.relayed_at, e.created_at) AS stored_at,
        e.erased_at IS NULL
-       AND e.id NOT IN (SELECT o.event_id FROM webhook_outboxes o)
        AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = e.id)
        AND NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = e.tenant AND t.removed_at IS NOT NULL) AS is_sendable
   FROM webhook_events e;

@@ -21,14 +21,18 @@ from fencepost.store.health import alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import bulk
 from fencepost.store.sending.settlements import record_lease_outcomes
-from fencepost.worker.health import SendNoticesStep
+from fencepost.worker.health import SendNoticesStep, SettleIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import filtered_out_settlement
+from fencepost.worker.worker import Worker
 from support.commands import Commands, findings
 from support.dashboard import Api, portal_client
 from support.factories import fan_out, pass_time
 from support.judge import text_of
 from support.moves import acting_as, make_failing, track, tracker
+from support.receiver import Answer, Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 from support.world import forms_of
 
 DAY = 86_400
@@ -436,7 +440,9 @@ def test_an_incident_is_settled_when_its_subscription_goes_to_a_tenant(api, reco
     recover(records, sub)
     api.patch(f"/subscriptions/{sub}", json={"tenant": "acme"})
     review(records, 1100)
-    assert api.get(latest_incident(records))["stage"] == "settled"
+    incident = api.get(latest_incident(records))
+    assert incident["stage"] == "settled"
+    assert incident["summary"].endswith("was given to a tenant after it recovered")
 
 
 def test_what_a_filter_leaves_out_was_not_discarded(api, records, sub):
@@ -655,3 +661,100 @@ def test_an_incident_that_0_5_0_has_begun_takes_over_from_one_that_was_off(api, 
     assert api.get(first)["stage"] == "settled"
     api.post(f"{second}/send-missing", json={"count": 22})
     assert deliver_all(records) == 22
+
+
+def test_what_awaits_its_fan_out_is_fetched_too(operator, records, fickle):
+    url = answer_410(records, fickle)
+    records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    assert (press(operator, url), deliver_all(records)) == ("Turn on and send 2 events", 1)
+    fan_out(records.conn)
+    pass_time(records.conn, 2)
+    assert deliver_all(records) == 1
+
+
+def test_what_a_source_hands_over_late_is_offered_and_mailed(
+    api, records, fickle, new_mail, db_url
+):
+    answer_410(records, fickle)
+    new_mail()
+    (passed,) = publish(records, 1)
+    api.post(f"/subscriptions/{fickle}/resume")
+    recover(records, fickle)
+    api.post(f"{(url := latest_incident(records))}/discard-missing")
+    finish_discards(records)
+    review(records, 2500)
+    assert api.get(url)["stage"] == "settled"
+    assert "1 that passed it by was given up" in " ".join(new_mail())
+
+    records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    records.conn.execute(
+        "UPDATE webhook_events e SET relayed_at = e.created_at, created_at = p.created_at"
+        " FROM webhook_events p, webhook_outboxes o WHERE p.id = %s AND e.id = o.event_id",
+        (passed,),
+    )
+    records.conn.execute("INSERT INTO webhook_source_marks VALUES (gen_random_uuid(), 1, 'a')")
+    fan_out(records.conn)
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        step = SettleIncidentsStep(link)
+        for _ in range(30):
+            step()
+    assert "has missed 1 event" in new_mail()[-1]
+    api.post(f"{url}/send-missing", json={"count": 1})
+    assert deliver_all(records) == 1
+
+
+def test_retention_does_not_make_lost_events_arrive(api, records, fickle):
+    url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
+    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
+    review(records, 10 * DAY + 200, 31 * DAY)
+    delete_expired_events(records.conn, keep=timedelta(days=30))
+    assert api.get(url)["summary"] == "acme/erp works again"
+
+
+def test_a_removed_filter_brings_no_mail(records, sub, new_mail):
+    make_failing(records, sub)
+    records.conn.execute("UPDATE webhook_incidents SET cause = 'filter_failed'")
+    review(records, 700)
+    assert new_mail() == []
+
+
+def test_no_pause_is_threatened_after_an_edit(api, records, sub, new_mail):
+    make_failing(records, sub)
+    review(records, 700)
+    assert new_mail()
+    api.patch(f"/subscriptions/{sub}", json={"url": "https://127.0.0.1/right"})
+    review(records, 4.5 * DAY)
+    assert new_mail() == []
+
+
+def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, fickle):
+    url = answer_410(records, fickle)
+    api.call("DELETE", f"/subscriptions/{fickle}", status=204)
+    track(records.conn)
+    assert api.get(url)["stage"] == "settled"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("off_when_gone", [False, True])
+def test_the_button_keeps_the_order(api, operator, settings, db_url, off_when_gone):
+    first = iter([410])
+    with (
+        Receiver(lambda _: Answer(next(first, 200))) as shop,
+        WorkerThread(Worker(settings(db_url))),
+    ):
+        api.subscribe(url=shop.url, ordered=True, off_when_gone=off_when_gone)
+        for number in range(10):
+            api.publish("a.b", b"%d" % number)
+        (incident,) = eventually(lambda: api.get("/incidents")["data"])
+        press(operator, f"/incidents/{incident['id']}")
+        api.publish("a.b", b"10")
+        assert [int(each.body) for each in shop.wait_for(12)] == [0, *range(11)]
+
+
+def test_turning_an_endpoint_off_closes_its_alert_and_resolves_nothing(api, records, sub):
+    for is_off in (False, True):
+        api.post(f"/subscriptions/{sub}/pause", json={"off": is_off})
+        with records.conn.transaction():
+            breaches = alerts.read_threshold_breaches(records.conn)
+            (alert,) = alerts.open_and_close_alerts(records.conn, breaches)
+    assert alert.summary.startswith("Closed after")

@@ -163,3 +163,15 @@ def test_what_was_discarded_on_another_node_is_told_and_listed(fleet, api):
     assert "20 were discarded by token ci admin" in incident["summary"]
     listed = api.get(f"/deliveries?incident={incident['id']}&account=discarded")
     assert len(listed["data"]) == 20
+
+
+def test_no_button_acts_while_a_node_with_its_events_is_away(fleet, api):
+    sub = api.subscribe(tenant="*")["id"]
+    publish(fleet.a, "globex", 1)
+    fleet.a.records.send(*list_waiting(fleet.a), 410)
+    track(fleet.a.records.conn)
+    (incident,) = api.get("/incidents")["data"]
+    fleet.b.crash()
+    for verb in ("send", "discard"):
+        api.post(f"/incidents/{incident['id']}/{verb}-missing", status=503)
+    assert api.get(f"/subscriptions/{sub}")["state"] == "paused"

@@ -319,8 +319,8 @@ FAULTS: Final = [
     Fault(
         "a button acts on more events than it showed",
         "fencepost/operations/accounts.py",
-        "if shown and count > shown.number and",
-        "if False and",
+        "if not is_confirmed:",
+        "if False:",
         (_ACCOUNT, HISTORIES),
     ),
     Fault(
@@ -408,6 +408,34 @@ FAULTS: Final = [
         " AND {is_still_failing}",
         "",
         (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "quiet days after a resume count toward a pause",
+        "fencepost/health/incidents.py",
+        "was_repaired or self.is_of_own_events or not self._has_failed_since_resume",
+        "self.is_of_own_events",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "a customer who was told of a pause never hears that the endpoint goes on failing",
+        "fencepost/store/health/notices.sql",
+        "OR (i.tenant IS NOT NULL AND",
+        "OR (false AND",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "an incident's backfill leaves out events that its account offers",
+        "fencepost/store/sending/bulk.py",
+        "if types_while_off:",
+        "if False:",
+        (_ACCOUNT,),
+    ),
+    Fault(
+        "a backfill sends what was given up since its draft",
+        "fencepost/store/sending/bulk.sql",
+        "WHERE p.given_up_at >",
+        "WHERE p.given_up_at <",
+        (_ACCOUNT,),
     ),
     Fault(
         "a backfill's number ignores the filter",

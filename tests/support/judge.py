@@ -284,7 +284,8 @@ class Judge:
             until = max(incident.settled_at, _end_of(incident, ledger) + 15 * MINUTE)
         places = endpoint.snapshots[-1][1]
         is_over = bool(incident.recovered_at) and not self._is_down(endpoint)
-        fault = _fault_in_words(words, places, _given_up(endpoint, incident, until), is_over)
+        given_up = _given_up(endpoint, incident, until, ledger.now)
+        fault = _fault_in_words(words, places, given_up, is_over)
         require(not fault, "headline", f"{details}: {fault}")
 
     def _check_timeline(self, endpoint, incident, timeline):
@@ -483,6 +484,8 @@ class Judge:
         lost = [owed for owed in lost if owed.failed_at and owed.failed_at >= incident.began_at]
         streak = [at for at in endpoint.failure_streak if at >= (endpoint.resumed_at or at)]
         is_lasting = lost and streak and ledger.now - streak[0] > TOLD_AFTER + 2 * MINUTE
+        if is_lasting and streak[-1] in endpoint.filter_failures:
+            is_lasting = endpoint.has_filter
         if is_lasting and self._is_down(endpoint) and not ledger.is_held(endpoint):
             require(incident.stage == "told", "an outage is told", details)
             alerts = [each for _, each in ledger.alerts if each["subscription_id"] == endpoint.id]
@@ -508,14 +511,22 @@ def _end_of(incident, ledger):
     return incident.recovered_at or ledger.now
 
 
-def _given_up(endpoint, incident, until):
-    return Counter(how for at, how, _ in endpoint.given_up if incident.began_at <= at <= until)
+def _given_up(endpoint, incident, until, now=None):
+    """Count what was given up in an incident, and had not been sent again by ``now``."""
+
+    def count(entries):
+        return Counter(how for at, how, _ in entries if incident.began_at <= at <= until)
+
+    taken_back = [each for each in endpoint.taken_back if each[2] <= (now or until)]
+    return count(endpoint.given_up) - count(taken_back)
 
 
 def _fault_in_words(words, places, given_up, is_over):
     """Return what is untrue in a sentence about what an endpoint lacks, or None."""
     surely = places["late"] + places["held"] + places["dead"] + places["to_fetch"]
     at_most = surely + places["waiting"] - places["late"]
+    if re.search("events? since", words):  # a settled incident does not count erased ones apart
+        at_most += places["erased"]
     said = {
         name: sum(1 if number == "an" else int(number) for number in claim.findall(words))
         for name, claim in _CLAIMS.items()

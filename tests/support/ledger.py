@@ -100,6 +100,7 @@ class Endpoint:
     successes: list[datetime] = field(default_factory=list)
     filter_failures: list[datetime] = field(default_factory=list)
     given_up: list[tuple[datetime, str, str]] = field(default_factory=list)  # when, how, by whom
+    taken_back: list[tuple[datetime, str, datetime]] = field(default_factory=list)  # and when
     snapshots: list[tuple[datetime, Counter]] = field(default_factory=list)
 
     @property
@@ -192,6 +193,8 @@ class Ledger:
 
     def owe(self, endpoint, event, state="waiting"):
         self.events[event.id] = event
+        if (earlier := endpoint.owed.get(event.id)) and earlier.is_closed:
+            self._take_back(endpoint, earlier, "passed_by")
         owed = Owed(event, state, self.now, self.now)
         (endpoint.tests if event.is_test else endpoint.owed)[event.id] = owed
         return owed
@@ -239,6 +242,8 @@ class Ledger:
             if owed.state == "passed_by":
                 self.owe(endpoint, owed.event).was_replayed = True
                 continue
+            if owed.state == "discarded":
+                self._take_back(endpoint, owed, "discarded")
             if owed.state != "waiting":
                 owed.attempts = 0
                 owed.was_replayed = True
@@ -255,6 +260,10 @@ class Ledger:
                 self._move(owed, "discarded")
             owed.changed_at = self.now
             endpoint.given_up.append((self.now, how, by))
+
+    def _take_back(self, endpoint, owed, how):
+        """An event that was given up is sent after all."""
+        endpoint.taken_back.append((owed.changed_at, how, self.now))
 
     def _move(self, owed, state):
         owed.state = state

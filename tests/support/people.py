@@ -14,7 +14,7 @@ from datetime import timedelta
 
 from support.judge import text_of
 from support.ledger import FILTER, Endpoint, Event, require
-from support.world import FAULTS, Receiver, forms_of
+from support.world import FAULTS, TICK_SECONDS, Receiver, forms_of
 
 TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
 KINDS = {
@@ -261,6 +261,8 @@ class People:
         if endpoint.customer is None:
             return None
         self.calls.call("DELETE", f"/tenants/{endpoint.tenant}")
+        self.world.simulation.wait(TICK_SECONDS)
+        self.world.simulation.run_jobs("background")  # workers erase its events
         for each in self.ledger.of_tenant(endpoint.tenant):
             self._forget(each)
         self.ledger.removed_tenants.add(endpoint.tenant)
@@ -425,7 +427,8 @@ class People:
         if not (incident := self._incident(endpoint, rng)):
             return None
         missing = self._sent_by(endpoint, incident)
-        response = self.calls.call("POST", f"/incidents/{incident.id}/send-missing", json={})
+        with self.world.simulation.workers_on_call():
+            response = self.calls.call("POST", f"/incidents/{incident.id}/send-missing", json={})
         if response.status_code == 409:
             require(not missing, "the call sends what is missing", response.text)
             return None
@@ -498,7 +501,7 @@ class _Press:
         """Press it, and again if asked. ``form`` is then the one that was carried out, if any."""
         shown = self._read(page)
         told = f", on a page from before this: {meanwhile()}" if meanwhile else ""
-        with self._simulation.workers_discarding():
+        with self._simulation.workers_on_call():
             page, is_done = self._person.submit(self.form, **fields)
             if not is_done:
                 require(meanwhile, "a button works", f"“{self.form.label}”: {page[-3000:]}")

@@ -266,9 +266,9 @@ class Simulation:
             self.run_jobs("background")
 
     @contextmanager
-    def workers_discarding(self) -> Iterator[None]:
+    def workers_on_call(self) -> Iterator[None]:
         """Let the workers act whenever a request of the dashboard waits for them."""
-        with patch("fencepost.operations.pauses.threading") as threading:
+        with patch("fencepost.operations.bulk.threading") as threading:
             threading.Event().wait = lambda _: self.finish_bulk_actions()
             yield
 

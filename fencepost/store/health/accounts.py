@@ -206,6 +206,7 @@ def _note_what_has_aged(
         account,
         given_up=tuple(sorted(records, key=lambda each: each.at)),
         expired_before=expired_before if has_expired else None,
+        is_aged=any(period.since < now - keep for period in account.off_periods),
     )
 
 

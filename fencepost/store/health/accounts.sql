@@ -10,7 +10,7 @@
 CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN fencepost_is_test(d.event_type) AND (d.dead_at IS NULL OR d.discarded_at IS NOT NULL) THEN NULL
      WHEN d.current_state = 'DELIVERED' THEN 'arrived'
-     WHEN (SELECT true FROM webhook_events e WHERE e.erased_at IS NOT NULL LIMIT 1)   -- usually none is, which saves the lookups
+     WHEN (SELECT true FROM webhook_events e WHERE e.erased_at IS NOT NULL LIMIT 1) IS TRUE   -- usually none is, which saves the lookups
           AND (SELECT e.erased_at FROM webhook_events e WHERE e.id = d.event_id AND e.erased_at IS NOT NULL)
               <= coalesce(d.discarded_at, 'infinity') THEN 'erased'
      WHEN d.discarded_at IS NOT NULL THEN 'discarded'
@@ -181,7 +181,7 @@ SELECT nullif(s.tenant, '*') FROM webhook_subscriptions s WHERE s.id = %(passed_
 -- at most %(maximum)s.
 WITH events AS NOT MATERIALIZED (SELECT * FROM webhook_published_events e WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s)
 SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepost_tenant() IS NULL THEN 0 ELSE c.closed END AS hidden,
-       CASE WHEN p.given_up_at IS NULL THEN c.wanted ELSE 0 END AS to_fetch,
+       c.to_fetch,
        (c.meant = %(maximum)s OR num_nonnulls(cut.low, cut.high) > 0) IS TRUE AS is_cut, p.given_up_at, p.given_up, p.is_by_customer,
        (SELECT o.actor FROM webhook_operator_actions o
          WHERE o.target = s.id::text AND o.action = 'subscription.give_up' AND o.outcome = 'done' AND o.created_at >= p.given_up_at
@@ -201,8 +201,8 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepo
        SELECT count(*) AS meant, count(*) FILTER (WHERE e.is_unsent) AS passed_by,
               count(e.erased_at) FILTER (WHERE e.is_unsent) AS erased,
               count(*) FILTER (WHERE e.is_unsent AND e.is_closed) AS closed,
-              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted) AS wanted
-         FROM (SELECT e.erased_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
+              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted AND (e.stored_at <= p.given_up_at) IS NOT TRUE) AS to_fetch
+         FROM (SELECT e.erased_at, e.stored_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
                  FROM events e
                 WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
                   AND e.created_at >= p.since AND e.created_at < b.until AND {was_meant}
@@ -211,11 +211,13 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepo
  ORDER BY p.since
 
 -- name: give_up_passed_by
--- Mark the periods that begin at the given times, each with how many events are given up.
+-- Mark the periods that begin at the given times, each with how many events are given up. Those that a source hands over later
+-- are not.
 UPDATE webhook_subscriptions s
    SET off_periods = (
        SELECT jsonb_agg(CASE WHEN g.number IS NULL THEN p.period
-                             ELSE p.period || jsonb_build_object('given_up_at', fencepost_now(), 'given_up', g.number,
+                             ELSE p.period || jsonb_build_object('given_up_at', fencepost_now(),
+                                                                 'given_up', g.number + coalesce((p.period -> 'given_up')::integer, 0),
                                                                  'is_by_customer', fencepost_tenant() IS NOT NULL) END ORDER BY p.place)
          FROM jsonb_array_elements(s.off_periods) WITH ORDINALITY AS p(period, place)
          LEFT JOIN unnest(%(starts)s::timestamptz[], %(numbers)s::integer[]) AS g(since, number)

@@ -367,6 +367,18 @@ def settle_unwatched_incidents(
         )
 
 
+def list_settled_too_early(conn: Connection[Any]) -> list[UUID]:
+    """Return the settled incidents that have events to fetch, because a source was late."""
+    settled = fetch_incidents_by_query(conn, _expand_sql_fragments(_SQL.list_settled_after_off), {})
+    return [each.id for each in settled if _has_events_to_fetch(conn, each, is_thorough=True)]
+
+
+def unsettle_incidents(conn: Connection[Any], ids: Sequence[UUID]) -> None:
+    """Take back that incidents are settled. Needs the incidents' lock."""
+    if ids:
+        conn.execute(_SQL.unsettle, {"ids": encode_uuid_array(ids)})
+
+
 def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
     """Note a moved tenant's replays on its incidents, and unsettle those that lack events.
 

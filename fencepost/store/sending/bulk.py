@@ -982,6 +982,10 @@ def _run_backfill_batch(
             conn.execute(_SQL.hold_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
             params |= _backfill_sql_params(sub, replay.filter)
+            is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter
+            if is_of_incident and conn.execute(_SQL.awaits_fan_out, params).rowcount:
+                conn.execute(_SQL.postpone_backfill, params)
+                return replay
             # Do not prepare the statement: the right index depends on the tenant.
             (updated_replay,) = cur.execute(query, params, prepare=False)
             return updated_replay

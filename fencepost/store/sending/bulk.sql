@@ -453,6 +453,14 @@ SELECT e.id
 SELECT e.id
   FROM webhook_published_events e
  WHERE {range} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant} AND {is_wanted} AND e.is_sendable
+   AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {periods} WHERE s.id = %(passed_by)s AND p.since = %(since)s)) IS NOT TRUE
+
+-- name: awaits_fan_out
+-- Whether an event that an incident's backfill has counted is still in the outbox, so that its payload may not be stored yet.
+SELECT true FROM webhook_outboxes o
+ WHERE o.created_at BETWEEN %(since)s AND %(until)s AND (%(tenant)s::text = '*' OR o.tenant IS NOT DISTINCT FROM %(tenant)s)
+   AND o.event_id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out')
+ LIMIT 1
 
 -- name: draft_backfill
 WITH
@@ -533,6 +541,7 @@ looked AS MATERIALIZED (
 picked AS MATERIALIZED (
     SELECT l.* FROM (SELECT * FROM looked WHERE is_missing ORDER BY place) l
      CROSS JOIN LATERAL ({wanted} AND e.id = l.id OFFSET 0) m
+     WHERE (SELECT true FROM webhook_payloads p WHERE p.event_id = l.id)
      ORDER BY l.place
      LIMIT %(limit)s
 ),
