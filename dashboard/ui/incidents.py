@@ -51,7 +51,7 @@ _CLOSED_BADGE: Final = StateStyle("Closed", "quiet", "square")
 _LABEL_BY_PLACE: Final[Mapping[Place, str]] = {
     Place.ARRIVED: "Arrived since",
     Place.WAITING: "Waiting",
-    Place.HELD: "Held by the pause",
+    Place.HELD: "Held back",
     Place.DEAD: "Dead letters",
     Place.DISCARDED: "Discarded",
     Place.ERASED: "Erased",

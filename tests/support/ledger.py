@@ -171,6 +171,10 @@ class Ledger:
         passed = [owed for owed in self.passed_by(endpoint, since) if endpoint.takes(owed.event)]
         return [owed for owed in passed if not (owed.is_closed or owed.event.is_erased)]
 
+    def is_awaited(self, event):
+        entries = [each.owed.get(event.id) for each in self.endpoints]
+        return any(owed and owed.state == "waiting" for owed in entries)
+
     def late(self, endpoint):
         """The waiting events that are not simply on their first way."""
         return [

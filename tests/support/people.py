@@ -14,7 +14,7 @@ from datetime import timedelta
 
 from support.judge import text_of
 from support.ledger import FILTER, Endpoint, Event, require
-from support.world import FAULTS, TICK_SECONDS, Receiver, forms_of
+from support.world import FAULTS, Receiver, forms_of
 
 TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
 KINDS = {
@@ -261,14 +261,12 @@ class People:
         if endpoint.customer is None:
             return None
         self.calls.call("DELETE", f"/tenants/{endpoint.tenant}")
-        self.world.simulation.wait(TICK_SECONDS)
-        self.world.simulation.run_jobs("background")  # workers erase its events
         for each in self.ledger.of_tenant(endpoint.tenant):
             self._forget(each)
         self.ledger.removed_tenants.add(endpoint.tenant)
         self.ledger.paused_tenants.discard(endpoint.tenant)
         for event in self.ledger.events.values():
-            event.is_erased |= event.tenant == endpoint.tenant
+            event.is_erased |= event.tenant == endpoint.tenant and not self.ledger.is_awaited(event)
         return f"The operator removes the tenant {endpoint.tenant}."
 
     def _forget(self, endpoint):

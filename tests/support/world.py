@@ -200,6 +200,7 @@ class World:
         simulation.beat()
         self.send()
         simulation.run_jobs("background")
+        self._follow_erasures()
         self.judge.take_snapshots()
         were_active = {each for each in self.ledger.endpoints if each.state == "active"}
         notices = len(self.ledger.notices)
@@ -217,6 +218,15 @@ class World:
         for endpoint in were_free:
             self.ledger.apply_filter(endpoint, partial(self._read_end, endpoint))
         require(not self.simulation.witness.wrong, "the engine", self.simulation.witness.wrong)
+
+    def _follow_erasures(self):
+        """A removed tenant's event is erased some time after its delivery to * has ended."""
+        ledger = self.ledger
+        for event in ledger.events.values():
+            is_due = event.tenant in ledger.removed_tenants and not ledger.is_awaited(event)
+            if is_due and not event.is_erased:
+                found = self.calls.call("GET", f"/events/{event.id}")
+                event.is_erased = found.status_code == 404 or bool(found.json["erased_at"])
 
     def read_delivery(self, endpoint, event):
         deliveries = self.api(f"/events/{event.id}")["deliveries"]
