@@ -70,11 +70,12 @@ def read_account(
     nodes = ctx.nodes_to_query(sub.tenant)
 
     def run_patiently(work: Callable[[Connection[Any]], T], _: Connection[Any]) -> T:
+        """Allow for a large account whose rows are not in memory."""
         with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return work(conn)
 
     def on_each_node(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
-        return ctx.run_on_each_node(partial(run_patiently, work) if is_thorough else work, nodes)
+        return ctx.run_on_each_node(partial(run_patiently, work), nodes)
 
     account = accounts.read_account(
         ctx.conn,

@@ -362,10 +362,17 @@ FAULTS: Final = [
     ),
     Fault(
         "the timeline has no discards",
+        "fencepost/health/story.py",
+        "        *builder.entries_for_given_up(),\n",
+        "",
+        (_ACCOUNT, HISTORIES),
+    ),
+    Fault(
+        "an incident does not record who discarded",
         "fencepost/store/health/tracking.py",
         "    _add_discard_steps(conn, discards)\n",
         "",
-        (_ACCOUNT, HISTORIES),
+        (_ACCOUNT,),
     ),
     Fault(
         "turning an endpoint off settles its incident",
