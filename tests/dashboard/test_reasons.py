@@ -145,7 +145,12 @@ WAITS = {
     ),
     "tenant_paused": pause_tenant,
 }
-TERMS = {"order": {"ordered": True}, "limited": {"max_in_flight": 1}}
+TERMS = {
+    "order": {"ordered": True},
+    "limited": {"max_in_flight": 1},
+    "filter_failed": {"filter": "payload.a > 1"},
+    "transform_failed": {"transform": "payload.a"},
+}
 OF_ALL_WORKERS = {"kms_away": "trouble = 'AWS KMS is away'", "no_worker": "state = 'stopped'"}
 NO_TROUBLE = {"subscription_removed", "off"}  # one leaves no health; test_off.py has the other
 CODES = [code for code in REASON_BY_CODE if code not in NO_TROUBLE]
