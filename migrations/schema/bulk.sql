@@ -236,7 +236,9 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
     stored_at,
     is_sendable
    FROM webhook_published_events e
-  WHERE (tenant = fencepost_tenant());
+  WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
+           FROM public_fencepost_tenant.webhook_subscriptions s
+          WHERE (s.id = e.only_subscription_id))));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_published_events TO fencepost_tenant;
 
 
