@@ -207,6 +207,11 @@ class People:
         def would_send():
             return [each for each in self.ledger.of_tenant(tenant) if each.state == "active"]
 
+        if rng.random() < 0.4:  # unlike the dialog, a script can discard when nothing would be sent
+            self.calls.post(f"/tenants/{tenant}/resume", json={"waiting": "discard"})
+            self._discard_what_waits(would_send(), "operator")
+            self.ledger.resume_tenant(tenant)
+            return f"A script resumes the tenant {tenant}, and discards what waits."
         path = f"/tenants/{tenant}/confirm/resume"
         told = self._resume_in_dialog(self.world.person(None), path, endpoint, would_send, rng)
         self.ledger.resume_tenant(tenant)
@@ -227,15 +232,20 @@ class People:
         choice = {"waiting": "discard" if discards else "send"}
         press = _Press(self, person, "/resume", number_in, held)
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=False), **choice)
-        for each in endpoints() if discards else ():
-            ledger.give_up(each, ledger.at(each, "held"), person.role)
+        if discards:
+            self._discard_what_waits(endpoints(), person.role)
+        return (", and discards what waits" if discards else "") + told
+
+    def _discard_what_waits(self, endpoints, role):
+        ledger = self.ledger
+        for each in endpoints:
+            ledger.give_up(each, ledger.at(each, "held"), role)
             for test in each.tests.values():
                 if test.state == "waiting":
                     test.state = "discarded"
             for owed in ledger.at(each, "erased"):
                 if owed.state == "waiting" and not owed.is_closed:
                     owed.is_closed = None  # unless it has become a dead letter unseen
-        return (", and discards what waits" if discards else "") + told
 
     def _meanwhile(self, endpoint, rng, *, may_pause):
         """Return what happens between the loading of a page and the press of its button."""
