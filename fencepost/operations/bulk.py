@@ -557,7 +557,7 @@ def _change_portions_on_nodes(
 
 
 def await_progress(ctx: OperationContext, action: BulkActionT) -> BulkActionT:
-    """Give the workers a moment, and return the action as it is then."""
+    """Wait briefly for the workers, and return the updated action."""
     threading.Event().wait(_POLL_SECONDS)
     return get_merged_action(ctx, type(action), action.id)
 
