@@ -31,6 +31,8 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(checks, "MAX_INDEX_BLOAT_BYTES", 1024**2)
+    # An ANALYZE that overlaps the DELETE would overwrite its count of dead rows.
+    owner.execute("ALTER TABLE webhook_outbox SET (autovacuum_enabled = off)")
     with psycopg.connect(superuser_url) as reader:
         reader.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         reader.execute("SELECT FROM webhook_outbox")
