@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from fencepost.deliveries.causes import causes_from_tallies
@@ -88,8 +89,12 @@ def test_a_receiver_that_times_out_is_shown_as_slowed_down_and_failing(
             eventually(row)
             page = viewer.get(f"/subscriptions/{sub}").text
             settings_page = viewer.get(f"/subscriptions/{sub}?tab=settings").text
-            last = records.value("SELECT id FROM webhook_deliveries ORDER BY id DESC LIMIT 1")
-            delivery = words(viewer.get(f"/deliveries/{last}").text)
+            with psycopg.connect(db_url) as holder:  # the lock keeps the worker from claiming it
+                ((untried,),) = holder.execute(
+                    "SELECT id FROM webhook_deliveries WHERE current_state = 'ENCRYPTED'"
+                    " LIMIT 1 FOR UPDATE"
+                )
+                delivery = words(viewer.get(f"/deliveries/{untried}").text)
             receiver.release()
     assert re.search(r"No answer in time.* Backlog: 200, ", words(part(page, "slowed")))
     assert words(part(settings_page, "limits")).endswith("in flight per worker for now")
