@@ -201,6 +201,31 @@ def publish_event_batch(
         producer, run, connections.database_cache_key(connection)
     )
     _validate_events(events, producer, run)
+    return _write_events(events, producer, run, traceparent)
+
+
+BatchWriter = Callable[[AnyConnection, str | None], list["Published"]]
+"""Writes validated events, given a connection to the same database and the ``traceparent``."""
+
+
+def validate_event_batch(
+    connection: AnyConnection, events: Sequence[NewEvent], *, producer: Producer
+) -> BatchWriter:
+    """Do the slow half of ``publish_event_batch``, and return the other half."""
+    run = _make_statement_runner(connection, producer)
+    ready = _load_keys_and_get_producer(producer, run, connections.database_cache_key(connection))
+    _validate_events(events, ready, run)
+    return lambda later, traceparent: _write_events(
+        events, ready, _make_statement_runner(later, ready), traceparent
+    )
+
+
+def _write_events(
+    events: Sequence[NewEvent],
+    producer: Producer,
+    run: connections.StatementRunner,
+    traceparent: str | None,
+) -> list[Published]:
     use_simple_sql = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
@@ -739,7 +764,7 @@ class Producer:
     clock: Callable[[], int] = time.time_ns
     """Returns nanoseconds since 1970, for cache expiry and for the timestamp in event ids.
 
-    Backfills and lists of events miss an id whose time is wrong by more than an hour.
+    In an id, a wrong time only harms index locality.
     """
     catalogue: _JsonSchemaCache = field(default_factory=_JsonSchemaCache, repr=False, compare=False)
     """Internal: set by ``cache_for``."""

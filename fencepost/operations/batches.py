@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
+
+from psycopg import Connection
 
 from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidInputError
 from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
 from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
-from fencepost.publish import NewEvent, Published, publish_event_batch
+from fencepost.publish import BatchWriter, NewEvent, Published, validate_event_batch
 from fencepost.store.fleet import Node
 
 PUBLISH_STATEMENT_TIMEOUT: Final = "15s"
@@ -108,30 +111,43 @@ def _publish_across_nodes(
     homes: NodeByTenant,
 ) -> list[Published]:
     """Publish in nested transactions, one per node, so that all nodes write before any commits."""
+    # Take the nodes' connections in the same order as dashboard pages do, owner first, because a
+    # deadlock between connection pools would go undetected.
+    first, *others = sorted(set(homes.values()), key=_owner_first_sort_key)
+    indexes_by_node = {
+        node: [at for at, event in enumerate(events) if homes[event.tenant] == node]
+        for node in (first, *others)
+    }
     committed: dict[int, Published] = {}
 
-    def publish_in_nested_transactions(nodes: Sequence[Node | None]) -> None:
-        indexes = [at for at, event in enumerate(events) if homes[event.tenant] == nodes[0]]
+    @contextmanager
+    def transaction_on(node: Node | None) -> Iterator[Connection[Any]]:
         try:
-            with (
-                ctx.using_node(nodes[0]),
-                ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn,
-            ):
-                part = [events[at] for at in indexes]
-                producer = ctx.producer()
-                published = publish_event_batch(
-                    conn, part, traceparent=traceparent, producer=producer
-                )
-                if nodes[1:]:
-                    publish_in_nested_transactions(nodes[1:])
+            with ctx.using_node(node), ctx.transaction(timeout=PUBLISH_STATEMENT_TIMEOUT) as conn:
+                yield conn
         except (InvalidInputError, IdempotencyConflictError) as error:
-            raise RefusedLineError([entries[at] for at in indexes], error) from None
-        committed.update(zip(indexes, published, strict=True))
+            raise RefusedLineError([entries[at] for at in indexes_by_node[node]], error) from None
+
+    def validate(node: Node | None, conn: Connection[Any]) -> BatchWriter:
+        part = [events[at] for at in indexes_by_node[node]]
+        return validate_event_batch(conn, part, producer=ctx.producer())
+
+    # Schema checks can take so long that PostgreSQL would end the outer transactions as idle.
+    writers = {}
+    for node in others:
+        with transaction_on(node) as conn:
+            writers[node] = validate(node, conn)
+
+    def publish_in_nested_transactions(node: Node | None, *inner: Node | None) -> None:
+        with transaction_on(node) as conn:
+            write = writers.get(node) or validate(node, conn)
+            published = write(conn, traceparent)
+            if inner:
+                publish_in_nested_transactions(*inner)
+        committed.update(zip(indexes_by_node[node], published, strict=True))
 
     try:
-        # Take the nodes' connections in the same order as dashboard pages do, owner first, because
-        # a deadlock between connection pools would go undetected.
-        publish_in_nested_transactions(sorted(set(homes.values()), key=_owner_first_sort_key))
+        publish_in_nested_transactions(first, *others)
     except Exception as error:
         if not committed:
             raise

@@ -9,6 +9,7 @@ import requests
 
 from fencepost.operations import publishing
 from fencepost.operations.subscriptions import MAX_TEST_EVENTS_PER_MINUTE
+from fencepost.publish import Producer
 from fencepost.store.fleet import STALE_COPY_MESSAGE
 from support import dashboard
 from support.commands import Commands
@@ -71,6 +72,26 @@ def test_a_batch_over_two_nodes_keeps_its_order_and_is_refused_as_a_whole(shared
     refused = batch(api, "refused", {}, {"tenant": "globex"}, lines[0])
     assert (refused.json["code"], refused.json["line"]) == ("idempotency_key_reused", 3)
     assert where(shared, "refused") == [[], []]
+
+
+def test_no_node_idles_with_its_part_of_a_batch_while_another_part_is_checked(
+    shared, api, monkeypatch
+):
+    """PostgreSQL would end its transaction if the checks were slow."""
+    writers = []
+    check = Producer.check
+
+    def look_and_check(*args):
+        query = (
+            "SELECT count(*) FROM pg_locks"
+            " WHERE relation = 'webhook_events'::regclass AND mode = 'RowExclusiveLock'"
+        )
+        writers.append(shared.a.value(query) + shared.b.value(query))
+        return check(*args)
+
+    monkeypatch.setattr(Producer, "check", look_and_check)
+    assert len(batch(api, "checked", {}, {"tenant": "globex"}).json["events"]) == 2
+    assert writers == [0, 0]
 
 
 @pytest.mark.parametrize(("key", "status"), [(None, 409), ("once", 503)])
