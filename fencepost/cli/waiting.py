@@ -29,9 +29,10 @@ def ask_to_discard_backlog(
     """Print how many deliveries are held, and return those that the user wants discarded."""
     now = read_database_time(db.conn)
     account = count_until(now)
+    if account.held or account.is_fan_out_behind:
+        print_to_stderr(account.held_in_words(now))
     if not account.held:
         return None
-    print_to_stderr(account.held_in_words(now))
     if choice is None and sys.stdin.isatty():
         choice = click.prompt(
             "Send or discard", type=_SEND_OR_DISCARD_OPTION_TYPE, default="send", err=True

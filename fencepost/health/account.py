@@ -90,6 +90,7 @@ class Account:
         nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
         is_aged: it may have deleted some of them since, so their fate is no longer known.
+        is_fan_out_behind: more events may be meant for it, which have no deliveries yet.
     """
 
     arrived: int = 0
@@ -109,6 +110,7 @@ class Account:
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
     is_aged: bool = False
+    is_fan_out_behind: bool = False
 
     def __add__(self, other: Account) -> Account:
         """Add the accounts of several nodes, endpoints or kinds of delivery."""
@@ -182,8 +184,14 @@ class Account:
 
     def held_in_words(self, now: datetime) -> str:
         """Say how many events a pause holds, and how old the oldest is."""
+        if not self.is_fan_out_behind:
+            return self._count_and_age_of_held(now) or "No event waits."
+        uncounted = "Events that are not queued yet are not counted, and will be sent in any case."
+        return f"{self._count_and_age_of_held(now)} {uncounted}".lstrip()
+
+    def _count_and_age_of_held(self, now: datetime) -> str:
         if self.oldest_held_at is None:
-            return "No event waits."
+            return ""
         age = format_duration((now - self.oldest_held_at).total_seconds() * 1000)
         if self.held == 1:
             return f"1 event has waited for {age}."

@@ -105,3 +105,13 @@ def count_lacking_deliveries(
         ctx.nodes_to_query(tenant),
     )
     return {id_: sum((part[id_] for part in parts), Account()) for id_ in subs}
+
+
+def count_held(
+    ctx: OperationContext, subs: Collection[UUID], tenant: str | None, until: datetime | None
+) -> Account:
+    """Return what a tenant's subscriptions lack together. A resume sends what is ``held``."""
+    ask = partial(accounts.is_fan_out_behind, tenant=tenant)
+    is_behind = any(ctx.run_on_each_node(ask, ctx.nodes_to_query(tenant)))
+    counts = count_lacking_deliveries(ctx, subs, tenant, until=until)
+    return sum(counts.values(), Account(is_fan_out_behind=is_behind))

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -86,8 +87,7 @@ def read_incident_report(
     With ``until``, its account lacks only events from before then. For ``is_thorough``, see
     ``read_account``.
     """
-    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
-    incident = incidents.get_incident(ctx.conn, id_)
+    incident = _switch_to_incident(ctx, id_)
     actions = _read_audit_entries(ctx, incident)
     sub = get_subscription(ctx.conn, incident.subscription_id, with_removed=True)
     account = read_account(ctx, incident, sub, until, is_thorough=is_thorough)
@@ -110,6 +110,11 @@ def read_incident_report(
         is_tenant_paused=is_tenant_paused(conn, sub.tenant),
         newer_id=incidents.find_newer_open_incident(conn, incident),
     )
+
+
+def _switch_to_incident(ctx: OperationContext, id_: UUID) -> Incident:
+    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
+    return incidents.get_incident(ctx.conn, id_)
 
 
 def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[AuditEntry]:
@@ -137,7 +142,8 @@ def send_missing_events(
 
     Raises:
         MoreThanShownError: more is missing than ``shown``, or the button's promise is void.
-        ConflictError: the subscription was removed, or all that is left was erased.
+        ConflictError: the subscription was removed, all that is left was erased, or a button
+            cannot keep the order yet.
     """
     report, until = _read_report_to_act_on(ctx, id_, shown)
     account = report.account
@@ -158,7 +164,7 @@ def send_missing_events(
             ctx.check_replay_limit(conn, planned=planned)
     sending = _Sending(ctx, report)
     if resumes:
-        sending.resume_and_send()
+        sending.resume_and_send(insists_on_order=to_resume is not None)
     else:
         sending.send(until)
     return MissingEventsReplayResult(sending.replay, resumes, sending.backfills)
@@ -184,13 +190,17 @@ class _Sending:
         self._start_replay(until)
         self._start_backfills(self._report.account)
 
-    def resume_and_send(self) -> None:
+    def resume_and_send(self, *, insists_on_order: bool) -> None:
         """Send all that is missing up to the resume, in order if the subscription has one."""
         ctx = self._ctx
         self._start_replay(None)
-        if self._sub.ordered and is_any_worker_alive(ctx.conn):
+        if self._sub.ordered and (insists_on_order or is_any_worker_alive(ctx.conn)):
             self._start_backfills(self._report.account)
-            self._wait_until_queued()
+            if not self._wait_until_queued() and insists_on_order:
+                raise ConflictError(
+                    "The older events are not all queued yet, so the endpoint stays stopped to keep"
+                    " their order. Try again in a minute."
+                )
         with ctx.using_node(ctx.current_node):
             pauses.resume_subscription(ctx, self._sub.id)
         self._start_backfills(read_account(ctx, self._report.incident, self._sub))
@@ -219,12 +229,17 @@ class _Sending:
                 started = bulk.start_own_draft(self._ctx, draft, is_follow_up=is_follow_up)
                 self.backfills.append(started)
 
-    def _wait_until_queued(self) -> None:
-        deadline = time.monotonic() + _QUEUEING_TIMEOUT_SECONDS
+    def _wait_until_queued(self) -> bool:
+        """Return False if the workers have not finished in time, or there are none."""
+        patience = _QUEUEING_TIMEOUT_SECONDS if is_any_worker_alive(self._ctx.conn) else 0
+        deadline = time.monotonic() + patience
         for started in filter(None, [self.replay, *self.backfills]):
             action = started
-            while action.state == "RUNNING" and time.monotonic() < deadline:
+            while action.state == "RUNNING":
+                if time.monotonic() >= deadline:
+                    return False
                 action = bulk.await_progress(self._ctx, action)
+        return True
 
 
 def discard_missing_events(
@@ -234,14 +249,20 @@ def discard_missing_events(
 
     Raises:
         MoreThanShownError: there are more of them than ``shown``.
-        ConflictError: the subscription was removed, or is off.
+        ConflictError: the subscription was removed or is off, or more may have passed it by.
     """
+    may_grow = _may_more_have_passed_by(ctx, _switch_to_incident(ctx, id_))
     report, until = _read_report_to_act_on(ctx, id_, shown)
     account = report.account
     sub = report.subscription
     _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
     if sub.off_at:
         raise ConflictError("The endpoint is off, so more passes it by. Turn it on, or remove it.")
+    if may_grow and _periods_to_fetch(account):
+        raise ConflictError(
+            "Events from when it was off may still be in an open transaction, so they cannot be"
+            " counted yet. Nothing was changed; try again in a minute."
+        )
     require_no_more_than_shown(shown, account.stranded, account)
     scopes = []
     if account.dead or account.to_close:
@@ -258,6 +279,11 @@ def discard_missing_events(
         with ctx.audited_transaction("subscription.give_up", sub.id) as (conn, actor):
             accounts.give_up_passed_by(conn, sub.id, periods, actor=actor)
     return DiscardedMissingEvents(discards, account.to_fetch)
+
+
+def _may_more_have_passed_by(ctx: OperationContext, incident: Incident) -> bool:
+    ask = partial(accounts.may_more_have_passed_by, sub=incident.subscription_id)
+    return any(ctx.run_on_each_node(ask, ctx.nodes_to_query(incident.tenant)))
 
 
 def _read_report_to_act_on(

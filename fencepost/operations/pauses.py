@@ -50,7 +50,7 @@ def count_held_by_subscription(
     ctx: OperationContext, sub: Subscription, until: datetime | None = None
 ) -> Account:
     """Return the account of what a subscription lacks. A resume sends what it has as ``held``."""
-    return accounts.count_lacking_deliveries(ctx, [sub.id], sub.tenant, until=until)[sub.id]
+    return accounts.count_held(ctx, [sub.id], sub.tenant, until)
 
 
 def count_held_by_tenant(
@@ -58,8 +58,7 @@ def count_held_by_tenant(
 ) -> Account:
     """Return the same for a tenant, without the subscriptions that are paused or off themselves."""
     active, _ = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
-    counts = accounts.count_lacking_deliveries(ctx, active, tenant, until=until)
-    return sum(counts.values(), Account())
+    return accounts.count_held(ctx, active, tenant, until)
 
 
 def resume_subscription(

@@ -207,6 +207,52 @@ END $$;
 REVOKE ALL ON FUNCTION webhook_note_replayed() FROM PUBLIC;
 
 
+-- Whether the time in an event's id, which its producer chose, is about an hour or more from its publishing time.
+CREATE FUNCTION fencepost_is_misdated(id uuid, created_at timestamp with time zone) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$
+    SELECT sign(abs(('x' || encode(uuid_send(id), 'hex'))::bit(48)::bigint
+                    - date_part('epoch', created_at - 'epoch'::timestamptz) * 1000) - 3599000) = 1
+    $$;
+
+
+-- The events of a period whose ids are more than an hour outside it. NULL leaves an end of the period open.
+CREATE FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) RETURNS SETOF uuid
+    LANGUAGE sql STABLE ROWS 1
+    AS $$
+    SELECT e.id
+      FROM (SELECT e.id FROM webhook_published_events e
+             WHERE fencepost_is_misdated(e.id, e.created_at)
+               AND e.created_at BETWEEN (SELECT coalesce(since, '-infinity')) AND (SELECT coalesce(until, 'infinity'))
+            OFFSET 0) e
+     WHERE e.id < fencepost_uuid7_floor(greatest(since - interval '1 hour', 'epoch'))
+        OR e.id >= fencepost_uuid7_floor(until + interval '1 hour')
+    $$;
+REVOKE ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_tenant;
+GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_worker;
+
+
+-- Whether a transaction from before a subscription's last change has written events, and is still open.
+CREATE FUNCTION webhook_has_older_publisher(subscription uuid) RETURNS boolean
+    LANGUAGE sql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+    WITH locks AS MATERIALIZED (SELECT * FROM pg_locks l WHERE l.granted AND l.pid IS DISTINCT FROM pg_backend_pid())
+    SELECT EXISTS (
+        SELECT FROM locks w
+          JOIN locks t ON t.virtualtransaction = w.virtualtransaction AND t.locktype = 'transactionid'
+          JOIN webhook_subscriptions s ON s.id = subscription AND age(s.xmin) BETWEEN 0 AND age(t.transactionid)
+         WHERE w.relation = 'webhook_events'::regclass AND w.mode = 'RowExclusiveLock'
+           AND w.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()))
+    $$;
+REVOKE ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_tenant;
+GRANT ALL ON FUNCTION webhook_has_older_publisher(subscription uuid) TO fencepost_worker;
+
+
 -- The events that may have passed an endpoint by. A tenant counts those of types that were closed to it since, too.
 CREATE VIEW webhook_published_events AS
  SELECT id,

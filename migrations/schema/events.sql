@@ -33,6 +33,7 @@ ALTER TABLE ONLY webhook_events
 ALTER TABLE webhook_events
     ADD CONSTRAINT webhook_events_sealed_by_check CHECK ((sealed_by = ANY (ARRAY['producer'::text, 'fan-out'::text, 'relay'::text]))) NOT VALID;
 CREATE INDEX webhook_events_erased ON webhook_events USING btree (id) WHERE (erased_at IS NOT NULL);
+CREATE INDEX webhook_events_misdated ON webhook_events USING btree (created_at) WHERE fencepost_is_misdated(id, created_at);
 CREATE INDEX webhook_events_of_tenant ON webhook_events USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_events_own ON webhook_events USING btree (id) WHERE ((tenant IS NULL) AND (event_type ~~ 'fencepost.%'::text));
 CREATE INDEX webhook_events_written ON webhook_events USING btree (written_in, id) WHERE (written_in IS NOT NULL);

@@ -6,18 +6,21 @@ The simulation looks for such cases by chance. These are the ones that were once
 from __future__ import annotations
 
 import re
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import psycopg
 import pytest
 
 from fencepost.publish import Producer, publish_internal_events
 from fencepost.publish import publish as publish_from_python
 from fencepost.store.access.accounts import create_token
-from fencepost.store.health import alerts, tracking
+from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import bulk
 from fencepost.store.sending.settlements import record_lease_outcomes
@@ -477,7 +480,7 @@ def test_addressed_events_alerts_and_those_of_a_slow_clock_are_fetched(operator,
     sub = records.subscription(event_types=["a.*", "fencepost.*"], off_when_gone=True).id
     other = records.subscription(off_when_gone=True).id
     others_url = answer_410(records, other)
-    url = answer_410(records, sub)
+    url = answer_410(records, sub)  # its event passes the other by
     slow = Producer(keyring, clock=lambda: time.time_ns() - 600 * 10**9)
     with records.conn.transaction():
         publish_from_python(records.conn, "a.b", {}, producer=slow)
@@ -485,7 +488,7 @@ def test_addressed_events_alerts_and_those_of_a_slow_clock_are_fetched(operator,
         publish_internal_events(records.conn, [("fencepost.queue.old", {})], producer=slow)
     fan_out(records.conn)
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 4 events", 4)
-    assert (press(operator, others_url), deliver_all(records)) == ("Turn on and send 2 events", 2)
+    assert (press(operator, others_url), deliver_all(records)) == ("Turn on and send 3 events", 3)
 
 
 def test_what_passed_by_stays_counted_if_its_type_becomes_private(app, api, records, fickle):
@@ -758,3 +761,127 @@ def test_turning_an_endpoint_off_closes_its_alert_and_resolves_nothing(api, reco
             breaches = alerts.read_threshold_breaches(records.conn)
             (alert,) = alerts.open_and_close_alerts(records.conn, breaches)
     assert alert.summary.startswith("Closed after")
+
+
+@pytest.mark.parametrize("per_batch", [2, 1000])
+def test_events_whose_ids_have_another_time_are_counted_listed_and_fetched(
+    app, api, records, fickle, keyring, monkeypatch, per_batch
+):
+    monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", per_batch)
+
+    def publish_with_clock(hours, tenant="acme"):
+        wrong = Producer(keyring, clock=lambda: time.time_ns() + int(hours * 3600e9))
+        with records.conn.transaction():
+            return str(publish_from_python(records.conn, "a.b", {}, tenant=tenant, producer=wrong))
+
+    url = answer_410(records, fickle)
+    ids = [publish_with_clock(hours) for hours in (900, 2, 1, 0, -1, -2, -3, -900)]
+    publish_with_clock(-2, "globex")
+    fan_out(records.conn)
+    query = f"/events?passed_by={fickle}&from=-1m&to=-0s&limit=6"
+    first = api.get(query)
+    rest = api.get(f"{query}&after={first['next']}")
+    assert [each["id"] for each in first["data"] + rest["data"]] == ids
+    label = press(portal_client(app, records), f"/portal{url}")
+    assert (label, deliver_all(records)) == ("Turn on and send 9 events", 9)
+
+
+def test_an_open_transactions_event_is_not_given_up_unseen(api, records, fickle, db_url):
+    url = answer_410(records, fickle)
+    publish(records, 2)
+    with psycopg.connect(db_url) as newer, psycopg.connect(db_url) as older:
+        older.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+        api.post(f"/subscriptions/{fickle}/resume")
+        newer.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+        api.post(f"{url}/discard-missing", json={"count": 3}, status=409)
+        older.commit()
+        api.post(f"{url}/discard-missing", json={"count": 3}, status=409)
+        api.post(f"{url}/discard-missing", json={"count": 4})
+
+
+@pytest.mark.parametrize(("end", "stage"), [("commit", "recovered"), ("rollback", "settled")])
+def test_an_incident_waits_for_a_transaction_from_when_it_was_off(
+    api, records, fickle, db_url, end, stage
+):
+    url = answer_410(records, fickle)
+    with psycopg.connect(db_url) as application:
+        application.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+        api.post(f"{url}/send-missing")
+        deliver_all(records)
+        review(records, 100, 2000)
+        getattr(application, end)()
+    review(records, 4000)
+    assert api.get(url)["stage"] == stage
+
+
+def test_a_worker_of_0_5_0_gets_no_backfill_that_it_would_run_wrongly(api, records, fickle):
+    api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
+    url = answer_410(records, fickle)
+    publish(records, 20)
+    api.patch("/tenants/acme", json={"features": ["pro"]})
+    publish(records, 2)
+    records.beat()
+    records.conn.execute("UPDATE webhook_workers SET revision = '0103'")
+    api.post(f"{url}/send-missing", status=409)
+    assert deliver_all(records) == 1
+    records.conn.execute("DELETE FROM webhook_workers")
+    api.post(f"{url}/send-missing")
+    assert deliver_all(records) == 2
+
+
+def test_without_a_worker_the_button_leaves_an_ordered_endpoint_paused(api, operator, records):
+    sub = records.subscription(ordered=True).id
+    publish(records, 1, None)
+    records.send(records.value("SELECT id FROM webhook_deliveries"), 410)
+    track(records.conn)
+    url = latest_incident(records)
+    for status, state in ((409, "paused"), (303, "active")):
+        form = button(operator.get(url).text, "send-missing")
+        assert operator.post(form.action, data=form.fields).status_code == status
+        assert api.get(f"/subscriptions/{sub}")["state"] == state
+        records.requeue()
+
+
+def test_a_resume_says_that_it_cannot_count_what_awaits_its_fan_out(app, api, records, sub):
+    def read_dialog():
+        page = portal_client(app, records).get(f"/portal/subscriptions/{sub}/confirm/resume")
+        return text_of(page.text, "waiting", "p")
+
+    api.post(f"/subscriptions/{sub}/pause")
+    records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
+    pass_time(records.conn, 60)
+    assert read_dialog().startswith("Events that are not queued yet are not counted")
+    fan_out(records.conn)
+    assert re.fullmatch(r"1 event has waited for [\w .]{,12}", read_dialog())
+
+
+def test_an_event_that_arrives_during_the_count_is_in_one_place(api, records, sub):
+    make_failing(records, sub)
+    url = latest_incident(records)
+    touched = api.get(url)["account"]["touched"]
+    count = accounts._count_places  # noqa: SLF001
+
+    def count_and_deliver(*args):
+        counted = count(*args)
+        deliver_all(records)
+        return counted
+
+    with patch.object(accounts, "_count_places", count_and_deliver):
+        assert api.get(url)["account"]["touched"] == touched
+
+
+def test_two_calls_at_once_send_each_event_once(app, records, fickle):
+    url = answer_410(records, fickle)
+    publish(records, 5)
+    tokens = {"admin": records.token("admin")}
+    both_have_counted = threading.Barrier(2, timeout=30)
+    with (
+        patch(
+            "fencepost.operations.incidents.require_no_more_than_shown",
+            lambda *_: both_have_counted.wait(),
+        ),
+        ThreadPoolExecutor() as pool,
+    ):
+        callers = [Api(app.test_client(), tokens) for _ in range(2)]
+        list(pool.map(lambda api: api.post(f"{url}/send-missing"), callers))
+    assert (deliver_all(records), deliver_all(records)) == (6, 0)

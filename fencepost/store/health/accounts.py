@@ -66,7 +66,12 @@ def _count_places(
 @cache
 def _count_statement(parts: tuple[str, ...]) -> sql.Composed:
     fragments = conditions.fragments(_EACH_SUBSCRIPTION, has_span=True)
-    rows = [sql.SQL(_SQL.counted_rows).format(part=fragments[part]) for part in parts]
+    rows = [
+        sql.SQL(_SQL.counted_rows).format(
+            part=fragments[part], is_history=part in conditions.HISTORY
+        )
+        for part in parts
+    ]
     all_rows = sql.SQL(" UNION ALL ").join(rows)
     return sql.SQL(_SQL.count_places).format(place=fragments["place"], rows=all_rows)
 
@@ -98,12 +103,26 @@ def read_off_periods(
         return tuple(cur.execute(_COUNT_PASSED_BY, params, prepare=False))
 
 
+def may_more_have_passed_by(conn: Connection[Any], sub: UUID) -> bool:
+    """Return whether an open transaction may still commit events from when an endpoint was off.
+
+    Ask before counting, or it could commit in between.
+    """
+    return bool(fetch_value(conn, _SQL.has_older_publisher, {"sub": sub}))
+
+
+def is_fan_out_behind(conn: Connection[Any], tenant: str | None) -> bool:
+    """Return whether events that a tenant's subscriptions may get are waiting for a worker."""
+    return bool(fetch_value(conn, _SQL.is_fan_out_behind, {"tenant": tenant}))
+
+
 def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime) -> bool:
     """Return whether this node has events for an incident's endpoint that nothing is sending."""
     sub = incident.subscription_id
+    may_grow = may_more_have_passed_by(conn, sub)
     lacks = count_lacking_deliveries(conn, [sub], maximum=1)[sub]
     periods = read_off_periods(conn, sub, since, incident.settled_at, maximum=None)
-    return bool(lacks.held or replace(lacks, off_periods=periods).stranded)
+    return bool(may_grow or lacks.held or replace(lacks, off_periods=periods).stranded)
 
 
 def read_account(
@@ -133,39 +152,40 @@ def read_account(
     sub, settled_at = incident.subscription_id, incident.settled_at
     since = read_trouble_since(conn, incident)
     now = read_database_time(conn)  # first, because ``on_each_node`` may give ``conn`` back
-    count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
-    lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
+    parts: tuple[str, ...] = conditions.LACKING + conditions.HISTORY
+    account = Account()
     if settled_at and not (removed_at and settled_at >= removed_at):
+        parts = conditions.HISTORY
+        count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
+        lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
         starts = run(lambda node: fetch_value(node, _SQL.read_unsettled_since, {"sub": sub}))
         if start := earliest_time(starts):
             later = max(start, settled_at)
             lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
-        lacks = Account(later=lacks.missing + lacks.to_close)
-    until = earliest_time([until, settled_at])
-    read_history = partial(
-        _read_history, lacks_erased=bool(lacks.erased), for_customer=for_customer
-    )
-    account = lacks + add_up(
-        lambda node: read_history(
-            node, incident, read_off_periods(node, sub, since, until, maximum=searched)
-        )
-    )
-    return _note_what_has_aged(account, settled_at, now, keep)
+        account = Account(later=lacks.missing + lacks.to_close)
+    off_until = earliest_time([until, settled_at])
+
+    def read_node(node: Connection[Any]) -> Account:
+        periods = read_off_periods(node, sub, since, off_until, maximum=searched)
+        return _read_parts(node, incident, parts, periods, until=until, for_customer=for_customer)
+
+    return _note_what_has_aged(account + add_up(read_node), settled_at, now, keep)
 
 
-def _read_history(
+def _read_parts(
     conn: Connection[Any],
     incident: Incident,
+    parts: tuple[str, ...],
     periods: tuple[OffPeriod, ...],
     *,
-    lacks_erased: bool,
+    until: datetime | None,
     for_customer: bool,
 ) -> Account:
-    """Return what has arrived late, was given up or has passed the endpoint by on this node."""
+    """Count this node's deliveries in ``parts``, and read who gave up on events."""
     sub = incident.subscription_id
     params = conditions.incident_params(incident.id, incident.span)
-    params |= {"sub": sub, "until": None, "for_customer": False, "maximum": MAX_COUNTED + 1}
-    account = _count_places(conn, conditions.HISTORY, [sub], params)[sub]
+    params |= {"sub": sub, "until": until, "for_customer": for_customer, "maximum": MAX_COUNTED + 1}
+    account = _count_places(conn, parts, [sub], params)[sub]
     if incident.settled_at and incident.ended_by != IncidentEnd.REMOVED:
         periods = tuple(each._replace(is_settled=True) for each in periods)
     in_place = partial(
@@ -176,7 +196,7 @@ def _read_history(
         is_discarded = in_place(Place.DISCARDED)
         query = sql.SQL(_SQL.read_discards_from_trail).format(is_discarded=is_discarded)
         rows += conn.execute(query, params)
-    if account.erased or lacks_erased:
+    if account.erased:
         events = sql.SQL(_SQL.erased_deliveries).format(is_erased=in_place(Place.ERASED))
         rows += conn.execute(sql.SQL(_SQL.read_erasers).format(events=events), params)
     if erased := [period for period in periods if period.erased]:

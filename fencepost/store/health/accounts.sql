@@ -92,7 +92,7 @@ d.id = ANY (ARRAY({ids}))
 (SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
         d.dead_reason, d.created_at, d.dead_at, d.discarded_at
    FROM webhook_deliveries d
-  WHERE {part} AND (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE
+  WHERE {part} AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
   LIMIT %(maximum)s)
 
 -- name: count_places
@@ -203,12 +203,22 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepo
               count(*) FILTER (WHERE e.is_unsent AND e.is_closed) AS closed,
               count(*) FILTER (WHERE e.is_unsent AND e.is_wanted AND (e.stored_at <= p.given_up_at) IS NOT TRUE) AS to_fetch
          FROM (SELECT e.erased_at, e.stored_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
-                 FROM events e
-                WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
-                  AND e.created_at >= p.since AND e.created_at < b.until AND {was_meant}
+                 FROM (SELECT * FROM events e WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
+                       UNION ALL
+                       SELECT * FROM events e WHERE e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(p.since, b.until)))) e
+                WHERE e.created_at >= p.since AND e.created_at < b.until AND {was_meant}
                 LIMIT %(maximum)s OFFSET 0) e) c
  WHERE s.id = %(passed_by)s AND p.since <= b.until AND coalesce(p.until, 'infinity') > %(since)s
  ORDER BY p.since
+
+-- name: has_older_publisher
+SELECT webhook_has_older_publisher(s.id) FROM webhook_subscriptions s WHERE s.id = %(sub)s AND s.off_periods IS NOT NULL
+
+-- name: is_fan_out_behind
+SELECT true FROM webhook_outboxes o
+ WHERE o.created_at < fencepost_now() - interval '1 second'
+   AND (%(tenant)s::text = '*' OR o.tenant = %(tenant)s OR (o.tenant IS NULL AND %(tenant)s IS NULL))
+ LIMIT 1
 
 -- name: give_up_passed_by
 -- Mark the periods that begin at the given times, each with how many events are given up. Those that a source hands over later

@@ -332,6 +332,8 @@ def _settle_incidents(
 
 
 def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorough: bool) -> bool:
+    if not incident.settled_at and accounts.may_more_have_passed_by(conn, incident.subscription_id):
+        return True
     periods = accounts.read_off_periods(
         conn,
         incident.subscription_id,

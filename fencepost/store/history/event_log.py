@@ -69,9 +69,10 @@ def list_events(
 ) -> Page[LoggedEvent]:
     """Return a page of the log, newest first."""
     params: dict[str, Any] = {"tenant": scope.tenant, "since": scope.since, "until": scope.until}
-    fragments = {"tenant": _SQL.of_tenant, "since": _SQL.since, "until": _SQL.until}
+    bounds = {"since": _SQL.since, "until": _SQL.until}
+    period = [sql.SQL(bound) for name, bound in bounds.items() if params[name]]
     conditions: list[sql.Composable] = [
-        sql.SQL(fragments[name]) for name in fragments if params[name]
+        sql.SQL(_SQL.of_tenant if scope.tenant else _SQL.everything)
     ]
     if text := scope.q:
         of_tenant = _SQL.key_of_tenant if scope.tenant else _SQL.everything
@@ -82,7 +83,7 @@ def list_events(
         params["key"] = text if text.isascii() else None
         params["hashes"] = list(events.hash_ref(conn, keyring, text))
         params["waiting"] = events.find_in_outbox_by_ref(conn, keyring, text, scope.tenant)
-    indexed_conditions = sql.SQL(" AND ").join(conditions or [sql.SQL(_SQL.everything)])
+    indexed_conditions = sql.SQL(" AND ").join([*period, *conditions])
     scanned_conditions: list[sql.Composable] = []
     if scope.type:
         params["type"] = glob_to_sql_like(scope.type)
@@ -91,6 +92,7 @@ def list_events(
         params["passed_by"] = scope.passed_by
         scanned_conditions.append(HAS_PASSED_BY)
     all_conditions = sql.SQL(" AND ").join([indexed_conditions, *scanned_conditions])
+    misdated = sql.SQL(" AND ").join([sql.SQL(_SQL.misdated), *conditions, *scanned_conditions])
 
     def find_last_row_to_scan(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
@@ -104,14 +106,18 @@ def list_events(
 
     page = fetch_page(
         conn,
-        sql.SQL(_SQL.list_events),
+        sql.SQL(_SQL.list_events_of_period if period else _SQL.list_events),
         params,
         row_factory=class_row(Event),
         position=lambda event: KeysetPosition(event.id),
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": events.EVENT_COLUMNS_SQL, "conditions": all_conditions},
+        parts={
+            "columns": events.EVENT_COLUMNS_SQL,
+            "conditions": all_conditions,
+            "misdated": misdated,
+        },
         scan_end_finder=find_last_row_to_scan if scanned_conditions else None,
     )
     return Page(build_logged_events(conn, keyring, page.rows), page.next, page.prev)

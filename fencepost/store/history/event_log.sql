@@ -3,6 +3,14 @@
 -- name: list_events
 SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s
 
+-- name: list_events_of_period
+SELECT * FROM (
+    (SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s)
+    UNION ALL
+    SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {misdated}) e WHERE {keyset}) e
+ ORDER BY {order}
+ LIMIT %(limit)s
+
 -- name: find_reach
 SELECT e.id FROM webhook_events e WHERE {conditions} AND {keyset} ORDER BY {order} OFFSET %(reach)s LIMIT 1
 
@@ -21,6 +29,10 @@ e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch')) 
 
 -- name: until
 e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour') AND e.created_at < %(until)s
+
+-- name: misdated
+-- The period's events that "since" and "until" miss.
+e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(%(since)s, %(until)s))) AND e.created_at IS DISTINCT FROM %(until)s
 
 -- name: search
 e.id = ANY (%(waiting)s::uuid[] || ARRAY(

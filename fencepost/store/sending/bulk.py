@@ -82,6 +82,7 @@ FAILED_SINCE_FILTER_KEY: Final = "failed_since"
 MISSED_SINCE_FILTER_KEY: Final = "missed_since"
 """Keys of bulk actions' stored filters only. ``MISSED_SINCE_FILTER_KEY`` marks a backfill."""
 _PASSED_BY_FILTER_KEY: Final = "passed_by"
+_PASSED_BY_REVISION: Final = "0108"
 _PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
 AUTO_PAUSE_SAMPLE_SIZE: Final = 50
@@ -216,14 +217,16 @@ def draft_action(
 def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) -> None:
     for name in scope.to_params():
         required_revision = FILTER_PARAMETERS[name].since
-        if not required_revision:
-            continue
-        oldest_revision = fetch_value(conn, _SQL.read_oldest_worker)
-        if oldest_revision and required_revision > oldest_revision:
+        if required_revision and _is_any_worker_older(conn, required_revision):
             raise ConflictError(
                 f"A worker that is still running does not know the filter {name}."
                 " Select by subscription and time until all workers are upgraded."
             )
+
+
+def _is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
+    oldest = fetch_value(conn, _SQL.read_oldest_worker)
+    return bool(oldest and oldest < revision)
 
 
 def _store_draft(
@@ -935,8 +938,28 @@ def _store_backfill_draft(
         "rate": validate_replay_rate(rate),
         "actor": actor,
     }
-    events_sql = _wanted_events_sql(stored_filter, _SQL.backfill_range)
-    return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, wanted=events_sql)
+    events = {
+        "wanted": _wanted_events_sql(stored_filter, _SQL.backfill_range),
+        "wanted_misdated": _wanted_events_sql(stored_filter, _SQL.misdated),
+    }
+    if _PASSED_BY_FILTER_KEY in stored_filter:
+        _check_old_workers_send_no_others(conn, events["wanted"], params)
+    return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
+
+
+def _check_old_workers_send_no_others(
+    conn: Connection[Any], wanted: sql.Composable, params: Mapping[str, object]
+) -> None:
+    query = sql.SQL(_SQL.differs_for_old_worker).format(
+        as_any_other=_wanted_events_sql({}, _SQL.backfill_range),
+        wanted=wanted,
+        **_PASSED_BY_FRAGMENTS,
+    )
+    if _is_any_worker_older(conn, _PASSED_BY_REVISION) and fetch_value(conn, query, params):
+        raise ConflictError(
+            "The events that passed it by cannot be sent until the sender's upgrade is complete."
+            " Try again then."
+        )
 
 
 def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:
@@ -964,6 +987,7 @@ def _run_backfill_batch(
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
     query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
         range=sql.SQL(_SQL.backfill_range),
+        misdated=sql.SQL(_SQL.misdated),
         wanted=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.any_row),
         columns=action_columns_sql(Replay, "r"),
     )

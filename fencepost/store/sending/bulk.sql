@@ -430,12 +430,18 @@ RETURNING target AS id, params ->> 'reason' AS reason
 -- event_id (see backfill_range) avoids that lookup for events that are clearly too new.
 {conditions} AND (d.created_at < %(published_before)s
                   OR d.event_id < (SELECT fencepost_uuid7_floor(%(published_before)s + interval '1 hour'))
-                     AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s)
+                     AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s
+                  OR d.event_id IN (SELECT * FROM webhook_misdated_events(NULL, %(published_before)s)))
 
 -- name: backfill_range
 -- The time in an event's id comes from the producer's clock, so allow an hour of difference from the database's.
 e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
 AND e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour')
+AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
+
+-- name: misdated
+-- The period's events outside backfill_range.
+e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(%(since)s, %(until)s)))
 AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
 
 -- name: wanted
@@ -455,6 +461,10 @@ SELECT e.id
  WHERE {range} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant} AND {is_wanted} AND e.is_sendable
    AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {periods} WHERE s.id = %(passed_by)s AND p.since = %(since)s)) IS NOT TRUE
 
+-- name: differs_for_old_worker
+-- A worker of 0.5.0 runs an incident's backfill like any other. Whether it would send an event that the account does not offer.
+SELECT true FROM ({as_any_other} EXCEPT {wanted}) e WHERE {is_unsent} LIMIT 1
+
 -- name: awaits_fan_out
 -- Whether an event that an incident's backfill has counted is still in the outbox, so that its payload may not be stored yet.
 SELECT true FROM webhook_outboxes o
@@ -468,6 +478,8 @@ WITH
 -- nested loop.
 missed AS (
     {wanted}
+    UNION ALL
+    {wanted_misdated}
     EXCEPT
     SELECT d.event_id FROM webhook_deliveries d
      WHERE d.subscription_id = %(subscription_id)s AND d.id >= fencepost_uuid7_floor(%(since)s)
@@ -512,12 +524,15 @@ given_up AS MATERIALIZED (
       FROM s CROSS JOIN jsonb_to_recordset(s.off_periods) AS p(since timestamptz, until timestamptz, given_up_at timestamptz)
      WHERE p.given_up_at > %(drafted_at)s
 ),
+misdated AS MATERIALIZED (SELECT e.id, e.created_at FROM webhook_events e WHERE {misdated} AND e.id > %(after)s),
 -- The last event id that this batch scans. It is rounded up to the end of its millisecond, because ids within one millisecond are
 -- in random order.
 edge AS MATERIALIZED (
     SELECT (left(e.id::text, 13) || '-ffff-ffff-ffffffffffff')::uuid AS id
-      FROM webhook_events e
-     WHERE {range} AND e.id > %(after)s AND EXISTS (SELECT FROM s)
+      FROM ((SELECT e.id FROM webhook_events e WHERE {range} AND e.id > %(after)s ORDER BY e.id LIMIT %(looks)s)
+            UNION ALL
+            SELECT id FROM misdated) e
+     WHERE EXISTS (SELECT FROM s)
      ORDER BY e.id
     OFFSET %(looks)s - 1 LIMIT 1
 ),
@@ -526,7 +541,10 @@ edge AS MATERIALIZED (
 looked AS MATERIALIZED (
     SELECT e.id, row_number() OVER published AS place, max(own.position) OVER published AS behind,
            own.subscription_id IS NULL AND (e.created_at <@ (SELECT periods FROM given_up)) IS NOT TRUE AS is_missing
-      FROM webhook_events e
+      FROM (SELECT e.id, e.created_at FROM webhook_events e
+             WHERE {range} AND e.id > %(after)s AND e.id <= coalesce((SELECT id FROM edge), 'ffffffff-ffff-ffff-ffff-ffffffffffff')
+            UNION ALL
+            SELECT * FROM misdated m WHERE (m.id <= (SELECT id FROM edge)) IS NOT FALSE) e
       LEFT JOIN LATERAL (SELECT d.event_id, d.subscription_id, d.position FROM webhook_deliveries d
                           WHERE (d.event_id, d.subscription_id) >= (e.id, %(subscription_id)s)
                           ORDER BY d.event_id, d.subscription_id LIMIT 1) own
@@ -534,8 +552,7 @@ looked AS MATERIALIZED (
       LEFT JOIN LATERAL (SELECT d.position FROM webhook_deliveries d
                           WHERE (SELECT ordered FROM s) AND d.event_id = e.id
                           ORDER BY d.position DESC LIMIT 1) other ON true
-     WHERE {range} AND e.id > %(after)s AND EXISTS (SELECT FROM s)
-       AND e.id <= coalesce((SELECT id FROM edge), 'ffffffff-ffff-ffff-ffff-ffffffffffff')
+     WHERE EXISTS (SELECT FROM s)
     WINDOW published AS (ORDER BY e.created_at, other.position, e.id ROWS UNBOUNDED PRECEDING)
 ),
 picked AS MATERIALIZED (

@@ -155,13 +155,14 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
             "webhook_listen", "webhook_worker_revisions", "webhook_closed_types",
-            "webhook_closed_periods", "webhook_read_environment",
+            "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
         },
     }  # fmt: skip
     allowed["worker"] |= {
         "webhook_worker_revisions",
         "webhook_closed_types",
         "webhook_closed_periods",
+        "webhook_has_older_publisher",
     }
     allowed["dashboard"] = allowed["producer"] | {
         "webhook_publish_test",
@@ -172,6 +173,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_mark_copies",
         "webhook_take_edits",
         "webhook_closed_periods",
+        "webhook_has_older_publisher",
         "webhook_closed_types",
         "webhook_worker_revisions",
     }
