@@ -307,7 +307,9 @@ class World:
         payload = json.loads(request.body)
         is_notice = "endpoint" in payload
         (ledger.notices if is_notice else ledger.alerts).append((ledger.now, payload))
-        if "failing without one success" in payload["summary"] and payload["state"] == "open":
+        if is_notice and payload["type"].endswith("paused") and payload["reason"] == "failing":
+            ledger.see_automatic_pause(ledger.endpoint(payload["endpoint"]["id"]))
+        elif "failing without one success" in payload["summary"] and payload["state"] == "open":
             ledger.see_automatic_pause(ledger.endpoint(payload["subscription_id"]))
 
     def _endpoint_of(self, request):
