@@ -885,3 +885,8 @@ def test_two_calls_at_once_send_each_event_once(app, records, fickle):
         callers = [Api(app.test_client(), tokens) for _ in range(2)]
         list(pool.map(lambda api: api.post(f"{url}/send-missing"), callers))
     assert (deliver_all(records), deliver_all(records)) == (6, 0)
+
+
+def test_the_overview_names_a_pause_although_no_delivery_is_stored(api, viewer, sub):
+    api.post(f"/subscriptions/{sub}/pause")
+    assert "1 is paused" in text_of(viewer.get("/", follow_redirects=True).text, "sentence", "p")
