@@ -17,6 +17,7 @@ from support.ledger import MINUTE, PAUSE_AFTER, RETENTION, require
 
 SECOND = timedelta(seconds=1)
 TOLD_AFTER = 10 * MINUTE
+RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
 DAY = timedelta(days=1)
 
@@ -134,10 +135,17 @@ class Judge:
                 if event.id not in kept:
                     ledger.expire(event)
 
+    def _current_streak(self, endpoint):
+        """The failures since the last success, but for those of an incident that is over."""
+        listed = self.incidents.get(endpoint, ())
+        ends = [each.recovered_at + RELAPSE_WITHIN for each in listed if each.recovered_at]
+        ends = [end for end in ends if end <= self._ledger.now]
+        return [at for at in endpoint.failure_streak if at >= max(ends, default=at)]
+
     def _is_down(self, endpoint):
         """Whether the endpoint has failed so much that it must have an open incident."""
         since = endpoint.successes[-1] + 2 * SECOND if endpoint.successes else None
-        streak = [at for at in endpoint.failures if not since or at > since]
+        streak = [at for at in self._current_streak(endpoint) if not since or at > since]
         if stop := next((each for each in endpoint.stops[::-1] if each.state == "off"), None):
             streak = [at for at in streak if stop.until and at > stop.until]
         return len(streak) >= 10 or (streak and streak[-1] - streak[0] >= MINUTE)
@@ -281,7 +289,7 @@ class Judge:
             return
         until = ledger.now
         if incident.settled_at:
-            until = max(incident.settled_at, _end_of(incident, ledger) + 15 * MINUTE)
+            until = max(incident.settled_at, _end_of(incident, ledger) + RELAPSE_WITHIN)
         places = endpoint.snapshots[-1][1]
         is_over = bool(incident.recovered_at) and not self._is_down(endpoint)
         given_up = _given_up(endpoint, incident, until, ledger.now)
@@ -447,7 +455,7 @@ class Judge:
         faults = ["it has not recovered"]
         for incident in self.incidents[endpoint]:
             for then, places in endpoint.snapshots if incident.recovered_at else ():
-                if max(incident.recovered_at + 15 * MINUTE, at - 2 * DAY) <= then <= at + MINUTE:
+                if max(incident.recovered_at + RELAPSE_WITHIN, at - 2 * DAY) <= then <= at + MINUTE:
                     given_up = _given_up(endpoint, incident, then)
                     faults.append(_fault_in_words(words, places, given_up, is_over=True))
         is_forgotten = not self.incidents[endpoint] or at < self._ledger.now - RETENTION
@@ -459,14 +467,18 @@ class Judge:
         messages = {at for at, _, _ in ledger.mail[tenant] if at > since - DAY}
         return ledger.now - since > (DAY if len(messages) >= 6 else 0 * DAY) + 30 * MINUTE
 
+    def _is_alert_open(self, endpoint, kind):
+        alerts = [each for _, each in self._ledger.alerts if each["subscription_id"] == endpoint.id]
+        return [each["state"] for each in alerts if each["kind"] == kind][-1:] == ["open"]
+
     def _check_that_stop_was_told(self, endpoint):
         stop = endpoint.stop
         if stop is None or self._ledger.now - stop.at < MINUTE:
             return
         details = f"{endpoint.name}: {stop}"
         if stop.state == "paused":
-            earlier = [each for each in endpoint.stops[-3:] if each.heard["alert"]]
-            require(earlier, "the operator hears of a pause", details)
+            is_open = self._is_alert_open(endpoint, "subscription.paused")
+            require(is_open, "the operator hears of a pause", details)
         elif stop.cause == "gone":
             require(stop.heard["alert"], "the operator hears of an automatic change", details)
         if endpoint.customer and stop.cause != "customer":
@@ -482,15 +494,14 @@ class Judge:
         details = f"{endpoint.name}: {incident}"
         lost = [owed for owed in endpoint.owed.values() if not owed.event.is_addressed]
         lost = [owed for owed in lost if owed.failed_at and owed.failed_at >= incident.began_at]
-        streak = [at for at in endpoint.failure_streak if at >= (endpoint.resumed_at or at)]
+        streak = [at for at in self._current_streak(endpoint) if at >= (endpoint.resumed_at or at)]
         is_lasting = lost and streak and ledger.now - streak[0] > TOLD_AFTER + 2 * MINUTE
         if is_lasting and streak[-1] in endpoint.filter_failures:
             is_lasting = endpoint.has_filter
         if is_lasting and self._is_down(endpoint) and not ledger.is_held(endpoint):
             require(incident.stage == "told", "an outage is told", details)
-            alerts = [each for _, each in ledger.alerts if each["subscription_id"] == endpoint.id]
-            states = [each["state"] for each in alerts if each["kind"] == "subscription.failing"]
-            require(states[-1:] == ["open"], "an outage is told", details)
+            is_open = self._is_alert_open(endpoint, "subscription.failing")
+            require(is_open, "an outage is told", details)
             if endpoint.stops and (stop := endpoint.stops[-1]).heard["notice"]:
                 is_told = any(at > stop.at for at in self._times_told_failing(incident.id))
                 require(is_told, "a pause is not the last word on an outage", details)

@@ -273,6 +273,9 @@ class People:
         self.calls.call("DELETE", f"/tenants/{endpoint.tenant}")
         for each in self.ledger.of_tenant(endpoint.tenant):
             self._forget(each)
+        for each in self.ledger.endpoints:
+            for owed in each.owed.values() if each.tenant == endpoint.tenant else ():
+                owed.is_closed = True  # a removed tenant's deliveries are discarded
         self.ledger.removed_tenants.add(endpoint.tenant)
         self.ledger.paused_tenants.discard(endpoint.tenant)
         for event in self.ledger.events.values():
