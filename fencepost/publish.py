@@ -764,7 +764,7 @@ class Producer:
     clock: Callable[[], int] = time.time_ns
     """Returns nanoseconds since 1970, for cache expiry and for the timestamp in event ids.
 
-    In an id, a wrong time only harms index locality.
+    Lists and backfills go by the order of ids, and are slower with many of a wrong time.
     """
     catalogue: _JsonSchemaCache = field(default_factory=_JsonSchemaCache, repr=False, compare=False)
     """Internal: set by ``cache_for``."""

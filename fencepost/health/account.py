@@ -90,6 +90,7 @@ class Account:
         nodes_away: the nodes that may have its events, and could not be asked.
         expired_before: retention may have deleted events that passed it by before this time.
         is_aged: it may have deleted some of them since, so their fate is no longer known.
+        may_grow: an open transaction may still commit events that passed it by.
         is_fan_out_behind: more events may be meant for it, which have no deliveries yet.
     """
 
@@ -110,6 +111,7 @@ class Account:
     given_up: tuple[GivenUp, ...] = ()
     expired_before: datetime | None = None
     is_aged: bool = False
+    may_grow: bool = False
     is_fan_out_behind: bool = False
 
     def __add__(self, other: Account) -> Account:
@@ -168,7 +170,7 @@ class Account:
     def have_all_arrived(self) -> bool:
         """Whether there is evidence that nothing is missing and nothing was given up."""
         is_cut = any(period.is_cut for period in self.off_periods)
-        is_unknown = self.nodes_away or self.is_aged or is_cut
+        is_unknown = self.nodes_away or self.is_aged or self.may_grow or is_cut
         is_lacking = self.has_missing or self.later or is_unknown
         return not (is_lacking or self.given_up_in_words(for_customer=False))
 

@@ -7,7 +7,6 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -87,7 +86,8 @@ def read_incident_report(
     With ``until``, its account lacks only events from before then. For ``is_thorough``, see
     ``read_account``.
     """
-    incident = _switch_to_incident(ctx, id_)
+    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
+    incident = incidents.get_incident(ctx.conn, id_)
     actions = _read_audit_entries(ctx, incident)
     sub = get_subscription(ctx.conn, incident.subscription_id, with_removed=True)
     account = read_account(ctx, incident, sub, until, is_thorough=is_thorough)
@@ -110,11 +110,6 @@ def read_incident_report(
         is_tenant_paused=is_tenant_paused(conn, sub.tenant),
         newer_id=incidents.find_newer_open_incident(conn, incident),
     )
-
-
-def _switch_to_incident(ctx: OperationContext, id_: UUID) -> Incident:
-    ctx.switch_to_node(ctx.find_node_where(lambda conn: incidents.get_incident(conn, id_)))
-    return incidents.get_incident(ctx.conn, id_)
 
 
 def _read_audit_entries(ctx: OperationContext, incident: Incident) -> Sequence[AuditEntry]:
@@ -179,6 +174,7 @@ class _Sending:
         self._sub = report.subscription
         self._reason = f"missing from incident {report.incident.id}"
         self._earlier = [each for each in report.replays if each.reason == self._reason]
+        self._began = time.monotonic()
         self.replay: Replay | None = None
         self.backfills: list[Replay] = []
 
@@ -193,14 +189,13 @@ class _Sending:
     def resume_and_send(self, *, insists_on_order: bool) -> None:
         """Send all that is missing up to the resume, in order if the subscription has one."""
         ctx = self._ctx
+        keeps_order = self._sub.ordered and (insists_on_order or is_any_worker_alive(ctx.conn))
+        if keeps_order and insists_on_order:
+            self._wait_until_queued(self._earlier, must=True)
         self._start_replay(None)
-        if self._sub.ordered and (insists_on_order or is_any_worker_alive(ctx.conn)):
+        if keeps_order:
             self._start_backfills(self._report.account)
-            if not self._wait_until_queued() and insists_on_order:
-                raise ConflictError(
-                    "The older events are not all queued yet, so the endpoint stays stopped to keep"
-                    " their order. Try again in a minute."
-                )
+            self._wait_until_queued([self.replay, *self.backfills], must=insists_on_order)
         with ctx.using_node(ctx.current_node):
             pauses.resume_subscription(ctx, self._sub.id)
         self._start_backfills(read_account(ctx, self._report.incident, self._sub))
@@ -229,17 +224,19 @@ class _Sending:
                 started = bulk.start_own_draft(self._ctx, draft, is_follow_up=is_follow_up)
                 self.backfills.append(started)
 
-    def _wait_until_queued(self) -> bool:
-        """Return False if the workers have not finished in time, or there are none."""
+    def _wait_until_queued(self, replays: Sequence[Replay | None], *, must: bool) -> None:
+        """Wait for the workers, if there are any. Raise if they ``must`` finish, and have not."""
         patience = _QUEUEING_TIMEOUT_SECONDS if is_any_worker_alive(self._ctx.conn) else 0
-        deadline = time.monotonic() + patience
-        for started in filter(None, [self.replay, *self.backfills]):
+        deadline = self._began + patience
+        for started in filter(None, replays):
             action = started
-            while action.state == "RUNNING":
-                if time.monotonic() >= deadline:
-                    return False
+            while action.state == "RUNNING" and time.monotonic() < deadline:
                 action = bulk.await_progress(self._ctx, action)
-        return True
+            if must and action.state == "RUNNING":
+                raise ConflictError(
+                    "The older events are not all queued yet, so the endpoint stays stopped to keep"
+                    " their order. Try again in a minute."
+                )
 
 
 def discard_missing_events(
@@ -251,14 +248,13 @@ def discard_missing_events(
         MoreThanShownError: there are more of them than ``shown``.
         ConflictError: the subscription was removed or is off, or more may have passed it by.
     """
-    may_grow = _may_more_have_passed_by(ctx, _switch_to_incident(ctx, id_))
     report, until = _read_report_to_act_on(ctx, id_, shown)
     account = report.account
     sub = report.subscription
     _require_token_scopes(ctx, ["discards", "subscriptions"] if account.to_fetch else ["discards"])
     if sub.off_at:
         raise ConflictError("The endpoint is off, so more passes it by. Turn it on, or remove it.")
-    if may_grow and _periods_to_fetch(account):
+    if account.may_grow and _periods_to_fetch(account):
         raise ConflictError(
             "Events from when it was off may still be in an open transaction, so they cannot be"
             " counted yet. Nothing was changed; try again in a minute."
@@ -279,11 +275,6 @@ def discard_missing_events(
         with ctx.audited_transaction("subscription.give_up", sub.id) as (conn, actor):
             accounts.give_up_passed_by(conn, sub.id, periods, actor=actor)
     return DiscardedMissingEvents(discards, account.to_fetch)
-
-
-def _may_more_have_passed_by(ctx: OperationContext, incident: Incident) -> bool:
-    ask = partial(accounts.may_more_have_passed_by, sub=incident.subscription_id)
-    return any(ctx.run_on_each_node(ask, ctx.nodes_to_query(incident.tenant)))
 
 
 def _read_report_to_act_on(

@@ -217,16 +217,16 @@ CREATE FUNCTION fencepost_is_misdated(id uuid, created_at timestamp with time zo
 
 
 -- The events of a period whose ids are more than an hour outside it. NULL leaves an end of the period open.
-CREATE FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) RETURNS SETOF uuid
+CREATE FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) RETURNS TABLE(id uuid, tenant text, created_at timestamp with time zone)
     LANGUAGE sql STABLE ROWS 1
     AS $$
-    SELECT e.id
-      FROM (SELECT e.id FROM webhook_published_events e
+    SELECT e.*
+      FROM (SELECT e.id, e.tenant, e.created_at FROM webhook_published_events e
              WHERE fencepost_is_misdated(e.id, e.created_at)
                AND e.created_at BETWEEN (SELECT coalesce(since, '-infinity')) AND (SELECT coalesce(until, 'infinity'))
             OFFSET 0) e
-     WHERE e.id < fencepost_uuid7_floor(greatest(since - interval '1 hour', 'epoch'))
-        OR e.id >= fencepost_uuid7_floor(until + interval '1 hour')
+     WHERE e.id < (SELECT fencepost_uuid7_floor(greatest(since - interval '1 hour', 'epoch')))
+        OR e.id >= (SELECT fencepost_uuid7_floor(until + interval '1 hour'))
     $$;
 REVOKE ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_misdated_events(since timestamp with time zone, until timestamp with time zone) TO fencepost_dashboard;
@@ -243,7 +243,7 @@ CREATE FUNCTION webhook_has_older_publisher(subscription uuid) RETURNS boolean
     SELECT EXISTS (
         SELECT FROM locks w
           JOIN locks t ON t.virtualtransaction = w.virtualtransaction AND t.locktype = 'transactionid'
-          JOIN webhook_subscriptions s ON s.id = subscription AND age(s.xmin) BETWEEN 0 AND age(t.transactionid)
+          JOIN webhook_subscriptions s ON s.id = subscription AND age(s.xmin) BETWEEN -1000000 AND age(t.transactionid)
          WHERE w.relation = 'webhook_events'::regclass AND w.mode = 'RowExclusiveLock'
            AND w.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()))
     $$;

@@ -809,6 +809,7 @@ def test_an_incident_waits_for_a_transaction_from_when_it_was_off(
         api.post(f"{url}/send-missing")
         deliver_all(records)
         review(records, 100, 2000)
+        assert "othing is missing" not in api.get(url)["summary"]
         getattr(application, end)()
     review(records, 4000)
     assert api.get(url)["stage"] == stage
@@ -837,7 +838,9 @@ def test_without_a_worker_the_button_leaves_an_ordered_endpoint_paused(api, oper
     url = latest_incident(records)
     for status, state in ((409, "paused"), (303, "active")):
         form = button(operator.get(url).text, "send-missing")
-        assert operator.post(form.action, data=form.fields).status_code == status
+        for _ in range(2):
+            assert operator.post(form.action, data=form.fields).status_code == status
+        assert records.value("SELECT count(started_at) FROM webhook_replays") == 1
         assert api.get(f"/subscriptions/{sub}")["state"] == state
         records.requeue()
 

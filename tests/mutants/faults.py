@@ -580,7 +580,7 @@ FAULTS: Final = [
     Fault(
         "uncommitted events are given up",
         "fencepost/operations/incidents.py",
-        "if may_grow and ",
+        "if account.may_grow and ",
         "if False and ",
         (f"{_ACCOUNT}::test_an_open_transactions_event_is_not_given_up_unseen",),
     ),

@@ -166,8 +166,10 @@ def read_account(
     off_until = earliest_time([until, settled_at])
 
     def read_node(node: Connection[Any]) -> Account:
+        may_grow = not settled_at and may_more_have_passed_by(node, sub)
         periods = read_off_periods(node, sub, since, off_until, maximum=searched)
-        return _read_parts(node, incident, parts, periods, until=until, for_customer=for_customer)
+        found = _read_parts(node, incident, parts, periods, until=until, for_customer=for_customer)
+        return replace(found, may_grow=may_grow)
 
     return _note_what_has_aged(account + add_up(read_node), settled_at, now, keep)
 

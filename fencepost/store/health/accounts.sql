@@ -205,7 +205,9 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepo
          FROM (SELECT e.erased_at, e.stored_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
                  FROM (SELECT * FROM events e WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
                        UNION ALL
-                       SELECT * FROM events e WHERE e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(p.since, b.until)))) e
+                       SELECT * FROM events e
+                        WHERE e.id = ANY (ARRAY(SELECT m.id FROM webhook_misdated_events(p.since, b.until) m
+                                                 WHERE %(tenant)s::text IS NULL OR m.tenant = %(tenant)s))) e
                 WHERE e.created_at >= p.since AND e.created_at < b.until AND {was_meant}
                 LIMIT %(maximum)s OFFSET 0) e) c
  WHERE s.id = %(passed_by)s AND p.since <= b.until AND coalesce(p.until, 'infinity') > %(since)s

@@ -32,7 +32,8 @@ e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour') AND e.created_at < %
 
 -- name: misdated
 -- The period's events that "since" and "until" miss.
-e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(%(since)s, %(until)s))) AND e.created_at IS DISTINCT FROM %(until)s
+e.id = ANY (ARRAY(SELECT m.id FROM webhook_misdated_events(%(since)s, %(until)s) m
+                   WHERE m.created_at IS DISTINCT FROM %(until)s AND (%(tenant)s::text IS NULL OR m.tenant = %(tenant)s)))
 
 -- name: search
 e.id = ANY (%(waiting)s::uuid[] || ARRAY(

@@ -82,6 +82,7 @@ FAILED_SINCE_FILTER_KEY: Final = "failed_since"
 MISSED_SINCE_FILTER_KEY: Final = "missed_since"
 """Keys of bulk actions' stored filters only. ``MISSED_SINCE_FILTER_KEY`` marks a backfill."""
 _PASSED_BY_FILTER_KEY: Final = "passed_by"
+_IS_MISDATED: Final = _SQL.is_misdated.format(misdated=_SQL.misdated)
 _PASSED_BY_REVISION: Final = "0108"
 _PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
@@ -940,7 +941,7 @@ def _store_backfill_draft(
     }
     events = {
         "wanted": _wanted_events_sql(stored_filter, _SQL.backfill_range),
-        "wanted_misdated": _wanted_events_sql(stored_filter, _SQL.misdated),
+        "wanted_misdated": _wanted_events_sql(stored_filter, _IS_MISDATED),
     }
     if _PASSED_BY_FILTER_KEY in stored_filter:
         _check_old_workers_send_no_others(conn, events["wanted"], params)
@@ -957,8 +958,8 @@ def _check_old_workers_send_no_others(
     )
     if _is_any_worker_older(conn, _PASSED_BY_REVISION) and fetch_value(conn, query, params):
         raise ConflictError(
-            "The events that passed it by cannot be sent until the sender's upgrade is complete."
-            " Try again then."
+            "Its other events are queued, but those that passed it by cannot be sent until the"
+            " sender's upgrade is complete. Try again then."
         )
 
 

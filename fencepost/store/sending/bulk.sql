@@ -431,7 +431,7 @@ RETURNING target AS id, params ->> 'reason' AS reason
 {conditions} AND (d.created_at < %(published_before)s
                   OR d.event_id < (SELECT fencepost_uuid7_floor(%(published_before)s + interval '1 hour'))
                      AND (SELECT e.created_at FROM webhook_events e WHERE e.id = d.event_id) < %(published_before)s
-                  OR d.event_id IN (SELECT * FROM webhook_misdated_events(NULL, %(published_before)s)))
+                  OR d.event_id IN (SELECT id FROM webhook_misdated_events(NULL, %(published_before)s)))
 
 -- name: backfill_range
 -- The time in an event's id comes from the producer's clock, so allow an hour of difference from the database's.
@@ -441,8 +441,11 @@ AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
 
 -- name: misdated
 -- The period's events outside backfill_range.
-e.id = ANY (ARRAY(SELECT * FROM webhook_misdated_events(%(since)s, %(until)s)))
-AND (coalesce(%(tenant)s::text, '*') = '*' OR e.tenant = %(tenant)s)
+SELECT m.id, m.created_at FROM webhook_misdated_events(%(since)s, %(until)s) m
+ WHERE (coalesce(%(tenant)s::text, '*') = '*' OR m.tenant = %(tenant)s)
+
+-- name: is_misdated
+e.id = ANY (ARRAY(SELECT m.id FROM ({misdated}) m))
 
 -- name: wanted
 -- The events that a backfill may send. Their types must match the subscription's event type patterns, both as they were when the
@@ -524,7 +527,7 @@ given_up AS MATERIALIZED (
       FROM s CROSS JOIN jsonb_to_recordset(s.off_periods) AS p(since timestamptz, until timestamptz, given_up_at timestamptz)
      WHERE p.given_up_at > %(drafted_at)s
 ),
-misdated AS MATERIALIZED (SELECT e.id, e.created_at FROM webhook_events e WHERE {misdated} AND e.id > %(after)s),
+misdated AS MATERIALIZED ({misdated} AND m.id > %(after)s),
 -- The last event id that this batch scans. It is rounded up to the end of its millisecond, because ids within one millisecond are
 -- in random order.
 edge AS MATERIALIZED (
