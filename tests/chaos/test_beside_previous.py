@@ -69,6 +69,7 @@ class Installation:
         command = [sys.executable, "-P", "-m", "fencepost", "doctor"]
         result = subprocess.run(command, env=self.before, capture_output=True, check=False)
         assert b"Traceback" not in result.stderr
+        assert b"schema" in result.stdout
         return result.stdout.decode()
 
     def worker(self, name, environ, **fault):

@@ -739,7 +739,10 @@ def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, fic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("off_when_gone", [False, True])
-def test_the_button_keeps_the_order(api, operator, settings, db_url, off_when_gone):
+def test_the_button_keeps_the_order(
+    api, operator, records, settings, db_url, monkeypatch, off_when_gone
+):
+    monkeypatch.setattr("fencepost.operations.incidents._QUEUEING_TIMEOUT_SECONDS", 60)
     first = iter([410])
     with (
         Receiver(lambda _: Answer(next(first, 200))) as shop,
@@ -749,6 +752,7 @@ def test_the_button_keeps_the_order(api, operator, settings, db_url, off_when_go
         for number in range(10):
             api.publish("a.b", b"%d" % number)
         (incident,) = eventually(lambda: api.get("/incidents")["data"])
+        eventually(lambda: not records.value("SELECT count(*) FROM webhook_outboxes"))
         press(operator, f"/incidents/{incident['id']}")
         api.publish("a.b", b"10")
         assert [int(each.body) for each in shop.wait_for(12)] == [0, *range(11)]

@@ -239,8 +239,8 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         operator.rollback()
         assert pause_after_410_gone(conn, [gone], worker_id="a") == set()
         assert pause_after_410_gone(conn, [gone], worker_id="a") == set()
-        found = conn.execute("SELECT id, state FROM webhook_subscriptions ORDER BY id").fetchall()
-        assert found == [(gone, "paused"), (well, "active")]
+        found = conn.execute("SELECT id, state FROM webhook_subscriptions").fetchall()
+        assert dict(found) == {gone: "paused", well: "active"}
         row = conn.execute("SELECT count(*) FROM webhook_operator_actions").fetchone()
         assert row == (1,)
 

@@ -1,6 +1,7 @@
 """Sessions and Django projects with several connections: join the one that writes, or refuse."""
 
 import asyncio
+import time
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from unittest import mock
@@ -83,7 +84,8 @@ def url(db_url):
 
 @pytest.fixture
 def producer(keyring):
-    return Producer(keyring)
+    """Its clock stands still, so that its caches do not expire."""
+    return Producer(keyring, clock=mock.Mock(return_value=time.time_ns()))
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
 @pytest.fixture
 def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
     monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("fencepost.operations.incidents._QUEUEING_TIMEOUT_SECONDS", 60)
 
     @contextmanager
     def make():
