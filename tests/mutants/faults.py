@@ -575,28 +575,28 @@ FAULTS: Final = [
         "fencepost/store/health/accounts.sql",
         "webhook_misdated_events(p.since, b.until)",
         "webhook_misdated_events(b.until, p.since)",
-        (f"{_ACCOUNT}::test_events_whose_ids_have_another_time_are_counted_listed_and_fetched",),
+        (_ACCOUNT,),
     ),
     Fault(
         "uncommitted events are given up",
         "fencepost/operations/incidents.py",
         "if account.may_grow and ",
         "if False and ",
-        (f"{_ACCOUNT}::test_an_open_transactions_event_is_not_given_up_unseen",),
+        (_ACCOUNT,),
     ),
     Fault(
         "uncommitted events do not delay settling",
         "fencepost/store/health/tracking.py",
         "if not incident.settled_at and accounts.",
         "if False and accounts.",
-        (f"{_ACCOUNT}::test_an_incident_waits_for_a_transaction_from_when_it_was_off",),
+        (_ACCOUNT,),
     ),
     Fault(
         "an empty overview hides pauses",
         "templates/overview/_tiles.html",
         "is_empty and not has_trouble",
         "is_empty",
-        (f"{_ACCOUNT}::test_the_overview_names_a_pause_although_no_delivery_is_stored",),
+        (_ACCOUNT,),
     ),
 ]
 
