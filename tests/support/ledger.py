@@ -49,6 +49,7 @@ class Owed:
 
     Attributes:
         state: waiting, arrived, dead, discarded, passed_by or filtered.
+        queued_at: when workers first ran after it was published.
         is_due: it must be sent as soon as nothing holds it back.
         is_closed: somebody has given up on it, although it was erased or had passed by.
             None if the ledger cannot know.
@@ -59,6 +60,7 @@ class Owed:
     since: datetime
     changed_at: datetime
     attempts: int = 0
+    queued_at: datetime | None = None
     failed_at: datetime | None = None
     was_sent: bool = False
     was_replayed: bool = False
@@ -180,7 +182,9 @@ class Ledger:
         return [
             owed
             for owed in self.at(endpoint, "waiting")
-            if owed.failed_at or owed.was_replayed or self.now - owed.since > MINUTE
+            if owed.failed_at
+            or owed.was_replayed
+            or self.now - (owed.queued_at or self.now) > MINUTE
         ]
 
     # What was published
@@ -202,6 +206,11 @@ class Ledger:
         owed = Owed(event, state, self.now, self.now)
         (endpoint.tests if event.is_test else endpoint.owed)[event.id] = owed
         return owed
+
+    def see_workers_run(self):
+        for endpoint in self.endpoints:
+            for owed in endpoint.owed.values():
+                owed.queued_at = owed.queued_at or self.now
 
     def expire(self, event):
         """Retention has deleted an event."""

@@ -213,6 +213,7 @@ class World:
         simulation.run_jobs("mail")
 
     def send(self):
+        self.ledger.see_workers_run()
         were_free = [each for each in self.ledger.endpoints if not self.ledger.is_held(each)]
         self.simulation.send_all_that_is_due(self._reply)
         for endpoint in were_free:
