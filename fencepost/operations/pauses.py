@@ -119,7 +119,7 @@ def _check_held(
 
 
 def _active_subscriptions_in_groups(ctx: OperationContext, tenant: str) -> list[tuple[UUID, ...]]:
-    """Return values for the filter ``sub`` that leave out those which are paused or off."""
+    """Return values for the filter ``sub`` that leave out those which are not active."""
     active, stopped = subscriptions.list_active_and_stopped_ids(ctx.conn, tenant)
     if not stopped:
         return [()]

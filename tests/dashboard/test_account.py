@@ -897,3 +897,14 @@ def test_two_calls_at_once_send_each_event_once(app, records, fickle):
 def test_the_overview_names_a_pause_although_no_delivery_is_stored(api, viewer, sub):
     api.post(f"/subscriptions/{sub}/pause")
     assert "1 is paused" in text_of(viewer.get("/", follow_redirects=True).text, "sentence", "p")
+
+
+def test_a_tenants_pause_holds_a_removed_endpoints_events_and_discards_none(api, records, sub):
+    url = answer_410(records, sub)
+    api.post("/tenants/acme/pause")
+    publish(records, 3)
+    api.call("DELETE", f"/subscriptions/{sub}", status=204)
+    track(records.conn)
+    assert api.get(url)["account"]["held"] == 3
+    api.post("/tenants/acme/resume", json={"waiting": "discard"})
+    assert api.get("/discards")["data"] == []

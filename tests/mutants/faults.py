@@ -598,6 +598,20 @@ FAULTS: Final = [
         "is_empty",
         (_ACCOUNT,),
     ),
+    Fault(
+        "a removed endpoint's events are never held",
+        "fencepost/store/health/accounts.sql",
+        "   FROM webhook_subscriptions s WHERE s.id = {sub})",
+        "   FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL)",
+        (_ACCOUNT,),
+    ),
+    Fault(
+        "a removed endpoint's events are discarded unseen",
+        "fencepost/store/configuration/subscriptions.sql",
+        "(WHERE state = 'paused' OR removed_at IS NOT NULL)",
+        "(WHERE state = 'paused' AND removed_at IS NULL)",
+        (_ACCOUNT,),
+    ),
 ]
 
 

@@ -242,13 +242,20 @@ class Ledger:
         self.paused_tenants.remove(tenant)
         for endpoint in self.of_tenant(tenant):
             endpoint.resumed_at = self.now
+        self._end_what_waits_for_removed()
 
     def remove(self, endpoint):
         self.resume(endpoint)
         endpoint.removed_at = self.now
-        for owed in [*endpoint.owed.values(), *endpoint.tests.values()]:
-            if owed.state == "waiting":
-                self._move(owed, "dead")
+        self._end_what_waits_for_removed()
+
+    def _end_what_waits_for_removed(self):
+        for endpoint in self.endpoints:
+            if not endpoint.removed_at or self.is_held(endpoint):
+                continue
+            for owed in [*endpoint.owed.values(), *endpoint.tests.values()]:
+                if owed.state == "waiting":
+                    self._move(owed, "dead")
 
     def send_again(self, endpoint, entries):
         for owed in entries:

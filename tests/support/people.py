@@ -271,13 +271,13 @@ class People:
         if endpoint.customer is None:
             return None
         self.calls.call("DELETE", f"/tenants/{endpoint.tenant}")
+        self.ledger.paused_tenants.discard(endpoint.tenant)
         for each in self.ledger.of_tenant(endpoint.tenant):
             self._forget(each)
         for each in self.ledger.endpoints:
             for owed in each.owed.values() if each.tenant == endpoint.tenant else ():
                 owed.is_closed = True  # a removed tenant's deliveries are discarded
         self.ledger.removed_tenants.add(endpoint.tenant)
-        self.ledger.paused_tenants.discard(endpoint.tenant)
         for event in self.ledger.events.values():
             event.is_erased |= event.tenant == endpoint.tenant and not self.ledger.is_awaited(event)
         return f"The operator removes the tenant {endpoint.tenant}."

@@ -144,7 +144,7 @@ def count_tenant_subscriptions(conn: Connection[Any], tenant: str) -> int:
 def list_active_and_stopped_ids(
     conn: Connection[Any], tenant: str
 ) -> tuple[list[UUID], list[UUID]]:
-    """Return the ids of a tenant's active subscriptions, and of those that are paused or off."""
+    """Return the ids of a tenant's active subscriptions, and of all its others."""
     ((active, stopped),) = conn.execute(_SQL.list_active_and_stopped, {"tenant": tenant})
     return active or [], stopped or []
 

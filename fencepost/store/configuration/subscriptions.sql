@@ -55,8 +55,9 @@ SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(
 SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
 
 -- name: list_active_and_stopped
-SELECT array_agg(id) FILTER (WHERE state = 'active'), array_agg(id) FILTER (WHERE state = 'paused')
-  FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
+SELECT array_agg(id) FILTER (WHERE state = 'active' AND removed_at IS NULL),
+       array_agg(id) FILTER (WHERE state = 'paused' OR removed_at IS NOT NULL)
+  FROM webhook_subscriptions WHERE tenant = %(tenant)s
 
 -- name: count_tests
 -- Count the last minute's test events among the tenant's newest 1000 audit entries, because the audit log has no index on time.

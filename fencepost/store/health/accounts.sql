@@ -19,8 +19,10 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN {is_awaited} OR d.last_error IS NOT NULL OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 
 -- name: is_stopped
-(SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
-   FROM webhook_subscriptions s WHERE s.id = {sub} AND s.removed_at IS NULL)
+-- A tenant's pause also holds the deliveries of its removed subscriptions.
+(SELECT (s.state = 'paused' AND s.removed_at IS NULL)
+        OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant AND n.removed_at IS NULL) IS NOT NULL
+   FROM webhook_subscriptions s WHERE s.id = {sub})
 
 -- name: is_awaited
 -- Whether an incident waits for this unfinished delivery: it was created before the trouble ended, or was asked for again. A later
