@@ -185,7 +185,11 @@ class SourceEventWriter:
     def _read_facts_from_owner_node(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
         with self._context.db.borrow() as conn:
             prepared = intake.read_facts_from_owner_node(
-                conn, self._lease, rows, environment=self._context.environment
+                conn,
+                self._lease,
+                rows,
+                environment=self._context.environment,
+                clock=self._context.clock,
             )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
         if set(prepared.homes.values()) - {node.name for node in self._fleet}:
@@ -226,8 +230,8 @@ class SourceEventWriter:
         An old row must not reach a new tenant that has the same id.
         """
         if row.tenant is not None and row.tenant in prepared.removals:
-            created_ago = prepared.removals[row.tenant]
-            if created_ago is None or row.published < self._context.clock() - created_ago:
+            created_at = prepared.removals[row.tenant]
+            if created_at is None or row.published < created_at:
                 raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
     def _publish_to_node(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -50,8 +50,8 @@ class OwnerFactsForBatch:
     Attributes:
         done: the ids of rows that are already an event on the owner, or are recorded as refused.
         homes: the node of each tenant that does not live on the owner.
-        removals: for each tenant that was ever removed, the seconds since it was created again, or
-            None if it is still removed.
+        removals: for each tenant that was ever removed, when it was created again, on our
+            monotonic clock, or None if it is still removed.
     """
 
     now: datetime
@@ -63,7 +63,12 @@ class OwnerFactsForBatch:
 
 
 def read_facts_from_owner_node(
-    conn: Connection[Any], lease: SourceLease, rows: Sequence[Row], *, environment: str | None
+    conn: Connection[Any],
+    lease: SourceLease,
+    rows: Sequence[Row],
+    *,
+    environment: str | None,
+    clock: Callable[[], float],
 ) -> OwnerFactsForBatch:
     """Read what the owner node knows about a batch of outbox rows. Raises SourceLeaseLostError."""
     codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
@@ -75,6 +80,7 @@ def read_facts_from_owner_node(
         "types": encode_text_array(name for name in types if name.isascii()),
         "environment": environment,
     }
+    asked_at = clock()  # a later time would discard rows from just after a tenant's creation
     results = fetch_all_with_raw_cursor(conn, _OWNER_NODE_FACTS_SQL, params, tuple_row)
     if not results:
         raise SourceLeaseLostError
@@ -84,7 +90,10 @@ def read_facts_from_owner_node(
         rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
         done=set(done_ids),
         homes=homes or {},
-        removals=removals or {},
+        removals={
+            tenant: None if age is None else asked_at - age
+            for tenant, age in (removals or {}).items()
+        },
         is_fleet=is_fleet,
     )
 

@@ -12,6 +12,7 @@ from fencepost import publish
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.publish import Producer
+from fencepost.relay import rows as rules
 from fencepost.store.configuration import keys, tenants
 from fencepost.store.connections import connect
 from fencepost.store.relay import refusals, sources
@@ -216,7 +217,15 @@ def test_a_removal_erases_a_tenants_refused_rows_and_those_that_still_wait(
     assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 1
 
 
-def test_a_row_from_before_a_removal_never_reaches_the_tenants_successor(app, ours, relay):
+def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, monkeypatch):
+    validate = rules.validate_row
+
+    def validate_slowly(*args):
+        ours.clock.skipped += 5
+        return validate(*args)
+
+    monkeypatch.setattr(rules, "validate_row", validate_slowly)
+    ours.add(app.url)
     app.insert(tenant="acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
@@ -224,10 +233,10 @@ def test_a_row_from_before_a_removal_never_reaches_the_tenants_successor(app, ou
     tenants.erase_tenant_data_batch(ours.conn, "acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
-    app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 s'")
-    new = app.insert(tenant="acme")
-    ours.drain(relay)
-    assert ours.event_ids() == [new]
+    app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 h'")
+    new = {app.insert(tenant="acme") for _ in range(2)}
+    ours.drain(ours.relay())
+    assert set(ours.event_ids()) == new
 
 
 def test_a_source_with_refused_rows_is_not_removed(app, ours, relay):
