@@ -22,7 +22,7 @@ QUICK := (quick or not (slow or programs or linux))
 # Playwright keeps an event loop running, so its tests get their own processes.
 BROWSER := tests/browser tests/acceptance/test_real_input.py
 # These measure timing, so nothing runs beside them.
-ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py
+ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py tests/cli/test_bench_receiver.py
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
 ENCRYPTED := tests/encrypted
 # Tests that need root: network namespaces, a full disk and Postfix.

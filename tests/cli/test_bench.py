@@ -34,7 +34,6 @@ def test_a_small_one_has_all_figures_and_breaks_nothing(bench: Commands) -> None
     assert found["memory_mb"].keys() == {str(share) for share in range(10, 101, 10)}
     assert found["invariants"] == {}
     assert found["receiver_cpu_us"] >= 0, "so few cost it less than a tick"
-    assert not found["receiver_is_limit"]
     assert found["server"]["fsync"] == "on"
     assert found["parameters"]["deliveries"] == 200
     told = [line.split()[1] for line in found["timeline"]]
