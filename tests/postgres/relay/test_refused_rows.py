@@ -217,7 +217,7 @@ def test_a_removal_erases_a_tenants_refused_rows_and_those_that_still_wait(
     assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 1
 
 
-def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, monkeypatch):
+def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, relay, monkeypatch):
     validate = rules.validate_row
 
     def validate_slowly(*args):
@@ -225,7 +225,7 @@ def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, monk
         return validate(*args)
 
     monkeypatch.setattr(rules, "validate_row", validate_slowly)
-    ours.add(app.url)
+    ours.clock.skipped += 1  # no row is taken for older than the last read
     app.insert(tenant="acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
@@ -233,9 +233,9 @@ def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, monk
     tenants.erase_tenant_data_batch(ours.conn, "acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
-    app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 h'")
+    app.conn.execute("UPDATE fencepost_outbox SET published_at = published_at - interval '1 s'")
     new = {app.insert(tenant="acme") for _ in range(2)}
-    ours.drain(ours.relay())
+    ours.drain(relay)
     assert set(ours.event_ids()) == new
 
 
