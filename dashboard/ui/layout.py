@@ -104,6 +104,13 @@ class NavigationBarData:
         return 0
 
     @cached_property
+    def open_incident_count(self) -> int:
+        """The number of open incidents, counted up to a limit."""
+        with suppress(NodeUnreachableError):
+            return ops.incidents.count_open_incidents(ctx)
+        return 0
+
+    @cached_property
     def database_environment_mismatch(self) -> AcceptedEnvironments | None:
         """The environments that the database accepts, if a mismatch with ours stops the workers."""
         name = process_services().settings.environment

@@ -22,7 +22,7 @@ from fencepost.dashboard.ui.htmx import (
     render_list_and_push_url,
     render_page_or_fragment,
 )
-from fencepost.dashboard.ui.layout import rows_per_page
+from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.health.story import incident_headline
 from fencepost.operations.accounts import MoreThanShownError
@@ -58,6 +58,18 @@ def index() -> Response:
         names=subscription_names_by_id({incident.subscription_id for incident in page.rows}),
         newest_url=after and url_for(".index", **filter_params),
         older_url=next_cursor and url_for(".index", **filter_params, after=next_cursor),
+    )
+
+
+@blueprint.get("/_f/nav/incidents")
+@requires_role("viewer")
+@also_in_portal
+@coalesce_identical_requests
+def refresh_open_count() -> Response:
+    """Refresh the number of open incidents in the navigation bar."""
+    nav = NavigationBarData()
+    return render_block_or_304(
+        "layout.html", "open_count", version=nav.open_incident_count, nav=nav
     )
 
 

@@ -31,6 +31,7 @@ from fencepost.operations.context import OperationContext
 from fencepost.operations.mail import list_mail_about_incident
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.configuration.tenants import is_tenant_paused
+from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.health import accounts, incidents
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.installation.checks import is_any_worker_alive
@@ -76,6 +77,11 @@ def list_incident_page(
     return merge_node_pages(
         pages, lambda row: KeysetPosition(row.id), limit=limit, is_backwards=bool(before)
     )
+
+
+def count_open_incidents(ctx: OperationContext) -> int:
+    """Count the caller's open incidents, stopping at ``MAX_ROWS_COUNTED + 1``."""
+    return sum_capped_counts(ctx.run_on_each_node(incidents.count_open, ctx.nodes_to_query()))
 
 
 def read_incident_report(

@@ -256,3 +256,20 @@ def test_a_replay_that_fails_again_is_on_the_timeline(operator, post, records, i
     assert "send-missing" not in operator.get(url).text
     records.conn.execute("UPDATE webhook_replays SET failed = 3 WHERE state = 'RUNNING'")
     assert "3 failed again." in operator.get(url).text
+
+
+@pytest.mark.usefixtures("incident")
+def test_the_navigation_counts_the_readers_open_incidents(app, viewer, records, sub):
+    def shown(client, path):
+        return re.findall(r", open: ?</span>(\d+)", client.get(path).text)
+
+    make_failing(records, records.subscription(tenant="globex").id)
+    customer = portal_client(app, records)
+    for path in ("/replays", "/_f/nav/incidents"):
+        assert shown(viewer, path) == ["2"]
+        assert shown(customer, f"/portal{path}") == ["1"]
+    records.send(records.deliveries(sub)[0], 200)
+    pass_time(records.conn, 60)
+    track(records.conn)
+    assert shown(viewer, "/replays") == ["1"]
+    assert shown(customer, "/portal/replays") == []

@@ -15,6 +15,7 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.errors import NotFoundError
 from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
 from fencepost.health.story import TrailFailure
+from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page, fetch_value
 from fencepost.store.queries import load_named_statements
 
@@ -89,6 +90,11 @@ def list_incidents(
         before=before,
         parts={"columns": _INCIDENT_COLUMNS_SQL, "conditions": conditions},
     )
+
+
+def count_open(conn: Connection[Any]) -> int:
+    """Count the incidents that have neither recovered nor closed, up to a limit."""
+    return fetch_value(conn, _SQL.count_open, {"maximum": MAX_ROWS_COUNTED + 1}) or 0
 
 
 def read_incident_history(conn: Connection[Any], id_: UUID) -> list[IncidentHistoryStep]:

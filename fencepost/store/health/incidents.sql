@@ -35,6 +35,12 @@ AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL FROM webhook_subscriptions
 AND (SELECT true FROM webhook_incidents n
       WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1) IS NULL
 
+-- name: count_open
+SELECT count(*)
+  FROM (SELECT FROM webhook_incidents i
+         WHERE i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.closed_at IS NULL
+         LIMIT %(maximum)s) i
+
 -- name: read_steps
 SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s AND s.kind <> 'resent' ORDER BY s.at
 
