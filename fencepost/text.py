@@ -14,7 +14,9 @@ from fencepost.errors import InvalidInputError
 MAX_AUDIT_REASON_LENGTH: Final = 300
 _MAX_EMAIL_LENGTH: Final = 254
 _EMAIL_PATTERN: Final = re.compile(
-    r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[a-z0-9-]+(\.[a-z0-9-]+)+", re.ASCII
+    r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*"
+    r"@[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63})+",
+    re.ASCII,
 )
 
 # Control characters, line and paragraph separators, direction controls and lone surrogates.
@@ -116,7 +118,7 @@ def check_email_address(value: object, *, field: str) -> str:
     text = value.strip(" ") if isinstance(value, str) else ""
     local, _, domain = text.rpartition("@")
     with suppress(UnicodeError):
-        address = f"{local}@{domain.encode('idna').decode().lower()}"
+        address = f"{local}@{_domain_to_ascii(domain)}"
         if (
             len(address) <= _MAX_EMAIL_LENGTH
             and _EMAIL_PATTERN.fullmatch(address)
@@ -127,6 +129,15 @@ def check_email_address(value: object, *, field: str) -> str:
     raise InvalidInputError(
         field, f"{field}: {quoted_value} is not one address like ops@example.com"
     )
+
+
+def _domain_to_ascii(domain: str) -> str:
+    """Encode by IDNA 2008. Python's own codec turns ``ß`` into ``ss``, which is another domain."""
+    if domain.isascii():
+        return domain.lower()
+    import idna  # noqa: PLC0415 - producers import this module, and do not need the library
+
+    return idna.encode(domain, uts46=True).decode()
 
 
 def bracket_if_ipv6(host: str) -> str:

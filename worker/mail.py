@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from email.headerregistry import Address
 from email.message import EmailMessage
 from email.policy import SMTP
@@ -10,8 +13,11 @@ from email.utils import format_datetime
 from typing import Final
 from urllib.parse import quote
 
+import psycopg
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.health.messages import most_urgent, urgency
 from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from fencepost.store.health import mail
@@ -36,36 +42,74 @@ _jinja_environment: Final = Environment(
 
 
 class SendMailStep:
-    """The step that sends queued e-mails, one at a time. Each e-mail is sent at least once."""
+    """The step that sends queued e-mails, one at a time. Each e-mail is sent at least once.
+
+    The server can take minutes over a tenant's message, so a worker runs a second step with
+    ``only_operators``.
+    """
 
     def __init__(
-        self, db: ReconnectingDbConnection, settings: Settings, *, environment: str | None = None
+        self,
+        db: ReconnectingDbConnection,
+        settings: Settings,
+        *,
+        environment: str | None = None,
+        only_operators: bool = False,
     ) -> None:
         self._db = db
         self._environment = environment
         self._settings = settings
+        self._only_operators = only_operators
+        self._lookups = smtp.Lookups()
 
     def __call__(self) -> float:
         """Send the next message that is due."""
         with self._db.borrow() as conn:
-            if (queued_mail := mail.claim_message(conn, self._environment)) is None:
+            queued_mail = mail.claim_message(
+                conn, self._environment, only_operators=self._only_operators
+            )
+            if queued_mail is None:
                 return IDLE_POLL_SECONDS
             if not self._is_recipient_subscribed(queued_mail):
                 mail.delete_message(conn, queued_mail)
                 return 0
         settings = self._settings
         domain = settings.mail_from.rpartition("@")[2]
-        failure = smtp.send_email(
-            settings.smtp_url or "", compose_email(queued_mail, settings), domain=domain
-        )
-        error, is_final = failure or (None, True)
+        url = settings.smtp_url or ""
+        message = compose_email(queued_mail, settings)
+        with self._keep_lease(queued_mail):
+            failure = smtp.send_email(url, message, domain=domain, lookups=self._lookups)
+        error, is_final, scope = failure or (None, True, None)
         if error:
             log.warning(
                 "mail.failed id=%s attempt=%d error=%r", queued_mail.id, queued_mail.attempts, error
             )
         with self._db.borrow() as conn:
             mail.record_send_outcome(conn, queued_mail, error, is_final=is_final)
-        return 0 if is_final else IDLE_POLL_SECONDS
+        if scope != "server":
+            return 0
+        self._lookups = smtp.Lookups()  # the repair may be a new authority or host name
+        return IDLE_POLL_SECONDS
+
+    @contextmanager
+    def _keep_lease(self, queued_mail: QueuedMessage) -> Iterator[None]:
+        is_done = threading.Event()
+
+        def renew() -> None:
+            while not is_done.wait(mail.LEASE_RENEWAL_SECONDS):
+                try:
+                    with self._db.borrow() as conn:
+                        mail.renew_lease(conn, queued_mail)
+                except (DatabaseUnavailableError, psycopg.Error) as error:
+                    log.warning("mail.not_renewed id=%s error=%r", queued_mail.id, error)
+
+        thread = threading.Thread(target=renew, name="mail lease", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_done.set()
+            thread.join()
 
     def _is_recipient_subscribed(self, queued_mail: QueuedMessage) -> bool:
         if queued_mail.tenant or queued_mail.is_test:
@@ -78,7 +122,8 @@ def compose_email(queued_mail: QueuedMessage, settings: Settings) -> EmailMessag
     name = (
         settings.portal_name if queued_mail.tenant else f"Fencepost {settings.environment}".strip()
     )
-    headline_item = min(queued_mail.items, key=lambda item: item["is_good"])
+    shown = most_urgent(queued_mail.items, _MAX_NOTICES_PER_EMAIL)
+    headline_item = max(shown, key=urgency)
     subject = escape_to_one_line(headline_item["title"])[:_MAX_SUBJECT_LENGTH]
     if queued_mail.tenant:  # name the tenant, since one person may be the contact of several
         subject = f"[{escape_to_one_line(queued_mail.tenant)}] {subject}"
@@ -97,8 +142,8 @@ def compose_email(queued_mail: QueuedMessage, settings: Settings) -> EmailMessag
         "name": name,
         "account": queued_mail.tenant,
         "is_test": queued_mail.is_test,
-        "items": queued_mail.items[-_MAX_NOTICES_PER_EMAIL:],
-        "more": len(queued_mail.items[:-_MAX_NOTICES_PER_EMAIL]),
+        "items": shown,
+        "more": len(queued_mail.items) - len(shown),
         "link": queued_mail.tenant
         and settings.portal_page.replace("{tenant}", quote(queued_mail.tenant, safe="")),
         "dashboard_url": settings.dashboard_url,

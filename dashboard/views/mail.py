@@ -18,7 +18,7 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
-from fencepost.health.messages import NOT_SENT_YET_MESSAGE
+from fencepost.health.messages import NOT_CONFIRMED_YET_MESSAGE, NOT_SENT_YET_MESSAGE
 from fencepost.operations.context import ALERT_ADDRESS_ROLE
 
 blueprint = Blueprint("mail", __name__)
@@ -53,7 +53,9 @@ def show_test(mail_id: str) -> Response:
     """Show a test email's status. The page polls until a worker has tried to send it."""
     message = ops.mail.read_test_mail_status(ctx, parse_path_id(mail_id, "test message"))
     state: str = message.state
-    if state == "waiting" and g.now - message.created_at > _TEST_MAIL_LATE_AFTER:
+    if state == "waiting" and message.attempts:
+        state = "sending"
+    elif state == "waiting" and g.now - message.created_at > _TEST_MAIL_LATE_AFTER:
         state = "late"
     if is_htmx_fragment_request() and request.args.get("shown") == state:
         # The status is unchanged, so send nothing: screen readers would repeat replaced text.
@@ -62,6 +64,7 @@ def show_test(mail_id: str) -> Response:
         recipient=message.recipient,
         message=message,
         state=state,
+        not_confirmed=NOT_CONFIRMED_YET_MESSAGE,
         not_taken=NOT_SENT_YET_MESSAGE,
     )
 

@@ -93,6 +93,11 @@ class MailSendingStatus:
 NOT_SENT_YET_MESSAGE: Final = (
     "no worker has sent it yet; check that one is running, with FENCEPOST_SMTP_URL set"
 )
+NOT_CONFIRMED_YET_MESSAGE: Final = (
+    "a worker has taken it, and has no answer from the mail server yet"
+)
+OWN_FAILURE_PREFIX: Final = "for this message, "
+"""Begins an error that says nothing about the recipient's other messages, so they do not wait."""
 TEST_MAIL_ITEM: Final[MailItem] = {
     "title": "This is a test message",
     "about": "",
@@ -178,6 +183,24 @@ def merge_mail_items(waiting: Sequence[MailItem], new_items: Sequence[MailItem])
         elif not (item["is_good"] and earlier.get("is_first")):
             items[topic] = item | {"is_first": earlier.get("is_first", False)}
     return list(items.values())
+
+
+def without_outdated(items: Sequence[MailItem], later: Sequence[MailItem]) -> list[MailItem]:
+    """Return the items on whose topics a later message says nothing."""
+    topics = {item["topic"] for item in later if "topic" in item}
+    return [item for item in items if item.get("topic") not in topics]
+
+
+def urgency(item: MailItem) -> tuple[bool, bool]:
+    """Rank problems above good news, and alerts about one endpoint's incident below the others."""
+    is_about_incident = item.get("kind") == "alert" and "incident_id" in item
+    return not item["is_good"], not is_about_incident
+
+
+def most_urgent(items: Sequence[MailItem], limit: int) -> list[MailItem]:
+    """Keep the most urgent items, in their order. Among equals, the newest stay."""
+    ranked = sorted(range(len(items)), key=lambda index: urgency(items[index]))
+    return [items[index] for index in sorted(ranked[-limit:])]
 
 
 def _format_utc_minute(moment: datetime) -> str:

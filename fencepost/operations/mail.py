@@ -40,10 +40,11 @@ def read_test_mail_status(ctx: OperationContext, id_: UUID) -> MailSendingStatus
 
 
 def list_unsent_mail(ctx: OperationContext, *, limit: int) -> list[MailSendingStatus]:
-    """List the newest messages of all nodes that are waiting or have failed."""
+    """List the newest messages of all nodes that wait or have failed, the operators' first."""
     by_node = ctx.run_on_each_node(lambda conn: mail.list_unsent_messages(conn, limit))
     messages = [message for of_node in by_node for message in of_node]
-    return sorted(messages, key=lambda message: message.created_at, reverse=True)[:limit]
+    messages.sort(key=lambda message: (message.tenant is None, message.created_at), reverse=True)
+    return messages[:limit]
 
 
 def list_mail_about_incident(

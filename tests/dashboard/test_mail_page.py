@@ -34,6 +34,24 @@ def test_the_page_follows_the_message(admin, post, records):
     assert "554 &lt;no&gt;" in admin.get(url).text
 
 
+def test_a_slow_server_is_not_called_a_missing_worker(admin, post, records):
+    url = post(admin, "/settings/mail", recipient="ops@example.com").location
+    mail.claim_message(records.conn)
+    pass_time(records.conn, 30)
+    assert state(admin, url) == "sending"
+
+
+def test_tenants_messages_do_not_hide_the_operators(admin, records):
+    item = {"title": "shop is failing", "is_good": False}
+    mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
+    records.conn.execute(
+        "INSERT INTO webhook_mail (tenant, recipient, items, created_at)"
+        " SELECT 't' || n, 'a@b.test', items, created_at + '1 second'"
+        " FROM webhook_mail, generate_series(1, 50) AS n"
+    )
+    assert "oncall@example.com" in admin.get("/settings/mail").text
+
+
 def test_the_page_lists_a_message_until_it_is_sent(admin, records):
     item = {"title": "<shop> is failing", "about": "", "text": "", "is_good": False}
     mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])

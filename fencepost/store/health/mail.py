@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cache
@@ -35,8 +36,9 @@ GIVE_UP_ON_MAIL_AFTER: Final = timedelta(days=3)
 """How long a failing message is retried."""
 UNCLAIMED_TEST_MAIL_TTL: Final = timedelta(minutes=5)
 """How long a test message waits for a worker before it is deleted."""
-# How long a worker has to send an e-mail that it took from the queue, before another may take it.
+# How long after a worker took an e-mail, or last renewed its lease, another may take it.
 _MESSAGE_LEASE_DURATION: Final = timedelta(minutes=5)
+LEASE_RENEWAL_SECONDS: Final = 60.0
 _FIRST_RETRY_DELAY = timedelta(minutes=1)
 _MAX_RETRY_DELAY = timedelta(hours=1)
 _MAX_ITEMS_PER_MESSAGE: Final = 1000
@@ -56,7 +58,7 @@ class QueuedMessage:
     is_test: bool = False
 
 
-# Queueing messages
+# Queueing messages. These statements are not prepared: a plan from a short queue reads all of it.
 
 
 def queue_mail_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
@@ -86,7 +88,8 @@ def _queue_mail_for_recipients(
     }
     for recipient in recipients:
         id_, items = waiting.get(recipient, (None, []))
-        items = messages.merge_mail_items(items, new_items)[-_MAX_ITEMS_PER_MESSAGE:]
+        items = messages.merge_mail_items(items, new_items)
+        items = messages.most_urgent(items, _MAX_ITEMS_PER_MESSAGE)
         if id_:
             _set_items_or_drop_message(conn, id_, items)
         elif items:
@@ -96,7 +99,7 @@ def _queue_mail_for_recipients(
                 "items": json.dumps(items),
                 "is_bad": not all(item["is_good"] for item in items),
             }
-            conn.execute(_expand_sql_fragments(_SQL.add), params | rate_limit._asdict())
+            conn.execute(_SQL.add, params | rate_limit._asdict(), prepare=False)
 
 
 def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> None:
@@ -110,12 +113,13 @@ def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> No
 def _lock_waiting_messages(
     conn: Connection[Any], tenant: str | None
 ) -> list[tuple[UUID, str, list[MailItem]]]:
-    return conn.execute(_expand_sql_fragments(_SQL.lock_waiting), {"tenant": tenant}).fetchall()
+    statement = _expand_sql_fragments(_SQL.lock_waiting)
+    return conn.execute(statement, {"tenant": tenant}, prepare=False).fetchall()
 
 
 def _set_items_or_drop_message(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
     statement = _SQL.set_items if items else _SQL.drop
-    conn.execute(statement, {"id": id_, "items": json.dumps(items)})
+    conn.execute(statement, {"id": id_, "items": json.dumps(items)}, prepare=False)
 
 
 def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
@@ -127,15 +131,36 @@ def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
 # Claiming messages and recording their outcomes
 
 
-def claim_message(conn: Connection[Any], environment: str | None = None) -> QueuedMessage | None:
-    """Lease the next message that is due. The caller must record its outcome or delete it."""
-    params = {"lease": _MESSAGE_LEASE_DURATION, "environment": environment}
-    return fetch_one(
-        conn,
-        QueuedMessage,
-        _SQL.claim.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL),
-        params,
-    )
+def claim_message(
+    conn: Connection[Any], environment: str | None = None, *, only_operators: bool = False
+) -> QueuedMessage | None:
+    """Lease the next due message: tests first, then the operators', then the tenants'.
+
+    The caller must record its outcome or delete it.
+    """
+    while True:
+        with _transaction_on_indexes(conn):
+            due = _lock_due(conn, _SQL.lock_due_for_operators, environment)
+            if not (due or only_operators):
+                due = _lock_due(conn, _SQL.lock_due, environment)
+            if due is None:
+                return None
+            params = _params_of(due) | {"own_failure": messages.OWN_FAILURE_PREFIX}
+            if not conn.execute(_expand_sql_fragments(_SQL.postpone), params).rowcount:
+                params["lease"] = _MESSAGE_LEASE_DURATION
+                return fetch_one(conn, QueuedMessage, _SQL.claim, params)
+
+
+def _lock_due(
+    conn: Connection[Any], statement: LiteralString, environment: str | None
+) -> MailSendingStatus | None:
+    params = {"environment": environment}
+    return fetch_one(conn, MailSendingStatus, _expand_sql_fragments(statement), params)
+
+
+def renew_lease(conn: Connection[Any], mail: QueuedMessage) -> None:
+    """Keep other workers from taking a message that is still being sent."""
+    conn.execute(_SQL.renew_lease, _params_of(mail) | {"lease": _MESSAGE_LEASE_DURATION})
 
 
 def record_send_outcome(
@@ -145,15 +170,44 @@ def record_send_outcome(
     wait = None
     if not (is_final or mail.is_test):
         wait = min(_MAX_RETRY_DELAY, _FIRST_RETRY_DELAY * 2 ** min(mail.attempts - 1, 10))
-    params = {"id": mail.id, "attempts": mail.attempts, "error": error, "wait": wait}
-    conn.execute(_SQL.settle, params | {"patience": GIVE_UP_ON_MAIL_AFTER})
-    if mail.is_test and error is None:
-        conn.execute(_SQL.hasten, {"lease": _MESSAGE_LEASE_DURATION})
+    params = _params_of(mail) | {"error": error, "wait": wait, "patience": GIVE_UP_ON_MAIL_AFTER}
+    with _transaction_on_indexes(conn):
+        conn.execute(_SQL.settle, params)
+        if not mail.is_test:
+            _update_other_messages(conn, mail, is_sent=error is None)
+        elif error is None:
+            conn.execute(_SQL.hasten, {"lease": _MESSAGE_LEASE_DURATION})
+
+
+def _update_other_messages(conn: Connection[Any], mail: QueuedMessage, *, is_sent: bool) -> None:
+    """Wake the message that waited for this one, and drop outdated items from those it overtook."""
+    statement = _expand_sql_fragments(_SQL.lock_others)
+    params = _params_of(mail) | {"is_sent": is_sent}
+    for other in fetch_all(conn, MailSendingStatus, statement, params):
+        items = messages.without_outdated(other.items, mail.items)
+        if other.attempts == 0:
+            conn.execute(_SQL.reschedule, {"id": other.id, "at": other.created_at})
+        elif not items:
+            conn.execute(_SQL.reschedule, {"id": other.id, "at": None})
+        elif items != other.items:
+            _set_items_or_drop_message(conn, other.id, items)
+
+
+def _params_of(mail: QueuedMessage | MailSendingStatus) -> dict[str, Any]:
+    names = ("id", "tenant", "recipient", "attempts", "created_at")
+    return {name: getattr(mail, name) for name in names}
+
+
+@contextmanager
+def _transaction_on_indexes(conn: Connection[Any]) -> Iterator[None]:
+    with conn.transaction():
+        conn.execute(_SQL.pin_plan)
+        yield
 
 
 def delete_message(conn: Connection[Any], mail: QueuedMessage) -> None:
     """Delete a message that is no longer wanted."""
-    conn.execute(_SQL.drop, {"id": mail.id})
+    conn.execute(_SQL.drop, {"id": mail.id}, prepare=False)
 
 
 def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
@@ -188,7 +242,7 @@ def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailSendingSta
 
 
 def list_unsent_messages(conn: Connection[Any], limit: int) -> list[MailSendingStatus]:
-    """List the newest messages that are waiting or have failed, without test messages."""
+    """List the newest messages that wait or have failed, the operators' first, without tests."""
     return fetch_all(
         conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_unsent), {"limit": limit}
     )
@@ -204,4 +258,8 @@ def list_mail_about_incident(
 
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    return sql.SQL(statement).format(of_tenant=sql.SQL(_SQL.of_tenant), status=sql.SQL(_SQL.status))
+    return sql.SQL(statement).format(
+        is_unsent=sql.SQL(_SQL.is_unsent),
+        is_our_environment=sql.SQL(IS_ENVIRONMENT_ACCEPTED_SQL),
+        status=sql.SQL(_SQL.status),
+    )

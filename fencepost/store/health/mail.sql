@@ -10,12 +10,13 @@ SELECT pg_advisory_xact_lock('webhook_mail'::regclass::oid::integer, 0)
 
 -- name: lock_waiting
 SELECT m.id, m.recipient, m.items FROM webhook_mail m
- WHERE {of_tenant} AND m.attempts = 0 AND m.next_attempt_at IS NOT NULL AND NOT m.is_test
- ORDER BY m.created_at
+ WHERE {is_unsent} AND m.attempts = 0
+ ORDER BY m.recipient, m.created_at
    FOR UPDATE
 
--- name: of_tenant
-(m.tenant = %(tenant)s OR m.tenant IS NULL AND %(tenant)s::text IS NULL)
+-- name: is_unsent
+-- The unsent messages of a tenant, or of the operators, in the form that the index webhook_mail_unsent has.
+coalesce(m.tenant, '') = coalesce(%(tenant)s, '') AND m.sent_at IS NULL AND NOT m.is_test
 
 -- name: set_items
 UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
@@ -26,7 +27,8 @@ UPDATE webhook_mail SET items = %(items)s WHERE id = %(id)s
 WITH
 earlier AS MATERIALIZED (
     SELECT coalesce(m.sent_at, m.created_at) AS at, strpos(m.items::text, '"is_good": false') > 0 AS is_bad FROM webhook_mail m
-     WHERE {of_tenant} AND m.recipient = %(recipient)s AND m.created_at > fencepost_now() - interval '24 hours' AND NOT m.is_test
+     WHERE (m.tenant = %(tenant)s OR m.tenant IS NULL AND %(tenant)s::text IS NULL)
+       AND m.recipient = %(recipient)s AND m.created_at > fencepost_now() - interval '24 hours' AND NOT m.is_test
 ),
 planned AS (
     SELECT greatest(fencepost_now(), (SELECT max(at) FROM earlier WHERE is_bad OR NOT %(is_bad)s) + %(gap)s,
@@ -38,26 +40,58 @@ SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p
 -- name: add_test
 INSERT INTO webhook_mail (recipient, items, next_attempt_at, is_test) VALUES (%(recipient)s, %(items)s, fencepost_now(), true) RETURNING id
 
+-- name: pin_plan
+-- The queue fills faster than its statistics follow. Without sorts, each ORDER BY below can use only its own index.
+SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
+
+-- name: lock_due_for_operators
+SELECT {status} FROM webhook_mail m
+ WHERE m.tenant IS NULL AND m.next_attempt_at <= (SELECT fencepost_now()) AND {is_our_environment}
+ ORDER BY m.is_test DESC, m.next_attempt_at
+ LIMIT 1 FOR UPDATE SKIP LOCKED
+
+-- name: lock_due
+SELECT {status} FROM webhook_mail m
+ WHERE m.next_attempt_at <= (SELECT fencepost_now()) AND {is_our_environment}
+ ORDER BY m.next_attempt_at
+ LIMIT 1 FOR UPDATE SKIP LOCKED
+
+-- name: postpone
+-- A new message waits for its recipient's earlier one, unless that failed for a reason of its own. So while the server
+-- is down, only the first is retried, and the second gathers the news. Postponing it keeps later claims from reading it.
+-- The lock makes whoever settles the earlier message see this change.
+UPDATE webhook_mail SET next_attempt_at = greatest(earlier.due_at, fencepost_now() + interval '5 seconds')
+  FROM (SELECT m.next_attempt_at AS due_at FROM webhook_mail m
+         WHERE {is_unsent} AND m.recipient = %(recipient)s AND m.created_at < %(created_at)s
+           AND m.next_attempt_at IS NOT NULL AND starts_with(m.last_error, %(own_failure)s) IS NOT TRUE
+         ORDER BY m.created_at
+         LIMIT 1 FOR SHARE) AS earlier
+ WHERE id = %(id)s AND attempts = 0 AND NOT is_test
+
 -- name: claim
--- Each recipient's messages are sent in order. So while the mail server is down, only the first is retried, and new alerts and
--- notices are added to the one behind it. Test messages skip the queue.
 UPDATE webhook_mail SET attempts = attempts + 1, next_attempt_at = fencepost_now() + %(lease)s
- WHERE id = (SELECT m.id FROM webhook_mail m
-              WHERE m.next_attempt_at <= (SELECT fencepost_now())
-                AND {is_our_environment}
-                AND (m.is_test OR NOT EXISTS (
-                        SELECT FROM webhook_mail o
-                         WHERE o.next_attempt_at IS NOT NULL AND o.recipient = m.recipient AND o.created_at < m.created_at
-                           AND o.tenant IS NOT DISTINCT FROM m.tenant AND NOT o.is_test))
-              ORDER BY m.is_test DESC, m.next_attempt_at LIMIT 1 FOR UPDATE SKIP LOCKED)
+ WHERE id = %(id)s
 RETURNING id, tenant, recipient, items, attempts, created_at, is_test,
           tenant IS NULL OR coalesce(recipient = ANY ((SELECT c.contacts FROM webhook_tenants c WHERE c.id = tenant)::text[]), false) AS is_wanted
+
+-- name: renew_lease
+UPDATE webhook_mail SET next_attempt_at = fencepost_now() + %(lease)s WHERE id = %(id)s AND attempts = %(attempts)s
 
 -- name: settle
 UPDATE webhook_mail
    SET sent_at = CASE WHEN %(error)s::text IS NULL THEN fencepost_now() END, last_error = %(error)s,
        next_attempt_at = CASE WHEN created_at > fencepost_now() - %(patience)s THEN fencepost_now() + %(wait)s::interval END
  WHERE id = %(id)s AND attempts = %(attempts)s
+
+-- name: lock_others
+SELECT {status} FROM webhook_mail m
+ WHERE {is_unsent} AND m.recipient = %(recipient)s AND m.next_attempt_at IS NOT NULL AND m.id <> %(id)s
+   AND (m.attempts = 0 OR %(is_sent)s AND m.created_at < %(created_at)s)
+ ORDER BY m.created_at
+   FOR UPDATE SKIP LOCKED
+
+-- name: reschedule
+UPDATE webhook_mail SET next_attempt_at = %(at)s WHERE id = %(id)s
 
 -- name: hasten
 -- A test message has shown that the mail server works again, so retry the failed messages now. One that is due within the time
@@ -92,7 +126,9 @@ m.id, m.tenant, m.recipient, m.items, m.attempts, m.created_at, m.next_attempt_a
 SELECT {status} FROM webhook_mail m WHERE m.id = %(id)s AND m.is_test
 
 -- name: list_unsent
-SELECT {status} FROM webhook_mail m WHERE m.sent_at IS NULL AND NOT m.is_test ORDER BY m.created_at DESC LIMIT %(limit)s
+SELECT {status} FROM webhook_mail m WHERE m.sent_at IS NULL AND NOT m.is_test
+ ORDER BY m.tenant IS NULL DESC, m.created_at DESC
+ LIMIT %(limit)s
 
 -- name: list_about
 SELECT {status} FROM webhook_mail m

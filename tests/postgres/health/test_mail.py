@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import hmac
 import json
 import re
 import shlex
@@ -13,6 +15,7 @@ from datetime import timedelta
 from email import message_from_bytes, policy
 from email.message import EmailMessage
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -30,6 +33,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription, turn_off_subscription
 from fencepost.store.health import alerts, mail
 from fencepost.store.sending.settlements import pause_after_410_gone
+from fencepost.text import check_email_address
 from fencepost.worker import smtp
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -51,7 +55,9 @@ MINUTE, DAY = 60, 86_400
 class Inbox:
     """A mail server that wants TLS and a password."""
 
-    def __init__(self, authority, *, scheme="smtp", name="127.0.0.1"):
+    def __init__(self, authority, *, scheme="smtp", name="127.0.0.1", logins=("PLAIN", "LOGIN")):
+        self.password = b"p@ss"
+        self.before_confirming = lambda: None
         self.messages, self.refusal, self.step = [], None, "RCPT"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         authority.issue_cert(name).configure_cert(context)
@@ -61,11 +67,17 @@ class Inbox:
         self.server = Controller(
             self, "127.0.0.1", free_port(), server_hostname="mail.test", ready_timeout=60,
             authenticator=self.log_in, **tls,
+            auth_exclude_mechanism={"PLAIN", "LOGIN", "CRAM-MD5"} - set(logins),
         )  # fmt: skip
         self.url = f"{scheme}://sender:p%40ss@127.0.0.1:{self.server.port}"
 
     def log_in(self, *given):
-        return AuthResult(success=given[-1].password == b"p@ss", handled=False)
+        return AuthResult(success=given[-1].password == self.password, handled=False)
+
+    async def auth_CRAM__MD5(self, server, _arguments):  # noqa: N802
+        digest = hmac.new(self.password, b"<1@mail.test>", "md5").hexdigest()
+        answer = await server.challenge_auth("<1@mail.test>")
+        return AuthResult(success=answer.decode() == f"sender {digest}", handled=False)
 
     def _refuse(self, step):
         return self.refusal if step == self.step else None
@@ -81,6 +93,7 @@ class Inbox:
     async def handle_DATA(self, _server, _session, envelope):  # noqa: N802
         if not self._refuse("DATA"):
             self.messages.append(message_from_bytes(envelope.content, policy=policy.default))
+        await asyncio.to_thread(self.before_confirming)
         return self._refuse("DATA") or "250 OK"
 
 
@@ -141,6 +154,22 @@ def at(db, db_url, keyring, configured, inbox):
 def set_contacts(db, *contacts):
     with db.transaction():
         tenants.create_tenant(db, "acme", {"contacts": contacts}, actor="test")
+
+
+def send_to(url):
+    message = EmailMessage()
+    message["From"], message["To"] = "hooks@shop.test", "ops@acme.test"
+    return smtp.send_email(url, message, domain="shop.test")
+
+
+def item(title, **more):
+    """Return a problem whose topic is the title's first word."""
+    topic = title.split()[0]
+    return {"title": title, "about": "", "text": "", "is_good": False, "topic": topic, **more}
+
+
+def queue(db, *titles):
+    mail.queue_mail_for_tenant(db, "acme", [item(title) for title in titles])
 
 
 def pause(db, name="erp"):
@@ -312,10 +341,9 @@ def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at,
 )
 def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
     inbox.step, inbox.refusal = step, reply
-    message = EmailMessage()
-    message["From"], message["To"] = "hooks@shop.test", "ops@acme.test"
-    refusal = smtp.send_email(inbox.url, message, domain="shop.test")
-    assert refusal == (f"the mail server answered {reply}", is_final)
+    refusal = send_to(inbox.url)
+    assert refusal.error.endswith(f"the mail server answered {reply}")
+    assert refusal.is_final == is_final
 
 
 @pytest.mark.parametrize(
@@ -449,3 +477,146 @@ def test_new_trouble_does_not_wait_behind_a_message_that_said_all_was_well(db, a
     assert at(11 * MINUTE) == ["Your webhook endpoint erp was resumed"]
     pause(db, "other")
     assert at(12 * MINUTE) == ["Your webhook endpoint other was paused"]
+
+
+@pytest.mark.parametrize(
+    ("step", "reply"),
+    [("DATA", "554 5.7.1 spam"), ("DATA", "451 4.3.0 scan failed"), ("MAIL", "552 too large")],
+)
+def test_later_mail_overtakes_a_refused_message_and_outdates_its_items(db, at, inbox, step, reply):
+    inbox.step, inbox.refusal = step, reply
+    queue(db, "erp fails", "crm fails")
+    assert at(0) == at(11 * MINUTE) == []
+    inbox.refusal = None
+    queue(db, "erp works")
+    assert at(11 * MINUTE + 1) == ["erp works"]
+    assert at(DAY) == ["crm fails"]
+
+
+def test_a_wholly_outdated_message_is_given_up(db, at, inbox):
+    inbox.step, inbox.refusal = "DATA", "554 5.7.1 spam"
+    queue(db, "erp fails")
+    assert at(11 * MINUTE) == []
+    inbox.refusal = None
+    queue(db, "erp works")
+    assert [at(11 * MINUTE + 1), at(DAY)] == [["erp works"], []]
+    assert [each.state for each in mail.list_unsent_messages(db, 9)] == ["failed"]
+
+
+def test_while_the_server_is_down_news_gathers_behind_the_first_message(db, at, inbox):
+    inbox.step, inbox.refusal = "DATA", "421 shutting down"
+    for n, title in enumerate(("a", "b", "c")):
+        queue(db, title)
+        assert at(n * 20 * MINUTE) == at(n * 20 * MINUTE + 10) == []
+    inbox.refusal = None
+    assert at(DAY) == ["a", "b (and 1 more)"]
+
+
+def test_a_refused_recipient_delays_no_other_and_authorities_load_once(db, at, inbox, monkeypatch):
+    monkeypatch.setattr(smtp, "default_tls_context", Mock(wraps=smtp.default_tls_context))
+    set_contacts(db, "a@acme.test", "b@acme.test")
+    inbox.refusal = "452 4.2.2 mailbox full"
+    queue(db, "erp fails")
+    at(0)
+    assert [each.attempts for each in mail.list_unsent_messages(db, 9)] == [1, 1]
+    assert smtp.default_tls_context.call_count == 1
+
+
+def test_operators_go_first(db):
+    queue(db, "erp fails")
+    assert mail.claim_message(db, only_operators=True) is None
+    mail.queue_mail_for_operators(db, ["oncall@shop.test"], [item("proxy fails")])
+    mail.queue_test_message(db, "me@shop.test")
+    order = [mail.claim_message(db).recipient for _ in range(3)]
+    assert order == ["me@shop.test", "oncall@shop.test", "ops@acme.test"]
+
+
+def test_a_long_message_keeps_what_is_most_urgent(db, at, inbox):
+    others = [item(f"e{n}", kind="alert", incident_id="1", is_good=n > 60) for n in range(1100)]
+    mail.queue_mail_for_operators(db, ["oncall@shop.test"], [item("proxy fails"), *others])
+    assert at(0, alert_emails="oncall@shop.test")[0].startswith("proxy fails")
+    assert "proxy fails" in inbox.messages[0].get_body(["plain"]).get_content()
+
+
+@pytest.mark.parametrize("statistics", ["stale", "fresh"])
+def test_a_message_reads_few_rows_however_many_wait(db, statistics):
+    def send_one():
+        mail.record_send_outcome(db, mail.claim_message(db), None, is_final=True)
+
+    def rows_read():
+        return db.execute(
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
+            " WHERE relid = 'webhook_mail'::regclass"
+        ).fetchone()[0]
+
+    db.prepare_threshold = 0
+    db.execute("SET plan_cache_mode = force_generic_plan")
+    db.execute("ANALYZE webhook_mail")
+    queue(db, "erp fails")
+    send_one()
+    db.execute(
+        "INSERT INTO webhook_mail (tenant, recipient, items, next_attempt_at)"
+        " SELECT 't' || n, 'ops@acme.test', '[]', fencepost_now() FROM generate_series(1, 2000) n"
+    )
+    if statistics == "fresh":
+        db.execute("ANALYZE webhook_mail")
+    with db.transaction():
+        before = rows_read()
+        queue(db, "crm fails")
+        send_one()
+        assert 0 < rows_read() - before < 20
+
+
+def test_a_slow_confirmation_is_awaited_under_the_lease(db, at, inbox, monkeypatch):
+    monkeypatch.setattr(mail, "LEASE_RENEWAL_SECONDS", 0.01)
+    timeouts = []
+
+    def set_timeout(sock, seconds):
+        timeouts.append(seconds)
+        socket.socket.settimeout(sock, seconds)
+
+    def take_nine_minutes():
+        eventually(lambda: timeouts[-1] == 10 * MINUTE)
+        pass_time(db, 9 * MINUTE)
+        is_leased = "SELECT next_attempt_at > fencepost_now() FROM webhook_mail"
+        eventually(lambda: db.execute(is_leased).fetchone()[0])
+
+    monkeypatch.setattr(ssl.SSLSocket, "settimeout", set_timeout)
+    inbox.before_confirming = take_nine_minutes
+    queue(db, "erp fails")
+    assert at(0) == ["erp fails"]
+    assert not mail.list_unsent_messages(db, 9)
+    assert timeouts[-1] < MINUTE
+
+
+def test_a_hang_up_after_the_text_is_not_called_no_connection(inbox):
+    async def hang_up(server, _session, _envelope):
+        server.transport.abort()
+
+    inbox.handle_DATA = hang_up
+    assert "may have it" in send_to(inbox.url).error
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "LOGIN", "CRAM-MD5"])
+def test_a_password_is_sent_as_utf_8(serve, mechanism):
+    inbox = serve(logins=[mechanism])
+    inbox.password = "Grün-2026".encode()
+    assert send_to(inbox.url.replace("p%40ss", "Gr%C3%BCn-2026")) is None
+    assert "answered 535" in send_to(inbox.url).error
+
+
+def test_a_refused_login_is_reported_although_the_server_hangs_up(inbox):
+    async def refuse(server, _session, _envelope, arguments):
+        if arguments[0] != "PLAIN":
+            server.transport.abort()
+        return "535 5.7.8 wrong password"
+
+    inbox.handle_AUTH = refuse
+    assert send_to(inbox.url).error == "the mail server answered 535 5.7.8 wrong password"
+
+
+def test_a_domain_is_encoded_by_idna_2008():
+    assert check_email_address("Ops@Faß.example", field="to") == "Ops@xn--fa-hia.example"
+    for domain in ("a\u200db.example", "\ud800.example", "ü..example", "a" * 64 + ".example"):
+        with pytest.raises(InvalidInputError):
+            check_email_address(f"ops@{domain}", field="to")
