@@ -23,11 +23,14 @@ from fencepost.dashboard.charts.lines_and_bars import (
     format_count,
 )
 from fencepost.dashboard.context import ctx
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import presentation
 from fencepost.dashboard.ui.names import first_subscription_added_at, subscription_names_by_id
 from fencepost.dashboard.ui.periods import (
     COMPARISON_PERIOD_LABELS,
     StatisticsPageParams,
+    choose_chart_step_size,
+    first_chart_step_start,
     rollup_bucket_size_at,
 )
 from fencepost.deliveries.filters import format_time_bound
@@ -64,10 +67,12 @@ from fencepost.store.statistics.trends import read_backlog_trend
 MIN_PERCENTILE_SAMPLES: Final = 20  # with fewer samples, p95 and p99 are just the maximum
 
 _MAX_INCIDENT_MARKERS: Final = 8
+_MIN_INCIDENT_MARGIN: Final = timedelta(minutes=10)
 
 ATTEMPT_OUTCOME_LABELS: Final = {
     name: presentation.METRIC_LABELS[name] for name in ("delivered", "failed", "dead")
 }
+_PORTAL_OUTCOME_LABELS: Final = ATTEMPT_OUTCOME_LABELS | {"dead": "failed for good"}
 PERCENTILE_LABELS: Final[Mapping[str, str]] = {"p50": "p50", "p95": "p95", "p99": "p99"}
 RETRY_SERIES_LABELS: Final[Mapping[str, str]] = {"retries": "retry rate"}
 BACKLOG_SERIES_LABELS: Final[Mapping[str, str]] = {"backlog": "backlog"}
@@ -145,6 +150,24 @@ class PeriodCharts:
         self.comparison = ComparisonPeriod(period)
         self._query_batch = ops.statistics.QueryBatch(ctx, period.effective_tenant)
 
+    @classmethod
+    def around_incident(cls, incident: Incident) -> PeriodCharts:
+        """Return the charts of an endpoint, from just before an incident to just after it."""
+        end = max(incident.settled_at or g.now, incident.last_failure_at)
+        margin = max((end - incident.began_at) / 10, _MIN_INCIDENT_MARGIN)
+        window = TimeWindow(min(incident.began_at, g.now) - margin, min(end + margin, g.now))
+        step = max(choose_chart_step_size(window), rollup_bucket_size_at(window.since))
+        window = TimeWindow(first_chart_step_start(window, step), window.until)
+        period = StatisticsPageParams(
+            since=window.since,
+            until=window.until,
+            window=window,
+            step=step,
+            sub=incident.subscription_id,
+            seg=END_TO_END_DURATION_NAME,
+        )
+        return cls(period)
+
     @cached_property
     def metrics_time_series(self) -> TimeSeries:
         """Totals for the period, and per-step figures for the selected segment."""
@@ -173,7 +196,7 @@ class PeriodCharts:
                 )
                 for at, each in self.metrics_time_series.steps
             ],
-            keys=ATTEMPT_OUTCOME_LABELS,
+            keys=_PORTAL_OUTCOME_LABELS if is_portal_request() else ATTEMPT_OUTCOME_LABELS,
             step=self._period.step,
             until=self._period.window.until,
             zone=presentation.viewer_time_zone(),

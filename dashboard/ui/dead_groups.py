@@ -1,4 +1,4 @@
-"""Dead letters as the pages show them: under their cause, with a row for each subscription."""
+"""Dead letters as the pages show them: by cause and subscription, or by event type."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from uuid import UUID
 from flask import request
 
 from fencepost.deliveries.causes import FailureCause
-from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups
+from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadType, DeadTypes
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.health.incidents import HealthStatus
@@ -81,6 +81,12 @@ def arrange_groups_by_cause(
         key = row.group.error, row.group.status
         sections.setdefault(key, FailureCauseSection(*key)).groups.append(row)
     return sorted(sections.values(), key=display_position)
+
+
+def arrange_types(grouped: DeadTypes, before: Sequence[str]) -> Mapping[str, DeadType]:
+    """Return the types by their hashes. Those already shown (``before``) keep their order."""
+    rows = {_hash_group_key(row.event_type): row for row in grouped.rows}
+    return {mark: rows[mark] for mark in before if mark in rows} | rows
 
 
 def _build_group_row(group: DeadGroup, list_filter: DeliveryFilter) -> DeadLetterGroupRow:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, NamedTuple, cast
 
@@ -20,6 +20,7 @@ from fencepost.deliveries import customer_wording, filters
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
+from fencepost.deliveries.states import WAITING
 from fencepost.errors import InvalidInputError
 from fencepost.health.account import MAX_COUNTED
 from fencepost.health.incidents import (
@@ -120,10 +121,15 @@ def incident_status_badge(incident: Incident, *, have_all_arrived: bool = True) 
 
 def describe_last_failure(incident: Incident) -> str:
     """Describe an incident's last failure, without a full stop."""
+    return describe_cause(incident.cause, incident.status)
+
+
+def describe_cause(error: str, status: int | None) -> str:
+    """Describe a failure in the reader's words, without a full stop."""
     if is_portal_request():
-        return customer_wording.describe_attempt_outcome(incident.status, incident.cause)
-    cause = presentation.error_class_label(incident.cause)
-    return f"{cause} ({incident.status})" if incident.status else cause
+        return customer_wording.describe_attempt_outcome(status, error)
+    cause = presentation.error_class_label(error)
+    return f"{cause} ({status})" if status else cause
 
 
 def format_failure_duration(incident: Incident) -> str:
@@ -147,16 +153,22 @@ def account_figures(report: IncidentReport) -> list[AccountFigure]:
     touched = f"{account.touched:,}{'+' if account.is_capped else ''}"
     # No single list has both deliveries and the events that passed the endpoint by.
     everything = DeliveryFilter(incident=report.incident.id)
-    url = None if account.passed_by else _delivery_list_url(everything)
+    url = None if account.passed_by else delivery_list_url(everything)
     figures = [AccountFigure("touched", "Events affected", touched, url)]
-    for place, label in _LABEL_BY_PLACE.items():
+    for place in _LABEL_BY_PLACE:
         count = getattr(account, place)
         if count or place in _PLACES_ALWAYS_SHOWN:
             text = presentation.format_capped_count(count, MAX_COUNTED)
-            is_cancelled = place is Place.DISCARDED and is_portal_request()
-            words = "Cancelled" if is_cancelled else portal_or_dashboard_noun(label)
+            words = label_place(place)
             figures.append(AccountFigure(place, words, text, _place_url(report, place)))
     return figures
+
+
+def label_place(place: Place) -> str:
+    """Name a place of the account in the reader's words."""
+    if place is Place.DISCARDED and is_portal_request():
+        return "Cancelled"
+    return portal_or_dashboard_noun(_LABEL_BY_PLACE[place])
 
 
 def _place_url(report: IncidentReport, place: Place) -> str:
@@ -171,14 +183,21 @@ def _place_url(report: IncidentReport, place: Place) -> str:
         }
         tenant = None if is_portal_request() else report.incident.tenant
         return url_for("events.index", passed_by=sub.id, tenant=tenant, **period)
+    return delivery_list_url(place_filter(report, place))
+
+
+def place_filter(report: IncidentReport, place: Place) -> DeliveryFilter:
+    """Return the filter that lists the deliveries in one place of an incident's account."""
+    account = report.account
     # What an endpoint lacks may be on any node of a fleet, but its incident is on only one.
     is_lacking = place in {Place.WAITING, Place.HELD, Place.DEAD} and getattr(account, place)
     if is_lacking or (place is Place.ERASED and account.erased == account.to_close):
-        return _delivery_list_url(DeliveryFilter(sub=(sub.id,), account=place))
-    return _delivery_list_url(DeliveryFilter(incident=report.incident.id, account=place))
+        return DeliveryFilter(sub=(report.subscription.id,), account=place)
+    return DeliveryFilter(incident=report.incident.id, account=place)
 
 
-def _delivery_list_url(scope: DeliveryFilter) -> str:
+def delivery_list_url(scope: DeliveryFilter) -> str:
+    """Return the URL that lists a filter's deliveries."""
     params: dict[str, Any] = filter_to_query_params(scope)
     return url_for("deliveries.index", **params)
 
@@ -202,6 +221,20 @@ class NextStepAdvice:
 
 def suggest_next_step(report: IncidentReport) -> NextStepAdvice | None:
     """Return what to do now, or None if nothing is left to do."""
+    step = _choose_next_step(report)
+    if step and report.account.stranded:
+        return replace(step, discard=label_discard_button(report))
+    return step
+
+
+def waiting_filter(report: IncidentReport) -> DeliveryFilter | None:
+    """Return the filter for a bulk discard of what waits, if any does. The portal has none."""
+    if is_portal_request() or not (report.account.waiting or report.account.held):
+        return None
+    return DeliveryFilter(sub=(report.subscription.id,), state=tuple(sorted(WAITING)))
+
+
+def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
     incident = report.incident
     if report.subscription.removed_at or (incident.settled_at and not report.account.has_missing):
         return None

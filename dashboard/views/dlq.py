@@ -1,4 +1,4 @@
-"""``/dlq``: dead letters, grouped by cause or as a flat list."""
+"""``/dlq``: dead letters, grouped by cause or type, or as a flat list."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from fencepost.dashboard.ui import filters
 from fencepost.dashboard.ui.dead_groups import (
     ReplayableCountsByHealth,
     arrange_groups_by_cause,
+    arrange_types,
     read_displayed_group_hashes,
 )
 from fencepost.dashboard.ui.filters import (
@@ -60,6 +61,7 @@ from fencepost.store.statistics.figures import (
 blueprint = Blueprint("dlq", __name__)
 
 _SHOW_UNGROUPED_QUERY: Final = {"group": "none"}
+_BY_TYPE_QUERY: Final = {"group": "type"}
 _PAGING_PARAMS: Final = frozenset({"after", "before", "limit"})
 _MAX_RUNNING_DISCARDS_SHOWN: Final = 20
 RECENT_DEAD_LETTER_WINDOW: Final = timedelta(hours=1)
@@ -75,9 +77,9 @@ def index() -> Response:
     is_paged = not _PAGING_PARAMS.isdisjoint(request.args)
     default_group = "none" if is_paged else "signature"
     group = request.args.get("group") or default_group
-    if group not in {"signature", "none"}:
-        raise InvalidInputError("group", "group is one of signature, none")
-    return _render_flat_list() if group == "none" else _render_grouped_view()
+    if group not in {"signature", "type", "none"}:
+        raise InvalidInputError("group", "group is one of signature, type, none")
+    return _render_flat_list() if group == "none" else _render_grouped_view(group)
 
 
 def _render_flat_list() -> Response:
@@ -103,18 +105,19 @@ def _render_flat_list() -> Response:
     )
 
 
-def _render_grouped_view() -> Response:
+def _render_grouped_view(group: str) -> Response:
     conn = current_request_connection()
     list_filter = _read_list_filter()
     params = list_filter.to_params()
-    query: dict[str, Any] = dict(params)
-    context = _grouped_view_context(list_filter)
+    read_context = _types_context if group == "type" else _grouped_view_context
+    context = read_context(list_filter)
+    query: dict[str, Any] = params | context["kept"]
     return render_list_and_push_url(
         "dlq/groups.html",
         url=url_for("dlq.index", **query),
         **context,
         **_common_template_context(params),
-        pinned_url=url_with_absolute_times(conn, "dlq.index", list_filter, {}),
+        pinned_url=url_with_absolute_times(conn, "dlq.index", list_filter, context["kept"]),
     )
 
 
@@ -122,7 +125,6 @@ def _grouped_view_context(
     list_filter: DeliveryFilter, before: Sequence[str] = ()
 ) -> dict[str, Any]:
     """Load the dead letter groups. Those already shown, listed in ``before``, keep their order."""
-    params = list_filter.to_params()
     grouped, causes = ops.dead_letters.read_groups_and_causes(ctx, list_filter)
     healths = ops.health.read_subscription_health(
         ctx, {row.subscription_id for row in grouped.rows}
@@ -138,13 +140,34 @@ def _grouped_view_context(
         "sections": arrange_groups_by_cause(
             grouped, causes.rows, narrow_to_dead_letters(list_filter), before=before
         ),
+        **_filter_context(list_filter, {}, is_empty=not grouped.rows),
+    }
+
+
+def _types_context(list_filter: DeliveryFilter, before: Sequence[str] = ()) -> dict[str, Any]:
+    grouped = ops.dead_letters.group_by_type(ctx, list_filter)
+    sole_subs = {row.subs[0] for row in grouped.rows if len(row.subs) == 1}
+    return {
+        "grouped": grouped,
+        "types": arrange_types(grouped, before),
+        "names": subscription_names_by_id(sole_subs, with_tenants=True),
+        **_filter_context(list_filter, _BY_TYPE_QUERY, is_empty=not grouped.rows),
+    }
+
+
+def _filter_context(
+    list_filter: DeliveryFilter, kept: Mapping[str, str], *, is_empty: bool
+) -> dict[str, Any]:
+    """Return what both groupings show of the filter. Their links preserve ``kept``."""
+    params = list_filter.to_params()
+    return {
         "scope": narrow_to_dead_letters(list_filter).to_params(),
         "chips": active_filter_chips(
-            "dlq.index", params, subscription_names_by_id(set(list_filter.sub)), {}
+            "dlq.index", params, subscription_names_by_id(set(list_filter.sub)), kept
         ),
-        "past": None if grouped.rows else read_recent_dlq_activity(),
+        "past": read_recent_dlq_activity() if is_empty else None,
         "params": params,
-        "kept": {},
+        "kept": kept,
     }
 
 
@@ -193,6 +216,9 @@ def refresh_totals() -> Response:
 def refresh_groups() -> Response:
     """Refresh the groups without reordering the visible ones."""
     before = read_displayed_group_hashes()
+    if request.args.get("group") == "type":
+        context = _types_context(_read_list_filter(), before)
+        return render_block_or_304("dlq/groups.html", "groups", version=context, **context)
     context = _grouped_view_context(_read_list_filter(), before)
     return render_block_or_304(
         "dlq/groups.html",

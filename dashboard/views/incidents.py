@@ -11,9 +11,10 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
+from fencepost.dashboard.charts.panels import PeriodCharts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.runtime import is_portal_request, process_services
-from fencepost.dashboard.ui import incidents
+from fencepost.dashboard.ui import breakdowns, incidents
 from fencepost.dashboard.ui.confirming import read_shown
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
@@ -24,8 +25,9 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.layout import NavigationBarData, rows_per_page
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
+from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
 from fencepost.health.story import incident_headline
-from fencepost.operations.accounts import MoreThanShownError
+from fencepost.operations.accounts import MoreThanShownError, count_lacks, read_breakdown
 from fencepost.store.lists import read_database_time
 
 blueprint = Blueprint("incidents", __name__)
@@ -55,6 +57,7 @@ def index() -> Response:
         url=url_for(".index", **filter_params, after=after),
         chosen=filter_params,
         incidents=page.rows,
+        lacks=count_lacks(ctx, page.rows, scope.tenant),
         names=subscription_names_by_id({incident.subscription_id for incident in page.rows}),
         newest_url=after and url_for(".index", **filter_params),
         older_url=next_cursor and url_for(".index", **filter_params, after=next_cursor),
@@ -148,11 +151,18 @@ def _render_question(id_: UUID, verb: str, *, is_asked_again: bool) -> Response:
 
 def _read_incident_context(incident_id: str) -> dict[str, Any]:
     report = ops.incidents.read_incident_report(ctx, parse_path_id(incident_id, "incident"))
+    breakdown = read_breakdown(ctx, report.incident, report.subscription)
+    charts = PeriodCharts.around_incident(report.incident)
     return {
         "story": report,
         "subscription": report.subscription,
         "headline": incident_headline(report, for_customer=g.actor.tenant is not None),
         "counts": incidents.account_figures(report),
         "step": incidents.suggest_next_step(report),
+        "whole_url": endpoint_url_if_admin(report.subscription.id),
+        "waiting": incidents.waiting_filter(report),
+        "chart": charts.attempt_outcome_chart,
+        "chart_links": None if is_portal_request() else charts.delivery_urls_by_outcome,
+        "tables": breakdowns.build_tables(report, breakdown),
         "lines": incidents.build_timeline_rows(report),
     }

@@ -26,7 +26,7 @@ from fencepost.health.story import (
     build_incident_timeline,
     incident_headline,
 )
-from fencepost.operations.accounts import Shown
+from fencepost.operations.accounts import Shown, count_lacks
 from fencepost.shapes.convert import (
     detailed_incident_json,
     discarded_missing_events_json,
@@ -79,14 +79,15 @@ def list_(
         incidents = ops.incidents.list_incident_page(db, scope, limit=limit).rows
         ids = {incident.subscription_id for incident in incidents}
         names = {id_: get_subscription(db.conn, id_, with_removed=True).name for id_ in ids}
+        lacks = {} if as_json else count_lacks(db, incidents, tenant)
     if as_json:
         print_json({"data": [incident_json(incident) for incident in incidents]})
         return
     print_table_with_tenant_column(
-        ("id", "stage", "subscription", "cause", "began", "recovered"),
+        ("id", "stage", "subscription", "cause", "began", "recovered", "missing"),
         [
             (one.id, one.stage, names[one.subscription_id], _format_status_and_cause(one),
-             one.began_at, one.recovered_at)
+             one.began_at, one.recovered_at, lacks[one.id].in_words if one.id in lacks else None)
             for one in incidents
         ],
         [incident.tenant for incident in incidents],

@@ -1,4 +1,4 @@
-"""Dead letters grouped by subscription, error class and HTTP status."""
+"""Dead letters grouped by subscription, error class and HTTP status, or by event type."""
 
 from __future__ import annotations
 
@@ -109,3 +109,48 @@ def merge_dead_letter_counts(
 
 def _group_key(group: DeadLetterTally | DeadGroup) -> tuple[UUID, str, int]:
     return group.subscription_id, group.error, group.status
+
+
+@dataclass(frozen=True, slots=True)
+class DeadType:
+    """The dead letters of one event type."""
+
+    event_type: str
+    count: int
+    first_at: datetime
+    last_at: datetime
+    subs: Sequence[UUID]
+    is_replayable: bool  # one has a subscription still, and did not die of an erasure
+
+
+@dataclass(frozen=True, slots=True)
+class DeadTypes:
+    """The types that match a filter. ``newest`` and ``is_cut`` are as in ``DeadGroups``."""
+
+    rows: Sequence[DeadType]
+    newest: int | None = None
+    is_cut: bool = False
+
+
+def merge_node_types(parts: Sequence[DeadTypes], maximum: int) -> DeadTypes:
+    """Add up the types of all nodes, and return the largest."""
+    by_type = defaultdict(list)
+    for part in parts:
+        for row in part.rows:
+            by_type[row.event_type].append(row)
+    rows = [
+        DeadType(
+            event_type,
+            count=sum(each.count for each in same),
+            first_at=min(each.first_at for each in same),
+            last_at=max(each.last_at for each in same),
+            subs=sorted({sub for each in same for sub in each.subs}),
+            is_replayable=any(each.is_replayable for each in same),
+        )
+        for event_type, same in by_type.items()
+    ]
+    return DeadTypes(
+        sorted(rows, key=lambda row: (-row.count, row.event_type))[:maximum],
+        newest=min((each.newest for each in parts if each.newest), default=None),
+        is_cut=len(rows) > maximum,
+    )

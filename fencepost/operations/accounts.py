@@ -13,11 +13,13 @@ from psycopg import Connection
 
 from fencepost.errors import ConflictError
 from fencepost.health.account import MAX_COUNTED, Account
+from fencepost.health.account_summaries import Breakdown, Lack
 from fencepost.health.incidents import Incident
 from fencepost.models import Subscription
 from fencepost.operations.bulk import SLOW_DRAFT_STATEMENT_TIMEOUT
 from fencepost.operations.context import OperationContext
-from fencepost.store.health import accounts
+from fencepost.store.each_node import earliest_time
+from fencepost.store.health import account_summaries, accounts
 
 _EVENTS_SEARCHED_THOROUGHLY: Final = 400_000
 T = TypeVar("T")
@@ -69,13 +71,8 @@ def read_account(
     """
     nodes = ctx.nodes_to_query(sub.tenant)
 
-    def run_patiently(work: Callable[[Connection[Any]], T], _: Connection[Any]) -> T:
-        """Allow for a large account whose rows are not in memory."""
-        with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
-            return work(conn)
-
     def on_each_node(work: Callable[[Connection[Any]], T]) -> Sequence[T]:
-        return ctx.run_on_each_node(partial(run_patiently, work), nodes)
+        return _run_patiently(ctx, work, sub.tenant)
 
     account = accounts.read_account(
         ctx.conn,
@@ -89,6 +86,51 @@ def read_account(
     return replace(
         account, nodes_away=sum(each.name in ctx.unreachable_node_names for each in nodes)
     )
+
+
+def _run_patiently(
+    ctx: OperationContext, work: Callable[[Connection[Any]], T], tenant: str | None
+) -> Sequence[T]:
+    """Run work on a tenant's nodes, allowing for large accounts whose rows are not in memory."""
+
+    def run(_: Connection[Any]) -> T:
+        with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
+            return work(conn)
+
+    return ctx.run_on_each_node(run, ctx.nodes_to_query(tenant))
+
+
+def read_breakdown(ctx: OperationContext, incident: Incident, sub: Subscription) -> Breakdown:
+    """Count the deliveries of an incident's account by place, type and last outcome."""
+    read = partial(account_summaries.read_tallies, incident=incident, removed_at=sub.removed_at)
+    parts = _run_patiently(ctx, read, sub.tenant)
+    is_cut = any(len(part) == account_summaries.MAX_TALLIES for part in parts)
+    return Breakdown([tally for part in parts for tally in part], is_cut)
+
+
+def count_lacks(
+    ctx: OperationContext, incidents: Sequence[Incident], tenant: str | None
+) -> Mapping[UUID, Lack]:
+    """Count what the unsettled ones of a list's incidents lack, up to a low limit for each."""
+    unsettled = [each for each in incidents if not each.settled_at]
+    if not unsettled:
+        return {}
+    found = _run_patiently(ctx, partial(account_summaries.count_lacks, incidents=unsettled), tenant)
+    lacks = {}
+    for incident in unsettled:
+        parts = [counts[incident.id] for counts, _ in found]
+        if since := earliest_time(starts.get(incident.id) for _, starts in found):
+            sub = incident.subscription_id
+            count = partial(account_summaries.count_to_fetch, sub=sub, since=since)
+            parts += _run_patiently(ctx, count, tenant)
+        away = ctx.unreachable_node_names
+        is_away = away and any(each.name in away for each in ctx.nodes_to_query(incident.tenant))
+        lacks[incident.id] = Lack(
+            missing=sum(each.missing for each in parts),
+            erased=sum(each.erased for each in parts),
+            is_cut=bool(is_away) or any(each.is_cut for each in parts),
+        )
+    return lacks
 
 
 def count_lacking_deliveries(

@@ -10,8 +10,10 @@ from psycopg import Connection
 from fencepost.deliveries.causes import MostWidespreadCauses, merge_causes
 from fencepost.deliveries.dead_letters import (
     DeadGroups,
+    DeadTypes,
     merge_dead_letter_counts,
     merge_node_groups,
+    merge_node_types,
 )
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import MAX_ROWS_COUNTED
@@ -19,7 +21,7 @@ from fencepost.operations.context import OperationContext
 from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, dead_types
 from fencepost.store.statistics.backlog import FAILURE_CAUSE_SCAN_GROUPS, MAX_DLQ_GROUPS
 
 
@@ -55,6 +57,14 @@ def group_by_subscription(
             return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
 
     return merge_node_groups(ctx.run_on_each_node(read_node_groups, nodes), maximum)
+
+
+def group_by_type(ctx: OperationContext, scope: DeliveryFilter) -> DeadTypes:
+    """Return the event types with the most matching dead letters."""
+    parts = ctx.run_on_each_node(
+        lambda conn: dead_types.count_by_type(conn, scope), nodes_for_list_filter(ctx, scope)
+    )
+    return merge_node_types(parts, MAX_DLQ_GROUPS)
 
 
 def read_groups_and_causes(

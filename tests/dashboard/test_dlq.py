@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import html
 import re
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +13,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, dead_types
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import pass_time
@@ -301,3 +302,30 @@ def test_what_was_published_while_no_worker_ran_is_exported_and_replayed_for_tha
             assert {row["references"] for row in rows} == {"'=4711", ""}
             done = fencepost.json("dlq", "replay", "--to", midnight, "--with-retrying", "--yes")
             assert (done["requeued"], receiver.wait_for(3)[2].body) == (1, b"1")
+
+
+def test_a_type_is_replayed_or_discarded_within_the_filter(operator, post, records):
+    shop = records.subscription("shop").id
+    records.dead(shop, 3)
+    for sub in (shop, shop, records.subscription("other").id):
+        records.send(*records.deliveries(sub, event_type="refund.created"), 404)
+    page = operator.get(f"/dlq?group=type&sub={shop}").text
+    assert re.match(r"refund.created shop .* 2 Replay", rows_of(page)[1])
+    scope = html.unescape(re.findall(r'name="filter" value="([^"]*)"', page)[-1])
+    post(operator, "/replays", all="1", filter=scope)
+    post(operator, "/discards", all="1", filter=scope)
+    assert records.value("SELECT eligible FROM webhook_replays") == 2
+    assert records.value("SELECT eligible FROM webhook_discards") == 2
+
+
+def test_types_keep_their_order_and_say_when_counting_stopped(viewer, records, monkeypatch):
+    assert 'data-testid="empty"' in viewer.get("/dlq?group=type").text
+    shop = records.subscription("shop").id
+    records.send(*records.deliveries(shop, event_type="refund.created"), 404)
+    url = re.search(r'hx-get="(/_f/dlq/groups[^"]+)"', viewer.get("/dlq?group=type").text)[1]
+    records.dead(shop, 3)
+    rows = rows_of(viewer.get(html.unescape(url)).text)
+    assert [row.split()[0] for row in rows] == ["refund.created", "invoice.paid"]
+    monkeypatch.setattr(dead_types, "MAX_ROWS_COUNTED", 2)
+    (row,) = rows_of(viewer.get("/dlq?group=type").text)
+    assert row.endswith(" 2+")

@@ -12,14 +12,14 @@ import pytest
 from fencepost.publish import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
-from fencepost.store.health import mail
+from fencepost.store.health import account_summaries, mail
 from fencepost.store.history import events
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client
 from support.factories import pass_time
-from support.moves import make_failing, track, tracker
+from support.moves import make_failing, roll, track, tracker
 
 
 def text(page, testid, end="</div>"):
@@ -230,6 +230,7 @@ def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_
     shown = api.get(f"/incidents/{incident}")
     assert shown == command.json("incident", "show", incident)
     assert (shown["account"]["dead"], shown["summary"]) == (4, "acme/erp is failing")
+    assert "5 events" in command.run("incident", "list").stdout
     assert "First failure" in command.run("incident", "show", incident).stdout
 
     narrow = {"Authorization": f"Bearer {records.token('operator', scopes=['incidents'])}"}
@@ -273,3 +274,72 @@ def test_the_navigation_counts_the_readers_open_incidents(app, viewer, records, 
     track(records.conn)
     assert shown(viewer, "/replays") == ["1"]
     assert shown(customer, "/portal/replays") == []
+
+
+def test_each_count_by_type_and_cause_opens_exactly_its_rows(app, viewer, records, sub, incident):
+    *refunds, silent, _untried = records.deliveries(sub, 5, event_type="refund.created")
+    for id_ in refunds:
+        records.send(id_, 404)
+    records.send_again(refunds[0])
+    records.send(refunds[0], 200)
+    records.conn.execute(
+        "UPDATE webhook_deliveries SET last_error = 'timeout' WHERE id = %s", [silent]
+    )
+    records.dead(records.subscription("other", tenant="acme").id, 1)
+    for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
+        page = client.get(f"{root}/incidents/{incident}").text
+        assert text(page, "by-type", "</table>").endswith("1 4 refund.created 1 2 2")
+        assert "404" in text(page, "by-cause", "</table>")
+        links = re.findall(r'href="([^"]*(?:type|code)=[^"]*)">(\d+)<', page)
+        assert len(links) == 8
+        for url, count in links:
+            assert matches(client, html.unescape(url)) == count, url
+
+
+def test_the_chart_shows_only_its_endpoint(app, viewer, records, incident):
+    records.dead(records.subscription("other", tenant="acme").id, 1)
+    records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = 'epoch'")
+    roll(records.conn)
+    page = viewer.get(f"/incidents/{incident}").text
+    assert "; 3 became dead letters" in page
+    (url,) = set(re.findall(r'href="([^"]*counted=dead)"', page))
+    assert matches(viewer, html.unescape(url)) == "3"
+    page = portal_client(app, records).get(f"/portal/incidents/{incident}").text
+    assert "; 3 failed for good" in page
+    assert_nothing_internal(page, "counted=", "/discards")
+
+
+@pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
+def test_the_url_and_the_buttons_follow_the_role(as_role, records, role):
+    sub = records.subscription(url="https://erp.example.test/in?token=hidden-token").id
+    records.dead(sub, 1)
+    page = as_role(role).get(f"/_f/incidents/{make_failing(records, sub)}").text
+    assert "erp.example.test" in text(page, "address")
+    for part in ("hidden-token", f"{sub}/edit"):
+        assert (part in page) == (role == "admin")
+    for part in ("/confirm/test", "/discard-missing", "discard-waiting"):
+        assert (part in page) == (role != "viewer")
+
+
+def test_discarding_what_waits_leaves_the_rest(operator, post, records, incident):
+    records.deliveries(records.subscription("other").id)
+    page = operator.get(f"/incidents/{incident}").text
+    (scope,) = re.findall(r'name="filter" value="([^"]*)"', page)
+    post(operator, "/discards", all="1", filter=html.unescape(scope))
+    assert records.value("SELECT eligible FROM webhook_discards") == 1
+
+
+def test_the_list_says_what_is_missing(app, viewer, records, sub, incident, monkeypatch):
+    def lacks(client, root=""):
+        return text(client.get(f"{root}/incidents").text, f"lacks-{incident}", "</td>")
+
+    assert lacks(viewer) == "5 events"
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    api.post(f"/subscriptions/{sub}/pause", json={"off": True})
+    records.conn.execute("SELECT webhook_publish_json('invoice.paid', '{}', tenant => 'acme')")
+    with records.conn.transaction():
+        event = records.value("SELECT event_id FROM webhook_deliveries ORDER BY id LIMIT 1")
+        events.erase_event(records.conn, event, actor="test")
+    assert lacks(viewer) == lacks(portal_client(app, records), "/portal") == "5 events and 1 erased"
+    monkeypatch.setattr(account_summaries, "MAX_COUNTED_IN_LIST", 1)
+    assert lacks(viewer) == "at least 2 events"

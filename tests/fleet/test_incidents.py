@@ -1,5 +1,6 @@
 """An incident is found on any node, and moves with its tenant."""
 
+import re
 from contextlib import closing
 
 import pytest
@@ -175,3 +176,21 @@ def test_no_button_acts_while_a_node_with_its_events_is_away(fleet, api):
     for verb in ("send", "discard"):
         api.post(f"/incidents/{incident['id']}/{verb}-missing", status=503)
     assert api.get(f"/subscriptions/{sub}")["state"] == "paused"
+
+
+def test_pages_add_up_the_nodes(fleet, api, new_app):
+    sub = api.subscribe(tenant="*")["id"]
+    fleet.catch_up()
+    for node, tenant, count in ((fleet.a, "globex", 1), (fleet.b, "acme", 3)):
+        publish(node, tenant, count)
+        for id_ in list_waiting(node):
+            node.records.send(id_, 404)
+    track(fleet.b.records.conn)
+    client = new_app(fleet.a).test_client()
+    client.set_cookie("fencepost_session", fleet.a.records.user("dana", "admin"))
+    page = client.get("/incidents").text
+    assert "4 events" in page
+    assert re.findall(r", open: ?</span>(\d+)", page) == ["1"]
+    for path in (f"/incidents/latest?sub={sub}", "/dlq?group=type"):
+        page = client.get(path, follow_redirects=True).text
+        assert re.findall(r'href="[^"]*type=[^>]*>(\d+)<', page) == ["4"]

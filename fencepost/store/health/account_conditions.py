@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import datetime
 from functools import cache
 from typing import Final
 from uuid import UUID
@@ -83,6 +84,24 @@ def incident_params(id_: UUID | None, span: IncidentSpan | None) -> dict[str, ob
     """Return the parameters of the fragments about an incident."""
     columns = span._asdict() if span else {}
     return {"f_incident": id_} | {f"i_{name}": value for name, value in columns.items()}
+
+
+def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) -> tuple[str, ...]:
+    """Return the fragments of an incident's account. A removal settles it with events left."""
+    if settled_at and not (removed_at and settled_at >= removed_at):
+        return HISTORY
+    return LACKING + HISTORY
+
+
+@cache
+def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
+    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and the ``{place}`` of each."""
+    named = fragments("o.id", has_span=True)
+    rows = [
+        sql.SQL(_SQL.counted_rows).format(part=named[part], is_history=part in HISTORY)
+        for part in parts
+    ]
+    return sql.SQL(template).format(place=named["place"], rows=sql.SQL(" UNION ALL ").join(rows))
 
 
 def list_condition(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 from uuid import UUID
 
@@ -22,7 +22,6 @@ from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
-_EACH_SUBSCRIPTION: Final = "o.id"
 _COUNT_PASSED_BY: Final = sql.SQL(_SQL.count_passed_by).format(**conditions.passed_by_fragments())
 _READ_DISCARDS: Final = sql.SQL(_SQL.read_discards).format(
     **conditions.fragments("%(sub)s", has_span=True)
@@ -58,22 +57,10 @@ def count_lacking_deliveries(
 def _count_places(
     conn: Connection[Any], parts: tuple[str, ...], subs: Collection[UUID], params: dict[str, Any]
 ) -> dict[UUID, Account]:
+    query = conditions.count_statement(_SQL.count_places, parts)
     with conn.cursor(row_factory=dict_row) as cur:
-        rows = cur.execute(_count_statement(parts), params | {"subs": encode_uuid_array(subs)})
+        rows = cur.execute(query, params | {"subs": encode_uuid_array(subs)})
         return {row.pop("id"): Account(**row) for row in rows}
-
-
-@cache
-def _count_statement(parts: tuple[str, ...]) -> sql.Composed:
-    fragments = conditions.fragments(_EACH_SUBSCRIPTION, has_span=True)
-    rows = [
-        sql.SQL(_SQL.counted_rows).format(
-            part=fragments[part], is_history=part in conditions.HISTORY
-        )
-        for part in parts
-    ]
-    all_rows = sql.SQL(" UNION ALL ").join(rows)
-    return sql.SQL(_SQL.count_places).format(place=fragments["place"], rows=all_rows)
 
 
 def read_trouble_since(conn: Connection[Any], incident: Incident) -> datetime:
@@ -152,10 +139,9 @@ def read_account(
     sub, settled_at = incident.subscription_id, incident.settled_at
     since = read_trouble_since(conn, incident)
     now = read_database_time(conn)  # first, because ``on_each_node`` may give ``conn`` back
-    parts: tuple[str, ...] = conditions.LACKING + conditions.HISTORY
+    parts = conditions.parts_of_incident(settled_at, removed_at)
     account = Account()
-    if settled_at and not (removed_at and settled_at >= removed_at):
-        parts = conditions.HISTORY
+    if settled_at and parts == conditions.HISTORY:
         count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
         lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
         starts = run(lambda node: fetch_value(node, _SQL.read_unsettled_since, {"sub": sub}))

@@ -92,7 +92,7 @@ d.id = ANY (ARRAY({ids}))
 
 -- name: counted_rows
 (SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
-        d.dead_reason, d.created_at, d.dead_at, d.discarded_at
+        d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at
    FROM webhook_deliveries d
   WHERE {part} AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
   LIMIT %(maximum)s)

@@ -1,0 +1,46 @@
+"""An account in brief, for lists, and by event type and cause."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from fencepost.text import format_count_with_noun
+
+
+class Lack(NamedTuple):
+    """What an endpoint lacks. If it ``is_cut``, not all events were looked at."""
+
+    missing: int
+    erased: int
+    is_cut: bool
+
+    @property
+    def in_words(self) -> str:
+        """The counts as a table's cell. It says "nothing" only after a full count."""
+        clauses = []
+        if self.missing:
+            clauses.append(format_count_with_noun(self.missing, "event"))
+        if self.erased:
+            clauses.append(f"{self.erased:,} erased")
+        text = " and ".join(clauses)
+        if self.is_cut:
+            return f"at least {text}" if text else "not known"
+        return text or "nothing"
+
+
+class Tally(NamedTuple):
+    """An account's deliveries with one place, type and last outcome. No answer is status 0."""
+
+    place: str
+    event_type: str
+    error: str
+    status: int
+    number: int
+
+
+class Breakdown(NamedTuple):
+    """The tallies of all nodes. If it ``is_cut``, the smallest are left out."""
+
+    tallies: Sequence[Tally]
+    is_cut: bool
