@@ -19,6 +19,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.store.sending.deferrals import defer_held
 from fencepost.store.sending.fanout import FanOutLeaseLimits, FanOutResult
 from fencepost.store.sending.leases import (
     INITIAL_CLAIM_CURSOR,
@@ -184,6 +185,7 @@ class ClaimStep:
         self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
+        self._may_be_held: frozenset[UUID] = frozenset()
         self._pass_is_idle = True
         self._claims_in_pass = 0
         # How many tenants (key True) or subscriptions without a tenant (key False) one claim
@@ -213,7 +215,18 @@ class ClaimStep:
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
                     self._starter.start_deliveries(conn, leased)
+                if self._may_be_held and self._defer_held_deliveries(conn):
+                    return 0
             return wait
+
+    def _defer_held_deliveries(self, conn: Connection[Any]) -> bool:
+        """Move deliveries that are on hold out of the way of the others."""
+        subs = self._may_be_held
+        self._may_be_held = frozenset()
+        if not defer_held(conn, subs):
+            return False
+        self._pass_is_idle = False
+        return True
 
     def fan_out_and_lease(
         self, conn: Connection[Any], fan_out: Callable[[FanOutLeaseLimits], FanOutResult]
@@ -314,6 +327,7 @@ class ClaimStep:
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
+        self._may_be_held = claims.may_be_held
         self._is_new_pass = claims.cursor == INITIAL_CLAIM_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)
         )

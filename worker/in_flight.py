@@ -26,6 +26,7 @@ from fencepost.store.sending.leases import (
     SubscriptionOrTenantId,
 )
 from fencepost.store.sending.workers import EndpointSlowdownCause, EndpointSlowdownReport
+from fencepost.worker.slow_start import SlowStarts
 
 DELIVERY_WAIT_REASON_TTL = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
@@ -125,6 +126,7 @@ class HeldLeaseRegistry:
         maximum = min(share or MAX_UNBOOSTED_CONCURRENCY, concurrency - concurrency // 4)
         self._shares = AdaptiveConcurrencyLimits(maximum=maximum, concurrency=concurrency)
         self._boosts = ConcurrencyBoosts(slots=0 if share else concurrency // 2, clock=clock)
+        self._slow_starts = SlowStarts(clock)
         self._max_unwritten_outcomes = backlog
         self._clock = clock
         self._leases: dict[Lease, HeldLease] = {}
@@ -249,17 +251,22 @@ class HeldLeaseRegistry:
         *,
         tenant: str | None = None,
         latency_ms: int | None = None,
+        is_catching_up: bool = False,
     ) -> None:
         """Adjust a subscription's share after a response. Only a 2xx has a ``latency_ms``."""
         with self._lock:
             slowdown = self._slowdowns.get(subscription_id)
             if failure is None:
-                share = self._shares.record_success(subscription_id)
+                ceiling = self._slow_starts.record_success(
+                    subscription_id, latency_ms, is_catching_up=is_catching_up
+                )
+                share = self._shares.record_success(subscription_id, ceiling)
                 if latency_ms is not None:
                     self._boosts.record_success(subscription_id, latency_ms)
                 if slowdown and share >= slowdown.share_before:
                     del self._slowdowns[subscription_id]
                 return
+            self._slow_starts.record_failure(subscription_id)
             now = self._clock()
             if slowdown:
                 slowdown.failure = failure
@@ -546,11 +553,13 @@ class AdaptiveConcurrencyLimits:
         self._grown_shares: dict[UUID, int] = {}
         self.first = min(INITIAL_SUBSCRIPTION_SHARE, maximum)
 
-    def record_success(self, subscription_id: UUID) -> int:
+    def record_success(self, subscription_id: UUID, ceiling: int | None = None) -> int:
         """Raise a subscription's share by one slot after a success, and return the new share."""
         limit = self._get_or_create_limit(subscription_id)
         if limit.share < self._max_share:
             limit.share += 1
+        if ceiling:
+            limit.share = min(limit.share, ceiling)
         limit.is_slow = False
         self._failing.pop(subscription_id, None)
         self._cache_limit_if_raised(subscription_id, limit.share)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -52,7 +53,7 @@ INTERNAL_ERROR_RETRY_DELAY = timedelta(minutes=1)
 """Retry delay after a bug prevented deciding an attempt's outcome."""
 
 PROXY_FAILURE_PAUSE_SECONDS: Final = 5.0
-"""How long a subscription's claims pause after a proxy failure, so retries do not fill trails."""
+"""How long a subscription's claims pause after our route failed, so retries do not fill trails."""
 
 
 TOKEN_REJECTED_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
@@ -159,6 +160,7 @@ class DeliverySender:
         on_free: called when a slot becomes free, unless claims would still skip its subscription.
         drop_token: receives a delivery with no OAuth2 token or a refused one; returns a delay.
         excuse: receives each failure, and marks it as the worker's fault if a stall caused it.
+        excuse_route: returns a failure as ours if its route has an outage, and otherwise None.
     """
 
     def __init__(
@@ -175,6 +177,7 @@ class DeliverySender:
         drop_token: Callable[[PreparedDelivery], timedelta],
         clock: Callable[[], float],
         excuse: Callable[[LeaseOutcome], LeaseOutcome] = lambda failure: failure,
+        excuse_route: Callable[[LeaseOutcome], LeaseOutcome | None] = lambda _: None,
     ) -> None:
         self._transport = transport
         self._in_flight = in_flight
@@ -186,6 +189,7 @@ class DeliverySender:
         self._on_slot_freed = on_free
         self._drop_token = drop_token
         self._blame_worker_if_stalled = excuse
+        self._excuse_route = excuse_route
         self._proxy_backoff = KeyOrProxyOutageBackoff(clock)
 
     def send(self, prepared: PreparedDelivery, attempted: AttemptStartResult) -> None:
@@ -234,7 +238,11 @@ class DeliverySender:
             settlement = self._with_minimum_retry_delay(
                 sent.prepared, reply, self._blame_worker_if_stalled(settlement)
             )
+        # This comes first, because requests that hang must give way whoever is to blame.
         self._adjust_concurrency(sent, settlement)
+        if settlement.error is not None and (ours := self._excuse_route(settlement)):
+            self._pause_claims(sent.prepared)
+            settlement = ours
         self._log_attempt(sent, settlement)
         self._settle(self._attach_sealed_response(sent, reply, settlement))
         if not self._in_flight.is_too_busy_for_claim(sent.prepared.claimed.subscription_id):
@@ -250,16 +258,19 @@ class DeliverySender:
         if needs_token and prepared.endpoint.oauth2:
             min_delay = self._drop_token(prepared)
         elif failure.is_ours and "proxy" in reply.detail:
-            if not prepared.claimed.is_test:
-                self._in_flight.pause_subscription_claims(
-                    prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
-                )
+            self._pause_claims(prepared)
             min_delay = self._proxy_backoff.delay_after_failure("proxy")
         else:
             return failure
         if failure.delay is None:
             return failure
         return replace(failure, delay=max(failure.delay, min_delay))
+
+    def _pause_claims(self, prepared: PreparedDelivery) -> None:
+        if not prepared.claimed.is_test:
+            self._in_flight.pause_subscription_claims(
+                prepared.claimed.subscription_id, PROXY_FAILURE_PAUSE_SECONDS
+            )
 
     def _adjust_concurrency(self, sent: SentAttemptContext, settlement: LeaseOutcome) -> None:
         """Shrink the share of an overloaded or unreachable receiver, and grow a healthy one's."""
@@ -268,7 +279,10 @@ class DeliverySender:
             return
         if settlement.error is None:
             self._in_flight.adapt_subscription_share(
-                claimed.subscription_id, None, latency_ms=settlement.latency_ms
+                claimed.subscription_id,
+                None,
+                latency_ms=settlement.latency_ms,
+                is_catching_up=claimed.has_awaited_endpoint,
             )
             return
         if settlement.is_ours or settlement.was_aborted:
@@ -324,7 +338,11 @@ def decide_attempt_outcome(
     )
     if outcome.verdict is AttemptVerdict.DELIVERED:
         return _delivered_settlement(claimed.lease, reply)
-    cause, delay, reason = _decide_retry_or_dead_letter(sent, reply, outcome, rng)
+    floor = _read_retry_after(sent, reply, outcome)
+    cause, delay, reason = _decide_retry_or_dead_letter(sent, outcome, floor, rng)
+    detail = _failed_attempt_detail(reply, outcome.message)
+    if floor is not None:
+        detail = {**detail, "retry_after_ms": math.ceil(floor.total_seconds() * 1000)}
     return LeaseOutcome(
         lease=claimed.lease,
         state=State.ATTEMPTED,
@@ -334,7 +352,7 @@ def decide_attempt_outcome(
         latency_ms=None if sent.prepared.failure else reply.latency_ms,
         error=outcome.error,
         message=outcome.message,
-        detail=_failed_attempt_detail(reply, outcome.message),
+        detail=detail,
         reason=reason,
         is_ours=outcome.error is ErrorClass.LOCAL_ERROR,
         pauses=outcome.pauses and not claimed.is_test,
@@ -386,8 +404,22 @@ def internal_error_settlement(sent: SentAttemptContext, reply: AttemptResult) ->
     )
 
 
+def _read_retry_after(
+    sent: SentAttemptContext, reply: AttemptResult, outcome: ClassifiedAttempt
+) -> timedelta | None:
+    endpoint = sent.prepared.endpoint
+    floor = chat.discord_retry_after(endpoint.url, endpoint.sealed.transform, reply)
+    if floor is not None:
+        return floor
+    ended_at = sent.attempted.now + timedelta(milliseconds=reply.latency_ms)
+    return parse_retry_after(outcome.retry_after_raw, now=ended_at)
+
+
 def _decide_retry_or_dead_letter(
-    sent: SentAttemptContext, reply: AttemptResult, outcome: ClassifiedAttempt, rng: random.Random
+    sent: SentAttemptContext,
+    outcome: ClassifiedAttempt,
+    floor: timedelta | None,
+    rng: random.Random,
 ) -> tuple[Cause, timedelta | None, str | None]:
     if outcome.verdict is AttemptVerdict.REJECT:
         return Cause.REJECT, None, "not_retryable"
@@ -401,10 +433,6 @@ def _decide_retry_or_dead_letter(
         cap=timedelta(seconds=sealed.backoff_cap_seconds),
         preset=sealed.retry_preset,
     )
-    ended_at = attempted.now + timedelta(milliseconds=reply.latency_ms)
-    floor = chat.discord_retry_after(sent.prepared.endpoint.url, sealed.transform, reply)
-    if floor is None:
-        floor = parse_retry_after(outcome.retry_after_raw, now=ended_at)
     attempts_used = attempted.attempt_count - claimed.budget_start
     if outcome.error is ErrorClass.LOCAL_ERROR:
         # An error on the worker's side does not use up an attempt.
@@ -412,7 +440,7 @@ def _decide_retry_or_dead_letter(
     delay = policy.next_delay_unless_exhausted(
         attempts_used,
         first_attempt_at=attempted.first_attempt_at,
-        now=ended_at,
+        now=attempted.now,
         random=rng,
         floor=floor,
     )

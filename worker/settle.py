@@ -16,6 +16,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.states import Cause
 from fencepost.models import Lease
+from fencepost.store.sending.deferrals import defer_retries
 from fencepost.store.sending.refused_rows import (
     is_transient_error,
     record_database_refusals,
@@ -157,6 +158,12 @@ class OutcomeWriter:
             }:
                 record_missing_encryption_keys(conn, missing_keys)
             self._release_recorder.record_reasons(conn, written, subscription_ids)
+            if retries := {
+                outcome.lease.delivery_id: subscription_id
+                for outcome, subscription_id in zip(written, subscription_ids, strict=True)
+                if outcome.cause is Cause.RETRY and subscription_id
+            }:
+                defer_retries(conn, retries)
 
     def _write_omitting_bad_responses(
         self, conn: Connection[Any], batch: Sequence[LeaseOutcome]

@@ -300,6 +300,10 @@ class DeliveryStarter:
                 self._settle_without_sending(
                     [outcome_of_unsent_attempt(delivery, "the database went away")]
                 )
+            elif row.is_held:
+                self._settle_without_sending(
+                    [settlement_for_release(delivery.claimed, "on_hold", delay=timedelta())]
+                )
             elif row.has_timed_out:
                 self._settle_without_sending([release_after_lock_timeout(delivery.claimed)])
             elif is_late:

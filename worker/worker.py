@@ -30,6 +30,7 @@ from fencepost.systemd import SystemdNotifier
 from fencepost.worker import health, metrics, upkeep
 from fencepost.worker.bulk import BulkDiscardStep, BulkReplayStep
 from fencepost.worker.claim import ClaimStep, ReplayThrottle
+from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
 from fencepost.worker.fleet import RecoverTenantMovesStep, SyncWithOwnerNodeStep
@@ -55,6 +56,7 @@ from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
+from fencepost.worker.routes import FailingRoutes
 from fencepost.worker.send import AttemptLogBuffer, DeliverySender
 from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.stalls import ProcessFreezeDetector
@@ -138,6 +140,7 @@ class Worker:
         )
         stalls = ProcessFreezeDetector(monotonic_seconds)
         self._stalls_loop = self._make_step_thread("stalls", stalls)
+        self._failing_routes = FailingRoutes(self._upkeep_db, rng)
         sender = DeliverySender(
             self._transport,
             in_flight=self.in_flight,
@@ -150,6 +153,7 @@ class Worker:
             drop_token=tokens.record_missing_or_rejected,
             clock=monotonic_seconds,
             excuse=stalls.mark_as_worker_fault_if_stalled,
+            excuse_route=self._failing_routes.excuse,
         )
         self._heartbeat = HeartbeatStep(
             self._make_step_connection("heartbeat", statement_limit=lease / 3),
@@ -311,6 +315,9 @@ class Worker:
         slowdowns = RecordSlowedSubscriptionsStep(
             db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
         )
+        deferrals = self._idle_detector.run_less_often_when_idle(
+            ReviewDeferralsStep(db, on_due=self._wake_claim_loop), IDLE_WORK_POLL_SECONDS
+        )
         moves = RecoverTenantMovesStep(
             db, url=url, schema=settings.schema, worker_id=self.worker_id
         )
@@ -322,6 +329,8 @@ class Worker:
                 "references", upkeep.IndexEventReferencesStep(db, keyring)
             ),
             self._make_job_that_slows_when_idle("incidents", incidents),
+            self._jobs.make_supervised_step("deferrals", deferrals),
+            self._make_job_that_slows_when_idle("routes", self._failing_routes),
             self._make_job_that_slows_when_idle(
                 "accounts", health.SettleIncidentsStep(db, url=url, schema=settings.schema)
             ),

@@ -203,7 +203,7 @@ _ALL_REASONS: Final = (
         ErrorClass.LOCAL_ERROR,
         WhereDetected.RELEASE,
         "requests cannot leave the worker",
-        "check the proxy, and the workers' open files, ports and memory",
+        "check the proxy, DNS and network, and the workers' open files, ports and memory",
     ),
     _sender_fault_reason(
         "unsupported",
@@ -383,6 +383,16 @@ _ALL_REASONS: Final = (
         "subscription.paused",
         "the endpoint is paused",
         "resume it",
+    ),
+    Reason(
+        "on_hold",
+        ResponsibleParty.SENDER,
+        WhereDetected.PAUSE,
+        EffectOnDelivery.FIX,
+        "sending.held",
+        "sending is on hold",
+        "release the hold",
+        stops=False,
     ),
     Reason(
         "off",

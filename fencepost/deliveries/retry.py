@@ -60,7 +60,7 @@ class RetryPreset:
 
     max_attempts: int
     delays: tuple[timedelta, ...]  # the delay after each failed attempt; the last delay repeats
-    horizon: timedelta | None = None  # limit on the total time of all delays and requests
+    horizon: timedelta | None = None  # the time from the first attempt to the last
     jitter: tuple[float, float] = (0.5, 1.0)  # range of the random factor applied to each delay
     retries_all_but_gone: bool = False  # retry every status except 2xx and 410
 
@@ -134,14 +134,19 @@ class RetryPolicy:
         random: Random,
         floor: timedelta | None = None,
     ) -> timedelta | None:
-        """Return the next delay, at least ``floor``, or None if attempts or time have run out."""
+        """Return the next delay, at least ``floor``, or None if attempts or time have run out.
+
+        ``now`` is when the failed attempt began. A schedule with a horizon has its last one there.
+        """
         if attempt_of_budget >= self.max_attempts:
             return None
-        wait = max(self.delay_with_jitter(attempt_of_budget, random), floor or timedelta(0))
+        wait = self.delay_with_jitter(attempt_of_budget, random)
         horizon = None if self.preset is None else RETRY_PRESETS[self.preset].horizon
-        if horizon is not None and now + wait > first_attempt_at + horizon:
-            return None
-        return wait
+        if horizon is not None:
+            if now >= first_attempt_at + horizon:
+                return None
+            wait = min(wait, first_attempt_at + horizon - now)
+        return max(wait, floor or timedelta(0))
 
 
 def parse_retry_after(value: str | None, now: datetime) -> timedelta | None:

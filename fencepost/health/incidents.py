@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
+from http import HTTPStatus
 from itertools import groupby
 from typing import Final, NamedTuple, cast
 from uuid import UUID
@@ -26,6 +27,12 @@ FAILING_TIME_TO_OPEN_INCIDENT: Final = timedelta(minutes=1)
 """A shorter run of failures opens an incident too, if it spans this long."""
 MOSTLY_FAILING_THRESHOLD: Final = 0.5
 MAX_HEALTHY_FAILURE_RATE: Final = 0.05
+
+DOWN_AFTER: Final = timedelta(minutes=1)
+EVENTS_TO_BE_DOWN: Final = 3
+FAILURES_TO_BE_DOWN: Final = 50
+"""An outage of this length makes an endpoint down, if this many events had their first failure in
+it, or it has more failures than two events can have. Retries of a few bad events do neither."""
 
 RECOVERED_AFTER_NO_FAILURE_FOR: Final = timedelta(seconds=15)
 """While the failure rate is still high, recovery needs a success and this long without failure."""
@@ -125,6 +132,8 @@ class AttemptOutcome(NamedTuple):
         cause: the error class, or None for successes.
         delivery_id: the failed delivery or, for successes, the newest that passed the filter.
         is_own: the event is an alert or a notice.
+        is_rejected: the failure is of a kind that is not retried.
+        is_first: no earlier attempt of the delivery counts.
     """
 
     subscription_id: UUID
@@ -136,6 +145,8 @@ class AttemptOutcome(NamedTuple):
     seq: int = 0
     is_dead: bool = False
     is_own: bool = False
+    is_rejected: bool = False
+    is_first: bool = False
 
 
 class SubscriptionSnapshot(NamedTuple):
@@ -183,6 +194,10 @@ class Incident:
             paused.
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
+        outage_since: the start of a run of nothing but retryable failures, other than 429. It has
+            ``outage_failures``, of which ``outage_events`` were a delivery's first.
+        down_since: the start of the last outage that made the endpoint down. It is down until a
+            later success or resume; see ``webhook_down_endpoints``.
         oldest_delivery_id: the oldest delivery that has failed.
         minutes: counts per minute within ``FAILURE_RATE_WINDOW``.
             ``failed``, ``delivered`` and ``dead`` are their sums.
@@ -214,6 +229,10 @@ class Incident:
     failing_since: datetime | None = None
     succeeding_since: datetime | None = None
     last_success_at: datetime | None = None
+    outage_since: datetime | None = None
+    outage_failures: int = 0
+    outage_events: int = 0
+    down_since: datetime | None = None
     first_failure_id: UUID
     first_failure_seq: int
     last_failure_id: UUID
@@ -283,9 +302,32 @@ class Incident:
             self.success_streak = 0
             self.failing_since = self.failing_since or failure.at
             self.succeeding_since = None
+            self._add_to_outage(failure)
         # Open the incident at once: retries cannot fix a filter or a transform.
         if failure.cause in FILTER_OR_TRANSFORM_ERRORS:
             self._open_or_reopen(failure.at)
+
+    def _add_to_outage(self, failure: AttemptOutcome) -> None:
+        if failure.cause in FILTER_OR_TRANSFORM_ERRORS:  # the endpoint got no request
+            return
+        if failure.is_rejected or failure.status == HTTPStatus.TOO_MANY_REQUESTS:
+            self.outage_since = None
+            return
+        if self.outage_since is None or not self._has_lasted_since(self.outage_since):
+            self.outage_since = failure.at
+            self.outage_failures = 0
+            self.outage_events = 0
+        self.outage_failures += 1
+        self.outage_events += failure.is_first
+        is_wide = (
+            self.outage_events >= EVENTS_TO_BE_DOWN or self.outage_failures >= FAILURES_TO_BE_DOWN
+        )
+        is_down = self.down_since and self._has_lasted_since(self.down_since)
+        if is_wide and failure.at - self.outage_since >= DOWN_AFTER and not is_down:
+            self.down_since = self.outage_since
+
+    def _has_lasted_since(self, start: datetime) -> bool:
+        return all(at is None or at <= start for at in (self.last_success_at, self.resumed_at))
 
     def _restarts_days_until_pause(
         self, failure: AttemptOutcome, edited_at: datetime | None
@@ -351,10 +393,10 @@ class Incident:
     def _fails_enough_to_open(self) -> bool:
         is_flapping = self.failed >= FAILURES_TO_OPEN_INCIDENT and self._mostly_fails
         loses_events = self.dead > 1 and self._exceeds_healthy_failure_rate
-        return self._is_endpoint_down or is_flapping or loses_events
+        return self._fails_every_time or is_flapping or loses_events
 
     @property
-    def _is_endpoint_down(self) -> bool:
+    def _fails_every_time(self) -> bool:
         if self.failing_since is None:
             return False
         return (
@@ -499,7 +541,7 @@ class Incident:
             return HealthStatus.RECOVERING
         if self.is_open:
             is_stopped = (
-                self._is_endpoint_down
+                self._fails_every_time
                 or self._mostly_fails
                 or (has_expression_error and self.streak > 0)
             )

@@ -115,13 +115,13 @@ def test_what_the_receiver_asks_for_is_a_floor() -> None:
     assert short >= seconds(7.5)
 
 
-def test_three_days_end_when_the_next_attempt_would_be_too_late() -> None:
+def test_three_days_end_with_an_attempt_at_their_end() -> None:
     policy = RetryPolicy(max_attempts=24, preset="three-days")
     random = Random(1)
     late = NOW + timedelta(hours=72) - seconds(20)
-    assert policy.next_delay_unless_exhausted(1, NOW, late, random) is not None
-    assert policy.next_delay_unless_exhausted(1, NOW, late, random, seconds(20)) is not None
-    assert policy.next_delay_unless_exhausted(1, NOW, late, random, seconds(21)) is None
+    assert policy.next_delay_unless_exhausted(19, NOW, late, random) == seconds(20)
+    assert policy.next_delay_unless_exhausted(1, NOW, late, random, HOUR) == HOUR
+    assert policy.next_delay_unless_exhausted(1, NOW, late + seconds(20), random) is None
     assert (
         RetryPolicy(max_attempts=24).next_delay_unless_exhausted(1, NOW, late, random, HOUR) == HOUR
     )
@@ -135,14 +135,12 @@ def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> 
         Random(seed),
     )
     now = NOW
-    for attempt in range(1, preset.max_attempts):
+    for attempt in range(1, preset.max_attempts + 1):
         wait = policy.next_delay_unless_exhausted(attempt, NOW, now, random)
         if wait is None:
             break
         now += wait
-        assert now <= NOW + timedelta(hours=72)
-    else:
-        pytest.fail("the attempts ended before the three days did")
+    assert now == NOW + timedelta(hours=72)
 
 
 @pytest.mark.bad_input(112)

@@ -23,7 +23,7 @@ from fencepost.health.alerts import (
     ThresholdBreach,
 )
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, ErrorClass
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_subscription_health
@@ -67,10 +67,11 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
         for kind in _RULE_QUERIES
         for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
+    unhealthy = survey_subscription_health(conn, maximum=None)
+    if unhealthy.counts_by_health_and_reason()[ErrorClass.LOCAL_ERROR]:
+        readings = alerts.drop_symptoms_of_our_outage(readings, read_open_alerts(conn))
     readings += _read_failing_subscriptions(conn)
-    readings += alerts.find_blocked_delivery_breaches(
-        survey_subscription_health(conn, maximum=None)
-    )
+    readings += alerts.find_blocked_delivery_breaches(unhealthy)
     for source in list_sources(conn):
         readings += alerts.find_source_breaches(source)
     age = checks.oldest_transaction_age(conn)

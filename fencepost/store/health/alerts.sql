@@ -96,9 +96,17 @@ SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delive
         OR (SELECT true FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id))
 
 -- name: is_still_failing
--- A subscription that was resumed, or whose failing expression was removed, counts as failing only once it has failed again.
+-- A subscription that was resumed, or whose failing expression was removed, counts as failing only once it has failed again. So does
+-- one that a hold or a failure of ours has kept from being tried since.
 i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
 AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
+AND (SELECT true FROM webhook_releases r
+      WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
+AND (SELECT true FROM webhook_sending_holds h
+      WHERE coalesce(h.released_at, 'infinity') > i.last_failure_at
+        AND fencepost_is_held((SELECT d.event_type FROM webhook_deliveries d WHERE d.id = i.last_failure_id),
+                              fencepost_patterns(h.event_types))
+      LIMIT 1) IS NULL
 
 -- name: is_lasting
 -- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the

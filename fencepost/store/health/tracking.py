@@ -33,7 +33,7 @@ from fencepost.health.incidents import (
 )
 from fencepost.publish import uuid7
 from fencepost.store.configuration.subscriptions import with_automatic_stop
-from fencepost.store.health import account_conditions, accounts
+from fencepost.store.health import account_conditions, accounts, routes
 from fencepost.store.health.incidents import (
     INCIDENT_COLUMN_NAMES,
     fetch_incidents_by_query,
@@ -144,15 +144,17 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
     if is_caught_up:
         for id_ in fetch_column(conn, _expand_sql_fragments(_SQL.list_to_review), {"now": now}):
             outcomes.setdefault(id_, [])
-    if not outcomes:
-        return IncidentUpdateResult(is_caught_up)
     as_of = now if is_caught_up else None
+    if not outcomes:
+        routes.update_routes(conn, params, as_of)
+        return IncidentUpdateResult(is_caught_up)
     records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
     _save_incidents(conn, records)
     _add_discard_steps(conn, discards)
     if resent:
         conn.execute(_SQL.add_resent_steps, {"ids": encode_uuid_array(resent)})
     _settle_incidents(conn, outcomes, now)
+    routes.update_routes(conn, params, as_of)
     paused = _pause_failing_subscriptions(conn, records, worker_id) if is_caught_up else ()
     steps = [step for record in records for step in record.steps]
     return IncidentUpdateResult(is_caught_up, steps, paused)

@@ -198,13 +198,17 @@ found AS MATERIALIZED (
     SELECT l.*, p.place, l.seq <> p.seq AS has_moved
       FROM (SELECT * FROM picked ORDER BY id) p        -- lock the rows in id order, so that batches cannot deadlock
      CROSS JOIN LATERAL (
-           SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at
+           SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at,
+                  -- A hold stops the retry schedule at the delivery's own due time.
+                  coalesce(CASE WHEN d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until THEN d.deferred_from END,
+                           d.next_attempt_at) AS counted_to
              FROM webhook_deliveries d
             WHERE d.id = p.id AND {guard}
               FOR NO KEY UPDATE OF d) l
 ),
 judged AS MATERIALIZED (
-    SELECT f.id, f.from_state, f.place, s.max_attempts, s.ordered, r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
+    SELECT f.id, f.from_state, f.place, f.counted_to, s.max_attempts, s.ordered, s.retry_preset,
+           r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
            -- has_moved: the row changed while we waited for its lock, so it is newer than the snapshot that the joins see.
            CASE WHEN f.has_moved THEN 'moved'
                 WHEN f.from_state NOT IN ('RETRIED', 'DLQ', 'DELIVERED') THEN 'state'
@@ -228,9 +232,12 @@ moved AS (
        SET current_state = 'RETRIED', seq = d.seq + 2,
            next_attempt_at = t.now + j.place * interval '1 microsecond',   -- stagger the due times to keep the order
            -- Sending a waiting retry now keeps its remaining attempts and its lane. A finished delivery gets a new set of attempts,
-           -- in the lane for replays.
-           budget_start = CASE WHEN j.from_state = 'RETRIED' THEN d.budget_start ELSE d.attempt_count END,
-           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - d.next_attempt_at, '0') END,
+           -- in the lane for replays. Under three-days an early retry is an extra one, so that the days are not cut short.
+           budget_start = CASE WHEN j.from_state <> 'RETRIED' THEN d.attempt_count
+                               WHEN j.retry_preset = 'three-days' AND j.counted_to > t.now
+                               THEN least(d.attempt_count, d.budget_start + 1)
+                               ELSE d.budget_start END,
+           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - j.counted_to, '0') END,
            max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts WHEN fencepost_is_test(d.event_type) THEN 1
                                ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,

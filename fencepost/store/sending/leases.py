@@ -134,6 +134,7 @@ class ClaimedDelivery:
     tenant: str | None = None
     expiries: int = 0
     """How many of the delivery's leases have expired since its last outcome."""
+    has_awaited_endpoint: bool = False
 
     @property
     def is_test(self) -> bool:
@@ -186,6 +187,7 @@ class ClaimResult:
         needed: how many turns it took to fill the worker's free slots, or None if some stayed free.
         behind: subscriptions that had an overdue delivery, and so may have a backlog.
         has_tenants: whether any tenant exists. Passing it to the next claim saves a statement.
+        may_be_held: subscriptions whose next deliveries may have been passed over for a hold.
     """
 
     claimed: tuple[ClaimedDelivery, ...]
@@ -198,6 +200,7 @@ class ClaimResult:
     needed: int | None = None
     behind: frozenset[UUID] = frozenset()
     has_tenants: bool = False
+    may_be_held: frozenset[UUID] = frozenset()
 
 
 def claim_due_deliveries(
@@ -478,7 +481,7 @@ def _parse_claim_result(
     served: dict[int, SubscriptionOrTenantId] = {}
     for row in rows:
         id_, token, turn, is_late = row[:4]
-        delivery = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:14])
+        delivery = ClaimedDelivery(Lease(id_, worker_id, token), *row[4:15])
         claimed.append(delivery)
         if is_late:
             # The key is an int, because hashing a UUID is slow.
@@ -518,6 +521,7 @@ def _parse_claim_result(
         needed=max(served, default=0) if is_used_up else None,
         behind=frozenset(behind.values()),
         has_tenants=summary["has_tenants"],
+        may_be_held=frozenset(summary["may_be_held"] or ()),
     )
 
 
@@ -536,6 +540,7 @@ class AttemptStartResult:
         is_repeat: an earlier call already recorded this attempt, but the database's response was
             lost. Refund the attempt.
         is_locked: another session has locked the delivery. Release the lease.
+        is_held: its type was put on hold after the claim. Release the lease.
         is_refused: the database refused the row. Release the lease.
         has_timed_out: the refusal was transient, such as a timeout on a lock on something else.
     """
@@ -546,6 +551,7 @@ class AttemptStartResult:
     now: datetime
     is_repeat: bool
     is_locked: bool = False
+    is_held: bool = False
     is_refused: bool = False
     has_timed_out: bool = False
 

@@ -10,8 +10,9 @@
 --
 -- No index mentions the state: a waiting delivery has a due time and no worker, and a leased delivery has a worker.
 --
--- A retry schedule ends a fixed time after first_attempt_at, and only requests and retry delays count toward that time. So each
--- write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or after a failure on our side.
+-- A retry schedule ends a fixed time after first_attempt_at, and only requests, retry delays and waiting for a down endpoint
+-- count toward that time. So each write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or
+-- after a failure on our side.
 
 -- name: attempt_many
 -- Check and renew each lease, and record its attempt, before the request is sent. "details" holds one JSON value per endpoint for
@@ -29,6 +30,7 @@ held AS MATERIALIZED (
               AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
               AND d.fencing_token = i.token                     -- guard: this lease
               AND d.current_state = 'LEASED'                    -- guard: not attempted already
+              AND NOT fencepost_is_held(d.event_type, (SELECT webhook_lock_held_types()))   -- guard: not on hold
               FOR NO KEY UPDATE OF d SKIP LOCKED) l
      LIMIT (SELECT NULL::int)
 ),
@@ -36,7 +38,9 @@ moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'ATTEMPTED', attempt_count = d.attempt_count + 1, seq = d.seq + 1,
            lease_expires_at = h.now + %(lease)s,
-           first_attempt_at = coalesce(d.first_attempt_at + greatest(h.now - d.next_attempt_at, '0'), h.now),
+           first_attempt_at = coalesce(
+               coalesce(d.first_attempt_at, CASE WHEN d.next_attempt_at = d.deferred_until THEN d.first_due_at END)
+               + greatest(h.now - d.next_attempt_at, '0'), h.now),
            moved_in = pg_current_xact_id(), updated_at = h.now
       FROM held h
      WHERE d.ctid = h.place
@@ -52,15 +56,15 @@ trail AS (
 SELECT m.id, m.attempt_count, m.first_attempt_at, m.now, false AS is_repeat FROM moved m;
 
 -- name: check_attempts
--- Runs when attempt_many skipped part of a batch. Each lease is either already attempted, or still ours but locked, or lost.
+-- Runs when attempt_many skipped part of a batch. Each lease is either already attempted, or ours but locked or on hold, or lost.
 -- A lost lease is recorded as a fenced write and not returned.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 checked AS MATERIALIZED (
-    SELECT i.id, i.token, told.is_ours, l.is_locked
+    SELECT i.id, i.token, told.is_ours, l.is_locked, l.event_type
       FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)
       LEFT JOIN LATERAL (
-           SELECT true AS is_locked FROM webhook_deliveries d
+           SELECT true AS is_locked, d.event_type FROM webhook_deliveries d
             WHERE d.id = i.id AND coalesce(d.worker_id, '') = %(worker_id)s AND d.fencing_token = i.token
               AND d.current_state = 'LEASED'
            OFFSET 0) l ON true
@@ -77,7 +81,8 @@ fenced AS (
      WHERE i.is_ours IS NULL AND i.is_locked IS NULL
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
 )
-SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS NULL AS is_locked
+SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS NULL AS is_locked,
+       fencepost_is_held(i.event_type, (SELECT webhook_held_types())) IS TRUE AS is_held
   FROM checked i CROSS JOIN t
  WHERE i.is_ours OR i.is_locked;
 
@@ -413,14 +418,16 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = p.now
       FROM picked p
      WHERE d.ctid = p.place AND coalesce(d.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
+       AND (NOT fencepost_is_held(d.event_type, (SELECT webhook_held_types())) OR p.due_by = 'infinity')
     RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
               d.max_attempts, d.first_attempt_at, d.lane, d.expiries, p.n, p.k, p.tenant, p.due_by, p.now,
               d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
               CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
-                   WHEN p.resumed_at >= d.next_attempt_at THEN NULL
+                   WHEN p.resumed_at >= d.next_attempt_at OR d.next_attempt_at = d.deferred_until THEN NULL
                    WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
               END AS tenant_waited_for,
               CASE WHEN p.resumed_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type) THEN 'paused'
+                   WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for
                    WHEN p.waited_at >= d.next_attempt_at AND p.waited_for = 'order' AND fencepost_is_test(d.event_type) THEN 'slot'
                    WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
                    WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
@@ -469,10 +476,12 @@ coming AS (
 )
 -- Return one row for each leased delivery, and one row for the summary.
 SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id, m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, m.expiries, s.*
+       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, m.expiries, m.waited_for = 'endpoint', s.*
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
+              CASE WHEN (SELECT count(*) FROM picked) > (SELECT count(*) FROM moved)
+                   THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_held,
               -- If "only", the ids that may be leased, is empty, this is a dry run: this column lists what would have been
               -- leased.
               CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(

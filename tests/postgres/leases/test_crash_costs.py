@@ -237,7 +237,7 @@ def attempted_and_killed(simulation):
     ],
 )
 def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(simulation, wait):
-    """The receiver asks for 23 hours each time, so three days hold exactly four attempts."""
+    """The receiver asks for 23 hours each time, so the fifth attempt ends the three days."""
     busy = AttemptResult(503, headers=(("Retry-After", str(23 * 3600)),))
     simulation.subscribe(retry_preset="three-days", max_attempts=24)
     simulation.publish(1)
@@ -247,7 +247,7 @@ def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(
     wait(simulation)
     while (row := retry_of(simulation)).current_state != "DLQ":
         fail_once(simulation, busy)
-    assert (row.attempt_count - row.budget_start, row.dead_reason) == (4, "budget_spent")
+    assert (row.attempt_count - row.budget_start, row.dead_reason) == (5, "budget_spent")
 
 
 def test_a_failure_without_a_stall_still_counts(simulation):

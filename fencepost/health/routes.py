@@ -1,0 +1,171 @@
+"""The routes by which requests leave, and when failures on one are our outage, not customers'."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+from uuid import UUID
+
+from fencepost.models import ErrorClass
+from fencepost.subscriptions.egress import parse_ip_address
+
+UNANSWERED_ERRORS: Final = frozenset(
+    {ErrorClass.DNS, ErrorClass.CONNECT, ErrorClass.TLS, ErrorClass.TIMEOUT, ErrorClass.RESET}
+)
+"""The failures that a broken route can cause."""
+
+MIN_CUSTOMERS: Final = 5
+FAILING_PER_ANSWERING: Final = 4
+MIN_SILENCE: Final = timedelta(seconds=10)
+"""An outage is ours if this many customers' hosts have begun to fail on a route, they outnumber
+the other recently tried ones by this much, and nobody has answered by it for this long."""
+
+_RECENTLY: Final = timedelta(minutes=1)
+_MANY_CUSTOMERS: Final = 25
+_KEPT_CONNECTIONS_LAST: Final = timedelta(seconds=150)
+_DISPROVED_FOR: Final = timedelta(minutes=15)
+_UNUSED_AFTER: Final = timedelta(minutes=30)
+
+
+class RouteName(StrEnum):
+    """What requests to many hosts have in common."""
+
+    RESOLVER = "resolver"
+    PROXY = "proxy"
+    INTERNET = "internet"
+    NETWORK = "network"
+
+    @classmethod
+    def of_connection(cls, ip: str | None, *, by_proxy: bool) -> RouteName:
+        """Return a connection's route. Private addresses can work while the internet is cut off."""
+        if by_proxy:
+            return cls.PROXY
+        address = parse_ip_address(ip or "")
+        return cls.NETWORK if address and address.is_private else cls.INTERNET
+
+    @classmethod
+    def of_failure(cls, error: str, ip: str | None, *, by_proxy: bool) -> RouteName:
+        """Return the route that may have caused one of ``UNANSWERED_ERRORS``."""
+        return cls.RESOLVER if error == ErrorClass.DNS else cls.of_connection(ip, by_proxy=by_proxy)
+
+    @property
+    def in_words(self) -> str:
+        """Its name in a sentence."""
+        return {
+            RouteName.RESOLVER: "our DNS resolver",
+            RouteName.PROXY: "our proxy",
+            RouteName.INTERNET: "our connection to the internet",
+            RouteName.NETWORK: "our network",
+        }[self]
+
+
+class TriedEndpoint(NamedTuple):
+    """An endpoint, and when it last answered or began to fail.
+
+    Attributes:
+        customer: its tenant, or else its own id.
+    """
+
+    subscription_id: UUID
+    customer: str
+    origin: str
+    at: datetime
+
+
+def list_routes_of_answer(origin: str, ip: str | None, *, by_proxy: bool) -> list[RouteName]:
+    """Return the routes that an answer shows to work."""
+    route = RouteName.of_connection(ip, by_proxy=by_proxy)
+    host = _host_of(origin)
+    needs_no_lookup = parse_ip_address(host) or host == "localhost"
+    return [route] if needs_no_lookup else [route, RouteName.RESOLVER]
+
+
+def _host_of(origin: str) -> str:
+    return urlsplit(origin).hostname or ""
+
+
+def count_customers(endpoints: Iterable[TriedEndpoint]) -> int:
+    """Count endpoints of which no two have the same customer or the same host."""
+    customers = set()
+    hosts = set()
+    for each in endpoints:
+        if each.customer not in customers and (host := _host_of(each.origin)) not in hosts:
+            customers.add(each.customer)
+            hosts.add(host)
+    return len(customers)
+
+
+@dataclass(slots=True)
+class Route:
+    """A row of ``webhook_routes``. Answers are noted only while some endpoint gives none.
+
+    Attributes:
+        answered_at: when the last request began that was answered, with any status.
+        connected_at: the same, among the requests that opened a connection.
+        failing_since: set during our outage. Whoever has begun to fail since is not to blame.
+        failed_at: the last request without an answer.
+        recovered_at: the end of the last outage.
+    """
+
+    name: str
+    answered_at: datetime | None = None
+    connected_at: datetime | None = None
+    failing_since: datetime | None = None
+    failed_at: datetime | None = None
+    recovered_at: datetime | None = None
+
+    def add_answer(self, at: datetime, *, is_new_connection: bool) -> None:
+        """Note an answer, which ends an outage that began before its request."""
+        self.answered_at = max(at, self.answered_at or at)
+        if is_new_connection:
+            self.connected_at = max(at, self.connected_at or at)
+        if self.failing_since and at >= self.failing_since:
+            self.failing_since = None
+            self.recovered_at = at
+
+    def end_outage_if_unused(self, now: datetime) -> None:
+        """End the outage of a route that nothing takes any more, such as a removed proxy."""
+        if self.failed_at and now - self.failed_at > _UNUSED_AFTER:
+            self.failing_since = None
+
+    def is_silent(self, now: datetime) -> bool:
+        """Return whether nobody has answered by this route for a while."""
+        return self.answered_at is None or now - self.answered_at >= MIN_SILENCE
+
+    @property
+    def worked_until(self) -> datetime | None:
+        """When it was last known to work. Open connections can outlive a route for a while."""
+        if self.answered_at is None:
+            return None
+        earliest = self.answered_at - _KEPT_CONNECTIONS_LAST
+        return max(earliest, self.connected_at or earliest)
+
+    def is_to_blame(
+        self, failing: Collection[TriedEndpoint], answered: Collection[TriedEndpoint], now: datetime
+    ) -> bool:
+        """Return whether this silent route explains why endpoints have begun to fail.
+
+        ``answered`` has each endpoint's latest answer, by any route.
+        """
+        began_at = min(each.at for each in failing)
+        if now - began_at < MIN_SILENCE:
+            return False
+        failing_ids = {each.subscription_id for each in failing}
+        # Those that went on failing after an answer disproved an outage do not prove the next.
+        if self.recovered_at and began_at < self.recovered_at + _DISPROVED_FOR:
+            recovered = (each.subscription_id for each in answered if each.at >= self.recovered_at)
+            if failing_ids.isdisjoint(recovered):
+                return False
+        customers = count_customers(failing)
+        # A few failures are compared with the answers from just before them, however long ago.
+        since = (now if customers >= _MANY_CUSTOMERS else began_at) - _RECENTLY
+        others = count_customers(
+            each
+            for each in answered
+            if each.at >= since and each.subscription_id not in failing_ids
+        )
+        return customers >= max(MIN_CUSTOMERS, FAILING_PER_ANSWERING * others)

@@ -1,0 +1,83 @@
+"""Follows the trail for outages of our own, and takes their failures off customers' records."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.health import routes
+from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
+from fencepost.store.lists import fetch_all, fetch_value
+from fencepost.store.queries import encode_uuid_array, load_named_statements
+
+_SQL = load_named_statements("health/routes.sql")
+_IS_ANYONE_UNANSWERED = _SQL.is_anyone_unanswered.format(is_unanswered=_SQL.is_unanswered)
+_LIST_UNANSWERED = _SQL.list_unanswered.format(is_unanswered=_SQL.is_unanswered)
+
+_ERRORS: Final = {"errors": sorted(UNANSWERED_ERRORS)}
+_TRAIL_ROWS_SEARCHED: Final = 50_000
+_JUDGED_AFTER_FAILURE_FOR: Final = timedelta(seconds=45)
+
+
+def list_failing_routes(conn: Connection[Any]) -> list[Route]:
+    """Return the routes on which this node has an outage of our own."""
+    return [each for each in fetch_all(conn, Route, _SQL.read_routes) if each.failing_since]
+
+
+def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime | None) -> None:
+    """Apply a batch of trail rows after the incidents have. ``now`` is None unless it is the last."""
+    if not fetch_value(conn, _IS_ANYONE_UNANSWERED, _ERRORS):
+        return
+    stored = {name.value: Route(name) for name in RouteName}
+    stored |= {each.name: each for each in fetch_all(conn, Route, _SQL.read_routes)}
+    current = {name: replace(each) for name, each in stored.items()}
+    _add_outcomes(conn, batch, current)
+    if now:
+        for route in current.values():
+            _judge(conn, route, now)
+    if changed := [asdict(each) for name, each in current.items() if each != stored[name]]:
+        conn.execute(_SQL.write_routes, {"rows": json.dumps(changed, default=str)})
+
+
+def _add_outcomes(
+    conn: Connection[Any], batch: Mapping[str, Any], by_name: Mapping[str, Route]
+) -> None:
+    rows = conn.execute(_SQL.read_outcomes, batch, prepare=False)
+    for at, error, ip, by_proxy, is_new_connection, origin in rows:
+        if error is None:
+            for name in routes.list_routes_of_answer(origin or "", ip, by_proxy=by_proxy):
+                by_name[name].add_answer(at, is_new_connection=is_new_connection)
+        elif error in UNANSWERED_ERRORS:
+            route = by_name[RouteName.of_failure(error, ip, by_proxy=by_proxy)]
+            route.failed_at = max(at, route.failed_at or at)
+
+
+def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
+    route.end_outage_if_unused(now)
+    has_news = route.failed_at and now - route.failed_at < _JUDGED_AFTER_FAILURE_FOR
+    if not (has_news and route.is_silent(now)):
+        return
+    failing = _list_unanswered(conn, route)
+    if not route.failing_since and routes.count_customers(failing) >= routes.MIN_CUSTOMERS:
+        rows = conn.execute(_SQL.list_answered, {"rows": _TRAIL_ROWS_SEARCHED})
+        if route.is_to_blame(failing, [TriedEndpoint(*row) for row in rows], now):
+            route.failing_since = min(each.at for each in failing)
+    if route.failing_since and failing:
+        subs = encode_uuid_array(each.subscription_id for each in failing)
+        conn.execute(_SQL.withdraw_blame, {"subs": subs})
+
+
+def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:
+    since = route.worked_until
+    rows = conn.execute(_LIST_UNANSWERED, {**_ERRORS, "since": since})
+    on_route = [
+        TriedEndpoint(*columns)
+        for error, ip, by_proxy, *columns in rows
+        if RouteName.of_failure(error, ip, by_proxy=by_proxy) == route.name
+    ]
+    return [each for each in on_route if since is None or each.at >= since]

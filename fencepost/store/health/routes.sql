@@ -1,0 +1,66 @@
+-- Reads the evidence for health/routes.py. Writers hold the lock of take_incidents in tracking.sql.
+
+-- name: is_anyone_unanswered
+SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_unanswered})
+    OR EXISTS (SELECT FROM webhook_routes r WHERE r.failing_since IS NOT NULL)
+
+-- name: is_unanswered
+i.closed_at IS NULL AND i.failing_since IS NOT NULL AND i.status IS NULL AND i.cause = ANY (%(errors)s::text[])
+
+-- name: read_routes
+SELECT r.name, r.answered_at, r.connected_at, r.failing_since, r.failed_at, r.recovered_at FROM webhook_routes r ORDER BY r.name
+
+-- name: read_outcomes
+-- The latest request of each kind in a batch of the trail. "error" is NULL for an answer. For a failure that a worker has
+-- taken as ours, it is the error that the request had.
+SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
+       (SELECT (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = d.subscription_id)
+          FROM webhook_deliveries d WHERE d.id = o.delivery_id)
+  FROM (SELECT CASE WHEN a.http_status_code IS NULL THEN coalesce(a.detail ->> 'symptom', a.detail ->> 'class', '') END AS error,
+               a.detail ->> 'ip' AS ip, a.detail ? 'proxy' IS TRUE AS by_proxy,
+               a.detail -> 'reused' IS DISTINCT FROM 'true' AS is_new_connection,
+               max(a.created_at - coalesce(a.latency_ms, 0) * interval '1 millisecond') AS at,
+               (max(ARRAY[a.delivery_id]))[1] AS delivery_id
+          FROM webhook_delivery_attempts a
+         WHERE ((a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]))
+           AND a.state IN ('FAILED', 'DELIVERED')
+         GROUP BY 1, 2, 3, 4) o
+
+-- name: list_unanswered
+-- The endpoints that have begun to fail since a time, without an answer. Each is dated by the start of its request.
+SELECT i.cause, a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE, i.subscription_id, coalesce(i.tenant, i.subscription_id::text),
+       (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = i.subscription_id), b.at
+  FROM webhook_incidents i
+ CROSS JOIN LATERAL (
+       SELECT a.detail, a.latency_ms FROM webhook_delivery_attempts a
+        WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq OFFSET 0) a
+ CROSS JOIN LATERAL (SELECT i.failing_since - coalesce(a.latency_ms, 0) * interval '1 millisecond' AS at) b
+ WHERE {is_unanswered} AND i.paused_at IS NULL AND i.told_at IS NULL
+   AND i.failing_since >= coalesce(%(since)s::timestamptz, '-infinity')
+
+-- name: list_answered
+-- Each endpoint's latest answer among the newest rows of the trail.
+SELECT s.id, coalesce(nullif(s.tenant, '*'), s.id::text), s.endpoint_origin, o.at
+  FROM (SELECT (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = a.delivery_id) AS id, max(a.created_at) AS at
+          FROM (SELECT a.delivery_id, a.http_status_code, a.created_at FROM webhook_delivery_attempts a
+                 WHERE a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+                 ORDER BY a.written_in DESC LIMIT %(rows)s) a
+         WHERE a.http_status_code IS NOT NULL
+         GROUP BY 1) o
+ CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
+
+-- name: withdraw_blame
+-- Deletes these endpoints' records. An incident that had opened before our outage stays, without the failures since.
+WITH deleted AS (
+    DELETE FROM webhook_incidents i
+     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE
+)
+UPDATE webhook_incidents i
+   SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL, pauses_at = NULL, review_at = fencepost_now()
+ WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND i.opened_at < i.failing_since
+
+-- name: write_routes
+INSERT INTO webhook_routes SELECT * FROM jsonb_populate_recordset(NULL::webhook_routes, %(rows)s)
+    ON CONFLICT (name) DO UPDATE
+   SET answered_at = excluded.answered_at, connected_at = excluded.connected_at, failing_since = excluded.failing_since,
+       failed_at = excluded.failed_at, recovered_at = excluded.recovered_at

@@ -1,0 +1,127 @@
+"""Defers deliveries while their endpoint is down or their type is on hold, and starts probes."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache
+from typing import Any, Final, LiteralString, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.probes import PROBE_INTERVAL, ProbeCandidates, ProbedGroup, choose_probe
+from fencepost.deliveries.retry import MAX_RETRY_AFTER
+from fencepost.store.lists import fetch_column
+from fencepost.store.queries import encode_bool_array, encode_uuid_array, load_named_statements
+from fencepost.store.sending.refused_rows import record_database_refusals, write_batch_bisecting
+
+_SQL = load_named_statements("sending/deferrals.sql")
+
+IS_DEFERRED_SQL: Final = _SQL.is_deferred
+DELIVERIES_PER_BATCH = 1000
+
+
+class DownEndpoint(NamedTuple):
+    """An endpoint whose probe is due. It is new if it has only just gone down."""
+
+    subscription_id: UUID
+    incident_id: UUID
+    is_new: bool
+    history: Sequence[Sequence[Any]]
+
+
+def pin_plans(conn: Connection[Any]) -> None:
+    """Have this transaction read indexes in order. Statistics usually say that nothing waits."""
+    conn.execute(_SQL.pin_plans)
+
+
+def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID, UUID]) -> None:
+    """Defer those of these retries whose endpoint is down."""
+    params = {
+        "ids": encode_uuid_array(subscription_by_delivery),
+        "subs": encode_uuid_array(subscription_by_delivery.values()),
+    }
+    _review(conn, _list_ids(conn, _SQL.list_of_down_endpoints, params))
+
+
+def defer_held(conn: Connection[Any], subs: Collection[UUID]) -> int:
+    """Defer a batch of these subscriptions' deliveries that are on hold. Return how many."""
+    return _review(conn, _list_ids(conn, _SQL.list_held, {"subs": encode_uuid_array(subs)}))
+
+
+def review_outdated(conn: Connection[Any]) -> int:
+    """End or change a batch of the deferrals whose reason no longer holds. Return how many."""
+    return _review(conn, _list_ids(conn, _SQL.list_outdated, {"nil": UUID(int=0)}))
+
+
+def list_to_probe(conn: Connection[Any]) -> list[DownEndpoint]:
+    """Return a batch of the endpoints that need a probe. Needs the incidents' lock."""
+    params = {"interval": PROBE_INTERVAL, "batch": DELIVERIES_PER_BATCH}
+    return [DownEndpoint(*row) for row in conn.execute(_expand(_SQL.list_to_probe), params)]
+
+
+def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> bool:
+    """Defer a batch of these endpoints' deliveries. Return whether more may be left.
+
+    That includes a probe that no worker has claimed, so probes never pile up.
+    """
+    params = {
+        "subs": encode_uuid_array(each.subscription_id for each in endpoints),
+        "are_new": encode_bool_array(each.is_new for each in endpoints),
+        "interval": PROBE_INTERVAL,
+        "longest_delay": MAX_RETRY_AFTER,
+    }
+    ids = _list_ids(conn, _SQL.list_undeferred, params)
+    return _review(conn, ids) > 0 and len(ids) == DELIVERIES_PER_BATCH
+
+
+def start_probes(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> None:
+    """End the deferral of one due delivery of each of these endpoints."""
+    params = {"subs": encode_uuid_array(each.subscription_id for each in endpoints)}
+    candidates = defaultdict(list)
+    for sub, *columns in conn.execute(_expand(_SQL.list_probe_candidates), params):
+        candidates[sub].append(ProbeCandidates(*columns))
+    probe_ids = []
+    rows = []
+    for endpoint in endpoints:
+        probe_id = None
+        history = [ProbedGroup(*each) for each in endpoint.history]
+        if due := candidates[endpoint.subscription_id]:
+            probe_id, history = choose_probe(due, history)
+            probe_ids.append(probe_id)
+        rows.append({"id": endpoint.incident_id, "probe_id": probe_id, "probes": history})
+    conn.execute(_SQL.note_probes, {"rows": json.dumps(rows, default=str)})
+    _review(conn, probe_ids, are_probes=True)
+
+
+def wait_for_attempts(conn: Connection[Any]) -> None:
+    """Wait for the attempts that are being recorded. Later ones obey every committed hold.
+
+    No attempt is recorded until the caller's transaction ends.
+    """
+    conn.execute(_SQL.wait_for_attempts)
+
+
+def _list_ids(conn: Connection[Any], query: LiteralString, params: Mapping[str, Any]) -> list[UUID]:
+    return fetch_column(conn, _expand(query), {**params, "batch": DELIVERIES_PER_BATCH})
+
+
+def _review(conn: Connection[Any], ids: Sequence[UUID], *, are_probes: bool = False) -> int:
+    def write_batch(batch: Sequence[UUID]) -> list[UUID]:
+        params = {"ids": encode_uuid_array(batch), "are_probes": are_probes}
+        return fetch_column(conn, _expand(_SQL.review), params)
+
+    if not ids:
+        return 0
+    changed, refused = write_batch_bisecting(conn, ids, write_batch)
+    record_database_refusals(conn, "claim", dict(refused))
+    return len(changed)
+
+
+@cache
+def _expand(statement: LiteralString) -> LiteralString:
+    return statement.format(
+        is_deferred=IS_DEFERRED_SQL, stopped_at=_SQL.stopped_at, wakes_at=_SQL.wakes_at
+    )

@@ -1,0 +1,230 @@
+-- Deferring a delivery moves its due time far ahead, so that claims pass it by. See "Deferrals" in
+-- docs/reference/architecture.md, and the columns in migrations/schema/deliveries.sql.
+
+-- name: is_deferred
+-- The predicate of the index webhook_deliveries_deferred.
+d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
+
+-- name: pin_plans
+SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
+
+-- name: review
+-- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require. Probes ignore their
+-- endpoint's state. "due_at" is a delivery's due time without a deferral, "start_at" the start of its three days, and
+-- "counted_to" the moment up to which they have run.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now, webhook_held_types() AS held_types),
+locked AS MATERIALIZED (
+    SELECT l.*, i.n, t.now, webhook_reason_to_defer(l.subscription_id, l.event_type, t.held_types) AS reason
+      FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS i(id, n)
+     CROSS JOIN t
+     CROSS JOIN LATERAL (
+           SELECT d.ctid AS place, d.id, d.seq, d.subscription_id, d.event_type, d.lane, d.next_attempt_at, d.updated_at,
+                  CASE WHEN {is_deferred} THEN d.deferred_for END AS was,
+                  CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS due_at,
+                  coalesce(d.first_attempt_at, CASE WHEN d.next_attempt_at = d.deferred_until THEN d.first_due_at END,
+                           d.next_attempt_at) AS start_at
+             FROM webhook_deliveries d
+            WHERE d.id = i.id
+              AND d.current_state IN ('ENCRYPTED', 'RETRIED')   -- guard: it waits
+              FOR NO KEY UPDATE OF d SKIP LOCKED) l
+),
+timed AS MATERIALIZED (
+    SELECT l.*, w.wakes_at,
+           CASE WHEN w.wakes_at IS NOT NULL THEN w.wakes_at
+                WHEN l.was = 'endpoint' THEN greatest(l.due_at, least(l.now, l.next_attempt_at, ({stopped_at})))
+                ELSE l.due_at END AS counted_to
+      FROM locked l
+      LEFT JOIN LATERAL ({wakes_at}) w ON w.wakes_at < l.due_at
+),
+decided AS MATERIALIZED (
+    SELECT l.place, l.was, l.wakes_at, l.now, r.reason, v.*,
+           CASE r.reason WHEN 'endpoint' THEN v.start_at ELSE v.due_at END + fencepost_deferral_limit(r.reason) AS until
+      FROM timed l
+      -- A probe, a last request and a suspect do not wait for their endpoint.
+     CROSS JOIN LATERAL (
+           SELECT CASE WHEN l.reason = 'hold' THEN l.reason
+                       WHEN %(are_probes)s OR l.lane = 2 THEN NULL
+                       WHEN l.counted_to < l.start_at + fencepost_deferral_limit(l.reason) THEN l.reason END AS reason) r
+      -- The microseconds keep the given order. Time since counted_to does not count, so the start moves by as much.
+     CROSS JOIN greatest(l.counted_to, l.now - (cardinality(%(ids)s::uuid[]) - l.n) * interval '1 microsecond') AS c(due_at)
+     CROSS JOIN LATERAL (SELECT c.due_at, l.start_at + (c.due_at - l.counted_to) AS start_at) v
+     WHERE r.reason IS DISTINCT FROM l.was
+     LIMIT (SELECT NULL::int)
+),
+moved AS (
+    UPDATE webhook_deliveries d
+       SET next_attempt_at = coalesce(c.until, c.due_at), deferred_until = coalesce(c.until, c.due_at),
+           deferred_for = coalesce(c.reason, c.was), deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
+           first_due_at = c.start_at, first_attempt_at = CASE WHEN d.first_attempt_at IS NOT NULL THEN c.start_at END,
+           -- A retry that is brought forward uses no attempt, so attempts never run out before the three days do.
+           budget_start = least(d.attempt_count, d.budget_start + num_nonnulls(c.wakes_at)),
+           seq = d.seq + 2 * num_nonnulls(c.wakes_at),
+           updated_at = CASE WHEN c.wakes_at IS NULL THEN d.updated_at ELSE c.now END
+      FROM decided c
+     WHERE d.ctid = c.place
+    RETURNING d.id, d.seq, d.fencing_token, c.wakes_at, c.now
+),
+trail AS (
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail, fencing_token, created_at)
+    SELECT m.id, r.*, m.fencing_token, m.now
+      FROM moved m
+     CROSS JOIN LATERAL (
+           VALUES (m.seq - 1, 'REPLAYED', jsonb_build_object('operator', 'a worker', 'reason', 'the endpoint is back')),
+                  (m.seq, 'RETRIED', jsonb_build_object('delay_ms', round(extract(epoch FROM m.wakes_at - m.now) * 1000),
+                                                        'due_at', m.wakes_at, 'reason', 'endpoint_back'))) r
+     WHERE m.wakes_at IS NOT NULL
+)
+SELECT id FROM moved
+
+-- name: stopped_at
+-- When a pause or a hold stopped the clock of delivery l, if one did.
+SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
+             (SELECT n.paused_at FROM webhook_tenants n WHERE n.id = s.tenant AND n.paused_reason IS NOT NULL),
+             (SELECT min(h.started_at) FROM webhook_sending_holds h
+               WHERE h.released_at IS NULL AND fencepost_is_held(l.event_type, fencepost_patterns(h.event_types))))
+  FROM webhook_subscriptions s WHERE s.id = l.subscription_id
+
+-- name: wakes_at
+-- When the retry l may go, now that its endpoint is back. One that had been failing for three times as long as the outage
+-- lasted has a fault of its own, and keeps its schedule. So does one whose Retry-After a worker of 0.5.0 did not record.
+SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
+  FROM webhook_delivery_attempts a
+ WHERE l.was = 'endpoint' AND l.reason IS NULL AND l.due_at > l.now
+   AND a.delivery_id = l.id AND a.seq = l.seq - 1 AND a.http_status_code IS DISTINCT FROM 429
+   AND (a.detail ? 'retry_after_ms'
+        OR (SELECT r.detail ->> 'reason' FROM webhook_delivery_attempts r
+             WHERE r.delivery_id = l.id AND r.seq = l.seq) IS DISTINCT FROM 'retry_after')
+   AND (SELECT i.last_success_at > i.down_since AND i.down_since - l.start_at <= 3 * (l.now - i.down_since)
+          FROM webhook_incidents i WHERE i.subscription_id = l.subscription_id AND i.closed_at IS NULL)
+OFFSET 0
+
+-- name: list_of_down_endpoints
+SELECT i.id FROM unnest(%(ids)s::uuid[], %(subs)s::uuid[]) AS i(id, sub)
+ WHERE (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.sub)
+
+-- name: list_held
+-- These subscriptions' deliveries that are on hold, and not deferred for it yet.
+SELECT d.id
+  FROM unnest(%(subs)s::uuid[]) AS s(id)
+ CROSS JOIN (VALUES (0), (1), (2)) AS l(lane)
+ CROSS JOIN LATERAL (
+       SELECT d.id FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
+          AND d.next_attempt_at < (SELECT fencepost_now() + fencepost_deferral_limit('endpoint'))
+          AND fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
+        ORDER BY d.next_attempt_at LIMIT %(batch)s) d
+ LIMIT %(batch)s
+
+-- name: list_outdated
+-- The deferred deliveries whose reason has ended or changed, oldest first for each subscription. The skip scan takes one
+-- step for each subscription. During a hold the answer depends on the type, so it takes one for each type.
+WITH RECURSIVE
+t AS MATERIALIZED (SELECT fencepost_now() AS now, h.types, h.types <> '{{}}' AS has_hold FROM webhook_held_types() AS h(types)),
+groups AS (
+    SELECT '' AS reason, NULL::uuid AS sub, '' COLLATE "C" AS event_type
+    UNION ALL
+    SELECT following.*
+      FROM groups g
+     CROSS JOIN LATERAL (
+           SELECT d.deferred_for, d.subscription_id, d.event_type COLLATE "C" FROM webhook_deliveries d
+            WHERE {is_deferred}
+              AND (d.deferred_for, d.subscription_id, d.event_type COLLATE "C")
+                  > (g.reason, coalesce(g.sub, %(nil)s), CASE WHEN (SELECT has_hold FROM t) THEN g.event_type ELSE '~' END)
+            ORDER BY 1, 2, 3 LIMIT 1) following
+),
+outdated AS MATERIALIZED (
+    SELECT g.*, t.has_hold, t.now, greatest(2, %(batch)s / count(*) OVER ()) AS share
+      FROM groups g CROSS JOIN t
+     WHERE CASE WHEN fencepost_is_held(g.event_type, t.types) THEN g.reason = 'endpoint'
+                WHEN g.reason = 'endpoint' THEN (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = g.sub) IS NULL
+                ELSE g.reason = 'hold' END
+     LIMIT %(batch)s
+)
+SELECT d.id
+  FROM outdated g
+ CROSS JOIN LATERAL (
+       -- Only the index of due times has all types in order. The other one finds the rest, and may repeat some.
+       SELECT d.*
+         FROM (VALUES (0), (1), (2)) AS l(lane)
+        CROSS JOIN LATERAL (
+              SELECT d.id, d.next_attempt_at FROM webhook_deliveries d
+               WHERE NOT g.has_hold AND d.worker_id IS NULL AND d.subscription_id = g.sub AND d.lane = l.lane
+                 AND d.next_attempt_at > CASE g.reason WHEN 'hold' THEN g.now + fencepost_deferral_limit('endpoint') ELSE g.now END
+                 AND CASE WHEN {is_deferred} THEN d.deferred_for = g.reason END
+               ORDER BY d.next_attempt_at LIMIT g.share) d
+       UNION ALL
+       (SELECT d.id, d.next_attempt_at FROM webhook_deliveries d
+         WHERE {is_deferred} AND d.deferred_for = g.reason AND d.subscription_id = g.sub
+           AND d.event_type COLLATE "C" BETWEEN g.event_type AND CASE WHEN g.has_hold THEN g.event_type ELSE '~' END
+         ORDER BY d.event_type COLLATE "C", d.last_error IS NOT NULL, d.deferred_from LIMIT g.share)
+       LIMIT g.share) d
+ GROUP BY d.next_attempt_at, d.id
+ ORDER BY d.next_attempt_at
+
+-- name: list_to_probe
+-- The down endpoints that have just gone down, or whose next probe is due. A probe that was rejected, filtered out or
+-- discarded did not find the endpoint down, so the next one follows at once.
+WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
+SELECT e.subscription_id, e.incident_id, n.is_new, CASE WHEN n.is_new THEN '[]' ELSE e.probes END
+  FROM webhook_down_endpoints e
+ CROSS JOIN t
+ CROSS JOIN LATERAL (SELECT (e.probed_at > e.down_since) IS NOT TRUE AS is_new) n
+ WHERE n.is_new
+    OR (e.probed_at <= t.now - %(interval)s OR e.probe_id IS NULL
+        OR (SELECT d.dead_reason <> 'budget_spent' FROM webhook_deliveries d WHERE d.id = e.probe_id))
+       AND (SELECT true FROM webhook_deliveries d
+             WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = e.subscription_id
+               AND d.deferred_from <= t.now
+             ORDER BY d.event_type COLLATE "C" LIMIT 1)
+ ORDER BY e.probed_at NULLS FIRST
+ LIMIT %(batch)s
+
+-- name: list_undeferred
+-- The deliveries of these down endpoints that should wait, but do not yet. Fan-outs and settlements defer their own, so
+-- after the first time only those that are nearly due are read. What somebody asked to be sent gets its request.
+SELECT d.id
+  FROM unnest(%(subs)s::uuid[], %(are_new)s::boolean[]) AS s(id, is_new)
+ CROSS JOIN (VALUES (0), (1)) AS l(lane)
+ CROSS JOIN LATERAL (
+       SELECT d.id FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
+          AND d.next_attempt_at < (SELECT fencepost_now()) + CASE WHEN s.is_new THEN %(longest_delay)s ELSE 2 * %(interval)s END
+          AND CASE WHEN fencepost_is_test(d.event_type) THEN false
+                   WHEN d.next_attempt_at >= d.first_attempt_at + fencepost_deferral_limit('endpoint') THEN false
+                   WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_from IS NULL
+                   WHEN d.first_attempt_at IS NULL THEN d.lane = 0
+                   ELSE d.next_attempt_at > d.updated_at + interval '1 second' END
+        ORDER BY d.next_attempt_at LIMIT %(batch)s) d
+ LIMIT %(batch)s
+
+-- name: list_probe_candidates
+-- For each of these endpoints' types, the oldest and newest due delivery among the tried ones, and among the untried.
+WITH RECURSIVE
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+oldest AS (
+    SELECT unnest(%(subs)s::uuid[]) AS sub, '' COLLATE "C" AS event_type, false AS is_tried,
+           NULL::timestamptz AS due_at, NULL::uuid AS id
+    UNION ALL
+    SELECT o.sub, following.*
+      FROM oldest o
+     CROSS JOIN LATERAL (
+           SELECT d.event_type COLLATE "C", d.last_error IS NOT NULL, d.deferred_from, d.id FROM webhook_deliveries d
+            WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = o.sub
+              AND (d.event_type COLLATE "C", d.last_error IS NOT NULL) > (o.event_type, o.is_tried)
+            ORDER BY 1, 2, 3 LIMIT 1) following
+)
+SELECT o.sub, o.event_type, o.is_tried, o.id,
+       (SELECT d.id FROM webhook_deliveries d
+         WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = o.sub
+           AND d.event_type COLLATE "C" = o.event_type AND (d.last_error IS NOT NULL) = o.is_tried AND d.deferred_from <= t.now
+         ORDER BY d.deferred_from DESC LIMIT 1)
+  FROM oldest o JOIN t ON o.due_at <= t.now
+
+-- name: note_probes
+UPDATE webhook_incidents i SET probed_at = fencepost_now(), probe_id = p.probe_id, probes = p.probes
+  FROM jsonb_to_recordset(%(rows)s) AS p(id uuid, probe_id uuid, probes jsonb)
+ WHERE i.id = p.id
+
+-- name: wait_for_attempts
+SELECT pg_advisory_xact_lock('webhook_sending_holds'::regclass::oid::integer, 0)

@@ -1,0 +1,14 @@
+from contextlib import closing
+
+import pytest
+
+from support.outages import Receivers
+from support.simulation import Simulation
+
+
+@pytest.fixture
+def receivers(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    with fresh_database() as url, closing(Simulation(url, settings, endpoint_keyring, ())) as world:
+        yield Receivers(world)
+        world.check()

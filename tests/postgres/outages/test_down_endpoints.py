@@ -1,0 +1,179 @@
+"""An endpoint that is down gets probes, and its events follow when it is back."""
+
+from datetime import timedelta
+from itertools import pairwise
+
+import pytest
+
+from fencepost.models import AttemptResult
+from fencepost.store.configuration import subscriptions
+from fencepost.store.history import deliveries
+from support.outages import HOUR, OK, UNAVAILABLE
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_down_endpoint_gets_a_request_a_minute_and_then_its_backlog(receivers, monkeypatch):
+    monkeypatch.setattr("fencepost.store.sending.deferrals.DELIVERIES_PER_BATCH", 7)
+    receivers.add()
+    events = receivers.go_down(20) + receivers.publish(30)
+    receivers.requests.clear()
+    receivers.run(300)
+    gaps = [after.at - before.at for before, after in pairwise(receivers.requests)]
+    assert len(gaps) >= 3
+    assert min(gaps) > timedelta(seconds=59)
+    assert len(receivers.column("SELECT id FROM webhook_deliveries WHERE seq = 2")) >= 27
+    receivers.answer(OK)
+    receivers.run(100)
+    assert receivers.arrivals.keys() == set(events)
+    waits = receivers.column(
+        "SELECT detail ->> 'waited_for' FROM webhook_delivery_attempts a"
+        " JOIN webhook_deliveries d ON d.id = delivery_id AND a.seq = d.seq - 2"
+    )
+    assert set(waits) == {"endpoint"}
+
+
+@pytest.mark.parametrize(
+    ("count", "reply", "options"),
+    [
+        (2, UNAVAILABLE, {}),
+        (5, AttemptResult(429), {}),
+        (
+            5,
+            UNAVAILABLE,
+            {"retry_preset": None, "backoff_base_seconds": 15, "backoff_cap_seconds": 60},
+        ),
+    ],
+)
+def test_two_events_a_rate_limit_or_another_schedule_defer_nothing(
+    receivers, count, reply, options
+):
+    receivers.add(**options)
+    receivers.answer(reply)
+    receivers.publish(count)
+    receivers.run(160)
+    receivers.answer(OK)
+    events = receivers.publish(3)
+    receivers.run()
+    assert receivers.arrivals.keys() >= set(events)
+
+
+def test_retries_of_bad_events_between_successes_delay_no_other(receivers):
+    receivers.add()
+    receivers.answer(lambda request: UNAVAILABLE if request.type == "bad.one" else OK)
+    receivers.publish(5, "bad.one")
+    receivers.run()
+    for _ in range(2):
+        events = receivers.publish(3)
+        receivers.run()
+        assert receivers.arrivals.keys() >= set(events)
+        receivers.run(160)
+
+
+def test_sleeping_retries_follow_the_first_success_but_not_before_retry_after(receivers):
+    receivers.add()
+    patient, *others = receivers.go_down(3)
+    receivers.run(6 * HOUR, every=900)
+    later = AttemptResult(503, headers=(("Retry-After", str(20 * HOUR)),))
+    receivers.answer(lambda request: later if request.event == patient else UNAVAILABLE)
+    receivers.run(10 * HOUR, every=HOUR)
+    assert max(receivers.requests_by_event.values()) <= 14
+    receivers.answer(OK)
+    new = receivers.publish()
+    receivers.run(100)
+    assert receivers.arrivals.keys() == {*others, *new}
+
+
+@pytest.mark.parametrize(
+    "fails",
+    [lambda request: request.attempt == 1, lambda request: request.type != "b.good"],
+    ids=["first attempts", "other types"],
+)
+def test_no_unlucky_choice_of_probes_keeps_an_endpoint_down(receivers, fails):
+    receivers.add()
+    receivers.go_down()
+    good = receivers.publish(5, "b.good")
+    receivers.publish(10, "c.bad")
+    receivers.answer(lambda request: UNAVAILABLE if fails(request) else OK)
+    receivers.run(300)
+    assert receivers.arrivals.keys() >= set(good)
+
+
+def test_a_rejected_probe_sends_no_backlog_to_its_death(receivers):
+    receivers.add()
+    receivers.go_down(20)
+    receivers.answer(AttemptResult(404))
+    receivers.run(100)
+    assert 2 < len(receivers.dead) < 15
+    receivers.answer(OK)
+    receivers.run(60)
+    assert len(receivers.arrivals) + len(receivers.dead) == 20
+
+
+def test_each_event_gets_a_last_request_after_three_days(receivers):
+    receivers.add()
+    first = receivers.go_down()
+    receivers.run(HOUR, every=HOUR)
+    second = receivers.publish(20)
+    receivers.run(70.5 * HOUR, every=23.5 * HOUR)
+    assert receivers.dead == []
+    receivers.run(HOUR, every=HOUR)
+    assert set(receivers.dead) == set(first)
+    receivers.requests.clear()
+    receivers.run(HOUR, every=HOUR)
+    assert receivers.requests_by_event == dict.fromkeys(second, 1)
+    assert set(receivers.dead) == {*first, *second}
+
+
+def test_a_pause_stops_the_three_days(receivers):
+    id_ = receivers.add()
+    events = receivers.go_down() + receivers.publish(5)
+    receivers.run(70 * HOUR, every=35 * HOUR)
+    people = receivers.simulation.people
+    with people.transaction():
+        subscriptions.pause_subscription(people, id_, actor="dana")
+    receivers.run(48 * HOUR, every=24 * HOUR)
+    with people.transaction():
+        subscriptions.resume_subscription(people, id_, actor="dana")
+    receivers.run(140)
+    receivers.run(HOUR, every=HOUR)
+    assert receivers.dead == []
+    receivers.run(3 * HOUR, every=HOUR)
+    assert set(receivers.dead) == set(events)
+
+
+def test_what_somebody_sends_now_does_not_wait_for_a_probe(receivers):
+    receivers.add()
+    events = receivers.go_down()
+    receivers.simulation.wait(60)
+    people = receivers.simulation.people
+    for id_ in receivers.column("SELECT id FROM webhook_deliveries"):
+        with people.transaction():
+            deliveries.replay_delivery(people, id_, actor="dana")
+    receivers.simulation.run_jobs("upkeep")
+    receivers.requests.clear()
+    receivers.run()
+    assert receivers.requests_by_event == dict.fromkeys(events, 1)
+
+
+def test_a_backlog_starts_with_few_requests_at_a_time(receivers):
+    receivers.add()
+    events = receivers.go_down() + receivers.publish(60)
+    receivers.answer(OK)
+    receivers.run(100)
+    times = list(receivers.arrivals.values())
+    assert len(times) == len(events)
+    assert max(map(times.count, times)) <= 3
+
+
+def test_workers_of_the_release_before_get_the_backlog_once_they_are_alone(receivers):
+    receivers.add()
+    receivers.go_down()
+    root = receivers.simulation.root
+    deferred = "SELECT id FROM webhook_deliveries WHERE next_attempt_at > fencepost_now() + '1 h'"
+    for worker, left in zip(receivers.simulation.workers, (5, 0), strict=True):
+        root.execute(
+            "UPDATE webhook_workers SET revision = '0103' WHERE worker_id = %s", (worker.worker_id,)
+        )
+        worker.steps["heartbeat"]()
+        assert len(receivers.column(deferred)) == left

@@ -1,0 +1,92 @@
+"""Workers record no attempt for what is on hold, and a hold uses none of its time."""
+
+import psycopg
+import pytest
+
+from fencepost.store.sending.deferrals import wait_for_attempts
+from support.outages import HOUR, OK, UNAVAILABLE
+
+pytestmark = pytest.mark.slow
+
+
+def hold(receivers, *types):
+    receivers.simulation.root.execute(
+        "INSERT INTO webhook_sending_holds (event_types, reason, started_by) VALUES (%s, 'x', 'y')",
+        (list(types),),
+    )
+
+
+def release(receivers):
+    receivers.simulation.root.execute(
+        "UPDATE webhook_sending_holds SET released_at = fencepost_now(), released_by = 'y'"
+    )
+
+
+def test_other_types_pass_held_ones_except_at_an_ordered_endpoint(receivers):
+    receivers.add("any.example")
+    receivers.add("ordered.example", ordered=True)
+    held = receivers.publish(5)
+    receivers.simulation.workers[0].fan_out_without_room()
+    hold(receivers, "a.*")
+    held += receivers.publish(5)
+    others = receivers.publish(1, "c.d")
+    receivers.run(20)
+    assert [(each.host, each.event) for each in receivers.requests] == [("any.example", *others)]
+    assert sorted(receivers.column("SELECT seq FROM webhook_deliveries")) == [2] * 21 + [5]
+    release(receivers)
+    receivers.run(20)
+    in_order = [each.event for each in receivers.requests if each.host == "ordered.example"]
+    assert in_order == held + others
+    assert len(receivers.requests) == 22
+
+
+def test_a_hold_stops_a_delivery_that_is_already_leased(receivers):
+    receivers.add()
+    events = receivers.publish()
+    assert receivers.simulation.stall(0, "claim", lambda: hold(receivers, "*"))
+    receivers.run(20)
+    assert receivers.simulation.witness.requests == []
+    release(receivers)
+    receivers.run(20)
+    assert list(receivers.arrivals) == events
+
+
+def test_a_new_hold_waits_for_an_attempt_that_is_being_recorded(receivers):
+    simulation = receivers.simulation
+    simulation.people.execute("SET lock_timeout = 1")
+    with simulation.root.transaction():
+        simulation.root.execute("SELECT webhook_lock_held_types()")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            wait_for_attempts(simulation.people)
+    wait_for_attempts(simulation.people)
+
+
+def test_a_hold_stops_the_probes_and_the_three_days_of_a_down_endpoint(receivers):
+    receivers.add()
+    events = receivers.go_down()
+    receivers.run(70 * HOUR, every=35 * HOUR)
+    hold(receivers, "*")
+    receivers.requests.clear()
+    receivers.run(20 * HOUR, every=10 * HOUR)
+    assert receivers.requests == []
+    release(receivers)
+    receivers.run(20)
+    assert len(receivers.requests) == 1
+    receivers.run(HOUR, every=HOUR)
+    assert receivers.dead == []
+    receivers.run(HOUR, every=HOUR)
+    assert set(receivers.dead) == set(events)
+
+
+def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receivers):
+    receivers.add(tenant="acme")
+    receivers.answer(UNAVAILABLE)
+    events = receivers.publish(10, tenant="acme")
+    receivers.run(20)
+    hold(receivers, "a.b")
+    receivers.answer(OK)
+    receivers.run(HOUR, every=HOUR / 2)
+    release(receivers)
+    receivers.run(40)
+    assert receivers.arrivals.keys() == set(events)
+    assert receivers.column("SELECT told_at FROM webhook_incidents") == [None]

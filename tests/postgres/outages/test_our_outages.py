@@ -1,0 +1,111 @@
+"""When nearly all hosts fail on one route, the trouble is ours."""
+
+from dataclasses import replace
+
+import pytest
+
+from fencepost.models import AttemptResult, ErrorClass
+from support.outages import OK, UNAVAILABLE
+
+pytestmark = pytest.mark.slow
+
+PROXY_503 = AttemptResult(None, ErrorClass.CONNECT, "503", detail={"proxy": True})
+NO_NAME = AttemptResult(None, ErrorClass.DNS)
+BY_PROXY = replace(OK, detail={"proxy": True})
+THREE_ATTEMPTS = {
+    "retry_preset": None, "max_attempts": 3, "backoff_base_seconds": 15, "backoff_cap_seconds": 60,
+}  # fmt: skip
+
+
+def add_customers(receivers, count, **options):
+    for n in range(count):
+        receivers.add(f"h{n}.example", tenant=f"t{n}", **options)
+
+
+def publish_to(receivers, numbers):
+    return [id_ for n in numbers for id_ in receivers.publish(tenant=f"t{n}")]
+
+
+def failing_routes(receivers):
+    return receivers.column("SELECT name FROM webhook_routes WHERE failing_since IS NOT NULL")
+
+
+def blamed(receivers):
+    return set(receivers.column("SELECT tenant FROM webhook_incidents"))
+
+
+@pytest.mark.parametrize(("failure", "route"), [(PROXY_503, "proxy"), (NO_NAME, "resolver")])
+def test_each_outage_alerts_once_blames_nobody_and_loses_nothing(receivers, failure, route):
+    add_customers(receivers, 5, **THREE_ATTEMPTS)
+    for outages in (1, 2):
+        receivers.answer(failure)
+        events = publish_to(receivers, range(5))
+        receivers.run(40)
+        receivers.run(660, every=110)
+        assert (failing_routes(receivers), blamed(receivers)) == ([route], set())
+        receivers.answer(BY_PROXY)
+        receivers.run(120, every=60)
+        assert receivers.arrivals.keys() >= set(events)
+        assert failing_routes(receivers) == []
+        receivers.run(400, every=200)
+        alerts = receivers.column("SELECT kind FROM webhook_alerts WHERE closed_at IS NOT NULL")
+        assert alerts == ["deliveries.blocked"] * outages
+
+
+@pytest.mark.parametrize(
+    ("hosts", "tenants", "failure"),
+    [
+        ("0123", "0123", NO_NAME),
+        ("000000", "012345", NO_NAME),
+        ("012345", "000000", NO_NAME),
+        ("012345555", "000001234", NO_NAME),
+        ("012345", "012345", UNAVAILABLE),
+    ],
+    ids=["few", "one host", "one tenant", "one host and one tenant", "answers"],
+)
+def test_without_evidence_endpoints_keep_the_blame(receivers, hosts, tenants, failure):
+    for host, tenant in zip(hosts, tenants, strict=True):
+        receivers.add(f"h{host}.example", tenant=f"t{tenant}")
+    receivers.answer(failure)
+    publish_to(receivers, sorted(set(tenants)))
+    receivers.run(40)
+    assert failing_routes(receivers) == []
+    assert blamed(receivers) == {f"t{each}" for each in tenants}
+
+
+def test_a_few_failures_at_the_end_of_a_batch_are_theirs(receivers):
+    add_customers(receivers, 8)
+    publish_to(receivers, range(3))
+    receivers.run()
+    receivers.answer(NO_NAME)
+    publish_to(receivers, range(3, 8))
+    receivers.run(140)
+    assert len(blamed(receivers)) == 5
+
+
+def test_a_success_by_the_same_route_disproves_it_for_good(receivers):
+    add_customers(receivers, 7)
+    replies = {"h5.example": OK, "h6.example": BY_PROXY}
+    receivers.answer(lambda request: replies.get(request.host, PROXY_503))
+    publish_to(receivers, range(5))
+    receivers.run(40)
+    for number, routes in ((5, ["proxy"]), (6, [])):
+        (event,) = publish_to(receivers, [number])
+        receivers.run()
+        assert event in receivers.arrivals
+        receivers.run(240, every=40)
+        assert failing_routes(receivers) == routes
+    assert len(blamed(receivers)) == 5
+
+
+def test_an_endpoint_that_was_failing_before_keeps_its_incident(receivers):
+    add_customers(receivers, 6)
+    receivers.answer(lambda request: PROXY_503 if request.host == "h0.example" else BY_PROXY)
+    publish_to(receivers, [0])
+    receivers.run(120, every=40)
+    publish_to(receivers, range(1, 6))
+    receivers.run(20)
+    receivers.answer(PROXY_503)
+    publish_to(receivers, range(1, 6))
+    receivers.run(60)
+    assert (failing_routes(receivers), blamed(receivers)) == (["proxy"], {"t0"})
