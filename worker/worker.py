@@ -243,15 +243,17 @@ class Worker:
             self._make_step_thread("upkeep", self._make_quick_database_jobs(keyring)),
             self._make_source_leases_loop(keyring, endpoint_keyring),
         ]
-        if settings.smtp_url:
-            from fencepost.worker.mail import SendMailStep  # noqa: PLC0415 - it loads Jinja
+        self._mail_loops = self._make_mail_loops() if settings.smtp_url else []
 
-            send_mail = SendMailStep(self._upkeep_db, settings, environment=settings.environment)
-            self._loops_stopped_first.append(
-                self._make_step_thread(
-                    "mail", self._make_job_that_slows_when_idle("mail", send_mail)
-                )
-            )
+    def _make_mail_loops(self) -> list[StepLoopThread]:
+        from fencepost.worker.mail import SendMailStep  # noqa: PLC0415 - it loads Jinja
+
+        settings = self._settings
+        step = partial(SendMailStep, self._upkeep_db, settings, environment=settings.environment)
+        return [
+            self._make_step_thread(name, self._make_job_that_slows_when_idle(name, send))
+            for name, send in (("mail", step()), ("alert mail", step(only_operators=True)))
+        ]
 
     def _make_job_that_slows_when_idle(self, name: str, step: StepFunction) -> StepFunction:
         return self._jobs.make_supervised_step(
@@ -487,6 +489,7 @@ class Worker:
             self._heartbeat_loop,
             self._settle_loop,
             *self._loops_stopped_first,
+            *self._mail_loops,
         ):
             loop.start()
         if self._service.watchdog_seconds:
@@ -533,7 +536,8 @@ class Worker:
         )
         self._state = "draining"
         self._is_stopping.set()
-        for loop in self._loops_stopped_first:
+        mail_deadline = monotonic_seconds() + self._lease_renewal_seconds
+        for loop in (*self._loops_stopped_first, *self._mail_loops):
             loop.stop()
         for loop in self._loops_stopped_first:
             loop.join(self._lease_renewal_seconds)
@@ -553,6 +557,8 @@ class Worker:
         self._settle_loop.stop()
         self._settle_loop.join(OUTCOME_WRITE_GRACE_SECONDS)
         self._attempt_log.flush_to_log()
+        for loop in self._mail_loops:  # last, so that a slow mail server delays no delivery
+            loop.join(max(0, mail_deadline - monotonic_seconds()))
         self._heartbeat_loop.stop()
         self._heartbeat_loop.join(OUTCOME_WRITE_GRACE_SECONDS)
         self._state = "stopped"

@@ -11,7 +11,7 @@ import click
 from fencepost import operations as ops
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import open_session
-from fencepost.health.messages import NOT_SENT_YET_MESSAGE
+from fencepost.health.messages import NOT_CONFIRMED_YET_MESSAGE, NOT_SENT_YET_MESSAGE
 
 _STATUS_POLL_INTERVAL_SECONDS: Final = 0.2
 
@@ -43,5 +43,6 @@ def test(address: str, wait: float) -> None:
             threading.Event().wait(_STATUS_POLL_INTERVAL_SECONDS)
             message = ops.mail.read_test_mail_status(db, message.id)
     if message.state != "sent":
-        raise click.ClickException(message.last_error or NOT_SENT_YET_MESSAGE)
+        not_yet = NOT_CONFIRMED_YET_MESSAGE if message.attempts else NOT_SENT_YET_MESSAGE
+        raise click.ClickException(message.last_error or not_yet)
     click.echo(f"The mail server has taken the message to {message.recipient}.")

@@ -383,7 +383,7 @@ def parse_smtp_url(text: str) -> str:
             return text
     raise ValueError(
         "must be smtp://user:password@host:587 for STARTTLS, or smtps://…:465; in a user or"
-        " password write @ as %40, % as %25, / as %2F and # as %23"
+        " password write @ as %40, % as %25, / as %2F, # as %23 and ü as %C3%BC"
     )
 
 

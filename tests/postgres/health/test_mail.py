@@ -589,6 +589,19 @@ def test_a_slow_confirmation_is_awaited_under_the_lease(db, at, inbox, monkeypat
     assert timeouts[-1] < MINUTE
 
 
+@pytest.mark.slow
+def test_an_alert_leaves_while_the_server_is_slow_over_a_tenants_message(
+    db, inbox, configured, monkeypatch
+):
+    monkeypatch.setattr("fencepost.worker.mail.IDLE_POLL_SECONDS", 0.05)
+    inbox.before_confirming = lambda: eventually(lambda: inbox.messages[1:])
+    queue(db, "erp fails")
+    with WorkerThread(Worker(configured(alert_emails="oncall@shop.test"))):
+        eventually(lambda: inbox.messages)
+        mail.queue_mail_for_operators(db, ["oncall@shop.test"], [item("proxy fails")])
+        eventually(lambda: not mail.list_unsent_messages(db, 9))
+
+
 def test_a_hang_up_after_the_text_is_not_called_no_connection(inbox):
     async def hang_up(server, _session, _envelope):
         server.transport.abort()
