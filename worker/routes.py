@@ -40,7 +40,7 @@ class FailingRoutes:
         return ROUTE_POLL_SECONDS
 
     def excuse(self, failure: LeaseOutcome) -> LeaseOutcome | None:
-        """Return the failure as one of ours, which uses no attempt or time, or None if it is not."""
+        """Return the failure as one of ours, which uses no attempt or time, or else None."""
         error = failure.error
         if not (self._names and error in UNANSWERED_ERRORS) or failure.status or failure.is_ours:
             return None

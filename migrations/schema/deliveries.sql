@@ -7,6 +7,10 @@
 --   fencing_token  raised by each claim; a write with an older token is refused
 --   expiries       how many leases in a row ended without an outcome
 --   moved_in       the transaction of its last move, which bulk actions compare with their snapshot
+-- The last four columns apply only while deferred_until equals next_attempt_at, so any new due time voids them.
+--   deferred_for   what it waits or has waited for: its 'endpoint' or a 'hold'
+--   deferred_from  when it would be due otherwise; NULL once the deferral has ended
+--   first_due_at   the start of its three days, until its first attempt sets first_attempt_at
 CREATE TABLE webhook_deliveries (
     id uuid NOT NULL,
     event_id uuid NOT NULL,
@@ -36,6 +40,10 @@ CREATE TABLE webhook_deliveries (
     "position" bigint,
     is_ordered boolean DEFAULT false NOT NULL,
     tenant text COLLATE pg_catalog."C",
+    deferred_for text,
+    deferred_from timestamp with time zone,
+    deferred_until timestamp with time zone,
+    first_due_at timestamp with time zone,
     CONSTRAINT budget_in_count CHECK (((budget_start >= 0) AND (budget_start <= attempt_count))),
     CONSTRAINT dead_says_why CHECK ((((current_state = 'DLQ'::text) = (dead_at IS NOT NULL)) AND ((dead_at IS NULL) = (dead_reason IS NULL)))),
     CONSTRAINT discarded_is_dead CHECK (((discarded_at IS NULL) OR (dead_at IS NOT NULL))),
@@ -54,6 +62,7 @@ CREATE INDEX webhook_deliveries_dead ON webhook_deliveries USING btree (dead_at,
 CREATE INDEX webhook_deliveries_dead_of ON webhook_deliveries USING btree (subscription_id, dead_at, id, last_status, last_error) WHERE (dead_at IS NOT NULL);
 CREATE INDEX webhook_deliveries_dead_of_group ON webhook_deliveries USING btree (subscription_id, COALESCE(last_error, ''::text), COALESCE(last_status, 0), dead_at, id) INCLUDE (last_error, last_status) WHERE ((dead_at IS NOT NULL) AND (discarded_at IS NULL));
 CREATE INDEX webhook_deliveries_dead_of_tenant ON webhook_deliveries USING btree (tenant, dead_at, id, last_status, last_error) WHERE ((tenant IS NOT NULL) AND (dead_at IS NOT NULL));
+CREATE INDEX webhook_deliveries_deferred ON webhook_deliveries USING btree (deferred_for, subscription_id, event_type COLLATE "C", ((last_error IS NOT NULL)), deferred_from) WHERE ((deferred_from IS NOT NULL) AND (next_attempt_at = deferred_until) AND (worker_id IS NULL));
 CREATE INDEX webhook_deliveries_due ON webhook_deliveries USING btree (subscription_id, lane, next_attempt_at) WHERE ((worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
 CREATE INDEX webhook_deliveries_due_of_tenant ON webhook_deliveries USING btree (tenant, subscription_id, next_attempt_at) WHERE ((tenant IS NOT NULL) AND (worker_id IS NULL) AND (next_attempt_at IS NOT NULL));
 CREATE INDEX webhook_deliveries_failed ON webhook_deliveries USING btree (id, last_status, last_error) WHERE (last_error IS NOT NULL);
@@ -89,7 +98,7 @@ GRANT SELECT,INSERT ON TABLE webhook_deliveries TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_deliveries TO fencepost_dashboard;
 GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
     ON TABLE webhook_deliveries TO fencepost_dashboard;
-GRANT UPDATE (current_state, seq, attempt_count, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, worker_id, lease_expires_at, fencing_token, expiries, last_status, last_error, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
+GRANT UPDATE (current_state, seq, attempt_count, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, worker_id, lease_expires_at, fencing_token, expiries, last_status, last_error, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered, deferred_for, deferred_from, deferred_until, first_due_at)
     ON TABLE webhook_deliveries TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -121,7 +130,11 @@ CREATE VIEW public_fencepost_tenant.webhook_deliveries AS
     updated_at,
     "position",
     is_ordered,
-    tenant
+    tenant,
+    deferred_for,
+    deferred_from,
+    deferred_until,
+    first_due_at
    FROM webhook_deliveries
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;
@@ -365,6 +378,7 @@ CREATE TABLE webhook_workers (
 ALTER TABLE ONLY webhook_workers
     ADD CONSTRAINT webhook_workers_pkey PRIMARY KEY (worker_id);
 CREATE TRIGGER webhook_workers_admit BEFORE INSERT ON webhook_workers FOR EACH ROW EXECUTE FUNCTION webhook_admit_worker();
+CREATE TRIGGER webhook_workers_orphans AFTER UPDATE OF beat_at ON webhook_workers FOR EACH ROW WHEN ((new.revision < '0111'::text)) EXECUTE FUNCTION webhook_end_orphaned_deferrals();
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_workers TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_workers TO fencepost_dashboard;
 GRANT UPDATE (in_flight, state, beat_at, attempts_per_minute, p95_ms, trouble, trouble_since, clock_ahead, failing_jobs)

@@ -177,6 +177,8 @@ DECLARE
     of_tenants bigint;   -- how many of the events are in each outbox
     plain bigint := 0;
     held uuid[];
+    held_types text[];
+    may_defer boolean;
 BEGIN
     deliveries := 0;
     -- One worker at a time, so that deliveries are created in publishing order.
@@ -202,21 +204,27 @@ BEGIN
     END IF;
 
     held := webhook_held_subscriptions();
+    held_types := webhook_held_types();
+    may_defer := held_types <> '{}' OR EXISTS (SELECT FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL);
     made_at := fencepost_now();
     RETURN QUERY
     WITH
     matched AS MATERIALIZED (
-        SELECT fencepost_uuid7(made_at) AS id, r.place, r.event_type, r.node, r.received_at, r.subscription_id, r.tenant, r.max_attempts, r.ordered
+        SELECT fencepost_uuid7(made_at) AS id, r.place, r.event_type, r.node, r.received_at, r.subscription_id, r.tenant, r.max_attempts, r.ordered,
+               CASE WHEN may_defer THEN webhook_reason_to_defer(r.subscription_id, r.event_type, held_types) END AS deferred_for
           FROM webhook_recipients(event_ids) r
          WHERE r.filter IS NULL
             OR (event_ids[r.place], r.subscription_id) NOT IN (SELECT unnest(filtered_events), unnest(filtered_subscriptions))
          LIMIT max_deliveries + 1
     ),
-    fitting AS MATERIALIZED (SELECT count(*) AS deliveries FROM matched HAVING (count(*) > max_deliveries) IS NOT TRUE),
+    fitting AS MATERIALIZED (
+        SELECT count(*) - count(deferred_for) AS deliveries FROM matched HAVING (count(*) > max_deliveries) IS NOT TRUE
+    ),
     -- Pauses, limits across workers, order, backlogs and edits that this node of a fleet lacks are left to the claim.
     free AS (
         SELECT f.id, f.n, m.tenant, s.version, row_number() OVER (PARTITION BY m.tenant ORDER BY f.n) AS of_tenant
-          FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY place) AS ids FROM matched WHERE slots > 0 GROUP BY 1, 2 OFFSET 0) m
+          FROM (SELECT subscription_id, tenant, array_agg(id ORDER BY place) AS ids FROM matched
+                 WHERE slots > 0 AND deferred_for IS NULL GROUP BY 1, 2 OFFSET 0) m
          CROSS JOIN LATERAL (
                -- The version changes with every write to the subscription or its secrets, and when a secret expires.
                SELECT concat(s.xmin, ARRAY(SELECT k.xmin FROM webhook_signing_secrets k
@@ -242,15 +250,19 @@ BEGIN
     ),
     -- Only a hash or a merge can make a full join, so a large batch never compares each row with every other.
     decided AS MATERIALIZED (
-        SELECT m.*, p.version, p.leased_at FROM matched m FULL JOIN picked p ON p.id = m.id WHERE EXISTS (SELECT FROM fitting)
+        SELECT m.*, p.version, p.leased_at, CASE WHEN m.deferred_for IS NOT NULL THEN made_at END AS deferred_from,
+               made_at + fencepost_deferral_limit(m.deferred_for) AS deferred_until
+          FROM matched m FULL JOIN picked p ON p.id = m.id WHERE EXISTS (SELECT FROM fitting)
     ),
     made AS (
         INSERT INTO webhook_deliveries
                (id, event_id, subscription_id, event_type, current_state, seq, fencing_token, worker_id, lease_expires_at,
-                max_attempts, next_attempt_at, position, is_ordered, tenant, created_at, updated_at)
+                max_attempts, next_attempt_at, position, is_ordered, tenant, created_at, updated_at,
+                deferred_for, deferred_from, deferred_until, first_due_at)
         SELECT m.id, event_ids[m.place], m.subscription_id, m.event_type, CASE WHEN m.leased_at IS NULL THEN 'ENCRYPTED' ELSE 'LEASED' END,
                2 + num_nonnulls(m.leased_at), num_nonnulls(m.leased_at), CASE WHEN m.leased_at IS NOT NULL THEN worker END,
-               m.leased_at + lease, m.max_attempts, made_at, positions[m.place], m.ordered, m.tenant, made_at, coalesce(m.leased_at, made_at)
+               m.leased_at + lease, m.max_attempts, coalesce(m.deferred_until, made_at), positions[m.place], m.ordered, m.tenant,
+               made_at, coalesce(m.leased_at, made_at), m.deferred_for, m.deferred_from, m.deferred_until, m.deferred_from
           FROM decided m
     ),
     trail AS (
@@ -269,7 +281,7 @@ BEGIN
                       m.leased_at
                 WHERE m.leased_at IS NOT NULL) r
     )
-    -- A row for each lease, or else one for the count.
+    -- A row for each lease, or else one for the count of the deliveries that are due.
     SELECT 'done', c.deliveries, made_at, m.id, m.place, m.subscription_id, m.max_attempts, m.tenant, m.version
       FROM fitting c
       LEFT JOIN decided m ON m.leased_at IS NOT NULL;

@@ -39,12 +39,20 @@ CREATE TABLE webhook_incidents (
     delivered integer DEFAULT 0 NOT NULL,
     dead integer DEFAULT 0 NOT NULL,
     review_at timestamp with time zone,
-    ended_by text
+    ended_by text,
+    outage_since timestamp with time zone,
+    outage_failures integer DEFAULT 0 NOT NULL,
+    outage_events integer DEFAULT 0 NOT NULL,
+    down_since timestamp with time zone,
+    probed_at timestamp with time zone,
+    probe_id uuid,
+    probes jsonb
 )
 WITH (fillfactor='50', autovacuum_vacuum_scale_factor='0.05');
 ALTER TABLE ONLY webhook_incidents
     ADD CONSTRAINT webhook_incidents_pkey PRIMARY KEY (id);
 CREATE UNIQUE INDEX webhook_incidents_current ON webhook_incidents USING btree (subscription_id) WHERE (closed_at IS NULL);
+CREATE INDEX webhook_incidents_down ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) AND (down_since IS NOT NULL));
 CREATE INDEX webhook_incidents_of_subscription ON webhook_incidents USING btree (subscription_id, id);
 CREATE INDEX webhook_incidents_of_tenant ON webhook_incidents USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_incidents_unsettled ON webhook_incidents USING btree (subscription_id) WHERE ((closed_at IS NULL) OR (settled_at IS NULL));
@@ -52,7 +60,7 @@ CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_a
 CREATE TRIGGER webhook_incidents_end BEFORE INSERT OR UPDATE OF closed_at ON webhook_incidents FOR EACH ROW WHEN (((new.closed_at IS NOT NULL) AND (new.ended_by IS NULL))) EXECUTE FUNCTION webhook_guess_incident_end();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by)
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, down_since, probed_at, probe_id, probes)
     ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -93,7 +101,14 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     delivered,
     dead,
     review_at,
-    ended_by
+    ended_by,
+    outage_since,
+    outage_failures,
+    outage_events,
+    down_since,
+    probed_at,
+    probe_id,
+    probes
    FROM webhook_incidents i
   WHERE (tenant = fencepost_tenant());
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_incidents TO fencepost_tenant;
@@ -174,6 +189,24 @@ BEGIN
     RETURN NEW;
 END $$;
 REVOKE ALL ON FUNCTION webhook_guess_incident_end() FROM PUBLIC;
+
+
+-- The ways by which requests leave, and whether each works. fencepost/health/routes.py describes the columns.
+CREATE TABLE webhook_routes (
+    name text NOT NULL,
+    answered_at timestamp with time zone,
+    connected_at timestamp with time zone,
+    failing_since timestamp with time zone,
+    failed_at timestamp with time zone,
+    recovered_at timestamp with time zone
+)
+WITH (fillfactor='10');
+ALTER TABLE ONLY webhook_routes
+    ADD CONSTRAINT webhook_routes_pkey PRIMARY KEY (name);
+GRANT SELECT ON TABLE webhook_routes TO fencepost_dashboard;
+GRANT SELECT,INSERT ON TABLE webhook_routes TO fencepost_worker;
+GRANT UPDATE (answered_at, connected_at, failing_since, failed_at, recovered_at)
+    ON TABLE webhook_routes TO fencepost_worker;
 
 
 -- How far the trail has been read for incidents.
@@ -468,7 +501,9 @@ CREATE TABLE webhook_mail (
 ALTER TABLE ONLY webhook_mail
     ADD CONSTRAINT webhook_mail_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_mail_due ON webhook_mail USING btree (next_attempt_at) WHERE (next_attempt_at IS NOT NULL);
+CREATE INDEX webhook_mail_due_for_operators ON webhook_mail USING btree (is_test DESC, next_attempt_at) WHERE ((tenant IS NULL) AND (next_attempt_at IS NOT NULL));
 CREATE INDEX webhook_mail_of_tenant ON webhook_mail USING btree (tenant, created_at);
+CREATE INDEX webhook_mail_unsent ON webhook_mail USING btree (COALESCE(tenant, ''::text), recipient, created_at) WHERE ((sent_at IS NULL) AND (NOT is_test));
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_mail TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_mail TO fencepost_dashboard;
 GRANT INSERT (recipient, items, next_attempt_at, is_test)

@@ -19,6 +19,7 @@ _RELAY: Final = (
     "tests/postgres/relay/test_refused_rows.py",
 )
 _NOTICE: Final = {
+    "deferrals.sql": ("tests/postgres/outages/test_held_deliveries.py",),
     "leases.sql": (
         LEASES,
         INTERLEAVINGS,
@@ -26,6 +27,7 @@ _NOTICE: Final = {
         TENANT_CLAIMS,
         PATHS,
         MODEL,
+        "tests/postgres/outages/test_held_deliveries.py",
     ),
     "settlements.sql": (LEASES, "tests/postgres/leases/test_settlements.py", INTERLEAVINGS),
     "subscriptions.sql": (

@@ -1,4 +1,4 @@
-"""Receivers around a ``Simulation`` whose answers a test changes, with a record of what they got."""
+"""Receivers around a ``Simulation`` whose answers a test changes, and what they got."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Receivers:
         return [row[0] for row in self.simulation.root.execute(query, params or None)]
 
     def run(self, seconds=0, every=20):
-        """Send what is due, and then let time pass in steps, with the workers at work after each."""
+        """Send what is due, then let time pass in steps, with the workers at work after each."""
         simulation = self.simulation
         for step in [0] + [every] * int(seconds / every):
             simulation.wait(step)

@@ -30,7 +30,7 @@ def list_failing_routes(conn: Connection[Any]) -> list[Route]:
 
 
 def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime | None) -> None:
-    """Apply a batch of trail rows after the incidents have. ``now`` is None unless it is the last."""
+    """Apply a batch of trail rows after the incidents have. Only the last batch has ``now``."""
     if not fetch_value(conn, _IS_ANYONE_UNANSWERED, _ERRORS):
         return
     stored = {name.value: Route(name) for name in RouteName}

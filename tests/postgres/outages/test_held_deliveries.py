@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from fencepost.store.sending.deferrals import wait_for_attempts
+from fencepost.store.sending.deferrals import defer_retries, wait_for_attempts
 from support.outages import HOUR, OK, UNAVAILABLE
 
 pytestmark = pytest.mark.slow
@@ -76,6 +76,18 @@ def test_a_hold_stops_the_probes_and_the_three_days_of_a_down_endpoint(receivers
     assert receivers.dead == []
     receivers.run(HOUR, every=HOUR)
     assert set(receivers.dead) == set(events)
+
+
+def test_a_delivery_that_was_claimed_meanwhile_is_not_deferred(receivers):
+    sub = receivers.add()
+    receivers.go_down()
+    receivers.simulation.wait(120)
+    receivers.simulation.run_jobs("upkeep")
+    (lease,) = receivers.simulation.start_requests().desk.open
+    row = "SELECT d::text FROM webhook_deliveries d WHERE id = %s", lease.delivery_id
+    before = receivers.column(*row)
+    defer_retries(receivers.simulation.root, {lease.delivery_id: sub})
+    assert receivers.column(*row) == before
 
 
 def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receivers):

@@ -66,6 +66,7 @@ WORKER = {
         "webhook_responses",
         "webhook_rollup_sums",
         "webhook_rollups",
+        "webhook_routes",
         "webhook_schema_findings",
         "webhook_slowdowns",
         "webhook_unchecked_events",

@@ -1,0 +1,124 @@
+-- Written by `make docs`, for reading. To change the schema, add a migration.
+
+-- The endpoints that are down, and get probes instead of every attempt.
+CREATE VIEW webhook_down_endpoints AS
+ SELECT subscription_id,
+    id AS incident_id,
+    down_since,
+    probed_at,
+    probe_id,
+    probes
+   FROM webhook_incidents i
+  WHERE ((closed_at IS NULL) AND (down_since >= COALESCE(GREATEST(last_success_at, resumed_at), '-infinity'::timestamp with time zone)) AND ( SELECT ((s.retry_preset = 'three-days'::text) AND (NOT s.ordered) AND (s.state = 'active'::text) AND (s.removed_at IS NULL) AND ((s.resumed_at > i.down_since) IS NOT TRUE) AND (( SELECT n.paused_reason
+                   FROM webhook_tenants n
+                  WHERE (n.id = s.tenant)) IS NULL))
+           FROM webhook_subscriptions s
+          WHERE (s.id = i.subscription_id)));
+GRANT SELECT ON TABLE webhook_down_endpoints TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_down_endpoints TO fencepost_worker;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_down_endpoints AS
+ SELECT subscription_id,
+    incident_id,
+    down_since,
+    probed_at
+   FROM webhook_down_endpoints e
+  WHERE ( SELECT true
+           FROM public_fencepost_tenant.webhook_incidents i
+          WHERE (i.id = e.incident_id));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_down_endpoints TO fencepost_tenant;
+
+
+-- Each time that somebody put event types on hold; '*' stands for all.
+CREATE TABLE webhook_sending_holds (
+    id uuid DEFAULT fencepost_uuid7(fencepost_now()) NOT NULL,
+    event_types text[] NOT NULL,
+    reason text NOT NULL,
+    started_by text NOT NULL,
+    started_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    released_by text,
+    released_at timestamp with time zone
+);
+ALTER TABLE ONLY webhook_sending_holds
+    ADD CONSTRAINT webhook_sending_holds_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_sending_holds_standing ON webhook_sending_holds USING btree (id) WHERE (released_at IS NULL);
+GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_sending_holds TO fencepost_worker;
+GRANT UPDATE (released_by, released_at)
+    ON TABLE webhook_sending_holds TO fencepost_dashboard;
+
+
+-- Whether holds with these patterns cover an event type. Alerts, notices and tests are never on hold.
+CREATE FUNCTION fencepost_is_held(event_type text, patterns text[]) RETURNS boolean
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT event_type LIKE ANY (patterns) AND event_type NOT LIKE 'fencepost.%' $$;
+REVOKE ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_worker;
+
+
+-- Returns the patterns of the holds that stand.
+CREATE FUNCTION webhook_held_types() RETURNS text[]
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL);
+END $$;
+REVOKE ALL ON FUNCTION webhook_held_types() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_worker;
+
+
+-- The same from a new snapshot, under a lock that whoever starts a hold waits for.
+CREATE FUNCTION webhook_lock_held_types() RETURNS text[]
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared('webhook_sending_holds'::regclass::oid::integer, 0);
+    RETURN webhook_held_types();
+END $$;
+REVOKE ALL ON FUNCTION webhook_lock_held_types() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_lock_held_types() TO fencepost_worker;
+
+
+-- Returns what a delivery has to wait for, if anything.
+CREATE FUNCTION webhook_reason_to_defer(subscription uuid, event_type text, held_types text[]) RETURNS text
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+    IF fencepost_is_held(event_type, held_types) THEN
+        RETURN 'hold';
+    END IF;
+    RETURN (SELECT 'endpoint' FROM webhook_down_endpoints e WHERE e.subscription_id = subscription AND NOT fencepost_is_test(event_type));
+END $$;
+REVOKE ALL ON FUNCTION webhook_reason_to_defer(subscription uuid, event_type text, held_types text[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_reason_to_defer(subscription uuid, event_type text, held_types text[]) TO fencepost_worker;
+
+
+-- Returns how far a deferral moves a due time: to the end of the three days, or out of reach.
+CREATE FUNCTION fencepost_deferral_limit(reason text) RETURNS interval
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT CASE reason WHEN 'endpoint' THEN interval '72 hours' WHEN 'hold' THEN interval '24000 hours' END $$;
+REVOKE ALL ON FUNCTION fencepost_deferral_limit(reason text) FROM PUBLIC;
+GRANT ALL ON FUNCTION fencepost_deferral_limit(reason text) TO fencepost_worker;
+
+
+-- Ends deferrals while only workers of 0.5.0 run, which send no probes.
+CREATE FUNCTION webhook_end_orphaned_deferrals() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    IF (SELECT w.newest FROM webhook_worker_revisions() w) < '0111' THEN
+        UPDATE webhook_deliveries d SET next_attempt_at = d.deferred_from
+         WHERE d.id = ANY (ARRAY(
+               SELECT d.id FROM webhook_deliveries d
+                WHERE d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
+                  AND NOT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
+                ORDER BY d.deferred_for, d.subscription_id
+                LIMIT 2000 FOR NO KEY UPDATE SKIP LOCKED));
+    END IF;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_end_orphaned_deferrals() FROM PUBLIC;
