@@ -271,6 +271,12 @@ FAULTS: Final = read("""
 46 a bulk replay is started twice, and its page closed | in a browser
   browser/bulk_replay: two starts at once are one replay
   browser/bulk_replay: it goes on without its page and ends when told to
+
+# Outages and holds
+57 our proxy answers 503, or our resolver fails, for every host | two workers, six customers
+  chaos/our_outages: a failing route of ours is blamed on no customer
+58 a worker crashes during a hold | SIGKILL with requests in flight
+  chaos/our_outages: a hold outlasts a crash with requests in flight
 """)
 """By what fails; a note says how it is caused."""
 

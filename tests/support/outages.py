@@ -53,6 +53,19 @@ class Receivers:
         self.simulation.witness.payloads |= dict.fromkeys(ids, b"{}")
         return ids
 
+    def hold(self, *types):
+        self.simulation.root.execute(
+            "INSERT INTO webhook_sending_holds (event_types, reason, started_by)"
+            " VALUES (%s, 'a bad deploy', 'dana')",
+            (list(types),),
+        )
+
+    def release_holds(self):
+        self.simulation.root.execute(
+            "UPDATE webhook_sending_holds SET released_at = fencepost_now(), released_by = 'dana'"
+            " WHERE released_at IS NULL"
+        )
+
     def column(self, query, *params):
         return [row[0] for row in self.simulation.root.execute(query, params or None)]
 

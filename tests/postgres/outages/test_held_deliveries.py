@@ -9,31 +9,18 @@ from support.outages import HOUR, OK, UNAVAILABLE
 pytestmark = pytest.mark.slow
 
 
-def hold(receivers, *types):
-    receivers.simulation.root.execute(
-        "INSERT INTO webhook_sending_holds (event_types, reason, started_by) VALUES (%s, 'x', 'y')",
-        (list(types),),
-    )
-
-
-def release(receivers):
-    receivers.simulation.root.execute(
-        "UPDATE webhook_sending_holds SET released_at = fencepost_now(), released_by = 'y'"
-    )
-
-
 def test_other_types_pass_held_ones_except_at_an_ordered_endpoint(receivers):
     receivers.add("any.example")
     receivers.add("ordered.example", ordered=True)
     held = receivers.publish(5)
     receivers.simulation.workers[0].fan_out_without_room()
-    hold(receivers, "a.*")
+    receivers.hold("a.*")
     held += receivers.publish(5)
     others = receivers.publish(1, "c.d")
     receivers.run(20)
     assert [(each.host, each.event) for each in receivers.requests] == [("any.example", *others)]
     assert sorted(receivers.column("SELECT seq FROM webhook_deliveries")) == [2] * 21 + [5]
-    release(receivers)
+    receivers.release_holds()
     receivers.run(20)
     in_order = [each.event for each in receivers.requests if each.host == "ordered.example"]
     assert in_order == held + others
@@ -43,10 +30,10 @@ def test_other_types_pass_held_ones_except_at_an_ordered_endpoint(receivers):
 def test_a_hold_stops_a_delivery_that_is_already_leased(receivers):
     receivers.add()
     events = receivers.publish()
-    assert receivers.simulation.stall(0, "claim", lambda: hold(receivers, "*"))
+    assert receivers.simulation.stall(0, "claim", lambda: receivers.hold("*"))
     receivers.run(20)
     assert receivers.simulation.witness.requests == []
-    release(receivers)
+    receivers.release_holds()
     receivers.run(20)
     assert list(receivers.arrivals) == events
 
@@ -65,11 +52,11 @@ def test_a_hold_stops_the_probes_and_the_three_days_of_a_down_endpoint(receivers
     receivers.add()
     events = receivers.go_down()
     receivers.run(70 * HOUR, every=35 * HOUR)
-    hold(receivers, "*")
+    receivers.hold("*")
     receivers.requests.clear()
     receivers.run(20 * HOUR, every=10 * HOUR)
     assert receivers.requests == []
-    release(receivers)
+    receivers.release_holds()
     receivers.run(20)
     assert len(receivers.requests) == 1
     receivers.run(HOUR, every=HOUR)
@@ -82,6 +69,7 @@ def test_a_delivery_that_was_claimed_meanwhile_is_not_deferred(receivers):
     sub = receivers.add()
     receivers.go_down()
     receivers.simulation.wait(120)
+    receivers.simulation.beat()
     receivers.simulation.run_jobs("upkeep")
     (lease,) = receivers.simulation.start_requests().desk.open
     row = "SELECT d::text FROM webhook_deliveries d WHERE id = %s", lease.delivery_id
@@ -95,10 +83,10 @@ def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receive
     receivers.answer(UNAVAILABLE)
     events = receivers.publish(10, tenant="acme")
     receivers.run(20)
-    hold(receivers, "a.b")
+    receivers.hold("a.b")
     receivers.answer(OK)
     receivers.run(HOUR, every=HOUR / 2)
-    release(receivers)
+    receivers.release_holds()
     receivers.run(40)
     assert receivers.arrivals.keys() == set(events)
     assert receivers.column("SELECT told_at FROM webhook_incidents") == [None]
