@@ -81,6 +81,7 @@ _AUDIT_CREATE_VERBS: Final = {
     "events": "publish",
     "replays": "draft",
     "discards": "draft",
+    "holds": "start",
     "tokens": "create",
     "tenants": "create",
 }
@@ -90,7 +91,7 @@ _AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "re
 _PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _SYSTEM_WIDE_ROUTES_PATTERN: Final = re.compile(
-    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|metrics|password|end-sessions|mail|practice)\b"
+    r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|holds|metrics|password|end-sessions|mail|practice)\b"
 )
 _ACTIONS_GRANTING_USER_ACCESS: Final = frozenset(
     {"user.add", "user.enable", "user.reset_password", "user.set_role"}

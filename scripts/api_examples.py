@@ -167,6 +167,10 @@ def _explain(call: _Recorder) -> None:
 
 
 def _repair(call: _Recorder) -> None:
+    hold = {"event_types": ["invoice.*"], "reason": "the last deploy sends wrong totals"}
+    call.ids["hold_id"] = call("POST holds", hold)["id"]
+    call("GET holds")
+    call("POST holds/{hold_id}/release")
     wanted = {"filter": {"tenant": ["acme"], "state": ["dlq"]}, **_REASON}
     call.ids["discard_id"] = call("POST discards", wanted)["id"]
     call("POST discards/{discard_id}/cancel")

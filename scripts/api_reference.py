@@ -14,7 +14,7 @@ PAGES: Final = {
     "events": ("Events", ("ingest", "events", "listen")),
     "deliveries": ("Deliveries", ("deliveries", "exchanges", "lookups")),
     "incidents": ("Incidents and e-mail", ("incidents", "mail")),
-    "replays": ("Replays and discards", ("replays", "discards")),
+    "replays": ("Replays, discards and holds", ("replays", "discards", "holds")),
     "subscriptions": ("Subscriptions", ("subscriptions",)),
     "tenants": ("Tenants", ("tenants",)),
     "event-types": ("Event types", ("event-types",)),

@@ -6,6 +6,7 @@ from fencepost.dashboard.api import (  # noqa: F401  # importing a module regist
     deliveries,
     event_types,
     events,
+    holds,
     incidents,
     listen,
     mail,

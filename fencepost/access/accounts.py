@@ -36,7 +36,7 @@ PORTAL_LINKS_SCOPE: Final = "portal-links"
 TOKEN_SCOPES: Final = (
     "events", "deliveries", "replays", "discards", "subscriptions", "stats", "workers", "audit",
     "users", "tokens", "metrics", "tenants", "event-types", "listen", "nodes", PORTAL_LINKS_SCOPE,
-    "incidents", "mail", "sources",
+    "incidents", "mail", "sources", "holds",
 )  # fmt: skip
 """The parts of the API that a token can be limited to. Most are a route's first path segment."""
 

@@ -35,6 +35,7 @@ MODULE_AND_HELP_BY_COMMAND: Final = {
     "import": ("switching", "Read another sender's endpoints into a file for apply."),
     "tenant": ("tenant", "Manage tenants: your customers, each with its own events."),
     "incident": ("incident", "Explain an endpoint's trouble, and send what is missing."),
+    "hold": ("hold", "Stop sending some event types, or all, and release them."),
     "delivery": ("delivery", "Inspect, replay and discard deliveries."),
     "dlq": ("dlq", "List, replay and discard dead letters."),
     "replay": ("replay", "List, pause, resume and cancel bulk replays."),

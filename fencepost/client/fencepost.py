@@ -50,6 +50,7 @@ class Fencepost:
         self.event_types = resources.EventTypes(self._api)
         self.tenants = resources.Tenants(self._api)
         self.sources = resources.Sources(self._api)
+        self.holds = resources.Holds(self._api)
         self.mail = resources.Mail(self._api)
         self.users = resources.Users(self._api)
         self.tokens = resources.Tokens(self._api)

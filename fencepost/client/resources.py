@@ -308,6 +308,22 @@ class Replays(_ApiResourceBase):
         )
 
 
+class Holds(_ApiResourceBase):
+    """Holds, which stop the sending of some event types or of all."""
+
+    def start(self, reason: str, *, event_types: Sequence[str] | None = None) -> shapes.StartedHold:
+        """Hold these event types, or all. Check ``in_force`` and ``warnings``."""
+        return self._api.post(shapes.StartedHold, "holds", reason=reason, event_types=event_types)
+
+    def list(self) -> Sequence[shapes.Hold]:
+        """List the standing holds, oldest first."""
+        return self._api.get(shapes.Holds, "holds")["data"]
+
+    def release(self, hold_id: ResourceId) -> shapes.ChangedHold:
+        """Release a hold, and send what no other hold covers."""
+        return self._api.post(shapes.ChangedHold, "holds", hold_id, "release")
+
+
 class Discards(_ApiResourceBase):
     """Bulk discards. Create a draft, check its counts, then start it."""
 

@@ -13,6 +13,7 @@ from fencepost.operations import (
     deliveries,
     event_log,
     health,
+    holds,
     incidents,
     mail,
     nodes,
@@ -28,6 +29,6 @@ from fencepost.operations import (
 
 __all__ = [
     "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "health",
-    "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources", "statistics",
-    "subscriptions", "tenants", "workers",
+    "holds", "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources",
+    "statistics", "subscriptions", "tenants", "workers",
 ]  # fmt: skip

@@ -9,6 +9,7 @@ from fencepost.shapes.bulk import *
 from fencepost.shapes.common import *
 from fencepost.shapes.deliveries import *
 from fencepost.shapes.event_types import *
+from fencepost.shapes.holds import *
 from fencepost.shapes.incidents import *
 from fencepost.shapes.listen import *
 from fencepost.shapes.monitoring import *
@@ -31,6 +32,7 @@ __all__ = [
     "CatalogueEntry",
     "CatalogueFile",
     "Certificate",
+    "ChangedHold",
     "ChosenRows",
     "Confirmation",
     "Course",
@@ -60,6 +62,8 @@ __all__ = [
     "FoundThings",
     "Heard",
     "HeardEvent",
+    "Hold",
+    "Holds",
     "IdempotencyKey",
     "ImportQuery",
     "Imported",
@@ -76,6 +80,7 @@ __all__ = [
     "Listing",
     "NewCertificate",
     "NewEventType",
+    "NewHold",
     "NewOAuth2",
     "NewSubscription",
     "NewTenant",
@@ -116,6 +121,7 @@ __all__ = [
     "Source",
     "Sources",
     "Start",
+    "StartedHold",
     "Stats",
     "StatsQuery",
     "Step",

@@ -19,6 +19,7 @@ from fencepost import models, shapes
 from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
+from fencepost.deliveries.holds import Hold, HoldEffect
 from fencepost.deliveries.timeline import Timeline
 from fencepost.expressions.sandbox import TransformedBody
 from fencepost.health.account import Account
@@ -215,6 +216,22 @@ def detailed_replay_json(
 def bulk_discard_json(discard: models.Discard) -> shapes.Discard:
     """Convert a bulk discard."""
     return json_from_attributes(shapes.Discard, discard)
+
+
+def holds_json(holds: Sequence[Hold]) -> shapes.Holds:
+    """Convert a list of holds."""
+    return {"data": [json_from_attributes(shapes.Hold, hold) for hold in holds]}
+
+
+def changed_hold_json(hold: Hold, unreachable_nodes: Sequence[str]) -> shapes.ChangedHold:
+    """Convert a hold that these nodes could not be told about."""
+    return json_from_attributes(shapes.ChangedHold, hold, unreachable_nodes=unreachable_nodes)
+
+
+def started_hold_json(effect: HoldEffect) -> shapes.StartedHold:
+    """Convert a hold, with what may still be sent."""
+    hold = json_from_attributes(shapes.Hold, effect.hold)
+    return json_from_attributes(shapes.StartedHold, effect, **hold)
 
 
 def subscription_json(

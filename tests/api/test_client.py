@@ -205,6 +205,9 @@ def use_incidents(fencepost, records):
     assert fencepost.incidents.get(id_)["timeline"]
     assert fencepost.incidents.send_missing(id_)["replay"]
     assert fencepost.incidents.discard_missing(id_, count=0) == {"discards": [], "passed_by": 0}
+    hold = fencepost.holds.start("bad deploy", event_types=["held.*"])
+    assert hold["id"] in [each["id"] for each in fencepost.holds.list()]
+    assert fencepost.holds.release(hold["id"])["released_at"]
     message = fencepost.mail.test("ops@example.com")
     assert fencepost.mail.get_test(message["id"])["state"] == "waiting"
 

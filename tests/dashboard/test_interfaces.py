@@ -196,6 +196,8 @@ NOT_COMPARED = {
     "listen.poll": "only the API has it",
     "body.reveal": "it needs a worker, and is one call of the operation in both interfaces",
     "mail.test": "the command waits for a worker, and calls the same operation",
+    "hold.start": "it concerns every tenant's cases; test_hold_pages.py has the page and command",
+    "hold.release": "as for hold.start",
     "discard.draft": "the case of discard.start includes it",
     "discard.cancel": "the same operation as replay.cancel",
 }

@@ -1,0 +1,118 @@
+"""A hold stops the sending of some event types, or of all, until somebody releases it."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from difflib import get_close_matches
+from typing import Final
+from uuid import UUID
+
+from fencepost.errors import InvalidInputError
+from fencepost.events import check_event_type_globs
+from fencepost.text import format_count_with_noun
+
+EVERYTHING: Final = "*"
+MAX_TYPES: Final = 20
+MAX_STANDING: Final = 20
+FORGOTTEN_AFTER: Final = timedelta(hours=1)
+FIRST_REVISION: Final = "0111"
+"""Older workers ignore holds."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """A row of ``webhook_sending_holds``. It stands until it is released."""
+
+    id: UUID
+    event_types: Sequence[str]
+    reason: str
+    started_by: str
+    started_at: datetime
+    released_by: str | None = None
+    released_at: datetime | None = None
+
+    @property
+    def is_for_everything(self) -> bool:
+        """Whether it covers every event type."""
+        return EVERYTHING in self.event_types
+
+    @property
+    def subject(self) -> str:
+        """What it covers, to follow "Sending of"."""
+        return "all events" if self.is_for_everything else ", ".join(self.event_types)
+
+
+@dataclass(frozen=True, slots=True)
+class HoldEffect:
+    """What may still be sent despite a hold. ``shapes.StartedHold`` describes the fields."""
+
+    hold: Hold
+    in_flight: int
+    old_workers: Sequence[str]
+    unreachable_nodes: Sequence[str]
+    typos: Sequence[str]
+    is_confirmed: bool = True
+
+    @property
+    def in_force(self) -> bool:
+        """Whether no worker anywhere can begin another attempt."""
+        return self.is_confirmed and not self.old_workers and not self.unreachable_nodes
+
+    @property
+    def warnings(self) -> list[str]:
+        """A sentence for each way in which the hold may not do what was meant."""
+        found = list(self.typos)
+        if self.old_workers:
+            names = ", ".join(self.old_workers)
+            found.append(f"These workers are too old to obey a hold, so stop them: {names}.")
+        found += [
+            f"Node {name} has not confirmed the hold, and may still be sending."
+            for name in self.unreachable_nodes
+        ]
+        if not self.is_confirmed:
+            found.append(UNCONFIRMED_WARNING)
+        return found
+
+
+UNCONFIRMED_WARNING: Final = (
+    "A worker was still recording attempts, and may yet send those."
+    " Start the same hold again to check."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class HeldCount:
+    """What waits for one hold and no other. ``events`` await fan-out."""
+
+    deliveries: int
+    events: int
+    is_capped: bool
+
+    def __str__(self) -> str:
+        """Return the counts in words."""
+        text = format_count_with_noun(self.deliveries, "delivery", "deliveries")
+        if self.events:
+            text += f" and {format_count_with_noun(self.events, 'event')} awaiting fan-out"
+        return f"at least {text}" if self.is_capped else text
+
+
+def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str]:
+    """Return the patterns of a hold in their stored form, or raise InvalidInputError."""
+    globs = check_event_type_globs(types, field=field, maximum=MAX_TYPES)
+    if not globs:
+        raise InvalidInputError(field, "Name at least one event type, or * for all.")
+    if any(each.startswith("fencepost.") for each in globs):
+        raise InvalidInputError(field, "Alerts, notices and tests (fencepost.*) are always sent.")
+    return [EVERYTHING] if EVERYTHING in globs else sorted(globs)
+
+
+def find_typos(hold: Hold, known_types: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each of a hold's patterns that matches no known event type."""
+    for pattern in hold.event_types:
+        if pattern != EVERYTHING and not fnmatch.filter(known_types, pattern):
+            nearest = get_close_matches(pattern, known_types, n=1)
+            hint = f" Did you mean {nearest[0]}?" if nearest else ""
+            yield f"{pattern} matches no known event type.{hint}"

@@ -1,0 +1,135 @@
+"""Starting and releasing holds. They are written to each node, so they need no owner."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.deliveries.holds import (
+    EVERYTHING,
+    HeldCount,
+    Hold,
+    HoldEffect,
+    check_types,
+    find_typos,
+)
+from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.operations.context import OperationContext
+from fencepost.store.configuration.event_types import list_catalogue_entries
+from fencepost.store.fleet import Node
+from fencepost.store.history.audit import validate_action_reason
+from fencepost.store.sending import holds
+
+
+class Release(NamedTuple):
+    """A released hold, and the nodes that have yet to learn of that."""
+
+    hold: Hold
+    unreachable_nodes: Sequence[str]
+
+
+class _NodeReport(NamedTuple):
+    node: Node | None
+    has_hold: bool
+    in_flight: int
+    old_workers: Sequence[str]
+    known_types: Sequence[str]
+
+
+def list_standing_holds(ctx: OperationContext) -> list[Hold]:
+    """List the holds that stand on any reachable node, oldest first. Tenants see none."""
+    if ctx.caller.tenant is not None:
+        return []
+    return holds.merge_holds(ctx.run_on_each_node(holds.list_holds))
+
+
+def get_hold(ctx: OperationContext, id_: UUID) -> Hold:
+    """Return a hold, standing or released, or raise NotFoundError."""
+    for hold in holds.merge_holds(ctx.run_on_each_node(lambda conn: holds.list_holds(conn, [id_]))):
+        if hold.id == id_:
+            return hold
+    raise NotFoundError(f"There is no hold {id_}.")
+
+
+def start_hold(ctx: OperationContext, types: Sequence[str] | None, reason: str) -> HoldEffect:
+    """Hold these event types, or all for None. A repeated call checks the same hold again."""
+    globs = check_types([EVERYTHING] if types is None else types)
+    checked_reason = validate_action_reason(reason)
+    if checked_reason is None:
+        raise InvalidInputError("reason", "reason is required: say why you hold sending")
+    ctx.refresh_fleet()
+    # A hold that was released while this node was away must not pass for a repeat.
+    standing = [hold.id for hold in holds.list_holds(ctx.conn)]
+    known = holds.merge_holds(ctx.run_on_each_node(lambda conn: holds.list_holds(conn, standing)))
+    with ctx.audited_transaction("hold.start") as (conn, actor):
+        for each in known:
+            if each.released_at:
+                holds.save_hold(conn, each)
+        hold = holds.add_hold(conn, globs, checked_reason, actor=actor)
+    _save_on_nodes(ctx, hold)
+    confirmed = dict(
+        ctx.run_on_each_node(lambda conn: (ctx.current_node, holds.confirm_holds(conn)))
+    )
+    effect = read_effect(ctx, hold)
+    unreachable = sorted({*effect.unreachable_nodes, *_other_nodes(ctx, confirmed)})
+    return replace(effect, is_confirmed=all(confirmed.values()), unreachable_nodes=unreachable)
+
+
+def release_hold(ctx: OperationContext, id_: UUID) -> Release:
+    """Release a hold. A repeated call only tells the nodes again."""
+    hold = get_hold(ctx, id_)
+    if hold.released_at is None:
+        with ctx.audited_transaction("hold.release", id_) as (conn, actor):
+            hold = holds.release_hold(conn, hold, actor=actor)
+    return Release(hold, _other_nodes(ctx, _save_on_nodes(ctx, hold)))
+
+
+def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
+    """Return what may still be sent despite a hold."""
+
+    def report(conn: Connection[Any]) -> _NodeReport:
+        entries = () if hold.is_for_everything else list_catalogue_entries(conn)
+        return _NodeReport(
+            ctx.current_node,
+            hold in holds.list_holds(conn),
+            holds.count_in_flight(conn, hold),
+            holds.list_old_workers(conn),
+            [entry.name for entry in entries],
+        )
+
+    reports = ctx.run_on_each_node(report)
+    return HoldEffect(
+        hold,
+        in_flight=sum(each.in_flight for each in reports),
+        old_workers=[name for each in reports for name in each.old_workers],
+        unreachable_nodes=_other_nodes(ctx, [each.node for each in reports if each.has_hold]),
+        typos=list(find_typos(hold, {name for each in reports for name in each.known_types})),
+    )
+
+
+def count_held(ctx: OperationContext, hold: Hold) -> HeldCount:
+    """Count what a release of this hold would let go."""
+    counts = ctx.run_on_each_node(lambda conn: holds.count_held(conn, hold))
+    return HeldCount(
+        sum(each.deliveries for each in counts),
+        sum(each.events for each in counts),
+        any(each.is_capped for each in counts),
+    )
+
+
+def _save_on_nodes(ctx: OperationContext, hold: Hold) -> list[Node | None]:
+    def save(_: Connection[Any]) -> Node | None:
+        with ctx.transaction() as conn:
+            holds.save_hold(conn, hold)
+        return ctx.current_node
+
+    return ctx.run_on_each_node(save) if ctx.fleet else []
+
+
+def _other_nodes(ctx: OperationContext, nodes: Collection[Node | None]) -> list[str]:
+    names = {node.name for node in nodes if node}
+    return [node.name for node in ctx.fleet if node.name not in names]

@@ -1,0 +1,112 @@
+"""Stores holds on one database. ``deferrals`` and ``leases`` obey them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, replace
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection
+from psycopg.errors import LockNotAvailable
+
+from fencepost.deliveries.holds import EVERYTHING, FIRST_REVISION, MAX_STANDING, HeldCount, Hold
+from fencepost.errors import ConflictError
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.store.history.audit import log_single_object_action
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value, read_database_time
+from fencepost.store.queries import load_named_statements
+from fencepost.store.sending import deferrals
+
+_SQL: Final = load_named_statements("sending/holds.sql")
+
+CONFIRM_TIMEOUT = "1s"
+"""How long a new hold waits for attempts that are being recorded. All sending waits with it."""
+_MAX_ROWS_READ: Final = 100_000
+
+
+def list_holds(conn: Connection[Any], also: Iterable[UUID] = ()) -> list[Hold]:
+    """List the standing holds, and those with the given ids, oldest first."""
+    return fetch_all(conn, Hold, _SQL.list_holds, {"ids": list(also)})
+
+
+def add_hold(conn: Connection[Any], types: list[str], reason: str, *, actor: str) -> Hold:
+    """Start a hold, or return the standing one that the same request made."""
+    conn.execute(_SQL.lock_holds)
+    standing = list_holds(conn)
+    for hold in standing:
+        if (hold.event_types, hold.reason, hold.started_by) == (types, reason, actor):
+            return hold
+    is_first_for_all = EVERYTHING in types and not any(each.is_for_everything for each in standing)
+    if len(standing) >= MAX_STANDING and not is_first_for_all:
+        raise ConflictError(f"{len(standing)} holds stand already; release one first.")
+    params = {"event_types": types, "reason": reason}
+    (hold,) = fetch_all(conn, Hold, _SQL.add_hold, {**params, "actor": actor})
+    log_single_object_action(conn, actor, "hold.start", hold.id, params)
+    return hold
+
+
+def release_hold(conn: Connection[Any], hold: Hold, *, actor: str) -> Hold:
+    """Release a hold, unless somebody has just done so."""
+    if save_hold(conn, replace(hold, released_by=actor, released_at=read_database_time(conn))):
+        params = {"event_types": hold.event_types}
+        log_single_object_action(conn, actor, "hold.release", hold.id, params)
+    return next(each for each in list_holds(conn, [hold.id]) if each.id == hold.id)
+
+
+def save_hold(conn: Connection[Any], hold: Hold) -> bool:
+    """Store a hold or its release. Return whether that was news to this database."""
+    return bool(conn.execute(_SQL.save_hold, asdict(hold)).rowcount)
+
+
+def exchange_holds(one: Connection[Any], other: Connection[Any]) -> None:
+    """Give each of two nodes the holds and releases that only the other has."""
+    on_one = {hold.id for hold in list_holds(one)}
+    on_other = {hold.id for hold in list_holds(other)}
+    if differing := on_one ^ on_other:
+        for hold in merge_holds([list_holds(one, differing), list_holds(other, differing)]):
+            save_hold(one, hold)
+            save_hold(other, hold)
+
+
+def merge_holds(by_node: Iterable[Sequence[Hold]]) -> list[Hold]:
+    """Merge the nodes' rows, oldest first. A release on any node counts."""
+    merged: dict[UUID, Hold] = {}
+    for holds in by_node:
+        merged |= {hold.id: hold for hold in holds if hold.released_at or hold.id not in merged}
+    return sorted(merged.values(), key=lambda hold: (hold.started_at, hold.id))
+
+
+def confirm_holds(conn: Connection[Any]) -> bool:
+    """Wait until every new attempt obeys the committed holds. Return False after a timeout."""
+    try:
+        # The rollback frees the lock at once, also within the caller's transaction.
+        with conn.transaction(force_rollback=True):
+            conn.execute("SELECT set_config('lock_timeout', %s, true)", (CONFIRM_TIMEOUT,))
+            deferrals.wait_for_attempts(conn)
+    except LockNotAvailable:
+        return False
+    return True
+
+
+def count_in_flight(conn: Connection[Any], hold: Hold) -> int:
+    """Count the attempts of a hold's types that have no outcome yet."""
+    return fetch_value(conn, _SQL.count_in_flight, {"event_types": hold.event_types}) or 0
+
+
+def list_old_workers(conn: Connection[Any]) -> list[str]:
+    """List the running workers that ignore holds."""
+    params = {"silence": WORKER_HEARTBEAT_TIMEOUT, "revision": FIRST_REVISION}
+    return fetch_column(conn, _SQL.list_old_workers, params)
+
+
+def count_held(conn: Connection[Any], hold: Hold) -> HeldCount:
+    """Count what waits for this hold and no other."""
+    others = [each for each in list_holds(conn) if each.id != hold.id]
+    params = {
+        "event_types": hold.event_types,
+        "other_types": [glob for each in others for glob in each.event_types],
+        "limit": _MAX_ROWS_READ,
+    }
+    query = _SQL.count_held.format(is_deferred=deferrals.IS_DEFERRED_SQL)
+    return fetch_all(conn, HeldCount, query, params)[0]

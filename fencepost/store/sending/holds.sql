@@ -1,0 +1,59 @@
+-- Each node of a fleet has its own rows. A hold is started once and released once, so copies merge in any order.
+-- Released holds stay: without the row, a node that was away would bring the hold back.
+
+-- name: list_holds
+SELECT id, event_types, reason, started_by, started_at, released_by, released_at
+  FROM webhook_sending_holds
+ WHERE released_at IS NULL OR id = ANY (%(ids)s::uuid[])
+ ORDER BY started_at, id
+
+-- name: lock_holds
+SELECT pg_advisory_xact_lock('webhook_sending_holds'::regclass::oid::integer, 1)
+
+-- name: add_hold
+INSERT INTO webhook_sending_holds (event_types, reason, started_by) VALUES (%(event_types)s, %(reason)s, %(actor)s)
+RETURNING id, event_types, reason, started_by, started_at
+
+-- name: save_hold
+INSERT INTO webhook_sending_holds AS h (id, event_types, reason, started_by, started_at, released_by, released_at)
+VALUES (%(id)s, %(event_types)s, %(reason)s, %(started_by)s, %(started_at)s, %(released_by)s, %(released_at)s)
+    ON CONFLICT (id) DO UPDATE SET released_by = excluded.released_by, released_at = excluded.released_at
+ WHERE excluded.released_at IS NOT NULL AND h.released_at IS NULL
+
+-- name: count_in_flight
+SELECT count(*) FROM webhook_deliveries d
+ WHERE d.worker_id IS NOT NULL AND d.current_state = 'ATTEMPTED'
+   AND fencepost_is_held(d.event_type, (SELECT fencepost_patterns(%(event_types)s)))
+
+-- name: list_old_workers
+SELECT worker_id FROM webhook_workers
+ WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s AND revision < %(revision)s
+ ORDER BY worker_id
+
+-- name: count_held
+-- Deliveries that are deferred for a hold are read apart, so that no other backlog uses up their limit.
+WITH
+p AS MATERIALIZED (
+    SELECT fencepost_patterns(%(event_types)s) AS own, fencepost_patterns(%(other_types)s::text[]) AS others
+),
+waiting AS (
+    (SELECT 'deferred' AS place, d.event_type FROM webhook_deliveries d
+      WHERE {is_deferred} AND d.deferred_for = 'hold' LIMIT %(limit)s)
+    UNION ALL
+    (SELECT 'queue', CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END
+       FROM webhook_deliveries d WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+      ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s)
+    UNION ALL
+    (SELECT 'outbox', (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id)
+       FROM webhook_outboxes o LIMIT %(limit)s)
+),
+counted AS (
+    SELECT w.place, count(*) = %(limit)s AS is_capped,
+           count(*) FILTER (WHERE fencepost_is_held(w.event_type, p.own)
+                              AND NOT fencepost_is_held(w.event_type, p.others)) AS held
+      FROM waiting w CROSS JOIN p GROUP BY w.place
+)
+SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,
+       coalesce(sum(held) FILTER (WHERE place = 'outbox'), 0)::bigint AS events,
+       bool_or(is_capped) IS TRUE AS is_capped
+  FROM counted
