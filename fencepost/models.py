@@ -280,6 +280,9 @@ class Delivery:
     created_at: datetime
     updated_at: datetime
     tenant: str | None = None  # the subscription's tenant; None if the subscription is for "*"
+    deferred_for: str | None = None  # "endpoint" or "hold"; next_attempt_at is then no promise
+    waited_for: str | None = None  # the same, but also from the deferral's end until the claim
+    last_request_at: datetime | None = None  # when it stops waiting for its endpoint
 
     @property
     def is_test(self) -> bool:
@@ -316,6 +319,13 @@ class TrailRow:
     def did_receiver_close_early(self) -> bool:
         """Whether the receiver responded and hung up before it had the whole request."""
         return (self.detail or {}).get("reason") == RECEIVER_CLOSED_EARLY_REASON
+
+    @property
+    def is_brought_forward(self) -> bool:
+        """Whether it is a REPLAYED row that nobody asked for: a down endpoint came back."""
+        detail = self.detail or {}
+        is_by_worker = detail.get("operator") in {"a worker", "an operator"}  # as a tenant sees it
+        return is_by_worker and detail.get("reason") == "the endpoint is back"
 
 
 @dataclass(frozen=True, slots=True)
@@ -583,7 +593,7 @@ def delivery_phase(delivery: Delivery, now: datetime) -> Phase | None:
     state = delivery.current_state
     if state in HELD:
         return Phase.INFLIGHT
-    if state in WAITING:
+    if state in WAITING and not delivery.deferred_for:
         due = delivery.next_attempt_at
         return Phase.SLEEPING if due is not None and due > now else Phase.WAITING
     return Phase.PARKED if state is State.DLQ else None

@@ -143,7 +143,7 @@ def _received_at(row: Delivery, marks: Sequence[TimelineMarker]) -> datetime:
 
 def _next_attempt_time(row: Delivery, now: datetime) -> datetime | None:
     """Return when a waiting delivery is due, if that is in the future."""
-    if row.current_state in FINISHED or row.current_state in HELD:
+    if row.current_state in FINISHED or row.current_state in HELD or row.deferred_for:
         return None
     due = row.next_attempt_at
     return due if due and due > now else None
@@ -152,4 +152,4 @@ def _next_attempt_time(row: Delivery, now: datetime) -> datetime | None:
 def _timeline_end_time(row: Delivery, now: datetime) -> datetime:
     if row.current_state in FINISHED:
         return row.dead_at or row.updated_at
-    return max(now, row.next_attempt_at or now)
+    return _next_attempt_time(row, now) or now

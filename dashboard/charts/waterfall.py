@@ -404,7 +404,7 @@ def _describe_attempt_outcome(
     title = f"Attempt {segment.attempt}"
     if ending is None:
         look = presentation.timeline_segment_style(segment.kind)
-        return title, look, look.label
+        return title, look, presentation.timeline_segment_label(segment)
     look = presentation.trail_row_style(ending)
     match ending.state:
         case State.DELIVERED:
@@ -443,17 +443,11 @@ def _attempt_failure_label(row: TrailRow) -> str:
 
 
 def _replay_or_discard_stage(timeline: Timeline, row: TrailRow) -> TimelineStage:
-    title = "Replayed" if row.state == Fact.REPLAYED else "Discarded"
+    look = presentation.trail_row_style(row)
     at = timeline.ms_since_first_row(row.created_at)
     if is_portal_request():
-        return TimelineStage(
-            customer_wording.describe_trail_row(row),
-            presentation.TRAIL_ROW_STYLES[row.state],
-            act_ms=at,
-        )
-    return TimelineStage(
-        title, presentation.TRAIL_ROW_STYLES[row.state], note=describe_trail_row(row), act_ms=at
-    )
+        return TimelineStage(customer_wording.describe_trail_row(row), look, act_ms=at)
+    return TimelineStage(look.label.capitalize(), look, note=describe_trail_row(row), act_ms=at)
 
 
 def _lost_worker_stage(segment: Segment) -> TimelineStage:

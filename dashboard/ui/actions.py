@@ -26,7 +26,8 @@ class ActionButton:
 
 DELIVERY_ACTION_BUTTONS: Final[Mapping[Cause, ActionButton]] = {
     Cause.SEND_NOW: ActionButton(
-        "replay", "Send now", "The next attempt is made now and counts toward the limit.",
+        "replay", "Send now",
+        "The next attempt is made now. It counts toward the limit, except under three-days.",
         Role.OPERATOR, "play", asks_reason=True,
     ),
     Cause.REPLAY: ActionButton(
@@ -139,6 +140,14 @@ def buttons_for_delivery(delivery: Delivery, *, is_sendable: bool) -> list[Actio
     if not is_sendable:
         possible -= SEND_NOW_AND_REPLAY_CAUSES
     return [action for cause, action in DELIVERY_ACTION_BUTTONS.items() if cause in possible]
+
+
+def adapt_to_hold(buttons: list[ActionButton]) -> list[ActionButton]:
+    """Return a delivery's actions as they are while its type is on hold."""
+    send_now = DELIVERY_ACTION_BUTTONS[Cause.SEND_NOW]
+    replay = DELIVERY_ACTION_BUTTONS[Cause.REPLAY]
+    later = replace(replay, effect=f"{replay.effect} It waits while its type is on hold.")
+    return [later if each is replay else each for each in buttons if each is not send_now]
 
 
 def buttons_for_subscription(

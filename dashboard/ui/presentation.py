@@ -12,6 +12,7 @@ from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import zones
 from fencepost.deliveries import customer_wording
 from fencepost.deliveries.explanation import (
+    DEFERRAL_LABELS,
     FENCED_OUT_LABEL,
     WAIT_REASON_PHRASES,
     describe_wait_reason,
@@ -248,6 +249,7 @@ TRAIL_ROW_STYLES: Final[Mapping[str, StateStyle]] = {
 """How each kind of trail row is displayed."""
 
 FILTERED_OUT_STYLE: Final = StateStyle("filtered out", "quiet", "square")
+_BROUGHT_FORWARD_STYLE: Final = StateStyle("brought forward", "quiet", "loop")
 NOT_SENT_STYLE: Final = StateStyle("Not sent", "quiet", "square")
 PENDING_EVENT_STYLE: Final = StateStyle("Pending", "quiet", "clock")
 _DISCARDED_STYLE: Final = replace(TRAIL_ROW_STYLES[Fact.DISCARDED], label="Discarded")
@@ -302,7 +304,7 @@ TIMELINE_SEGMENT_STYLES: Final[Mapping[SegmentKind, StateStyle]] = {
     SegmentKind.INGEST: StateStyle("receiving", "quiet", "inbox"),
     SegmentKind.WAITING: StateStyle("queued", "quiet", "clock"),
     SegmentKind.SLEEPING: StateStyle("waiting to retry", "warn", "loop"),
-    SegmentKind.HELD: StateStyle("held, subscription paused", "quiet", "pause"),
+    SegmentKind.HELD: StateStyle("held back", "quiet", "pause"),
     SegmentKind.PREPARING: StateStyle("preparing", "busy", "hand"),
     SegmentKind.IN_FLIGHT: StateStyle("in flight", "busy", "arrow"),
     SegmentKind.FENCED: StateStyle("running without its lease", "fenced", "noentry"),
@@ -331,7 +333,7 @@ _PORTAL_TIMELINE_LABELS: Final = {
     SegmentKind.INGEST: "event created",
     SegmentKind.WAITING: "in our queue",
     SegmentKind.SLEEPING: "retry scheduled",
-    SegmentKind.HELD: "paused",
+    SegmentKind.HELD: "held back",
     SegmentKind.PREPARING: "preparing the request",
     SegmentKind.IN_FLIGHT: "waiting for your server",
     SegmentKind.PARKED: "no further attempts",
@@ -459,6 +461,8 @@ def trail_row_style(row: TrailRow) -> StateStyle:
     is_filtered_out = row.state == State.DLQ and (row.detail or {}).get("reason") == "filtered"
     if is_filtered_out or customer_wording.unmet_filter_condition(row):
         return FILTERED_OUT_STYLE
+    if row.is_brought_forward:
+        return _BROUGHT_FORWARD_STYLE
     if is_portal_request() and row.state == Fact.LEASE_EXPIRED:
         return TRAIL_ROW_STYLES[Fact.FAILED]
     return TRAIL_ROW_STYLES[row.state]
@@ -466,17 +470,19 @@ def trail_row_style(row: TrailRow) -> StateStyle:
 
 def timeline_segment_label(segment: Segment) -> str:
     """Return a segment's label, including the reason for a wait."""
+    if label := DEFERRAL_LABELS.get(segment.waited_for or ""):
+        return label
+    is_paused = segment.kind is SegmentKind.HELD
     if is_portal_request():
-        return _PORTAL_WAIT_REASON_LABELS.get(
-            segment.waited_for, _PORTAL_TIMELINE_LABELS[segment.kind]
-        )
+        label = "paused" if is_paused else _PORTAL_TIMELINE_LABELS[segment.kind]
+        return _PORTAL_WAIT_REASON_LABELS.get(segment.waited_for, label)
     if segment.is_tenant_wait:
         return f"waiting for {describe_wait_reason(segment.waited_for or 'paused', of_tenant=True)}"
     if segment.kind is SegmentKind.WAITING:
         reason = WAIT_REASON_PHRASES.get(segment.waited_for or "")
         if reason:
             return f"waiting for {reason}"
-    return TIMELINE_SEGMENT_STYLES[segment.kind].label
+    return "held, subscription paused" if is_paused else TIMELINE_SEGMENT_STYLES[segment.kind].label
 
 
 def attempt_outcome_style(last_row: TrailRow | None) -> StateStyle | None:

@@ -670,6 +670,8 @@ def _offered_action_buttons(details: DetailedDelivery) -> list[actions.ActionBut
     possible = actions.buttons_for_delivery(
         details.delivery, is_sendable=explanation.why_not_sendable(details.about) is None
     )
+    if details.about.is_on_hold:
+        possible = actions.adapt_to_hold(possible)
     return [each for each in possible if _is_action_offered(each.name)]
 
 

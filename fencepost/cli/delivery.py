@@ -122,6 +122,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             {**delivery_json(delivery), "timeline": timeline_json(timeline, details.explanation)}
         )
         return
+    is_deferred = delivery.deferred_for or details.about.is_on_hold
     print_name_value_lines(
         {
             "delivery": delivery.id,
@@ -130,7 +131,7 @@ def show(delivery_id: UUID, *, as_json: bool) -> None:
             "to": f"{subscription.name} ({subscription.endpoint_masked})",
             "state": _describe_state_and_attempts(delivery),
             "received": details.received_at,
-            "next attempt": delivery.next_attempt_at,
+            "next attempt": None if is_deferred else delivery.next_attempt_at,
             "why": details.explanation.state,
             "next": details.explanation.next,
         }
@@ -198,7 +199,9 @@ def replay(delivery_id: UUID, reason: str | None, *, as_json: bool) -> None:
         delivery = ops.deliveries.replay_one_delivery(
             db, _switch_to_delivery_node(db, delivery_id), reason=reason
         )
-    _print_replayed_or_discarded(delivery, "is due now; a worker will send it", as_json=as_json)
+        is_on_hold = read_detailed_delivery(db.conn, delivery.id, limit=1).about.is_on_hold
+    outcome = "waits: its type is on hold" if is_on_hold else "is due now; a worker will send it"
+    _print_replayed_or_discarded(delivery, outcome, as_json=as_json)
 
 
 @delivery_command.command(

@@ -17,6 +17,7 @@ from fencepost.cli.terminal import (
     print_table_with_tenant_column,
     print_to_stderr,
 )
+from fencepost.deliveries.explanation import DEFERRAL_LABELS
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
     CursorCodec,
@@ -209,4 +210,5 @@ def _delivery_table_row(row: Delivery, subscription: str, *, is_dlq: bool) -> tu
     if is_dlq:
         return row.id, *common, row.dead_reason, row.dead_at
     due = row.next_attempt_at if row.current_state in WAITING else None
-    return row.id, row.current_state, *common, due, row.updated_at
+    deferral = row.deferred_for and DEFERRAL_LABELS[row.deferred_for]
+    return row.id, row.current_state, *common, deferral or due, row.updated_at

@@ -160,6 +160,7 @@ _TEXT_BY_RELEASE_REASON: Final[Mapping[object, str]] = {
     **{reason: text for reason, (text, _) in TEXT_AND_FIX_BY_RELEASE_REASON.items()},
     "paused": "The endpoint was paused",
     "tenant_paused": "We had paused your deliveries",
+    "on_hold": "We had put it on hold",
     "limited": "A sending limit was reached",
 }
 FILTER_OR_TRANSFORM_ERRORS: Final = frozenset(
@@ -247,9 +248,8 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.DELIVERED | Fact.FAILED:
             text = _describe_trail_row_outcome(row)
         case State.RETRIED if isinstance(delay := detail.get("delay_ms"), int | float) and delay:
-            retry_after_note = (
-                ", as your server asked" if detail.get("reason") == "retry_after" else ""
-            )
+            was_asked = detail.get("reason") in {"retry_after", "endpoint_back"}
+            retry_after_note = ", as your server asked" if was_asked else ""
             text = f"Next attempt after {format_duration(delay)}{retry_after_note}"
         case State.RETRIED:
             text = "It was queued again"
@@ -260,12 +260,18 @@ def describe_trail_row(row: TrailRow) -> str:
         case State.DLQ if detail.get("reason") == "filtered":
             text = "Nothing was sent"
         case Fact.REPLAYED | Fact.DISCARDED:
-            who = "We" if detail.get("operator") == _MASKED_OPERATOR_NAME else "You"
-            verb = "replayed" if row.state == Fact.REPLAYED else "cancelled"
-            text = f"{who} {verb} it"
+            text = _describe_replay_or_discard(row)
         case _:
             text = _TEXT_BY_TRAIL_STATE[row.state]
     return escape_to_one_line(text)
+
+
+def _describe_replay_or_discard(row: TrailRow) -> str:
+    if row.is_brought_forward:
+        return "Your server was back, so we brought the retry forward"
+    who = "We" if (row.detail or {}).get("operator") == _MASKED_OPERATOR_NAME else "You"
+    verb = "replayed" if row.state == Fact.REPLAYED else "cancelled"
+    return f"{who} {verb} it"
 
 
 def describe_trail_row_with_error(row: TrailRow) -> str:
@@ -335,6 +341,7 @@ def _describe_next_step(
         (delivery.is_discarded, "It will not be sent again."),
         (state is State.DLQ, "We will not try again unless you replay it."),
         (context.tenant_paused_reason, "We have paused your deliveries. It waits until we resume."),
+        (context.is_on_hold, "We have put it on hold, which uses none of its attempts."),
         (
             context.is_sending_paused,
             "The endpoint is paused. It is sent when you resume the endpoint.",
@@ -343,6 +350,11 @@ def _describe_next_step(
     for applies, text in cases:
         if applies:
             return text, None
+    if delivery.last_request_at:
+        return (
+            "It waits for your server, which is down, and follows by itself once that is back."
+            f" Otherwise we try a last time at {format_timestamp(delivery.last_request_at)}."
+        ), None
     if due is not None and due > context.now:
         return f"Next attempt at {format_timestamp(due)}.", due
     if not context.workers:

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from fencepost.deliveries.reasons import REFUSED_URL_ERRORS
 from fencepost.deliveries.states import WAITING, Fact, State
-from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline
+from fencepost.deliveries.timeline import Segment, SegmentKind, Timeline, WaitReason
 from fencepost.models import (
     Delivery,
     EndpointThrottling,
@@ -42,8 +42,15 @@ WAIT_REASON_PHRASES: Final[Mapping[str, str]] = {
     "rate": "the rate limit",
     "order": "an earlier delivery",
     "paused": "its subscription to be resumed",
+    "endpoint": "the endpoint to come back",
+    "hold": "a hold to be released",
 }
 """The words that complete "waiting for ...", for each value of ``WaitReason``."""
+DEFERRAL_LABELS: Final[Mapping[str, str]] = {
+    "endpoint": "waiting for the endpoint",
+    "hold": "on hold",
+}
+"""What lists and timelines call each reason for a deferral, also for customers."""
 _TENANT_WAIT_PHRASES: Final[Mapping[str, str]] = {
     "slot": "its tenant's concurrency limit",
     "rate": "its tenant's rate limit",
@@ -77,6 +84,7 @@ _DLQ_REASON_PHRASES: Final[Mapping[str, str]] = {
 }
 _RETRY_REASON_PHRASES: Final[Mapping[str, str]] = {
     "retry_after": "the endpoint asked to wait",
+    "endpoint_back": "the endpoint is back, but had asked to wait",
     "local_error": "local error, not counted as an attempt",
     "stalled": "its worker was frozen meanwhile, so the attempt is not counted",
     "lease_expired": "it may be what keeps stopping workers",
@@ -85,6 +93,7 @@ _RELEASE_REASON_PHRASES: Final[Mapping[str, str]] = {
     "key_unavailable": "its encryption key is unavailable",
     "paused": "its subscription is paused",
     "tenant_paused": "its tenant is paused",
+    "on_hold": "its event type is on hold",
     "limited": "its subscription's limit is reached",
     "unsupported": "this worker cannot send it",
     "expression_postponed": "its filter or transformation had to wait",
@@ -117,6 +126,7 @@ class SendingConditions:
     )
     backlog: str = ""  # describes the subscription's backlog; shown only if ``slowdown`` is set
     is_test: bool = False  # the delivery is a test, which its subscription's pause does not hold
+    is_on_hold: bool = False  # a hold keeps the delivery from being sent
 
     @property
     def is_subscription_removed(self) -> bool:
@@ -250,6 +260,8 @@ def _explain_waiting_delivery(
     delivery: Delivery, timeline: Timeline, context: SendingConditions
 ) -> tuple[str, str, datetime | None]:
     state = _describe_why_queued(timeline)
+    if context.is_on_hold:
+        state += " Its event type is on hold."
     if context.tenant_paused_reason is not None:
         pause_text = f"It is held: its tenant is paused ({context.tenant_paused_reason})."
         return f"{state} {pause_text}", "Nothing happens until its tenant is resumed.", None
@@ -262,12 +274,31 @@ def _explain_waiting_delivery(
         why = context.subscription.paused_reason
         suffix = f" ({why})" if why else ""
         pause_text = f"It is held: its subscription is paused{suffix}."
-        return f"{state} {pause_text}", f"Attempt {attempt} is made when it is resumed.", None
+        also = " and the hold is released" if context.is_on_hold else ""
+        return f"{state} {pause_text}", f"Attempt {attempt} is made when it is resumed{also}.", None
+    return state, *_explain_next_attempt(delivery, context)
+
+
+def _explain_next_attempt(
+    delivery: Delivery, context: SendingConditions
+) -> tuple[str, datetime | None]:
+    attempt = delivery.attempt_count + 1
+    if context.is_on_hold:
+        return (
+            f"Attempt {attempt} waits until the hold is released, which uses no retry time.",
+            None,
+        )
+    if delivery.last_request_at:
+        return (
+            "It waits for the endpoint, which is down, and follows by itself once a probe succeeds."
+            f" Otherwise it gets a last request at {format_timestamp(delivery.last_request_at)}"
+            f"{_no_worker_caveat(context)}."
+        ), None
     due = delivery.next_attempt_at
     if due is not None and due > context.now:
         when = f"Attempt {attempt} is due at {format_timestamp(due)}"
-        return state, f"{when}{_no_worker_caveat(context)}.", due
-    return state, f"Attempt {attempt} is due. {_why_not_claimed(context)}", None
+        return f"{when}{_no_worker_caveat(context)}.", due
+    return f"Attempt {attempt} is due. {_why_not_claimed(context)}", None
 
 
 def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one return per fact
@@ -293,6 +324,8 @@ def _describe_why_queued(timeline: Timeline) -> str:  # noqa: PLR0911 - one retu
             return _explain_encryption_key_wait(timeline, fact_row)
         case Fact.RELEASED:
             return f"{describe_trail_row(fact_row)}."
+        case Fact.REPLAYED if fact_row.is_brought_forward:
+            return "Its retry was brought forward when the endpoint came back."
         case _:
             return f"{detail.get('operator') or fact_row.worker_id} replayed it."
 
@@ -490,7 +523,8 @@ def _describe_long_waits(timeline: Timeline) -> Iterator[str]:
     waits: dict[str, list[Segment]] = defaultdict(list)
     for segment in timeline.segments:
         if segment.kind is SegmentKind.HELD:
-            waits[describe_wait_reason("paused", of_tenant=segment.is_tenant_wait)].append(segment)
+            reason = segment.waited_for or WaitReason.PAUSED
+            waits[describe_wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
         elif segment.kind is SegmentKind.WAITING and not segment.is_open:
             reason = segment.waited_for or "worker"
             waits[describe_wait_reason(reason, of_tenant=segment.is_tenant_wait)].append(segment)
@@ -521,6 +555,7 @@ def _describe_releases(rows: Iterable[TrailRow]) -> Iterator[str]:
 
 def _describe_operator_actions(rows: Iterable[TrailRow]) -> Iterator[str]:
     action_rows = [row for row in rows if row.state in (Fact.REPLAYED, Fact.DISCARDED)]
+    action_rows = [row for row in action_rows if not row.is_brought_forward]
     for row in action_rows[-_MAX_ATTEMPTS_OR_ACTIONS_SHOWN:]:
         yield f"{describe_trail_row(row)}."
 
@@ -667,7 +702,13 @@ def _describe_failure_row(row: TrailRow, detail: Mapping[str, object]) -> str:
         # Prefer the message if it starts with the status code: it then also has the reason phrase
         # or the redirect's target.
         answer = message if message.startswith(code) else code
-        return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}"
+        wait_ms = detail.get("retry_after_ms")
+        asked = (
+            f", and asked to wait {format_duration(wait_ms)}"
+            if isinstance(wait_ms, int | float) and wait_ms
+            else ""
+        )
+        return f"Endpoint returned HTTP {answer}{_latency_suffix(row)}{asked}"
     why = f": {row.error_message}" if row.error_message else ""
     if detail.get("class") == ErrorClass.TOKEN_UNAVAILABLE:
         return f"{ErrorClass.TOKEN_UNAVAILABLE}, so no request was sent{why}"
@@ -726,6 +767,8 @@ def _describe_released(row: TrailRow, detail: Mapping[str, object]) -> str:
 
 
 def _describe_replayed(row: TrailRow, detail: Mapping[str, object]) -> str:
+    if row.is_brought_forward:
+        return "Retry brought forward: the endpoint is back"
     bulk = f" in replay {detail['replay_id']}" if detail.get("replay_id") else ""
     operator = detail.get("operator") or row.worker_id
     return f"Replayed by {operator}{bulk}{_reason_suffix_from_detail(detail)}"

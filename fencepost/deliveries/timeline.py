@@ -19,7 +19,7 @@ class SegmentKind(StrEnum):
     INGEST = "ingest"  # received, not encrypted yet
     WAITING = "waiting"  # due, but no worker has claimed it
     SLEEPING = "sleeping"  # not due yet
-    HELD = "held"  # due, but its subscription or tenant is paused
+    HELD = "held"  # due, but kept back for one of the HELD_REASONS
     PREPARING = "preparing"  # leased, no request yet
     IN_FLIGHT = "in_flight"  # the request was sent
     FENCED = "fenced"  # a worker kept running after losing its lease; overlaps other segments
@@ -27,13 +27,19 @@ class SegmentKind(StrEnum):
 
 
 class WaitReason(StrEnum):
-    """The reason for a wait, as recorded by the claim that ended it."""
+    """The reason for a wait, as recorded by the row that ended it."""
 
     WORKER = "worker"  # no worker was available
     SLOT = "slot"  # the concurrency limit was reached
     RATE = "rate"  # the rate limit was reached
     ORDER = "order"  # an older delivery of an ordered subscription had to finish first
     PAUSED = "paused"  # the subscription or its tenant was paused
+    ENDPOINT = "endpoint"  # the endpoint was down
+    HOLD = "hold"  # its event type was on hold
+
+
+HELD_REASONS: Final = (WaitReason.PAUSED, WaitReason.ENDPOINT, WaitReason.HOLD)
+"""The reasons that keep a delivery out of the queue, so that no worker could have sent it."""
 
 
 class PartOfTimeBetweenRows(StrEnum):
@@ -93,16 +99,14 @@ def split_time_between_rows(
             if due is not None and due > begin:
                 spans.append(SegmentKindAndTimes(rule.kind, begin, min(due, end)))
         elif rule.part is PartOfTimeBetweenRows.WHOLE or due is None or due <= begin:
-            spans.append(
-                SegmentKindAndTimes(_held_kind_if_paused(rule.kind, waited_for), begin, end)
-            )
+            spans.append(SegmentKindAndTimes(_kind_for_reason(rule.kind, waited_for), begin, end))
         elif due <= end:
-            spans.append(SegmentKindAndTimes(_held_kind_if_paused(rule.kind, waited_for), due, end))
+            spans.append(SegmentKindAndTimes(_kind_for_reason(rule.kind, waited_for), due, end))
     return tuple(spans)
 
 
-def _held_kind_if_paused(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
-    is_held = kind is SegmentKind.WAITING and waited_for == WaitReason.PAUSED
+def _kind_for_reason(kind: SegmentKind, waited_for: str | None) -> SegmentKind:
+    is_held = kind is SegmentKind.WAITING and waited_for in HELD_REASONS
     return SegmentKind.HELD if is_held else kind
 
 
@@ -124,7 +128,7 @@ class Segment:
     fencing_token: int | None = None
     attempt: int | None = None  # the attempt's number; None in ``ingest`` and ``parked`` segments
     outcome: str | None = None
-    waited_for: str | None = None  # a ``WaitReason`` value, once the wait is over
+    waited_for: str | None = None  # a ``WaitReason`` value; an open wait has one if deferred
     seq: int | None = None  # the sequence number of the trail row that started the segment
     is_open: bool = False
     is_tenant_wait: bool = False  # the wait was for a pause or limit of the tenant
@@ -212,7 +216,7 @@ def build_timeline(
             continue
         if ending is None and (row.state == State.DELIVERED or not page.is_last):
             break  # the last row starts no segment if it is DELIVERED or another page follows
-        waited_for = _read_wait_reason(ending, is_paused=is_paused or is_tenant_paused)
+        waited_for = _read_wait_reason(ending, delivery, is_paused=is_paused or is_tenant_paused)
         end = now if ending is None else ending.created_at
         *earlier_spans, last = split_time_between_rows(
             State(row.state),
@@ -225,6 +229,8 @@ def build_timeline(
             segment_list.append_ending_at(_begin_segment(row, span.kind, attempts), span.end)
         segment = _begin_segment(row, last.kind, attempts)
         if ending is None:
+            if last.kind is SegmentKind.HELD and waited_for != WaitReason.PAUSED:
+                segment = replace(segment, waited_for=waited_for)
             segment_list.append_ending_at(
                 _mark_wait_caused_by_tenant(segment, is_held=is_tenant_paused), now, is_open=True
             )
@@ -313,12 +319,15 @@ def _next_attempt_due_at(row: TrailRow, delivery: Delivery) -> datetime | None:
         return datetime.fromisoformat(due)
     if isinstance(delay, int | float):
         return row.created_at + timedelta(milliseconds=delay)
-    return delivery.next_attempt_at if delivery.seq == row.seq else None
+    is_own_time = delivery.seq == row.seq and not delivery.waited_for  # a deferral moves it
+    return delivery.next_attempt_at if is_own_time else None
 
 
-def _read_wait_reason(ending: TrailRow | None, *, is_paused: bool) -> str | None:
+def _read_wait_reason(
+    ending: TrailRow | None, delivery: Delivery, *, is_paused: bool
+) -> str | None:
     if ending is None:
-        return WaitReason.PAUSED if is_paused else None
+        return WaitReason.PAUSED if is_paused else delivery.waited_for
     reason = (ending.detail or {}).get("waited_for")
     return reason if isinstance(reason, str) else None
 

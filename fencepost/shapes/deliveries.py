@@ -46,6 +46,10 @@ class Delivery(TypedDict):
     attempt_count: Annotated[int, Meta(ge=0, description="requests so far, replays included")]
     max_attempts: Count
     next_attempt_at: Moment | None
+    deferred_for: Annotated[
+        Literal["endpoint", "hold"] | None,
+        Meta(description="what it waits for even when due: a down `endpoint`, or a `hold`"),
+    ]
     worker_id: Annotated[str | None, Meta(description="the current or last lease holder")]
     fencing_token: Count
     lease_expires_at: Moment | None

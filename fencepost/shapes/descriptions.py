@@ -69,7 +69,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "example": "a payload, for documentation and test events",
     "expires_at": "when it stops being valid",
     "explanation": "its current state, in words",
-    "failed": "attempts that failed",
+    "failed": "attempts that failed, except with `local_error`",
     "failure": "why it failed, if its state is `FAILED`",
     "features": "the features that open private event types to it",
     "fenced": "writes that were refused because their lease was lost",

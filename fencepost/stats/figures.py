@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Self
 from uuid import UUID
 
 from fencepost.deliveries.states import State
-from fencepost.deliveries.timeline import SegmentKind, WaitReason
+from fencepost.deliveries.timeline import HELD_REASONS, SegmentKind, WaitReason
 from fencepost.models import ErrorClass
 from fencepost.stats.histograms import OVERFLOW_BUCKET, Histogram
 
@@ -43,6 +43,8 @@ class DurationKind(IntEnum):
     IN_FLIGHT = 10
     PARKED = 11
     TOTAL = 12  # from being received to DELIVERED or DLQ, of deliveries that no operator touched
+    WAITING_ENDPOINT = 13
+    WAITING_HOLD = 14
 
 
 DURATION_KIND_BY_SEGMENT: Final[Mapping[SegmentKind, DurationKind]] = MappingProxyType(
@@ -57,6 +59,8 @@ DURATION_KIND_BY_WAIT_REASON: Final = MappingProxyType(
         WaitReason.RATE: DurationKind.WAITING_RATE,
         WaitReason.ORDER: DurationKind.WAITING_ORDER,
         WaitReason.PAUSED: DurationKind.HELD,
+        WaitReason.ENDPOINT: DurationKind.WAITING_ENDPOINT,
+        WaitReason.HOLD: DurationKind.WAITING_HOLD,
     }
 )
 
@@ -110,7 +114,7 @@ DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
         DurationKind.WAITING_ORDER,
     ),
     SegmentKind.SLEEPING: (DurationKind.SLEEPING,),
-    SegmentKind.HELD: (DurationKind.HELD,),
+    SegmentKind.HELD: tuple(DURATION_KIND_BY_WAIT_REASON[reason] for reason in HELD_REASONS),
     SegmentKind.PREPARING: (DurationKind.PREPARING,),
     SegmentKind.IN_FLIGHT: (DurationKind.IN_FLIGHT,),
     SegmentKind.PARKED: (DurationKind.PARKED,),
@@ -119,7 +123,11 @@ DURATION_KINDS_IN_SEGMENT: Final[Mapping[str, tuple[DurationKind, ...]]] = {
 """The kinds of duration that make up each timeline segment, in display order."""
 
 
-_NON_FAILURE_DLQ_REASONS: Final = (ErrorClass.CRASH_LOOP, ErrorClass.LEASE_EXPIRED)
+_NON_FAILURE_DLQ_REASONS: Final = (
+    ErrorClass.CRASH_LOOP,
+    ErrorClass.LEASE_EXPIRED,
+    ErrorClass.LOCAL_ERROR,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +160,7 @@ class DeliveryMetrics:
         ended: attempts that got a response, failed or lost their lease, except each replay's first.
         retries: ended attempts other than a delivery's first.
         first_delivered: successful first attempts.
-        failed: failed attempts and claims.
+        failed: failed attempts and claims. Neither this nor ``ended`` includes a ``local_error``.
         dead: entries into the DLQ, excluding discards.
         fenced: stale writes that fencing refused.
     """

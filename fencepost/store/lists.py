@@ -21,7 +21,7 @@ from fencepost.deliveries.filters import (
     StatusCodeRange,
 )
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
-from fencepost.deliveries.timeline import SEGMENT_KIND_RULES, SegmentKind
+from fencepost.deliveries.timeline import HELD_REASONS, SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like
 from fencepost.store.health import account_conditions
 from fencepost.store.queries import load_named_statements
@@ -46,9 +46,11 @@ The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equiv
 """
 MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
+_IS_DEFERRED = load_named_statements("sending/deferrals.sql").is_deferred
+IS_STILL_DEFERRED_SQL = _SQL.phase_deferred.format(is_deferred=_IS_DEFERRED)
 _DELIVERY_PHASE_PREDICATES = {
     Phase.WAITING: _SQL.phase_waiting,
-    Phase.SLEEPING: _SQL.phase_sleeping,
+    Phase.SLEEPING: _SQL.phase_sleeping.format(is_deferred=_IS_DEFERRED),
     Phase.INFLIGHT: _SQL.held,
     Phase.PARKED: _SQL.dead,
 }
@@ -247,6 +249,7 @@ def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
     return sql.SQL(_SQL.counted_segment).format(
         states=[str(rule.state) for rule in rules],
         duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")).format(due=due),
+        held_reasons=[str(reason) for reason in HELD_REASONS],
         is_held=is_held if kind is SegmentKind.WAITING else None,
     )
 

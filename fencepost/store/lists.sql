@@ -38,7 +38,11 @@ d.dead_at IS NOT NULL
 d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at <= fencepost_now()
 
 -- name: phase_sleeping
-d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fencepost_now()
+d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fencepost_now() AND ({is_deferred}) IS NOT TRUE
+
+-- name: phase_deferred
+-- A delivery whose last request is due no longer waits for its endpoint.
+{is_deferred} AND d.next_attempt_at > fencepost_now()
 
 -- name: type
 d.event_type LIKE ANY (%(f_type)s::text[])
@@ -134,23 +138,26 @@ AND (SELECT true
 a.state = 'DELIVERED'
 
 -- name: counted_failed
-a.state = 'RETRIED' AND b.state = 'FAILED'
+a.state = 'RETRIED' AND b.state = 'FAILED' AND b.detail ->> 'class' IS DISTINCT FROM 'local_error'
 
 -- name: counted_dead
 a.state = 'DLQ' AND b.state <> 'DISCARDED'
 
 -- name: counted_replayed
-a.state = 'REPLAYED'
+-- A retry that a worker has brought forward is nobody's replay. The next row says so to tenants too.
+a.state = 'RETRIED' AND b.state = 'REPLAYED' AND a.detail ->> 'reason' IS DISTINCT FROM 'endpoint_back'
 
 -- name: counted_total
 a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
 AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
        FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
-     HAVING NOT bool_or(e.state = 'REPLAYED')) >= %(f_min_ms)s * interval '1 millisecond'
+     HAVING count(*) FILTER (WHERE e.state = 'REPLAYED')
+            = count(*) FILTER (WHERE e.state = 'RETRIED' AND e.detail ->> 'reason' = 'endpoint_back'))
+    >= %(f_min_ms)s * interval '1 millisecond'
 
 -- name: counted_segment
 b.state = ANY ({states}::text[]) AND {duration} >= %(f_min_ms)s * interval '1 millisecond'
-AND ({is_held}::boolean = (a.detail ->> 'waited_for' IS NOT DISTINCT FROM 'paused')) IS NOT FALSE
+AND ({is_held}::boolean = (coalesce(a.detail ->> 'waited_for', '') = ANY ({held_reasons}::text[]))) IS NOT FALSE
 
 -- name: due
 CASE b.state WHEN 'RETRIED' THEN (b.detail ->> 'due_at')::timestamptz END

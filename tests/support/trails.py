@@ -248,7 +248,8 @@ class Told:
             )
             if within and not within.since <= after.created_at < within.until:
                 continue
-            self._count(before, after, is_replay=was_replay)
+            is_tried = any(map(_is_counted_outcome, trail[: after.seq - 1]))
+            self._count(before, after, is_replay=was_replay, is_tried=is_tried)
             self._divide(before, after)
             finishes = after.state in FINISHED and before.state != Fact.DISCARDED
             if finishes and all(r.state != Fact.REPLAYED for r in trail[: after.seq]):
@@ -260,7 +261,9 @@ class Told:
         durations = sorted(self.durations[kind])
         return durations[math.ceil(share * len(durations)) - 1]
 
-    def _count(self, before: TrailRow, after: TrailRow, *, is_replay: bool) -> None:
+    def _count(self, before: TrailRow, after: TrailRow, *, is_replay: bool, is_tried: bool) -> None:
+        if after.state == Fact.FAILED and not _is_counted_outcome(after):
+            return
         self.counts["received"] += after.state == State.ENCRYPTED
         self.counts["attempts"] += after.state == State.ATTEMPTED
         for fact in (Fact.FAILED, Fact.REPLAYED, Fact.DISCARDED):
@@ -268,7 +271,7 @@ class Told:
         self.counts["lease_expiries"] += after.state == Fact.LEASE_EXPIRED
         self.counts["delivered"] += after.state == State.DELIVERED
         if before.state == State.ATTEMPTED and not is_replay:
-            is_first = (before.detail or {})["attempt"] == 1
+            is_first = (before.detail or {})["attempt"] == 1 or not is_tried
             self.counts["ended"] += 1
             self.counts["retries"] += not is_first
             self.counts["first_delivered"] += is_first and after.state == State.DELIVERED
@@ -293,6 +296,12 @@ class Told:
             self.durations[span.kind].append(took)
             if span.kind in {"waiting", "held"} and waited_for is not None:
                 self.durations[f"waiting_{waited_for}"].append(took)
+
+
+def _is_counted_outcome(row: TrailRow) -> bool:
+    if row.state == Fact.FAILED:
+        return (row.detail or {}).get("class") != "local_error"
+    return row.state in {Fact.LEASE_EXPIRED, State.DELIVERED}
 
 
 def tell(conn: Connection[Any], ids: Iterable[UUID]) -> Told:

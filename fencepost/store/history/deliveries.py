@@ -57,7 +57,9 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
-_DELIVERY_COLUMNS_SQL = sql.SQL(_SQL.columns)
+_DELIVERY_COLUMNS_SQL = sql.SQL(_SQL.columns).format(
+    is_deferred=sql.SQL(lists.IS_STILL_DEFERRED_SQL)
+)
 
 MAX_SEARCH_HITS: Final = 50
 """The maximum number of search results of each kind."""

@@ -6,7 +6,11 @@
 -- A delivery's columns, with the lease and a discard's reason hidden from tenants. The tenants' view cannot hide them, because
 -- partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
-d.budget_start, d.next_attempt_at, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
+d.budget_start, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
+CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS next_attempt_at,
+CASE WHEN {is_deferred} THEN d.deferred_for END AS deferred_for,
+CASE WHEN {is_deferred} AND d.deferred_for = 'endpoint' THEN d.deferred_until END AS last_request_at,
+CASE WHEN d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL THEN d.deferred_for END AS waited_for,
 CASE WHEN fencepost_tenant() IS NULL THEN d.worker_id END AS worker_id,
 CASE WHEN fencepost_tenant() IS NULL THEN d.fencing_token ELSE 0 END AS fencing_token,
 CASE WHEN fencepost_tenant() IS NULL THEN d.lease_expires_at END AS lease_expires_at,
@@ -199,6 +203,7 @@ found AS MATERIALIZED (
       FROM (SELECT * FROM picked ORDER BY id) p        -- lock the rows in id order, so that batches cannot deadlock
      CROSS JOIN LATERAL (
            SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at,
+                  CASE WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for END AS waited_for,
                   -- A hold stops the retry schedule at the delivery's own due time.
                   coalesce(CASE WHEN d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until THEN d.deferred_from END,
                            d.next_attempt_at) AS counted_to
@@ -207,7 +212,7 @@ found AS MATERIALIZED (
               FOR NO KEY UPDATE OF d) l
 ),
 judged AS MATERIALIZED (
-    SELECT f.id, f.from_state, f.place, f.counted_to, s.max_attempts, s.ordered, s.retry_preset,
+    SELECT f.id, f.from_state, f.place, f.counted_to, f.waited_for, s.max_attempts, s.ordered, s.retry_preset,
            r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
            -- has_moved: the row changed while we waited for its lock, so it is newer than the snapshot that the joins see.
            CASE WHEN f.has_moved THEN 'moved'
@@ -248,13 +253,13 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM judged j CROSS JOIN t
      WHERE d.id = j.id AND j.obstacle IS NULL
-    RETURNING d.id, d.seq, d.fencing_token, j.from_state
+    RETURNING d.id, d.seq, d.fencing_token, j.from_state, j.waited_for
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
     SELECT m.id, m.seq - 1, 'REPLAYED', m.fencing_token,
            jsonb_strip_nulls(jsonb_build_object('operator', %(actor)s::text, 'reason', %(reason)s::text,
-                                                'replay_id', %(replay_id)s::uuid)), t.now
+                                                'replay_id', %(replay_id)s::uuid, 'waited_for', m.waited_for)), t.now
       FROM moved m CROSS JOIN t
     UNION ALL
     SELECT m.id, m.seq, 'RETRIED', m.fencing_token,
@@ -275,6 +280,7 @@ judged AS MATERIALIZED (
       FROM (SELECT id FROM picked ORDER BY id) p       -- lock the rows in id order, so that batches cannot deadlock
      CROSS JOIN LATERAL (
            SELECT d.id, d.current_state AS from_state,
+                  CASE WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for END AS waited_for,
                   CASE WHEN d.current_state NOT IN ('ENCRYPTED', 'RETRIED', 'DLQ') THEN 'state'
                        WHEN d.discarded_at IS NOT NULL THEN 'discarded' END AS obstacle
              FROM webhook_deliveries d
@@ -288,12 +294,13 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM judged j CROSS JOIN t
      WHERE d.id = j.id AND j.obstacle IS NULL
-    RETURNING d.id, d.seq, d.fencing_token
+    RETURNING d.id, d.seq, d.fencing_token, j.waited_for
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, fencing_token, detail, created_at)
     SELECT m.id, m.seq - 1, 'DISCARDED', m.fencing_token,
-           jsonb_strip_nulls(jsonb_build_object('operator', %(actor)s::text, 'reason', %(reason)s::text)), t.now
+           jsonb_strip_nulls(jsonb_build_object('operator', %(actor)s::text, 'reason', %(reason)s::text,
+                                                'waited_for', m.waited_for)), t.now
       FROM moved m CROSS JOIN t
     UNION ALL
     SELECT m.id, m.seq, 'DLQ', m.fencing_token, jsonb_build_object('reason', %(dead_reason)s::text), t.now

@@ -131,7 +131,8 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(_SQL.read_context, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
-    may_be_slowed = is_due and not delivery.is_test
+    row["is_on_hold"] = delivery.deferred_for == "hold"
+    may_be_slowed = is_due and not (delivery.is_test or delivery.deferred_for)
     slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if may_be_slowed else {}
     if slowdown := slowdowns.get(subscription.id):
         tenant = subscription.tenant if row["is_bound"] else None

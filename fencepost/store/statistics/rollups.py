@@ -219,6 +219,8 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
         "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
         "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),
         "add": sql.SQL(_SQL.add),
+        "is_our_failure": sql.SQL(_SQL.is_our_failure),
+        "is_brought_forward": sql.SQL(_SQL.is_brought_forward),
     }
     return sql.SQL(dict(_SQL)[name]).format(**parts)
 

@@ -118,10 +118,14 @@ told AS MATERIALIZED (
     SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
      CROSS JOIN LATERAL (
-           SELECT a.seq, a.state, a.created_at,
+           SELECT a.seq, a.created_at,
+                  -- These two get names of their own, so that they count as no failure and no replay.
+                  CASE WHEN {is_our_failure} THEN 'our_failure' WHEN {is_brought_forward} THEN 'brought_forward'
+                       ELSE a.state END AS state,
                   (a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
                   -- Extract the one field of "detail" that the statistics need from each kind of trail row.
                   a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
+                                            WHEN 'REPLAYED' THEN 'waited_for' WHEN 'DISCARDED' THEN 'waited_for'
                                             WHEN 'RECEIVED' THEN 'backfill' WHEN 'RETRIED' THEN 'due_at'
                                             WHEN 'FAILED' THEN 'class' WHEN 'DLQ' THEN 'reason' END AS note
              FROM webhook_delivery_attempts a
@@ -167,7 +171,8 @@ cell AS MATERIALIZED (
     UNION ALL
     SELECT g.subscription_id, g.minute, {cell}, count(*) FROM span g GROUP BY 1, 2, 3
     UNION ALL
-    SELECT f.subscription_id, f.minute, CASE CASE f.last_state WHEN 'FAILED' THEN f.last_note ELSE f.note END {reasons} END,
+    SELECT f.subscription_id, f.minute,
+           CASE CASE WHEN f.last_state IN ('FAILED', 'our_failure') THEN f.last_note ELSE f.note END {reasons} END,
            count(*)
       FROM finish f
      WHERE f.state = 'DLQ'
@@ -175,12 +180,17 @@ cell AS MATERIALIZED (
 ),
 happened AS (
     SELECT p.subscription_id, p.minute, p.state,
-           -- The attempt that a replay asked for is neither a first attempt nor a retry.
-           CASE WHEN p.last_state = 'ATTEMPTED'
+           -- The attempt that a replay asked for is neither a first attempt nor a retry. Nor is one that failed on our side.
+           CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure'
                  AND (p.seq <= 5 OR (SELECT a.state FROM webhook_delivery_attempts a
                                       WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
+                                        AND ({is_brought_forward}) IS NOT TRUE
                                       ORDER BY a.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED')
-                THEN coalesce(p.last_note, '1') <> '1' END AS was_retry,
+                THEN coalesce(p.last_note, '1') <> '1'
+                     AND (SELECT true FROM webhook_delivery_attempts a
+                           WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1
+                             AND a.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_our_failure}) IS NOT TRUE
+                           LIMIT 1) IS TRUE END AS was_retry,
            p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
       FROM pair p
      GROUP BY 1, 2, 3, 4, 5
@@ -253,6 +263,12 @@ progress AS (
       FROM reach r
 )
 SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
+
+-- name: is_our_failure
+a.state = 'FAILED' AND a.detail ->> 'class' = 'local_error'
+
+-- name: is_brought_forward
+a.state = 'REPLAYED' AND a.detail @> '{"operator": "a worker", "reason": "the endpoint is back"}'
 
 -- name: cell
 g.measure * {width}

@@ -1,0 +1,114 @@
+"""What pages, lists and figures say while an endpoint is down, a type is on hold, or we fail."""
+
+from contextlib import closing
+
+import pytest
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import Phase
+from fencepost.models import AttemptResult, ErrorClass
+from fencepost.shapes.convert import delivery_json
+from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
+from fencepost.store.history.deliveries import discard_delivery, list_deliveries, replay_delivery
+from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.statistics.rollups import roll_up_new_trail_rows
+from support.outages import OK, UNAVAILABLE, Receivers
+from support.simulation import Simulation
+
+pytestmark = pytest.mark.slow
+
+
+class Shop(Receivers):
+    """One endpoint of the tenant acme."""
+
+    def __init__(self, simulation):
+        super().__init__(simulation)
+        self.conn = simulation.root
+        self.sub = self.add(tenant="acme")
+
+    def publish(self, count=1, type_="a.b", tenant="acme"):
+        return super().publish(count, type_, tenant)
+
+    def hold(self):
+        self.conn.execute(
+            "INSERT INTO webhook_sending_holds (event_types, reason, started_by)"
+            " VALUES ('{a.*}', 'INSIDE', 'INSIDE')"
+        )
+
+    def details(self, event):
+        (id_,) = self.column("SELECT id FROM webhook_deliveries WHERE event_id = %s", event)
+        return read_detailed_delivery(self.conn, id_)
+
+    def waits(self, event):
+        segments = self.details(event).timeline.segments
+        return [(each.kind, each.waited_for) for each in segments if each.duration_ms > 1000]
+
+    def listed(self, **scope):
+        return {row.event_id for row in list_deliveries(self.conn, DeliveryFilter(**scope)).rows}
+
+    def figures(self, expression):
+        with self.conn.transaction():
+            roll_up_new_trail_rows(self.conn, transactions=10**9)
+        query = f"SELECT {expression} FROM webhook_rollups WHERE subscription_id = %s"
+        return self.column(query, self.sub)
+
+    def measured(self):
+        return {cell // BUCKETS_PER_DURATION_KIND for cell in self.figures("unnest(cells)")}
+
+
+@pytest.fixture
+def shop(settings, endpoint_keyring, fresh_database, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    with fresh_database() as url, closing(Simulation(url, settings, endpoint_keyring, ())) as world:
+        yield Shop(world)
+
+
+def test_waiting_for_the_endpoint_is_no_queueing_sleep_or_replay(shop):
+    sleeper, *_ = shop.go_down()
+    _, event, _ = shop.publish(3)
+    shop.run(20)
+    details = shop.details(event)
+    assert delivery_json(details.delivery)["deferred_for"] == "endpoint"
+    assert details.delivery.next_attempt_at <= shop.simulation.now
+    assert "waits for the endpoint" in details.explanation.next
+    assert shop.waits(event) == [("held", "endpoint")]
+    assert shop.listed(phase=Phase.SLEEPING) == set()
+
+    shop.conn.execute(
+        "UPDATE webhook_deliveries SET deferred_from = deferred_from + '1 h' WHERE event_id = %s",
+        (sleeper,),
+    )
+    shop.answer(OK)
+    shop.run(120)
+    assert shop.waits(event)[0] == ("held", "endpoint")
+    assert event in shop.listed(counted="held") - shop.listed(counted="waiting", min_ms=30_000)
+    assert DurationKind.WAITING_ENDPOINT in shop.measured()
+    assert any(row.is_brought_forward for row in shop.details(sleeper).timeline.rows)
+    assert (shop.figures("sum(replayed)"), shop.listed(counted="replayed")) == ([0], set())
+    assert len(shop.listed(counted="total")) == 8
+
+
+@pytest.mark.parametrize("end", [discard_delivery, replay_delivery])
+def test_a_wait_that_an_operator_ends_keeps_its_reason(shop, end):
+    shop.answer(UNAVAILABLE)
+    (event,) = shop.publish()
+    shop.run()
+    shop.hold()
+    shop.run(40)
+    assert shop.waits(event) == [("sleeping", None), ("held", "hold")]
+    with shop.conn.transaction():
+        end(shop.conn, shop.details(event).delivery.id, actor="user a", reason="why")
+    assert shop.waits(event) == [("sleeping", None), ("held", "hold")]
+    assert DurationKind.WAITING_HOLD in shop.measured()
+
+
+def test_our_failures_leave_the_success_figures_alone(shop):
+    shop.answer(AttemptResult(None, ErrorClass.LOCAL_ERROR))
+    shop.publish()
+    shop.run(20)
+    shop.answer(OK)
+    shop.run(60, every=60)
+    assert len(shop.requests) > 1
+    counts = "ARRAY[sum(failed), sum(retries), sum(ended), sum(first_delivered)]"
+    assert shop.figures(counts) == [[0, 0, 1, 1]]
+    assert shop.listed(counted="failed") == set()
