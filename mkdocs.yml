@@ -86,6 +86,7 @@ nav:
       - When it fails:
           - reference/errors.md
           - reference/health.md
+          - reference/holds.md
           - reference/events.md
           - reference/metrics.md
           - reference/limits.md

@@ -143,6 +143,7 @@ _ALERTS: Final = {
     AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)",
     AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
     AlertKind.SUBSCRIPTION_OFF: "A 410 [turned it off](subscriptions.md#states); one event, already closed",
+    AlertKind.SENDING_HELD: "A hold has stood for {time}",
     AlertKind.TENANT_PAUSED: "A paused tenant has kept a delivery waiting for {time}",
     AlertKind.DELIVERIES_BLOCKED: "[A reason of ours](health.md#reasons) blocks deliveries; one alert for each",
     AlertKind.WORKERS_GONE: "No worker ran for {time}; one event, sent afterwards",

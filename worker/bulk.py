@@ -18,7 +18,7 @@ from psycopg import Connection
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, unsent
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
@@ -137,10 +137,12 @@ class BulkDiscardStep:
                 before = bulk.lock_running_discard(conn)
                 if before is None:  # another worker has taken the running discard
                     return IDLE_POLL_SECONDS
+                counts = unsent.read_counts(conn, before)
                 after = run_next_batch(conn, before, bulk.run_discard_batch)
+                is_waiting = after == before and unsent.read_counts(conn, after) == counts
         if after.state == "DONE":
             log.info(
                 "discard.done id=%s discarded=%d skipped=%d",
                 after.id, after.discarded, after.skipped,
             )  # fmt: skip
-        return IDLE_POLL_SECONDS if after == before else 0.0
+        return IDLE_POLL_SECONDS if is_waiting else 0.0

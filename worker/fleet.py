@@ -14,11 +14,14 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store import fleet
 from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
+from fencepost.store.sending.holds import exchange_holds
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
 OWNER_REPORT_INTERVAL_SECONDS: Final = 2.0
+CALLS_PER_HOLD_EXCHANGE: Final = 5
+"""A worker compares holds with the owner at least this often, even with nothing to report."""
 POLL_WITHOUT_FLEET_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
 UNFINISHED_MOVE_POLL_SECONDS: Final = 5.0
@@ -29,8 +32,8 @@ class SyncWithOwnerNodeStep:
     """Reports this node's changes to copied rows to the owner, and checks the copy for lag.
 
     It writes a mark on the owner, whose arrival here shows that the copy is current. If the copy
-    lacks edits, the node holds the work that they affect. A subscription that arrived late gets the
-    events that it missed.
+    lacks edits, the node embargoes the work that they affect. A subscription that arrived late gets
+    the events that it missed. Holds and releases that either side lacks are exchanged.
 
     The connection to the owner is closed each time, or every worker of the fleet would hold one.
     """
@@ -40,9 +43,12 @@ class SyncWithOwnerNodeStep:
         self._url = url
         self._schema = schema
         self._is_owner_unreachable = False
+        self._calls_until_exchange = 0
 
     def __call__(self) -> float:
         """Report once. If the owner is unreachable, the reports stay queued for a later call."""
+        calls_left = self._calls_until_exchange - 1
+        self._calls_until_exchange = 0  # after an error, such as this node's outage, do it at once
         with self._db.borrow() as conn:
             nodes = fleet.read_fleet(conn)
             if not nodes:
@@ -52,7 +58,8 @@ class SyncWithOwnerNodeStep:
             pause = (
                 0.0 if missed.backfill_late_subscription(conn) else OWNER_REPORT_INTERVAL_SECONDS
             )
-            if not fleet.is_report_to_owner_due(conn):
+            if calls_left > 0 and not fleet.is_report_to_owner_due(conn):
+                self._calls_until_exchange = calls_left
                 return pause
             url = nodes.owner.url(self._url)
             name = "fencepost worker reports"
@@ -62,10 +69,11 @@ class SyncWithOwnerNodeStep:
                     connect(url, role="worker", schema=self._schema, name=name) as owner,
                 ):
                     report_count = fleet.report_row_changes_to_owner(conn, owner)
-                    # The owner node is upgraded last, so it may lack a table that this query for
-                    # missing edits reads.
+                    # The owner node is upgraded last, so it may lack a table that these read.
                     with suppress(UndefinedTable):
                         edits.hold_work_for_missing_edits(conn, owner)
+                        exchange_holds(conn, owner)
+                    self._calls_until_exchange = CALLS_PER_HOLD_EXCHANGE
             except DatabaseUnavailableError as error:
                 if not self._is_owner_unreachable and not conn.broken:
                     log.warning("owner.away node=%s error=%r", nodes.owner.name, str(error))

@@ -167,7 +167,7 @@ def list_discards() -> ListResponse[shapes.Discard]:
     page = ops.bulk.list_started_actions(
         ctx, Discard, limit=window.limit, after=window.after, before=window.before
     )
-    return paginated_response(page, convert.bulk_discard_json, scope="discards")
+    return paginated_response(page, _discard_json, scope="discards")
 
 
 @blueprint.post("/discards")
@@ -176,17 +176,18 @@ def list_discards() -> ListResponse[shapes.Discard]:
 def draft_discard(body: dict[str, Any]) -> CreatedResponse[shapes.Discard]:
     """Draft a discard and count its deliveries without changing them."""
     scope = DeliveryFilter.from_json(body["filter"])
-    draft = ops.bulk.draft_discard(
+    make = ops.bulk.draft_unsent_discard if body.get("unsent") else ops.bulk.draft_discard
+    draft = make(
         ctx, ops.deliveries.fill_derived_filter_fields(ctx, scope), reason=body.get("reason")
     )
-    return convert.bulk_discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
+    return _discard_json(draft), 201, location_header(f"/api/v1/discards/{draft.id}")
 
 
 @blueprint.get("/discards/<discard_id>")
 @requires_role("viewer")
 def read_discard(discard_id: str) -> shapes.Discard:
     """Get a discard and its progress."""
-    return convert.bulk_discard_json(
+    return _discard_json(
         ops.bulk.get_merged_action(ctx, Discard, parse_path_id(discard_id, "discard"))
     )
 
@@ -204,9 +205,7 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
         reason=body.get("reason"),
         confirm=body.get("confirm"),
     )
-    return convert.bulk_discard_json(
-        ops.bulk.start_drafted_action(ctx, Discard, id_, start_draft, asked=body)
-    )
+    return _discard_json(ops.bulk.start_drafted_action(ctx, Discard, id_, start_draft, asked=body))
 
 
 @blueprint.post("/discards/<discard_id>/cancel")
@@ -215,6 +214,8 @@ def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
 def cancel_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Cancel a discard or its draft. Deliveries already discarded stay discarded."""
     id_ = parse_path_id(discard_id, "discard")
-    return convert.bulk_discard_json(
-        ops.bulk.change_action_state(ctx, Discard, id_, "cancel", asked=body)
-    )
+    return _discard_json(ops.bulk.change_action_state(ctx, Discard, id_, "cancel", asked=body))
+
+
+def _discard_json(discard: Discard) -> shapes.Discard:
+    return convert.bulk_discard_json(discard, ops.bulk.read_unsent_counts(ctx, discard))

@@ -24,6 +24,7 @@ from fencepost.dashboard.ui.filters import (
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id, subscription_names_by_id
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
+from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
 from fencepost.store.lists import read_database_time
@@ -39,6 +40,10 @@ def find_bulk_action(kind: type[BulkActionT], id_: str) -> BulkActionT:
 
 def describe_covered_deliveries(action: BulkAction) -> str:
     """Describe which deliveries a bulk action covers."""
+    if is_of_unsent(action):
+        types, *times = UnsentScope.of(action)
+        first, last = map(presentation.format_time_to_second, times)
+        return f"Unsent events of type {' or '.join(types)}, published from {first} to {last}"
     missed = bulk.read_time_in_stored_filter(action.filter, bulk.MISSED_SINCE_FILTER_KEY)
     since = missed or bulk.read_time_in_stored_filter(action.filter, bulk.FAILED_SINCE_FILTER_KEY)
     if since or is_portal_request():
@@ -85,6 +90,7 @@ def render_draft_confirmation(
         "bulk/draft.html",
         status=status,
         bulk=action,
+        unsent=ops.bulk.read_unsent_counts(ctx, action),
         url=_bulk_action_url(action),
         is_backfill=bulk.MISSED_SINCE_FILTER_KEY in action.filter,
         is_redraft=bulk.is_redraft(action),
@@ -114,8 +120,10 @@ def start_draft_from_form(
     if is_portal_request():
         reason = "requested in the portal"
     try:
-        require_typed_count_if_large(action.eligible, typed_count)
-        start_action = partial(start_action, action, reason=reason, confirm=typed_count)
+        total = ops.bulk.count_to_confirm(ctx, action)
+        require_typed_count_if_large(total, typed_count)
+        confirm = action.eligible if typed_count == total else typed_count
+        start_action = partial(start_action, action, reason=reason, confirm=confirm)
         ops.bulk.start_drafted_action(
             ctx,
             kind,
@@ -132,8 +140,9 @@ def start_draft_from_form(
         return response
     except ConflictError:
         action = find_bulk_action(kind, id_)
+        has_work = action.eligible or is_of_unsent(action)
         if action.state != "DRAFT" or (
-            action.eligible and action.expires_at > read_database_time(current_request_connection())
+            has_work and action.expires_at > read_database_time(current_request_connection())
         ):
             raise
         return render_form(action, status=409)  # the draft has expired, or no delivery is eligible
@@ -168,6 +177,8 @@ def _initial_form_values(action: BulkAction) -> Mapping[str, object]:
 
 
 def _back_link_url(action: BulkAction) -> str:
+    if is_of_unsent(action):
+        return url_for("holds.index")
     if bulk.MISSED_SINCE_FILTER_KEY in action.filter:
         return url_for("subscriptions.show", subscription_id=action.filter["sub"][0])
     endpoint = "replays.index" if is_portal_request() else "dlq.index"

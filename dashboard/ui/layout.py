@@ -62,6 +62,7 @@ from fencepost.dashboard.ui import (
     zones,
 )
 from fencepost.deliveries.filters import DeliveryFilter, parse_time_bound
+from fencepost.deliveries.holds import Hold
 from fencepost.errors import InvalidInputError, NodeUnreachableError
 from fencepost.health.diagnosis import qualified_subscription_name
 from fencepost.local import practice
@@ -120,6 +121,13 @@ class NavigationBarData:
             )
             return next((each for each in per_node if each and each.mismatch_message), None)
         return None
+
+    @cached_property
+    def holds(self) -> Sequence[Hold]:
+        """The standing holds."""
+        with suppress(NodeUnreachableError):
+            return ops.holds.list_standing_holds(ctx)
+        return ()
 
     @cached_property
     def has_selectable_tenants(self) -> bool:

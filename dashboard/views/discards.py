@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from flask import Blueprint, Response
+from flask import Blueprint, Response, request
 from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.ui import bulk_pages
 from fencepost.dashboard.ui.htmx import render_block_or_304, render_page_or_fragment
+from fencepost.dashboard.ui.window import read_time_range
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.holds import split_types
+from fencepost.errors import InvalidInputError
 from fencepost.models import Discard
 from fencepost.store.sending import bulk
 
@@ -23,7 +28,18 @@ blueprint = Blueprint("discards", __name__)
 @requires_role("operator")
 def draft() -> BaseResponse:
     """Draft a bulk discard and ask for confirmation."""
-    return bulk_pages.create_draft_from_form(ops.bulk.draft_discard)
+    if not request.form.get("unsent"):
+        return bulk_pages.create_draft_from_form(ops.bulk.draft_discard)
+    try:
+        since, until = read_time_range(request.form)
+        types = split_types(" ".join(request.form.getlist("type")))
+        params = {"type": types, "from": [since], "to": [until]}
+        scope = DeliveryFilter.from_params(params, known_only=True)
+        drafted = ops.bulk.draft_unsent_discard(ctx, scope, may_leave_out=True)
+    except InvalidInputError as error:
+        faults = {error.field: str(error)}
+        return render_page_or_fragment("discards/new.html", status=422, faults=faults)
+    return bulk_pages.redirect_to_draft(drafted)
 
 
 @blueprint.get("/discards/<discard_id>")
@@ -38,9 +54,8 @@ def show(discard_id: str) -> Response:
 def progress(discard_id: str) -> Response:
     """Refresh a bulk discard's progress."""
     discard = bulk_pages.find_bulk_action(Discard, discard_id)
-    return render_block_or_304(
-        "discards/show.html", "progress", version=discard, **_discard_progress_context(discard)
-    )
+    context = _discard_progress_context(discard)
+    return render_block_or_304("discards/show.html", "progress", version=context, **context)
 
 
 @blueprint.post("/discards/<discard_id>/start")
@@ -88,4 +103,8 @@ def _render_discard_page(
 
 
 def _discard_progress_context(discard: Discard) -> Mapping[str, object]:
-    return {"discard": discard, "scope_in_words": bulk_pages.describe_covered_deliveries(discard)}
+    return {
+        "discard": discard,
+        "unsent": ops.bulk.read_unsent_counts(ctx, discard),
+        "scope_in_words": bulk_pages.describe_covered_deliveries(discard),
+    }

@@ -35,10 +35,12 @@ from fencepost.cli.terminal import (
 from fencepost.deliveries.explanation import summarize_skip_reasons
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
+from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
 from fencepost.errors import ConflictError, NodeUnreachableError
 from fencepost.models import BulkAction, Discard, Replay
 from fencepost.shapes.convert import bulk_discard_json, bulk_replay_json
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.sending import bulk
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
@@ -46,7 +48,7 @@ _DEFAULT_AUDIT_REASON: Final = "from the command line"
 _UNIX_EPOCH: Final = "1970-01-01T00:00Z"
 _PROGRESS_POLL_SECONDS: Final = 0.25
 _MAX_LISTED_BULK_ACTIONS: Final = 3
-_COUNTS_SHOWN_FOR_DRAFT: Final = ("matched", "eligible", "not_eligible", "discarded")
+_COUNTS_SHOWN_FOR_DRAFT: Final = ("matched", "eligible", "not_eligible", "discarded", "unsent")
 
 _bulk_action_options = combine_options(
     dlq_filter_options,
@@ -71,14 +73,15 @@ def _confirm_and_start_action(
     """
     with db.transaction_on_each_node():
         action = draft()
-        if dry_run or not action.eligible:
+        is_empty = not action.eligible and not is_of_unsent(action)
+        if dry_run or is_empty:
             raise DeliberateRollbackError
     note = " This is a dry run, so nothing is changed." if dry_run else ""
     print_to_stderr(describe(action) + note)
-    if dry_run or not action.eligible:
+    if dry_run or is_empty:
         return action
     kind = type(action)
-    count = action.eligible
+    count = ops.bulk.count_to_confirm(db, action)
     for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
         print_to_stderr(
             f"{_format_action_kind_and_id(other)} is not finished yet; it has"
@@ -91,7 +94,7 @@ def _confirm_and_start_action(
     except (click.ClickException, click.Abort):
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
-    begin = partial(bulk.start_action, kind=kind, id_=action.id, confirm=count)
+    begin = partial(bulk.start_action, kind=kind, id_=action.id, confirm=action.eligible)
     return ops.bulk.start_drafted_action(db, kind, action.id, begin, asked={"confirm": count})
 
 
@@ -343,28 +346,56 @@ def _raise_if_action_failed(action: BulkActionT) -> BulkActionT:
     examples=(
         "fencepost dlq discard --event-type 'test.*' --dry-run",
         "fencepost dlq discard --subscription gone --reason 'customer left' --yes",
+        "fencepost dlq discard --unsent --event-type 'invoice.*' --from -1h --dry-run",
     ),
 )
 @_bulk_action_options
-def discard(*, reason: str | None, dry_run: bool, yes: bool, as_json: bool, **filters: Any) -> None:  # noqa: ANN401
-    """Discard all matching dead letters.
+@click.option(
+    "--unsent",
+    is_flag=True,
+    help="Also discard what is queued, awaits fan-out or waits in a source, on all nodes. Needs"
+    " --event-type and --from; times are those of publishing.",
+)
+def discard(*, unsent: bool, dry_run: bool, yes: bool, as_json: bool, **options: Any) -> None:  # noqa: ANN401
+    """Discard all matching dead letters, or unsent events.
 
     Shows the count and asks you to type it to confirm. Discarded deliveries are kept, but bulk
     replays skip them. If you interrupt this command, a worker finishes the job.
     """
+    counts = None
     with open_session() as db:
-        scope = _dead_letter_filter(db, filters, is_strict=True)
-        draft = partial(ops.bulk.draft_discard, db, scope, reason=reason or _DEFAULT_AUDIT_REASON)
+        if unsent:
+            make = ops.bulk.draft_unsent_discard
+            scope = build_filter_and_limit_nodes(db, options | {"all_nodes": True})
+        else:
+            make = ops.bulk.draft_discard
+            scope = _dead_letter_filter(db, options, is_strict=True)
+
+        def draft() -> Discard:
+            nonlocal counts  # read them now, since a dry run rolls the draft back
+            drafted = make(db, scope, reason=options["reason"] or _DEFAULT_AUDIT_REASON)
+            counts = ops.bulk.read_unsent_counts(db, drafted)
+            return drafted
+
         action = _confirm_and_start_action(
-            db, draft, _describe_discard_draft, dry_run=dry_run, yes=yes
+            db, draft, lambda it: _describe_discard_draft(it, counts), dry_run=dry_run, yes=yes
         )
         if action.state != "DRAFT":
             action = _run_discard_to_end(db, action)
-        _print_discard_result(action, as_json=as_json)
+            counts = ops.bulk.read_unsent_counts(db, action)
+        _print_discard_result(action, counts, as_json=as_json)
 
 
-def _describe_discard_draft(draft: Discard) -> str:
-    return f"{_describe_dlq_match_count(draft)}, {draft.eligible} of them can be discarded."
+def _describe_discard_draft(draft: Discard, counts: UnsentCounts | None) -> str:
+    if counts is None:
+        return f"{_describe_dlq_match_count(draft)}, {draft.eligible} of them can be discarded."
+    text = (
+        f"Unsent deliveries: {draft.eligible}. Events awaiting fan-out: {counts.awaiting_fan_out}."
+        f" Events in sources: {counts.in_sources}."
+    )
+    for name in counts.uncounted_sources:
+        text += f" Source {name} could not be counted; the discard covers its events too."
+    return text
 
 
 def _run_discard_to_end(db: Session, started: Discard) -> Discard:
@@ -373,18 +404,29 @@ def _run_discard_to_end(db: Session, started: Discard) -> Discard:
     sleeper = threading.Event()
     with _show_bulk_action_progress(started, "Discarding") as show:
         while action.state == "RUNNING":
-            before = action
+            before = action, ops.bulk.read_unsent_counts(db, action)
             action = ops.bulk.run_discard_batch(db, action)
             show(action.discarded + action.skipped)
-            # A batch makes no progress while other transactions lock the remaining deliveries.
-            if action.state == "RUNNING" and action == before:
-                sleeper.wait(_PROGRESS_POLL_SECONDS)
+            if (action, ops.bulk.read_unsent_counts(db, action)) != before:
+                continue
+            # The remaining deliveries are locked or leased, and only a worker ends a lease.
+            if is_of_unsent(action) and not all(db.run_on_each_node(is_any_worker_alive)):
+                print_to_stderr("The rest is leased or locked. Workers discard it when they start.")
+                break
+            sleeper.wait(_PROGRESS_POLL_SECONDS)
     return _raise_if_action_failed(action)
 
 
-def _print_discard_result(action: Discard, *, as_json: bool) -> None:
+def _print_discard_result(action: Discard, counts: UnsentCounts | None, *, as_json: bool) -> None:
     if as_json:
-        _print_bulk_action_json(bulk_discard_json(action))
+        _print_bulk_action_json(bulk_discard_json(action, counts))
     else:
         skipped = f", {action.skipped} skipped" if action.skipped else ""
-        click.echo(f"{action.discarded} discarded{skipped}")
+        later = counts.discarded_later if counts else 0
+        click.echo(f"{action.discarded + later} discarded{skipped}")
+        if (
+            counts
+            and action.state in {"RUNNING", "DONE"}
+            and (counts.events or counts.uncounted_sources)
+        ):
+            click.echo("The other events are discarded at their fan-out.")

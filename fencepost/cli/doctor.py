@@ -17,6 +17,7 @@ import psycopg
 from psycopg import Connection
 
 from fencepost import __version__
+from fencepost.cli.doctor_holds import check_holds
 from fencepost.cli.doctor_rights import check_owners_and_grants
 from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import DoctorFinding
@@ -210,6 +211,7 @@ def _check_single_database(
         return
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
     yield from check_workers_and_queue(conn)
+    yield from check_holds(conn)
     yield from check_background_jobs(conn)
     yield from check_sources(conn)
     yield from check_worker_headers_match(conn, settings)

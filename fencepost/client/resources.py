@@ -334,14 +334,19 @@ class Discards(_ApiResourceBase):
         since: TimeRangeBound = None,
         until: TimeRangeBound = None,
         idempotency_key: str | None = None,
+        unsent: bool = False,
         **traits: Unpack[DeliveryTraits],
     ) -> shapes.Discard:
-        """Select and count the deliveries to discard. ``state`` defaults to the DLQ."""
+        """Select and count the deliveries to discard. ``state`` defaults to the DLQ.
+
+        ``unsent`` selects events by ``type`` and time of publishing instead, wherever they wait.
+        """
         filter_ = scope(since, until, traits)
         return self._api.create(
             shapes.Discard,
             "discards",
             filter=filter_,
+            unsent=unsent or None,
             reason=reason,
             idempotency_key=idempotency_key,
         )

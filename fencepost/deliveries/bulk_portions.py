@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
+from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
@@ -54,10 +55,12 @@ def _portions_with_deliveries(
     fleet: Container[str],
 ) -> dict[str, BulkActionT | None]:
     """Return the portion of each node that has deliveries, or None if it did not respond."""
+    # A discard of unsent events also needs the nodes that have no such deliveries yet.
+    least = 0 if any(map(is_of_unsent, portions_by_node.values())) else 1
     node_names = [
         name
         for name, count in counts.items()
-        if count and (name in portions_by_node or name in fleet)
+        if count is not None and count >= least and (name in portions_by_node or name in fleet)
     ]
     return {name: portions_by_node.get(name) for name in sorted(node_names or portions_by_node)}
 

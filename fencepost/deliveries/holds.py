@@ -99,6 +99,11 @@ class HeldCount:
         return f"at least {text}" if self.is_capped else text
 
 
+def split_types(text: str) -> list[str]:
+    """Split a form's list of event types at commas and spaces."""
+    return text.replace(",", " ").split()
+
+
 def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str]:
     """Return the patterns of a hold in their stored form, or raise InvalidInputError."""
     globs = check_event_type_globs(types, field=field, maximum=MAX_TYPES)

@@ -11,6 +11,7 @@ from typing import Final
 from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
+from fencepost.deliveries.holds import FORGOTTEN_AFTER, Hold
 from fencepost.health.diagnosis import UnhealthySubscriptions, qualified_subscription_name
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR, RELAPSE_WINDOW
 from fencepost.relay.sources import LAG_WARNING_SECONDS, Source, SourceState
@@ -26,6 +27,7 @@ class AlertKind(StrEnum):
     SUBSCRIPTION_PAUSED = "subscription.paused"
     SUBSCRIPTION_OFF = "subscription.off"
     TENANT_PAUSED = "tenant.paused"
+    SENDING_HELD = "sending.held"
     DELIVERIES_BLOCKED = "deliveries.blocked"
     WORKERS_GONE = "workers.gone"
     TRANSACTION_OLD = "transaction.old"
@@ -113,6 +115,12 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
         AlertKind.TENANT_PAUSED: ThresholdRule(
             3600, _NO_DELAY, _NO_DELAY, "Deliveries have waited for {time} because {note}"
         ),
+        AlertKind.SENDING_HELD: ThresholdRule(
+            FORGOTTEN_AFTER.total_seconds(),
+            _NO_DELAY,
+            _NO_DELAY,
+            "Sending has been on hold for {time}: {note}",
+        ),
         AlertKind.DELIVERIES_BLOCKED: ThresholdRule(1, _5_MIN, _5_MIN, "Deliveries of {note}"),
         AlertKind.WORKERS_GONE: ThresholdRule(
             120, _NO_DELAY, _NO_DELAY, "No worker ran for {time}"
@@ -160,7 +168,7 @@ MAX_DEAD_LETTERS_COUNTED: Final = 1_000
 class ThresholdBreach:
     """A measurement (seconds, bytes, a count or a fraction) that has reached its threshold.
 
-    If it is about a node, a source or a reason, ``subscription_id`` holds the id of that instead.
+    If it is about a node, source, hold or reason, ``subscription_id`` has the id of that instead.
     ``since`` is when the problem began, if that is known.
     """
 
@@ -192,6 +200,16 @@ def drop_symptoms_of_our_outage(
     """Open no alert for retries or an old queue while requests cannot leave, which has its own."""
     symptoms = {AlertKind.RETRIES_HIGH, AlertKind.QUEUE_OLD} - {each.kind for each in open_alerts}
     return [each for each in breaches if each.kind not in symptoms]
+
+
+def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[ThresholdBreach]:
+    """Yield a measurement for each hold that has stood for too long."""
+    for hold in standing:
+        if (age := now - hold.started_at) >= FORGOTTEN_AFTER:
+            note = f"{hold.subject}, by {hold.started_by} ({hold.reason})"
+            yield ThresholdBreach(
+                AlertKind.SENDING_HELD, hold.id, age.total_seconds(), note, hold.started_at
+            )
 
 
 def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
@@ -244,7 +262,11 @@ class Alert:
             because=f": {self.note}" if self.note else "",
         )
         is_local = not (self.kind.is_about_fleet_node or self.kind.is_about_source)
-        is_about_state = self.kind in {AlertKind.SUBSCRIPTION_PAUSED, AlertKind.SUBSCRIPTION_OFF}
+        is_about_state = self.kind in {
+            AlertKind.SUBSCRIPTION_PAUSED,
+            AlertKind.SUBSCRIPTION_OFF,
+            AlertKind.SENDING_HELD,
+        }
         if self.node and is_local and not is_about_state:
             text += f" on node {self.node}"
         if self.closed_at is None or self.closed_at == self.opened_at:

@@ -27,14 +27,16 @@ from fencepost.deliveries.bulk_portions import (
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
 from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.states import State
+from fencepost.deliveries.unsent import UnsentCounts, UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
 from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProgress
-from fencepost.operations.context import OperationContext
+from fencepost.operations.context import WRONG_TENANT_MESSAGE, OperationContext
+from fencepost.operations.sources import count_unsent_rows
 from fencepost.publish import uuid7
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time, resolve_relative_times
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, unsent
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 T = TypeVar("T")
@@ -132,6 +134,25 @@ def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> bulk.Replay
     )
 
 
+def read_unsent_counts(ctx: OperationContext, action: BulkAction) -> UnsentCounts | None:
+    """Return the further counts of a discard of unsent events, or None for any other action."""
+    if not is_of_unsent(action):
+        return None
+    by_node = ctx.run_on_each_node(lambda conn: unsent.read_counts(conn, action))
+    parts = [each for each in by_node if each]
+    return UnsentCounts(
+        sum(each.awaiting_fan_out for each in parts),
+        {name: count for each in parts for name, count in each.by_source.items()},
+        sum(each.discarded_later for each in parts),
+    )
+
+
+def count_to_confirm(ctx: OperationContext, draft: BulkAction) -> int:
+    """Return the number that a person confirms: deliveries, and events that have none yet."""
+    counts = read_unsent_counts(ctx, draft)
+    return draft.eligible + (counts.events if counts else 0)
+
+
 def is_replay_awaiting_worker(ctx: OperationContext, replay: Replay) -> bool:
     """Return whether every unfinished portion of a replay is waiting for a worker to start it."""
 
@@ -225,6 +246,31 @@ def draft_discard(
         make = partial(bulk.draft_discard, reason=reason)
         return _draft_action_on_nodes(
             ctx, make, scope, timeout=DRAFT_STATEMENT_TIMEOUT, may_leave_out=may_leave_out
+        )
+
+
+def draft_unsent_discard(
+    ctx: OperationContext,
+    scope: DeliveryFilter,
+    *,
+    reason: str | None = None,
+    may_leave_out: bool = False,
+) -> Discard:
+    """Count the unsent events of some types and a period, wherever they wait."""
+    if ctx.caller.tenant is not None:
+        raise ForbiddenError(WRONG_TENANT_MESSAGE)
+    events = UnsentScope.from_filter(scope, read_database_time(ctx.conn))
+    # Sources come first, so that a row that is relayed meanwhile is not missed.
+    in_sources = count_unsent_rows(ctx, events)
+    with ctx.audited_transaction("discard.draft"):
+        return _draft_action_on_nodes(
+            ctx,
+            lambda conn, _, **more: bulk.draft_unsent_discard(
+                conn, events, in_sources=in_sources, reason=reason, **more
+            ),
+            DeliveryFilter(),
+            timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
+            may_leave_out=may_leave_out,
         )
 
 
@@ -352,7 +398,7 @@ def _draft_on_this_node(
     """Draft this node's portion, and return it with its count for each subscription."""
     with suppress(_NoMatchingDeliveriesError), ctx.transaction(timeout=timeout) as conn:
         portion = make(conn, actor=ctx.caller.name, portion_of=id_)
-        if not (portion.matched or keeps_empty):
+        if not (portion.matched or keeps_empty or is_of_unsent(portion)):
             raise _NoMatchingDeliveriesError
         return portion, bulk.count_eligible_by_subscription(conn, id_)
     return None

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Literal
+from datetime import timedelta
+from typing import Any, Final, Literal
 from uuid import UUID
 
+import psycopg
+
 from fencepost.deliveries.filters import KeysetPosition, Page
-from fencepost.errors import InvalidInputError, NodeUnreachableError
+from fencepost.deliveries.unsent import UnsentScope
+from fencepost.errors import FencepostError, InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import OperationContext
 from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
+from fencepost.store.connections import connect_to_source
+from fencepost.store.lists import read_database_time
 from fencepost.store.relay import outbox, refusals, sources
 from fencepost.store.relay.refusals import RefusedRowSelection
+
+_COUNT_TIMEOUT_SECONDS: Final = 3.0
 
 
 def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
@@ -47,6 +56,36 @@ def list_all_sources(ctx: OperationContext) -> Sequence[Source]:
     """Return all sources, sorted by name."""
     ctx.switch_to_owner_node()
     return sources.list_sources(ctx.conn)
+
+
+def count_unsent_rows(ctx: OperationContext, scope: UnsentScope) -> dict[str, int | None]:
+    """Count each source's waiting rows in a scope. None means paused, or no answer in time."""
+    counts: dict[str, int | None] = {}
+    specs = []
+    with suppress(NodeUnreachableError), ctx.using_node(ctx.fleet.owner if ctx.fleet else None):
+        for source in sources.list_sources(ctx.conn):
+            counts[source.name] = None
+            if source.paused_at is None:
+                with suppress(FencepostError):  # the key of its URL may be missing
+                    specs.append(
+                        sources.read_source_settings(ctx.conn, ctx.endpoint_keyring, source)
+                    )
+    now = read_database_time(ctx.conn)
+    began = time.monotonic()
+
+    def count(spec: SourceSettings) -> None:
+        with suppress(psycopg.Error), connect_to_source(spec.url) as conn:
+            table = outbox.SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
+            table.timeout = _COUNT_TIMEOUT_SECONDS
+            elapsed = timedelta(seconds=time.monotonic() - began)
+            counts[spec.name] = table.count_unsent(scope, now + elapsed)
+
+    threads = [threading.Thread(target=count, args=(spec,), daemon=True) for spec in specs]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0, began + _COUNT_TIMEOUT_SECONDS - time.monotonic()))
+    return dict(counts)
 
 
 def get_source_by_name(ctx: OperationContext, name: str) -> Source:

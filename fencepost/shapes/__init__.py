@@ -146,6 +146,7 @@ __all__ = [
     "Trial",
     "TrialRequest",
     "Trials",
+    "UnsentCounts",
     "User",
     "UserWithLogin",
     "UserWithSessions",

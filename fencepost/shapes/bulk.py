@@ -29,10 +29,22 @@ class Reason(TypedDict, total=False):
     reason: ReasonText | None
 
 
-class Draft(Reason):
+class Selection(Reason):
     """The deliveries to act on. Without `state`, the filter selects dead letters."""
 
     filter: DeliveryFilter
+
+
+class Draft(Selection, total=False):
+    """The deliveries to discard. Without `state` or `unsent`, the filter selects dead letters."""
+
+    unsent: Annotated[
+        bool,
+        Meta(
+            description="discard events wherever they wait, also before fan-out and in sources; the"
+            " filter then has `type`, `from` and perhaps `to`, as times of publishing"
+        ),
+    ]
 
 
 class Start(Reason, total=False):
@@ -51,7 +63,7 @@ class Pace(TypedDict, total=False):
     order: Order | None
 
 
-class ReplayDraft(Draft, Pace):
+class ReplayDraft(Selection, Pace):
     """A request to draft a bulk replay."""
 
 
@@ -101,7 +113,26 @@ class Bulk(TypedDict):
     finished_at: Moment | None
 
 
-class Discard(Bulk):
+class UnsentCounts(TypedDict):
+    """The events of a discard with `unsent` that had no deliveries yet when it was drafted."""
+
+    awaiting_fan_out: Annotated[int, Meta(description="events that awaited fan-out")]
+    in_sources: Annotated[int, Meta(description="events that waited in sources")]
+    uncounted_sources: Annotated[
+        list[str], Meta(description="paused or unreachable; their events are discarded too")
+    ]
+    discarded_later: Annotated[
+        int, Meta(description="discarded deliveries that were made after the draft")
+    ]
+
+
+class WithUnsent(TypedDict, total=False):
+    """The further counts of a discard."""
+
+    unsent: Annotated[UnsentCounts, Meta(description="only if it was drafted with `unsent`")]
+
+
+class Discard(Bulk, WithUnsent):
     """A bulk discard or its draft."""
 
     discarded: Count

@@ -21,6 +21,7 @@ from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.explanation import Explanation
 from fencepost.deliveries.holds import Hold, HoldEffect
 from fencepost.deliveries.timeline import Timeline
+from fencepost.deliveries.unsent import UnsentCounts
 from fencepost.expressions.sandbox import TransformedBody
 from fencepost.health.account import Account
 from fencepost.health.alerts import Alert
@@ -47,8 +48,8 @@ def format_rfc3339(at: datetime | None) -> str | None:
     return at.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-_OPTIONAL_RESPONSE_FIELDS: Final = frozenset({"warnings", "waiting"})
-"""Fields that only a response about a single subscription or tenant has. The caller adds them."""
+_OPTIONAL_RESPONSE_FIELDS: Final = frozenset({"warnings", "waiting", "unsent"})
+"""Fields that only some responses have. The caller adds them."""
 
 
 def json_from_attributes(shape: type[ShapeT], source: object, /, **overrides: object) -> ShapeT:
@@ -213,9 +214,14 @@ def detailed_replay_json(
     return {**bulk_replay_json(replay), "subscriptions": subscriptions}
 
 
-def bulk_discard_json(discard: models.Discard) -> shapes.Discard:
+def bulk_discard_json(
+    discard: models.Discard, unsent: UnsentCounts | None = None
+) -> shapes.Discard:
     """Convert a bulk discard."""
-    return json_from_attributes(shapes.Discard, discard)
+    document = json_from_attributes(shapes.Discard, discard)
+    if unsent:
+        document["unsent"] = json_from_attributes(shapes.UnsentCounts, unsent)
+    return document
 
 
 def holds_json(holds: Sequence[Hold]) -> shapes.Holds:

@@ -55,7 +55,9 @@ CREATE FUNCTION webhook_held_types() RETURNS text[]
     LANGUAGE plpgsql STABLE
     AS $$
 BEGIN
-    RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL);
+    RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL
+                 UNION ALL
+                 SELECT unnest(r.patterns) FROM webhook_discard_rules r WHERE r.state = 'RUNNING');
 END $$;
 
 CREATE FUNCTION webhook_lock_held_types() RETURNS text[]

@@ -4,16 +4,19 @@ import json
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import pytest
 
 from fencepost import __version__
+from fencepost.deliveries.holds import Hold
 from fencepost.publish import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.fleet import nodes
 from fencepost.store.health import alerts
 from fencepost.store.health import notices as notice_store
+from fencepost.store.sending.holds import save_hold
 from fencepost.subscriptions.states import ChangeCause
 from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -156,3 +159,11 @@ def test_a_notice_waits_for_a_move_but_not_for_the_owner(fleet, look, monkeypatc
     assert notices() == ["by us"]
     fleet.a.start()
     assert notices() == []
+
+
+def test_one_node_raises_the_alert_about_a_forgotten_hold(fleet, look):
+    add_workers(*fleet)
+    hold = Hold(uuid4(), ["*"], "bad deploy", "user dana", datetime.now(UTC) - timedelta(hours=2))
+    for node in fleet:
+        save_hold(node.records.conn, hold)
+    assert [each[:3] for each in look(fleet.b, fleet.a)] == [("a", "sending.held", "open")]

@@ -18,6 +18,7 @@ from fencepost.store.connections import confine_to_tenant
 from fencepost.store.health import mail
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
+from fencepost.store.sending.holds import add_hold
 from support import factories, options
 from support.dashboard import portal_link
 from support.moves import make_failing, track
@@ -91,6 +92,7 @@ def tour(records: Records) -> Tour:
     item = {"title": "billing is failing", "about": "", "text": "", "is_good": False}
     mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
     play_sources(records)
+    hold = add_hold(records.conn, ["refund.*"], "wrong totals " + "x" * 80, actor="user dana")
     tenant = f"/tenants/{TENANT}"
     shown, confirm = f"/deliveries/{sent}", f"/subscriptions/{sub.id}/confirm"
     return {
@@ -128,6 +130,10 @@ def tour(records: Records) -> Tour:
         "events.index": ["/events", "/events?type=nothing.like-it"],
         "events.new": ["/events/new"],
         "events.show": [f"/events/{event}", f"/events/{fresh}"],
+        "holds.index": ["/holds"],
+        "holds.new": ["/holds/new"],
+        "holds.choose_unsent": ["/holds/discard"],
+        "holds.confirm_release": [f"/holds/{hold.id}/confirm/release"],
         "incidents.index": ["/incidents"],
         "incidents.show": [f"/incidents/{going_on}", f"/incidents/{settled}"],
         "incidents.discard_missing_events": [f"/incidents/{going_on}/discard-missing"],

@@ -38,6 +38,7 @@ from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.store.sending import holds, unsent
 
 _SQL: Final = load_named_statements("fleet/membership.sql")
 _NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
@@ -69,7 +70,7 @@ EDIT_TRACKED_TABLES: Final = tuple(
     for table in REPLICATED_TABLES
     if table not in {"webhook_nodes", "webhook_wrapped_keys", "webhook_login_links"}
 )
-"""The tables whose edits the owner records, so that lagging nodes can hold the affected work.
+"""The tables whose edits the owner records, so that lagging nodes can embargo the affected work.
 
 Login links are used only on the owner. Code that changes nodes or keys waits for replication.
 """
@@ -441,6 +442,8 @@ def _start_replication(
         if not is_member:
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
+        holds.exchange_holds(owner, node)
+        unsent.copy_finished_rules(owner, node)
         subscribe(name=_sql_identifier(slot))
         if url == new.owner_url:
             _format_and_execute_sql(

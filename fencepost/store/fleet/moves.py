@@ -44,7 +44,7 @@ from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.verify import CONFIG_EDIT_GRACE_PERIOD
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
-from fencepost.store.sending import bulk, leases
+from fencepost.store.sending import bulk, holds, leases, unsent
 from fencepost.store.statistics import rollups
 
 _SQL: Final = load_named_statements("fleet/moves.sql")
@@ -534,6 +534,8 @@ class SingleTenantMove:
             if is_timed_out:
                 raise _replication_lag_error(self.target)
         self._copy_new_idempotency_keys(horizon)
+        holds.exchange_holds(self._source_connection, target)
+        unsent.copy_finished_rules(self._source_connection, target)
         target.execute(
             sql.SQL(_SQL.align_arrivals).format(**parts),
             arrivals | {"grace": CONFIG_EDIT_GRACE_PERIOD},

@@ -28,10 +28,10 @@ from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.installation import checks
-from fencepost.store.lists import fetch_value
+from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
-from fencepost.store.sending import workers
+from fencepost.store.sending import holds, workers
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from fencepost.subscriptions.states import Audience, SubscriptionState, causes_told_to
 
@@ -74,6 +74,8 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     readings += alerts.find_blocked_delivery_breaches(unhealthy)
     for source in list_sources(conn):
         readings += alerts.find_source_breaches(source)
+    if fetch_value(conn, _SQL.read_this_node) is None:  # in a fleet, see read_node_problems
+        readings += _read_forgotten_holds(conn)
     age = checks.oldest_transaction_age(conn)
     if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
         readings.append(ThresholdBreach(AlertKind.TRANSACTION_OLD, None, age))
@@ -81,6 +83,10 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
         note = "; ".join(f"{job.name} ({job.error})" for job in jobs)
         readings.append(ThresholdBreach(AlertKind.JOB_FAILING, None, len(jobs), note))
     return readings
+
+
+def _read_forgotten_holds(conn: Connection[Any]) -> list[ThresholdBreach]:
+    return list(alerts.find_forgotten_holds(holds.list_holds(conn), read_database_time(conn)))
 
 
 def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
@@ -97,7 +103,7 @@ def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[ThresholdBrea
 
 
 def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
-    """Return the problems of the fleet's nodes that this node is responsible for alerting on.
+    """Return the nodes' problems and the forgotten holds that this node has to alert on.
 
     New alerts are raised by the first node that is reachable and has workers, normally the owner.
     An open alert stays with the node that opened it.
@@ -107,12 +113,17 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
         (health.node for health in nodes if health.status and health.status.workers), None
     )
     is_first = first_working_node is None or first_working_node.is_here
-    nodes_by_alert: dict[tuple[str, UUID], set[str]] = {}
+    nodes_by_alert: dict[tuple[str, UUID | None], set[str]] = {}
     for name, conn in node_connections.conns.items():
         with suppress(OperationalError):
             for alert in conn.execute(_SQL.list_about_nodes):
                 nodes_by_alert.setdefault(alert, set()).add(name)
     readings = []
+    here = node_connections.fleet.connected_node.name
+    for breach in _read_forgotten_holds(node_connections.conns[here]):
+        holders = nodes_by_alert.get((breach.kind, breach.subscription_id), set())
+        if here in holders or (is_first and not holders):
+            readings.append(breach)
     for health in nodes:
         for problem in health.problems:
             kind = AlertKind(f"node.{problem}")
@@ -120,7 +131,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
             # While the owner is unreachable, stale copies are expected and open no new alert.
             is_implied = problem is NodeProblemKind.STALE and nodes[0].status is None
             should_open = is_first and not holders and not is_implied
-            if node_connections.fleet.connected_node.name in holders or should_open:
+            if here in holders or should_open:
                 readings.append(
                     ThresholdBreach(
                         kind,
@@ -235,6 +246,7 @@ def _with_fleet_node_name(alert: Alert, this_node: str | None) -> Alert:
 
 
 def _alert_from_row(*, kind: str, **columns: Any) -> Alert:  # noqa: ANN401 - a row
-    if kind == AlertKind.DELIVERIES_BLOCKED or AlertKind(kind).is_about_source:
+    has_other_id = kind in {AlertKind.DELIVERIES_BLOCKED, AlertKind.SENDING_HELD}
+    if has_other_id or AlertKind(kind).is_about_source:
         columns["subscription_id"] = None
     return Alert(kind=AlertKind(kind), **columns)

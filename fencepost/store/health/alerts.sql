@@ -35,7 +35,8 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
 
 -- name: queue_old
 -- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane. Replays, paused subscriptions and paused
--- tenants wait on purpose, so they do not count. A skip scan finds the first delivery of each non-empty lane.
+-- tenants wait on purpose, so they do not count. Nor does what is behind a held event at an ordered subscription.
+-- A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 first AS (
@@ -67,7 +68,10 @@ oldest AS (
                                    LIMIT 1) END)
               FROM first f
               JOIN webhook_subscriptions s ON s.id = f.subscription_id AND s.state = 'active'
-             WHERE f.lane = 0 AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL),
+             WHERE f.lane = 0 AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
+               AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types())) FROM webhook_deliveries d
+                     WHERE s.ordered AND d.subscription_id = s.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+                     ORDER BY d.position, d.id LIMIT 1) IS NOT TRUE),
            (SELECT o.created_at
               FROM webhook_outboxes o
               JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'
@@ -277,7 +281,8 @@ SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)
 SELECT current_user = 'fencepost_tenant'
 
 -- name: list_about_nodes
-SELECT kind, subscription_id FROM webhook_alerts WHERE closed_at IS NULL AND opened_at IS NOT NULL AND starts_with(kind, 'node.')
+SELECT kind, subscription_id FROM webhook_alerts
+ WHERE closed_at IS NULL AND opened_at IS NOT NULL AND (starts_with(kind, 'node.') OR kind = 'sending.held')
 
 -- name: forget_alerts
 DELETE FROM webhook_alerts WHERE closed_at < fencepost_now() - %(keep)s

@@ -12,6 +12,7 @@ from uuid import UUID
 import psycopg
 from psycopg import ClientCursor, Connection
 
+from fencepost.deliveries.unsent import UnsentScope
 from fencepost.errors import FencepostError
 from fencepost.publish import uuid7
 from fencepost.relay import times
@@ -150,6 +151,16 @@ class SourceOutboxTable:
         )
         backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else id_span
         return backlog, oldest_age
+
+    def count_unsent(self, scope: UnsentScope, now: datetime) -> int:
+        """Count the waiting rows in a scope. ``now`` is the time of Fencepost's database."""
+        ((count,),) = self._run_statement(
+            _SQL.count_unsent,
+            patterns=scope.sql_params["patterns"],
+            oldest=(now - scope.since).total_seconds(),
+            newest=(now - scope.until).total_seconds(),
+        )
+        return int(count)
 
     def delete_rows(self, rows: Sequence[Row]) -> None:
         """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""

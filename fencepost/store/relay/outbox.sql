@@ -124,3 +124,9 @@ SELECT * FROM {table} o WHERE o.id = %(id)s::bigint AND o.relayed_at = 'infinity
 DELETE FROM {table}
  WHERE id = ANY (%(ids)s::bigint[])
    AND relayed_at = 'infinity'                                 -- guard: another row has this id after the source is restored
+
+-- name: count_unsent
+-- The bounds are ages, since the source's clock may differ from ours.
+SELECT count(*) FROM {table}
+ WHERE relayed_at IS NULL AND event_type LIKE ANY (%(patterns)s::text[]) AND event_type NOT LIKE 'fencepost.%%'
+   AND published_at >= now() - make_interval(secs => %(oldest)s) AND published_at < now() - make_interval(secs => %(newest)s)

@@ -27,7 +27,9 @@ from fencepost.deliveries.filters import (
     format_time_bound,
     parse_time_bound,
 )
+from fencepost.deliveries.holds import FIRST_REVISION
 from fencepost.deliveries.states import State
+from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import (
@@ -56,7 +58,7 @@ from fencepost.store.lists import (
     resolve_relative_times,
 )
 from fencepost.store.queries import load_named_statements
-from fencepost.store.sending import refused_rows
+from fencepost.store.sending import refused_rows, unsent
 
 _SQL = load_named_statements("sending/bulk.sql")
 _DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
@@ -347,7 +349,9 @@ def start_action(
         return action
     if min(action.expires_at, whole.expires_at) <= read_database_time(conn):
         raise ConflictError(f"The draft {id_} has expired; draft a new one, with new counts.")
-    if not action.eligible:
+    if is_of_unsent(action):
+        _check_workers_know_unsent(conn)
+    elif not action.eligible:
         raise ConflictError(
             f"The draft {id_} has nothing to {kind.thing}: of {whole.matched} deliveries that"
             " match its filter none is eligible."
@@ -1036,6 +1040,35 @@ def draft_discard(
     )
 
 
+def draft_unsent_discard(
+    conn: Connection[Any],
+    scope: UnsentScope,
+    *,
+    in_sources: Mapping[str, int | None],
+    reason: str | None = None,
+    actor: str,
+    portion_of: UUID | None = None,
+) -> Discard:
+    """Draft a discard of unsent events. Leased deliveries are eligible too."""
+    require_transaction(conn)
+    _check_workers_know_unsent(conn)
+    params = scope.sql_params | {
+        "filter": Jsonb(scope.to_json()),
+        "in_sources": Jsonb(in_sources),
+        "reason": validate_action_reason(reason),
+        "actor": actor,
+    }
+    return _store_draft(conn, Discard, unsent.DRAFT_SQL, params, portion_of)
+
+
+def _check_workers_know_unsent(conn: Connection[Any]) -> None:
+    if _is_any_worker_older(conn, FIRST_REVISION):
+        raise ConflictError(
+            "A worker that is still running is too old to discard unsent events, and would send"
+            " them. Stop or upgrade it first."
+        )
+
+
 def is_any_discard_running(conn: Connection[Any]) -> bool:
     """Return whether any discard is running."""
     with conn.cursor(row_factory=scalar_row) as cur:
@@ -1050,20 +1083,27 @@ def lock_running_discard(conn: Connection[Any]) -> Discard | None:
 def run_discard_batch(
     conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH_SIZE
 ) -> Discard:
-    """Discard the next batch, skipping deliveries that have changed state since the draft.
+    """Discard the next batch. Only a discard of unsent events takes what changed since the draft.
 
     Returns the updated discard, which is unchanged if only locked deliveries remain or
     ``run_batch_skipping_refused`` set some aside.
     """
-    conditions, params = filter_to_sql(_delivery_filter_of(discard))
-    guard = unchanged_since_draft_sql(Discard)
+    if is_of_unsent(discard):
+        statement = unsent.BATCH_SQL
+        conditions: sql.Composable = sql.SQL(unsent.MATCHES_SQL)
+        params = UnsentScope.of(discard).sql_params
+        guard: sql.Composable = sql.SQL(_DELIVERY_HISTORY_SQL.any_row)
+    else:
+        statement = _SQL.discard_batch
+        conditions, params = filter_to_sql(_delivery_filter_of(discard))
+        guard = unchanged_since_draft_sql(Discard)
     select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
     update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_sql_params(discard.started_by, discard.reason)
     conn.execute(_SQL.rewind_discard, params)
     return run_batch_skipping_refused(
-        conn, discard, _SQL.discard_batch, params, select_sql=select_sql, update_sql=update_sql
+        conn, discard, statement, params, select_sql=select_sql, update_sql=update_sql
     )
 
 

@@ -640,7 +640,7 @@ UPDATE webhook_replay_parts p SET fraction = f.fraction
 -- name: covers
 -- Whether a bulk action may still touch deliveries of this tenant's events. If so, the tenant cannot move to another node,
 -- because the action's snapshot is meaningless there.
-coalesce(r.filter -> 'tenant' ? {tenant}, true) AND r.eligible > 0
+coalesce(r.filter -> 'tenant' ? {tenant}, true) AND (r.eligible > 0 OR r.filter ? 'unsent')
 AND EXISTS (SELECT FROM webhook_subscriptions s WHERE s.tenant IN ({tenant}, '*') AND {has_subscription})
 
 -- name: replay_has_subscription

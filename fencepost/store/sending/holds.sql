@@ -32,25 +32,30 @@ SELECT worker_id FROM webhook_workers
 
 -- name: count_held
 -- Deliveries that are deferred for a hold are read apart, so that no other backlog uses up their limit.
+-- What a discard has yet to reach is left out.
 WITH
 p AS MATERIALIZED (
-    SELECT fencepost_patterns(%(event_types)s) AS own, fencepost_patterns(%(other_types)s::text[]) AS others
+    SELECT fencepost_patterns(%(event_types)s) AS own, fencepost_patterns(%(other_types)s::text[]) AS others,
+           EXISTS (SELECT FROM webhook_discard_rules WHERE state = 'RUNNING') AS is_discarding
 ),
 waiting AS (
-    (SELECT 'deferred' AS place, d.event_type FROM webhook_deliveries d
+    (SELECT 'deferred' AS place, d.event_id, d.event_type FROM webhook_deliveries d
       WHERE {is_deferred} AND d.deferred_for = 'hold' LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'queue', CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END
+    (SELECT 'queue', d.event_id, CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END
        FROM webhook_deliveries d WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'outbox', (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id)
+    (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id)
        FROM webhook_outboxes o LIMIT %(limit)s)
 ),
 counted AS (
     SELECT w.place, count(*) = %(limit)s AS is_capped,
            count(*) FILTER (WHERE fencepost_is_held(w.event_type, p.own)
-                              AND NOT fencepost_is_held(w.event_type, p.others)) AS held
+                              AND NOT fencepost_is_held(w.event_type, p.others)
+                              AND (SELECT true FROM webhook_discarded_events x
+                                    WHERE (w.place = 'outbox' OR p.is_discarding) AND x.event_id = w.event_id
+                                      AND (w.place = 'outbox' OR x.state = 'RUNNING') LIMIT 1) IS NULL) AS held
       FROM waiting w CROSS JOIN p GROUP BY w.place
 )
 SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,

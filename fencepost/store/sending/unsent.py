@@ -1,0 +1,33 @@
+"""The statements and rules of discards of unsent events. ``bulk`` drafts and runs them."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from psycopg import Connection
+from psycopg.rows import dict_row
+
+from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
+from fencepost.models import BulkAction
+from fencepost.store.lists import fetch_one
+from fencepost.store.queries import load_named_statements
+
+_SQL: Final = load_named_statements("sending/unsent.sql")
+
+MATCHES_SQL: Final = _SQL.matches
+DRAFT_SQL: Final = _SQL.draft.replace("{matches}", MATCHES_SQL)
+BATCH_SQL: Final = _SQL.batch.replace("{matches}", MATCHES_SQL)
+
+
+def read_counts(conn: Connection[Any], discard: BulkAction) -> UnsentCounts | None:
+    """Return this node's counts, or None for another kind of bulk action."""
+    if not is_of_unsent(discard):
+        return None
+    return fetch_one(conn, UnsentCounts, _SQL.read_counts, {"id": discard.id})
+
+
+def copy_finished_rules(source: Connection[Any], target: Connection[Any]) -> None:
+    """Give a node the rules that it lacks, since a source may yet relay their events to it."""
+    with source.cursor(row_factory=dict_row) as reader, target.cursor() as writer:
+        rules = reader.execute(_SQL.list_finished_rules).fetchall()
+        writer.executemany(_SQL.add_finished_rule, rules)

@@ -1,0 +1,78 @@
+-- A discard of unsent events is a bulk discard with a row in webhook_discard_rules. Its batches take the deliveries that
+-- exist, while webhook_held_types keeps workers off them. The fan-out discards those that it makes later.
+
+-- name: matches
+-- Each state is written as the predicate of its index. The hour allows for the clock of a tenant's former node.
+(d.worker_id IS NOT NULL OR d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+ OR d.dead_at >= %(since)s - interval '1 hour' AND d.discarded_at IS NULL)
+AND d.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch'))
+AND fencepost_is_held(d.event_type, %(patterns)s)
+AND (SELECT e.created_at >= %(since)s AND e.created_at < %(until)s FROM webhook_events e WHERE e.id = d.event_id)
+
+-- name: draft
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+drafted AS (
+    INSERT INTO webhook_discards (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
+    SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s,
+           c.count, c.count, %(actor)s, t.now, t.now + %(life)s
+      FROM (SELECT count(*) FROM webhook_deliveries d WHERE {matches}) c CROSS JOIN t
+    RETURNING *
+),
+rule AS (
+    INSERT INTO webhook_discard_rules (id, patterns, since, until, in_sources, awaiting_fan_out)
+    SELECT r.id, %(patterns)s, %(since)s, %(until)s, %(in_sources)s,
+           (SELECT count(*) FROM webhook_outboxes o
+             WHERE (SELECT e.created_at >= %(since)s AND e.created_at < %(until)s
+                           AND fencepost_is_held(e.event_type, %(patterns)s)
+                      FROM webhook_events e WHERE e.id = o.event_id)
+               AND (SELECT true FROM webhook_discarded_events x WHERE x.event_id = o.event_id LIMIT 1) IS NULL)
+      FROM drafted r
+)
+SELECT {columns} FROM drafted
+
+-- name: batch
+-- Like discard_batch of bulk.sql, but it starts over for as long as a matching delivery is leased or locked.
+-- Deliveries that the draft did not count go into discarded_later.
+WITH
+{picked},
+{moves},
+step AS MATERIALIZED (
+    SELECT (SELECT count(*) FROM moved) AS moved,
+           least(r.eligible - r.discarded,
+                 (SELECT count(*) FROM moved m
+                   WHERE (SELECT d.created_at FROM webhook_deliveries d WHERE d.id = m.id) <= r.created_at)) AS counted,
+           (SELECT id FROM picked ORDER BY id OFFSET %(limit)s - 1) AS last_id
+      FROM webhook_discards r WHERE r.id = %(discard_id)s
+),
+done AS MATERIALIZED (
+    SELECT s.*, s.last_id IS NULL AND (
+           SELECT count(*) = 0 FROM webhook_deliveries d
+            WHERE {matches} AND d.id NOT IN (SELECT id FROM moved)
+              AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n
+                                WHERE %(discard_id)s = ANY (n.bulk_ids) AND NOT n.is_locked)) AS is_last
+      FROM step s
+),
+later AS (
+    UPDATE webhook_discard_rules r SET discarded_later = r.discarded_later + b.moved - b.counted
+      FROM done b WHERE r.id = %(discard_id)s AND b.moved > b.counted
+)
+UPDATE webhook_discards r
+   SET discarded = r.discarded + b.counted, last_id = b.last_id,
+       state = CASE WHEN b.is_last THEN 'DONE' ELSE r.state END,
+       finished_at = CASE WHEN b.is_last THEN t.now END,
+       skipped = CASE WHEN b.is_last THEN r.eligible - r.discarded - b.counted ELSE r.skipped END
+  FROM done b CROSS JOIN t
+ WHERE r.id = %(discard_id)s AND r.state = 'RUNNING'
+RETURNING {columns}
+
+-- name: read_counts
+SELECT awaiting_fan_out, in_sources AS by_source, discarded_later FROM webhook_discard_rules WHERE id = %(id)s
+
+-- name: list_finished_rules
+SELECT id, patterns, since, until, started_by, reason FROM webhook_discard_rules WHERE state = 'DONE'
+
+-- name: add_finished_rule
+INSERT INTO webhook_discard_rules (id, patterns, since, until, started_by, reason, state)
+VALUES (%(id)s, %(patterns)s, %(since)s, %(until)s, %(started_by)s, %(reason)s, 'DONE')
+    ON CONFLICT DO NOTHING

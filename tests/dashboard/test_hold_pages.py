@@ -1,0 +1,68 @@
+"""Holding, discarding and releasing by page and by command, and who may."""
+
+import pytest
+
+from support.commands import Commands, findings
+from support.dashboard import Api, portal_client
+
+UNSENT = {"type": "a.*", "from": "-1h"}
+
+
+def test_an_operator_holds_discards_and_releases(operator, viewer, post, records):
+    for type_ in ("a.b", "a.b", "c.d"):
+        records.value("SELECT webhook_publish(%s::text, '{}')", type_)
+    assert post(viewer, "/holds", reason="no").status_code == 403
+    assert post(operator, "/holds", reason="").status_code == 422
+    post(operator, "/holds", reason="<b>wrong", event_types="a.b, c.d")
+    for path in ("/dlq", "/_f/holds"):
+        assert "&lt;b&gt;wrong" in viewer.get(path).text
+    hold = f"/holds/{records.value('SELECT id FROM webhook_sending_holds')}"
+    assert "3 events awaiting" in operator.get(f"{hold}/confirm/release").text
+    draft = post(operator, "/discards", unsent="1", **UNSENT).location
+    assert "Discard 2<" in operator.get(draft).text
+    assert post(operator, f"{draft}/start", reason="wrong", confirm="2").status_code == 303
+    assert "2 events" in operator.get(draft).text
+    assert "hold.start" in operator.get("/audit").text
+    assert "1 event awaiting" in operator.get(f"{hold}/confirm/release").text
+    post(operator, f"{hold}/release")
+    assert 'data-testid="hold-banner"' not in viewer.get("/dlq").text
+
+
+def test_tenants_neither_see_nor_make_holds(app, operator, post, records):
+    records.subscription("shop", tenant="acme")
+    post(operator, "/holds", reason="our secret")
+    api = Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
+    api.get("/holds", status=403)
+    api.post("/holds", json={"reason": "x"}, status=403)
+    api.post("/discards", json={"filter": UNSENT, "unsent": True}, status=403)
+    page = portal_client(app, records, "acme").get("/portal/events", follow_redirects=True)
+    assert page.status_code == 200
+    assert "our secret" not in page.text
+
+
+@pytest.mark.parametrize(
+    ("scope", "field"),
+    [
+        ({"from": "-1h"}, "type"),
+        ({"type": "a.b"}, "from"),
+        (UNSENT | {"to": "2999-01-01T00:00Z"}, "to"),
+        (UNSENT | {"tenant": "acme"}, "tenant"),
+    ],
+)
+def test_unsent_events_are_selected_by_type_and_past_time_only(app, records, scope, field):
+    api = Api(app.test_client(), {"admin": records.token("admin")})
+    answer = api.post("/discards", json={"filter": scope, "unsent": True}, status=422)
+    assert answer["field"] == field
+
+
+def test_the_command_releases_one_of_overlapping_holds(environ, db_url, records):
+    fencepost = Commands(environ, db_url)
+    records.deliveries(records.subscription("shop").id, 2)
+    first = fencepost.json("hold", "start", "--reason", "one")
+    fencepost.run("hold", "start", "--reason", "two")
+    assert first["id"] in fencepost.run("hold", "list").stdout
+    assert sum("on hold" in line for line in findings(fencepost)) == 2
+    fencepost.run("hold", "release", status=2, one_line=False)
+    assert "0 deliveries" in fencepost.run("hold", "release", first["id"]).stdout
+    assert "2 deliveries" in fencepost.run("hold", "release").stdout
+    fencepost.run("hold", "release", status=1)

@@ -1,0 +1,66 @@
+"""Holds and discards of unsent events reach every node, with or without replication."""
+
+from contextlib import closing
+
+from fencepost.worker.fleet import SyncWithOwnerNodeStep
+from fencepost.worker.loop import ReconnectingDbConnection
+from support.commands import Commands
+from support.dashboard import Api
+
+DISCARD = ("dlq", "discard", "--unsent", "--event-type", "a.*", "--from", "-1h", "--yes")
+
+
+def held(*nodes):
+    return [node.value("SELECT webhook_held_types()") for node in nodes]
+
+
+def sync(node):
+    with closing(ReconnectingDbConnection(node.url, name="test")) as db:
+        SyncWithOwnerNodeStep(db, url=node.url, schema="public")()
+
+
+def test_a_node_that_was_away_learns_of_holds_and_releases(fleet, new_app, environ):
+    a, b = fleet
+    api = Api(new_app(b).test_client(), {"admin": a.records.token("admin")})
+    fleet.catch_up()
+    b.stop_copying()
+    first = api.post("/holds", json={"reason": "x"})
+    assert (first["in_force"], held(a, b)) == (True, [["%"]] * 2)
+
+    a.crash()
+    second = api.post("/holds", json={"reason": "x", "event_types": ["a.b"]})
+    assert (second["in_force"], second["unreachable_nodes"]) == (False, ["a"])
+    assert api.post(f"/holds/{first['id']}/release", json={})["unreachable_nodes"] == ["a"]
+    a.start()
+    sync(b)
+    assert held(a, b) == [["a.b"]] * 2
+
+    b.crash()
+    fencepost = Commands(environ, a.url)
+    fencepost.run("hold", "release")
+    assert "Node b" in fencepost.run_quietly("hold", "start", "--reason", "x", status=1).stderr
+    b.start()
+    sync(b)
+    assert held(a, b) == [["%"]] * 2
+
+
+def test_holds_and_discards_cover_new_nodes_and_moved_tenants(servers, environ):
+    a = servers.start("a")
+    fencepost = Commands(environ, a.url)
+    fencepost.run("hold", "start", "--reason", "x")
+    a.publish(tenant="acme")
+    fencepost.run(*DISCARD)
+    b = servers.join("b").b
+    assert held(b) == [["%"]]
+    assert b.value("SELECT state FROM webhook_discard_rules") == "DONE"
+
+    b.rows("DELETE FROM webhook_sending_holds; DELETE FROM webhook_discard_rules")
+    fencepost.run("tenant", "move", "acme", "--to", "b")
+    assert held(b) == [["%"]]
+    assert b.value("SELECT count(*) FROM webhook_discarded_events") == 1
+
+    b.publish(tenant="acme")
+    done = fencepost.json(*DISCARD)
+    assert (done["state"], done["unsent"]["awaiting_fan_out"]) == ("DONE", 1)
+    for node in (a, b):
+        assert node.value("SELECT count(*) FROM webhook_discard_rules WHERE state = 'DONE'") == 2

@@ -1,0 +1,30 @@
+"""A discard of unsent events covers the rows that wait in a source."""
+
+import pytest
+
+from support.commands import Commands
+
+DISCARD = ("dlq", "discard", "--unsent", "--event-type", "invoice.*", "--from", "-1h")
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_rows_are_discarded_when_they_arrive(app, ours, records, environ, is_readable):
+    records.subscription("shop")
+    ours.add(app.url)
+    wrong = app.insert()
+    app.insert(event_type="order.paid")
+    fencepost = Commands(environ, ours.url)
+    if not is_readable:
+        app.conn.execute("ALTER TABLE fencepost_outbox RENAME TO away")
+    counts = fencepost.json(*DISCARD, "--dry-run")["unsent"]
+    expected = (1, []) if is_readable else (0, ["billing"])
+    assert (counts["in_sources"], counts["uncounted_sources"]) == expected
+    assert fencepost.json(*DISCARD, "--yes")["state"] == "DONE"
+    app.conn.execute("ALTER TABLE IF EXISTS away RENAME TO fencepost_outbox")
+    app.insert()
+    ours.drain(ours.relay())
+    ours.fan_out()
+    rows = dict(
+        ours.conn.execute("SELECT event_id, current_state FROM webhook_deliveries").fetchall()
+    )
+    assert (rows.pop(wrong), list(rows.values())) == ("DLQ", ["ENCRYPTED"] * 2)
