@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from flask import Blueprint, Response, flash, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
@@ -16,9 +18,13 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.holds import UNCONFIRMED_WARNING, split_types
+from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import InvalidInputError
+from fencepost.models import Discard
 
 blueprint = Blueprint("holds", __name__)
+
+_MAX_DISCARDS_READ: Final = 100
 
 
 @blueprint.get("/holds")
@@ -29,7 +35,9 @@ def index() -> Response:
         (ops.holds.read_effect(ctx, hold), ops.holds.count_held(ctx, hold))
         for hold in ops.holds.list_standing_holds(ctx)
     ]
-    return render_page_or_fragment("holds/list.html", rows=rows)
+    running = ops.bulk.list_running_actions(ctx, Discard, _MAX_DISCARDS_READ)
+    discards = [each for each in running if is_of_unsent(each)]
+    return render_page_or_fragment("holds/list.html", rows=rows, discards=discards)
 
 
 @blueprint.get("/_f/holds")
