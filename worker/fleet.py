@@ -71,7 +71,7 @@ class SyncWithOwnerNodeStep:
                     report_count = fleet.report_row_changes_to_owner(conn, owner)
                     # The owner node is upgraded last, so it may lack a table that these read.
                     with suppress(UndefinedTable):
-                        edits.hold_work_for_missing_edits(conn, owner)
+                        edits.embargo_missing_edits(conn, owner)
                         exchange_holds(conn, owner)
                     self._calls_until_exchange = CALLS_PER_HOLD_EXCHANGE
             except DatabaseUnavailableError as error:

@@ -210,7 +210,7 @@ class Session(OperationContext):
             if name in outcome.not_in_force:
                 effect = "so it is not in force there"
             else:
-                effect = "and holds back whatever that concerns"
+                effect = "so whatever that concerns waits there"
             print_to_stderr(
                 f"Node {name} does not have this change yet, {effect}; see: fencepost node list"
             )

@@ -332,7 +332,7 @@ class OperationContext(ABC):
         except Exception as error:  # noqa: BLE001 - the edit is committed, so do not fail now
             log.warning("copies.not_marked error=%r", " ".join(str(error).split()))
             return edits.EditPropagationResult(other_node_names, other_node_names)
-        return edits.replicate_edits_or_hold_work(
+        return edits.replicate_or_embargo(
             fleet, lend, mark=mark, subjects=subjects, seconds=REPLICATION_TIMEOUT_SECONDS
         )
 

@@ -115,7 +115,7 @@ def _check_nodes_up_to_date(ctx: OperationContext, homes: NodeByTenant) -> None:
     for tenant, node in homes.items():
         if node is not None and not node.is_owner:
             with ctx.using_node(node), ctx.make_node_connector()(node) as conn:
-                if edits.are_events_held_for_edit(conn, tenant):
+                if edits.are_events_embargoed(conn, tenant):
                     raise NodeConfigStaleError(
                         "A recent change is still on its way. Try again shortly."
                     )

@@ -2,8 +2,8 @@
 
 1. Triggers on the owner record what each transaction edits, whichever program runs it.
 2. The owner then commits a rising number, a *mark*. A node that has the mark has the edit too.
-3. Any other node is told which edits it lacks, and holds the affected work until the mark arrives.
-4. The response names the nodes that could not be told, or where holding is not enough.
+3. Any other node is told what it lacks, and puts an *embargo* on that work until the mark arrives.
+4. The response names the nodes that could not be told, or where an embargo is not enough.
 
 Workers repeat step 3 for their own node, which covers the edits that nobody waited for.
 """
@@ -28,8 +28,8 @@ from fencepost.store.queries import load_named_statements
 log = logging.getLogger(__name__)
 
 _SQL: Final = load_named_statements("fleet/edits.sql")
-_WAIT_BEFORE_HOLD_SECONDS: Final = 0.1
-"""How long to wait for an edit to replicate before the node is told to hold the affected work."""
+_WAIT_BEFORE_EMBARGO_SECONDS: Final = 0.1
+"""How long to wait for an edit to replicate before the node is told to embargo its work."""
 
 NodeConnector: TypeAlias = Callable[[Node], AbstractContextManager[Connection[Any]]]
 """Yields a connection to a node, not bound to a tenant. Raises if the node is unreachable."""
@@ -41,9 +41,9 @@ class EditKind(StrEnum):
     # An edit of which events a subscription gets. A lagging node keeps the tenant's events in the
     # outbox.
     EVENTS = "events"
-    # Any edit of a subscription. A lagging node holds the subscription's deliveries.
+    # Any edit of a subscription. A lagging node embargoes the subscription's deliveries.
     SUBSCRIPTION = "subscription"
-    # An edit of a tenant's pause or limits. A lagging node holds the tenant's deliveries.
+    # An edit of a tenant's pause or limits. A lagging node embargoes the tenant's deliveries.
     TENANT = "tenant"
     # The removal of a tenant. A lagging node refuses the tenant's events.
     REMOVAL = "removal"
@@ -52,7 +52,7 @@ class EditKind(StrEnum):
     # An edit of a user's or tenant's sessions. A lagging node leaves it to the owner to
     # authenticate them.
     LOGIN = "login"
-    # A new token, user or session. A lagging node holds nothing, because the owner authenticates
+    # A new token, user or session. A lagging node embargoes nothing, since the owner authenticates
     # it.
     GRANT = "grant"
     # Any other edit, such as an event schema or a new tenant. A lagging node carries on as before.
@@ -80,10 +80,10 @@ def list_ids_edited_in_transaction(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_own)
 
 
-def replicate_edits_or_hold_work(
+def replicate_or_embargo(
     fleet: Fleet, connect: NodeConnector, *, mark: int, subjects: Sequence[str], seconds: float
 ) -> EditPropagationResult:
-    """Make nodes that lack an edit hold the affected work, and wait ``seconds`` for replication.
+    """Make nodes that lack an edit embargo its work, and wait ``seconds`` for replication.
 
     The result covers the edits of ``subjects`` or, if that is empty, all edits that a node lacks.
     Never raises.
@@ -116,7 +116,7 @@ def _tell_node_of_missing_edits(
     """
     try:
         with connect(node) as conn:
-            if _is_durably_replicated(conn, mark, min(seconds, _WAIT_BEFORE_HOLD_SECONDS)):
+            if _is_durably_replicated(conn, mark, min(seconds, _WAIT_BEFORE_EMBARGO_SECONDS)):
                 return None
             node_mark = read_replication_mark(conn)
         with connect(owner) as conn:
@@ -148,8 +148,8 @@ def _has_unenforced_edits(
         return True
 
 
-def hold_work_for_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None:
-    """Ask the owner which edits this node lacks, and hold the work that they affect."""
+def embargo_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None:
+    """Ask the owner which edits this node lacks, and embargo the work that they affect."""
     if missing_edits := _read_edits_after_mark(owner, read_replication_mark(conn)):
         _record_missing_edits(conn, missing_edits)
 
@@ -165,9 +165,9 @@ def _record_missing_edits(conn: Connection[Any], edits: str | None) -> None:
 
 def lacks_token_or_session_edit(conn: Connection[Any], *subjects: str) -> bool:
     """Return whether this node lacks an edit of a token, or of a user's or tenant's sessions."""
-    return bool(fetch_value(conn, _SQL.is_access_held, {"subjects": list(subjects)}))
+    return bool(fetch_value(conn, _SQL.is_access_embargoed, {"subjects": list(subjects)}))
 
 
-def are_events_held_for_edit(conn: Connection[Any], tenant: str | None) -> bool:
-    """Return whether a tenant's events are held until a subscription edit reaches this node."""
-    return bool(fetch_value(conn, _SQL.are_events_held, {"tenant": tenant or ""}))
+def are_events_embargoed(conn: Connection[Any], tenant: str | None) -> bool:
+    """Return whether a tenant's events wait until a subscription edit reaches this node."""
+    return bool(fetch_value(conn, _SQL.are_events_embargoed, {"tenant": tenant or ""}))

@@ -18,8 +18,8 @@ SELECT DISTINCT e.kind
         OR (SELECT t.node FROM webhook_tenants t WHERE t.id = e.tenant) = %(node)s
         OR (SELECT %(node)s IN (m.source, m.target) FROM webhook_moves m WHERE m.tenant = e.tenant))
 
--- name: is_access_held
+-- name: is_access_embargoed
 SELECT EXISTS (SELECT FROM webhook_holds WHERE kind IN ('token', 'login') AND subject = ANY (%(subjects)s))
 
--- name: are_events_held
+-- name: are_events_embargoed
 SELECT webhook_held_tenants() && ARRAY[%(tenant)s, '*']

@@ -33,8 +33,8 @@ _TRIGGER_DDL_PATTERN: Final = re.compile(r"TRIGGER (\w+) (?:BEFORE|AFTER) .*? ON
 
 REPLICATION_LAG_WARN_SECONDS: Final = 60
 """A node's copies are stale when no replication mark has come from the owner for this long."""
-HELD_WORK_WARN_SECONDS: Final = 5
-"""A node's copies are also stale when it has held work for a missing edit for this long."""
+EMBARGO_WARN_SECONDS: Final = 5
+"""A node's copies are also stale when it has embargoed work for a missing edit for this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +48,8 @@ class SelfReportedNodeStatus:
     """The age in seconds of the node's latest replication mark. None on the owner."""
     reports: int
     moves: int
-    held_age: float | None = None
-    """For how many seconds the node has held work because it lacks an edit."""
+    embargo_age: float | None = None
+    """For how many seconds the node has embargoed work because it lacks an edit."""
     stalled_moves: Sequence[str] = ()
     """On the owner, the tenants with an unfinished move that no process is running."""
 
@@ -124,23 +124,23 @@ class NodeHealth:
 
     def _replication_problem(self) -> dict[NodeProblemKind, str]:
         status, slot = self.status, self.slot
-        held_seconds = (status and status.held_age) or 0
+        embargo_seconds = (status and status.embargo_age) or 0
         mark_age = (status and status.mark_age) or 0
-        hold_note = ""
-        if held_seconds >= HELD_WORK_WARN_SECONDS:
-            hold_note = (
-                f", and webhooks have waited {format_duration(held_seconds * 1000)} for an edit"
+        embargo_note = ""
+        if embargo_seconds >= EMBARGO_WARN_SECONDS:
+            embargo_note = (
+                f", and webhooks have waited {format_duration(embargo_seconds * 1000)} for an edit"
             )
         if slot and slot.state in {"lost", "missing"}:
-            return {NodeProblemKind.SLOT_LOST: f"replication slot is {slot.state}{hold_note}"}
+            return {NodeProblemKind.SLOT_LOST: f"replication slot is {slot.state}{embargo_note}"}
         # mark_age is the age of the newest replication mark: a number that the owner commits and
         # that replicates to the node. Only workers ask for new marks, so on a node without workers
         # an old mark does not mean that replication lags.
         is_idle = status and not status.workers and slot and slot.state == "active"
-        if hold_note or (mark_age >= REPLICATION_LAG_WARN_SECONDS and not is_idle):
+        if embargo_note or (mark_age >= REPLICATION_LAG_WARN_SECONDS and not is_idle):
             return {
                 NodeProblemKind.STALE: (
-                    f"copies are {format_duration(mark_age * 1000)} old{hold_note}"
+                    f"copies are {format_duration(mark_age * 1000)} old{embargo_note}"
                 )
             }
         return {}

@@ -10,7 +10,7 @@ SELECT (SELECT version_num FROM fencepost_schema_version) AS revision,
        (SELECT count(*) FROM webhook_reports) AS reports,
        (SELECT count(*) FROM webhook_residents WHERE state IN ('arriving', 'leaving')) AS moves,
        (SELECT extract(epoch FROM fencepost_now() - min(told_at))::float8 FROM webhook_holds
-         WHERE kind IN ('events', 'subscription', 'tenant')) AS held_age
+         WHERE kind IN ('events', 'subscription', 'tenant')) AS embargo_age
 
 -- name: read_residents
 SELECT tenant, state, peer FROM webhook_residents ORDER BY tenant

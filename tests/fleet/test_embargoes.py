@@ -139,7 +139,7 @@ def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(share
 
 
 def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, monkeypatch):
-    monkeypatch.setattr(nodes, "HELD_WORK_WARN_SECONDS", 1e-6)
+    monkeypatch.setattr(nodes, "EMBARGO_WARN_SECONDS", 1e-6)
     shared.tenant(tenant, "b")
     subs = [
         api.subscribe(name=f"{name}-{whose}", tenant=whose)["id"]
