@@ -246,10 +246,11 @@ def _choose_next_step(report: IncidentReport) -> NextStepAdvice | None:
         return _next_step_while_stopped(report)
     account = report.account
     send = None
-    if account.has_missing and not report.is_replaying:
-        send = f"Send {report.count_in_words(account.missing)} now"
+    if account.has_sendable and not report.is_replaying:
+        send = f"Send {report.count_in_words(account.sendable)} now"
     if incident.is_open and not report.is_endpoint_answering:
-        follow_up = " Then send what is missing." if account.has_missing else ""
+        needs_click = (account.dead or account.to_fetch) if report.is_down else account.has_sendable
+        follow_up = " Then send what is missing." if needs_click else ""
         return NextStepAdvice(f"{_suggest_endpoint_fix(report)}{follow_up}".strip(), "bad", send)
     return _next_step_after_recovery(report, send)
 
@@ -265,8 +266,8 @@ def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
         return NextStepAdvice(
             f"{state} This incident did not cause that.", "warn", resume=f"{verb}…"
         )
-    if account.has_missing:
-        verb += f" and send {report.count_in_words(account.missing)}"
+    if account.has_sendable:
+        verb += f" and send {report.count_in_words(account.sendable)}"
     return NextStepAdvice(f"{state} Repair it first.", "warn", verb)
 
 
@@ -279,7 +280,13 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
         )
         return NextStepAdvice(f"{what} until you ask for it.", "warn", send, discard=discard)
     if account.has_missing:
-        return NextStepAdvice("The rest is on its way.", "busy", send, discard=discard)
+        is_on_hold = account.on_hold or (account.dead and not account.has_sendable)
+        advice = (
+            "What is on hold cannot be sent until the hold ends."
+            if is_on_hold
+            else "The rest is on its way."
+        )
+        return NextStepAdvice(advice, "busy", send, discard=discard)
     if account.to_close:
         advice = "What was erased cannot be sent. Discard it to close the incident."
         return NextStepAdvice(advice, "warn", discard=discard)

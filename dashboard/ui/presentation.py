@@ -21,6 +21,7 @@ from fencepost.deliveries.explanation import (
 from fencepost.deliveries.states import HELD, Fact, State
 from fencepost.deliveries.timeline import Segment, SegmentKind
 from fencepost.events import type_test_event_is_sent_as
+from fencepost.health import diagnosis
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import (
     CERTIFICATE_WARNING_PERIOD,
@@ -43,6 +44,7 @@ _ATTEMPT_OUTCOME_STATES: Final = frozenset(
 format_duration_ms: Final = format_duration
 viewer_time_zone: Final = zones.request_time_zone
 describe_attempt_outcome: Final = customer_wording.describe_attempt_outcome
+DOWN_NOTE: Final = diagnosis.DOWN_NOTE
 describe_trail_row_with_error: Final = customer_wording.describe_trail_row_with_error
 fixable_wait_reason_texts: Final = customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON
 filter_or_transform_errors: Final = customer_wording.FILTER_OR_TRANSFORM_ERRORS

@@ -720,7 +720,7 @@ class RetrySchedule:
     tries: Sequence[RetryScheduleEntry]
     left_out: int  # the number of later attempts that ``tries`` omits
     ends_after: timedelta  # the latest time of the last attempt
-    horizon: timedelta | None  # the retry preset's time limit, after which no attempt is made
+    horizon: timedelta | None  # the retry preset's time limit, at which the last attempt is made
     jitter: tuple[float, float]  # the range of factors applied to each wait
 
 

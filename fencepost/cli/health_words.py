@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fencepost.health.diagnosis import HealthDiagnosis
+from fencepost.health.diagnosis import DOWN_NOTE, HealthDiagnosis
 from fencepost.models import Subscription, Tenant
 
 
@@ -26,5 +26,7 @@ def with_health_and_problems(
     problems = "; ".join(
         f"{each.detail} ({each.reason.advice_for_operator})" for each in diagnosis.problems
     )
+    if diagnosis.is_down:
+        problems += f". {DOWN_NOTE}"
     health = "off" if diagnosis.is_turned_off else diagnosis.health
     return {**facts, "state": None, "health": health, "problems": problems or None}

@@ -85,6 +85,9 @@ class Account:
         to_close: the erased events that are not discarded yet. ``erased_waiting`` of them are
             no dead letters yet.
         untried: the missing deliveries that a filter may still leave out.
+        on_hold: the queued deliveries whose type is on hold.
+        staying: the missing deliveries that no button sends now: their type is on hold, or they
+            are untried and wait for their endpoint.
         oldest_at: when the oldest missing delivery was created.
         later: what the endpoint lacks now, if this is the account of a settled incident.
         nodes_away: the nodes that may have its events, and could not be asked.
@@ -103,6 +106,8 @@ class Account:
     to_close: int = 0
     erased_waiting: int = 0
     untried: int = 0
+    on_hold: int = 0
+    staying: int = 0
     later: int = 0
     nodes_away: int = 0
     oldest_at: datetime | None = None
@@ -146,6 +151,22 @@ class Account:
         return self.waiting + self.held + self.dead + self.to_fetch
 
     @property
+    def sendable(self) -> int:
+        """The missing events that leave now if somebody asks for it."""
+        return self.missing - self.staying
+
+    @property
+    def has_sendable(self) -> bool:
+        """Whether any event is sendable, or may be."""
+        return bool(self.sendable) or any(period.is_open for period in self.off_periods)
+
+    @property
+    def on_hold_in_words(self) -> str:
+        """A clause that counts the events on hold. Empty if there are none."""
+        verb = "is" if self.on_hold == 1 else "are"
+        return f"{self.in_words(self.on_hold)} {verb} on hold" if self.on_hold else ""
+
+    @property
     def stranded(self) -> int:
         """The events that stay where they are until somebody sends or discards them."""
         return self.dead + self.to_close + self.to_fetch
@@ -171,7 +192,7 @@ class Account:
         """Whether there is evidence that nothing is missing and nothing was given up."""
         is_cut = any(period.is_cut for period in self.off_periods)
         is_unknown = self.nodes_away or self.is_aged or self.may_grow or is_cut
-        is_lacking = self.has_missing or self.later or is_unknown
+        is_lacking = self.has_missing or self.later or self.is_fan_out_behind or is_unknown
         return not (is_lacking or self.given_up_in_words(for_customer=False))
 
     def in_words(self, count: int, *, has_filter: bool = False) -> str:
@@ -195,10 +216,11 @@ class Account:
         if self.oldest_held_at is None:
             return ""
         age = format_duration((now - self.oldest_held_at).total_seconds() * 1000)
+        hold = f" Even after a resume, {self.on_hold_in_words}." if self.on_hold else ""
         if self.held == 1:
-            return f"1 event has waited for {age}."
+            return f"1 event has waited for {age}.{hold}"
         count = f"Over {MAX_COUNTED:,}" if self.held > MAX_COUNTED else f"{self.held:,}"
-        return f"{count} events wait, the oldest for {age}."
+        return f"{count} events wait, the oldest for {age}.{hold}"
 
     def given_up_in_words(self, *, for_customer: bool) -> str:
         """Say what will not arrive, and who gave it up. Empty if there is nothing."""

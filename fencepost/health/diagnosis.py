@@ -26,6 +26,12 @@ from fencepost.models import Tenant
 WAIT_PROBLEM_THRESHOLD: Final = timedelta(minutes=1)
 """A wait that ends by itself counts as a problem only after this long."""
 
+DOWN_NOTE: Final = (
+    "The endpoint is down, so its events wait, and at most one a minute is sent as a probe."
+    " Once one arrives, the rest follow by themselves. Each waits for up to three days."
+)
+"""What pages, commands and mail say about a down endpoint."""
+
 _HEALTH_RANK_WORST_FIRST: Final = {health: rank for rank, health in enumerate(HealthStatus)}
 
 
@@ -86,6 +92,7 @@ class SubscriptionHealthFacts(NamedTuple):
     trouble: IncidentSummary | None = None
     waits: Sequence[Problem] = ()
     has_delivered: bool = False
+    is_down: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +101,7 @@ class HealthDiagnosis:
 
     Attributes:
         failed: the number of recent failures. ``delivered`` and ``dead`` cover the same period.
+        is_down: its endpoint only gets probes. A survey of all subscriptions does not read this.
     """
 
     health: HealthStatus = HealthStatus.HEALTHY
@@ -104,6 +112,7 @@ class HealthDiagnosis:
     delivered: int = 0
     dead: int = 0
     incident_id: UUID | None = None
+    is_down: bool = field(default=False, compare=False)
 
     @property
     def subscription_full_name(self) -> str:
@@ -132,6 +141,7 @@ class HealthDiagnosis:
             delivered=sum(part.delivered for part in parts),
             dead=sum(part.dead for part in parts),
             incident_id=next((part.incident_id for part in ranked if part.incident_id), None),
+            is_down=any(part.is_down for part in parts),
         )
 
     def for_customer(self) -> HealthDiagnosis:
@@ -180,6 +190,7 @@ def diagnose_subscription(facts: SubscriptionHealthFacts) -> HealthDiagnosis:
         incident.delivered,
         incident.dead,
         incident_id,
+        facts.is_down,
     )
 
 
@@ -208,11 +219,10 @@ def _is_wait_a_problem(wait: Problem, now: datetime) -> bool:
 
 
 def _sort_problems_by_severity(problems: Sequence[Problem]) -> Sequence[Problem]:
-    """Sort blocking problems first. Report busy workers only if there is no other problem."""
-    others = [each for each in problems if each.reason.code != "busy"]
-    return _first_problem_per_reason(
-        sorted(others or problems, key=lambda each: not each.reason.stops)
-    )
+    """Sort blocking problems first. Any problem but a hold explains a delay better than busy."""
+    if any(each.reason.code not in {"busy", "on_hold"} for each in problems):
+        problems = [each for each in problems if each.reason.code != "busy"]
+    return _first_problem_per_reason(sorted(problems, key=lambda each: not each.reason.stops))
 
 
 def _first_problem_per_reason(problems: Iterable[Problem]) -> Sequence[Problem]:
@@ -246,7 +256,8 @@ def _diagnose_tenant(tenant: Tenant, parts: Sequence[HealthDiagnosis]) -> Health
             else part
             for part in parts
         ]
-    return HealthDiagnosis.merge_across_nodes(parts) if parts else HealthDiagnosis()
+    worst = HealthDiagnosis.merge_across_nodes(parts) if parts else HealthDiagnosis()
+    return replace(worst, is_down=False)
 
 
 @dataclass(frozen=True, slots=True)

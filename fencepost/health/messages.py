@@ -147,7 +147,10 @@ def _describe_account(notice: EndpointNotice) -> dict[str, str]:
         missing = account.in_words(account.missing + account.later, has_filter=notice.has_filter)
         lack = f"has missed {missing}"
         is_on_its_way = account.waiting and account.waiting == account.missing
-        sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
+        if account.on_hold < account.missing + account.later or not account.on_hold:
+            sentences.append(_STILL_TRYING if is_on_its_way else _RESEND_ADVICE)
+        if account.on_hold:
+            sentences.append(f"On our side, {account.on_hold_in_words}.")
     if notice.stopped_as:
         sentences.append(f"It is {notice.stopped_as} now, so nothing is sent to it.")
     return {"lack": lack, "rest": " ".join(sentences)}

@@ -15,7 +15,7 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.reasons import reason_for_code
 from fencepost.health.account import Account
-from fencepost.health.diagnosis import qualified_subscription_name
+from fencepost.health.diagnosis import DOWN_NOTE, qualified_subscription_name
 from fencepost.health.incidents import (
     AUTO_PAUSE_AFTER,
     HistoryStepKind,
@@ -75,6 +75,7 @@ class IncidentReport:
         actions: the audit log's entries about the subscription.
         is_tenant_paused: if true, nothing is sent even if the subscription is resumed.
         newer_id: a later incident of the subscription that has not recovered.
+        is_down: its endpoint only gets probes.
     """
 
     incident: Incident
@@ -88,6 +89,17 @@ class IncidentReport:
     replays: Sequence[Replay]
     is_tenant_paused: bool
     newer_id: UUID | None = None
+    is_down: bool = False
+
+    @property
+    def waiting_in_words(self) -> str:
+        """Sentences on what its events wait for, besides a pause or their retries."""
+        sentences = [DOWN_NOTE] if self.is_down else []
+        if clause := self.account.on_hold_in_words:
+            sentences.append(f"{clause.capitalize()}, which uses no attempts.")
+        if self.account.is_fan_out_behind:
+            sentences.append("Events that are not queued yet are not counted.")
+        return " ".join(sentences)
 
     @property
     def has_caused_stop(self) -> bool:
@@ -181,10 +193,14 @@ def _headline_after_trouble(report: IncidentReport, name: str, *, for_customer: 
     complaints = [state] if (state := _describe_new_trouble(report)) else []
     if report.incident.recovered_at and not complaints:
         past = "works again"
-    if account.has_missing:
+    if account.on_hold == account.missing + account.later > 0:
+        complaints.append(account.on_hold_in_words)
+    elif account.has_missing:
         complaints.append(f"has missed {report.count_in_words(account.missing)}")
     elif account.later:
         complaints.append(f"has missed {report.count_in_words(account.later)} since")
+    elif account.is_fan_out_behind:
+        complaints.append("may lack events that are not queued yet")
     given_up = account.given_up_in_words(for_customer=for_customer)
     # Only stored events show a loss. One that is just on record may have been made up for since.
     is_loss_stored = replace(account, given_up=()).given_up_in_words(for_customer=for_customer)
@@ -433,7 +449,9 @@ class _IncidentTimelineBuilder:
         incident = self._incident
         if incident.settled_at and incident.recovered_at and not self._report.account.missing:
             duration_ms = (incident.settled_at - incident.began_at) / timedelta(milliseconds=1)
-            is_whole = replace(self._report.account, later=0).have_all_arrived
+            is_whole = replace(
+                self._report.account, later=0, is_fan_out_behind=False
+            ).have_all_arrived
             what = "Nothing was missing any more" if is_whole else "Nothing was left to send"
             summary = f"{what}, {format_duration(duration_ms)} after it began"
             yield IncidentTimelineEntry(

@@ -115,6 +115,7 @@ def read_incident_report(
         replays=get_actions(conn, Replay, incidents.list_related_bulk_replay_ids(conn, incident)),
         is_tenant_paused=is_tenant_paused(conn, sub.tenant),
         newer_id=incidents.find_newer_open_incident(conn, incident),
+        is_down=incidents.is_down(conn, id_),
     )
 
 

@@ -9,10 +9,13 @@ from fencepost.deliveries.states import Phase
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
+from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.history.deliveries import discard_delivery, list_deliveries, replay_delivery
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows
+from support.dashboard import assert_nothing_internal, portal_client
 from support.outages import OK, UNAVAILABLE, Receivers
+from support.records import Records
 from support.simulation import Simulation
 
 pytestmark = pytest.mark.slow
@@ -34,6 +37,10 @@ class Shop(Receivers):
             "INSERT INTO webhook_sending_holds (event_types, reason, started_by)"
             " VALUES ('{a.*}', 'INSIDE', 'INSIDE')"
         )
+
+    @property
+    def incident_path(self):
+        return f"/incidents/{self.column('SELECT id FROM webhook_incidents')[0]}"
 
     def details(self, event):
         (id_,) = self.column("SELECT id FROM webhook_deliveries WHERE event_id = %s", event)
@@ -61,6 +68,27 @@ def shop(settings, endpoint_keyring, fresh_database, monkeypatch):
     monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with fresh_database() as url, closing(Simulation(url, settings, endpoint_keyring, ())) as world:
         yield Shop(world)
+
+
+@pytest.fixture(params=["", "/portal"])
+def read(request, shop, make_app, endpoint_keyring):
+    """Reads a page as an operator, or as the customer."""
+    app = make_app(shop.simulation.url)
+    with closing(Records(shop.simulation.url, endpoint_keyring)) as records:
+        if request.param:
+            client = portal_client(app, records)
+        else:
+            client = app.test_client()
+            client.set_cookie("fencepost_session", records.user("ann", "operator"))
+
+    def get(path):
+        response = client.get(request.param + path)
+        assert response.status_code == 200
+        if request.param:
+            assert_nothing_internal(response.text, "INSIDE")
+        return " ".join(response.text.split())
+
+    return get
 
 
 def test_waiting_for_the_endpoint_is_no_queueing_sleep_or_replay(shop):
@@ -112,3 +140,48 @@ def test_our_failures_leave_the_success_figures_alone(shop):
     counts = "ARRAY[sum(failed), sum(retries), sum(ended), sum(first_delivered)]"
     assert shop.figures(counts) == [[0, 0, 1, 1]]
     assert shop.listed(counted="failed") == set()
+
+
+def test_pages_promise_nothing_that_stays_deferred(shop, read):
+    event, *_ = shop.go_down()
+    shop.publish(3)
+    shop.simulation.workers[0].fan_out_without_room()
+    delivery_path = f"/deliveries/{shop.details(event).delivery.id}"
+    assert 'data-testid="down"' in read(f"/subscriptions/{shop.sub}")
+    assert "aiting for the endpoint" in read("/deliveries")
+    assert "Send now" in read(delivery_path)
+    page = read(shop.incident_path)
+    assert "follow by themselves" in page
+    assert "Send 5 events now" in page
+
+    shop.hold()
+    shop.run(20)
+    page = read(shop.incident_path)
+    assert "8 events are on hold" in page
+    assert 'data-testid="send-missing"' not in page
+    assert "Send now" not in read(delivery_path)
+    assert "aiting for the endpoint" not in read("/deliveries")
+
+
+def test_a_hold_is_the_only_problem_even_behind_it_in_order(shop):
+    ordered = shop.add("ordered.example", tenant="acme", ordered=True)
+    shop.hold()
+    shop.publish()
+    shop.publish(1, "c.d")
+    shop.run(120, every=60)
+    found = survey_subscription_health(shop.conn).found
+    for sub in (shop.sub, ordered):
+        assert found[sub].health == "degraded"
+        assert [each.reason.code for each in found[sub].problems] == ["on_hold"]
+
+
+def test_events_that_await_fan_out_may_be_missing(shop, read):
+    shop.go_down()
+    shop.answer(OK)
+    shop.run(300, every=60)
+    shop.publish(tenant=None)
+    shop.simulation.wait(61)
+    assert "Nothing is missing" in read(shop.incident_path)
+    shop.publish()
+    shop.simulation.wait(61)
+    assert "Nothing is missing" not in read(shop.incident_path)

@@ -14,7 +14,10 @@ from fencepost.deliveries.places import IncidentSpan, Place
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
+_IS_DEFERRED: Final = load_named_statements("sending/deferrals.sql").is_deferred
 
+IS_ON_HOLD_SQL: Final = _SQL.is_on_hold
+"""The condition that a hold keeps delivery ``d`` from being sent."""
 LACKING: Final = ("queued", "leased", "dead")
 """The fragments that together select the deliveries that an endpoint lacks."""
 HISTORY: Final = ("delayed", "resent", "given_up")
@@ -66,7 +69,7 @@ def fragments(sub: str, *, has_span: bool = False) -> Mapping[str, sql.SQL]:
     """
     incident = {name: _incident_column(name, has_span=has_span) for name in IncidentSpan._fields}
     reach_of_u = _SQL.reach.format(i={name: f"u.{name}" for name in IncidentSpan._fields})
-    texts: dict[str, str] = {}
+    texts: dict[str, str] = {"is_deferred": _IS_DEFERRED, "is_on_hold": IS_ON_HOLD_SQL}
     for name in _FRAGMENTS_IN_ORDER_OF_USE:
         texts[name] = getattr(_SQL, name).format(
             sub=sub, i=incident, reach_of_u=reach_of_u, **texts
@@ -101,7 +104,7 @@ def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
         sql.SQL(_SQL.counted_rows).format(part=named[part], is_history=part in HISTORY)
         for part in parts
     ]
-    return sql.SQL(template).format(place=named["place"], rows=sql.SQL(" UNION ALL ").join(rows))
+    return sql.SQL(template).format(**named, rows=sql.SQL(" UNION ALL ").join(rows))
 
 
 def list_condition(

@@ -38,7 +38,10 @@ def count_lacks(
     starts = {}
     for incident in incidents:
         *counts, was_off = rows[incident.subscription_id]
-        lacks[incident.id] = Lack(*counts)
+        lack = Lack(*counts)
+        if not any(lack):
+            lack = lack._replace(is_cut=accounts.awaits_fan_out(conn, incident))
+        lacks[incident.id] = lack
         if was_off:
             starts[incident.id] = accounts.read_trouble_since(conn, incident)
     return lacks, starts

@@ -27,6 +27,7 @@ _READ_DISCARDS: Final = sql.SQL(_SQL.read_discards).format(
     **conditions.fragments("%(sub)s", has_span=True)
 )
 _EVENTS_PASSED_PER_LOOKUP: Final = 5
+_OUTBOX_ROWS_READ: Final = 1_000
 T = TypeVar("T")
 
 
@@ -103,6 +104,19 @@ def is_fan_out_behind(conn: Connection[Any], tenant: str | None) -> bool:
     return bool(fetch_value(conn, _SQL.is_fan_out_behind, {"tenant": tenant}))
 
 
+def awaits_fan_out(conn: Connection[Any], incident: Incident) -> bool:
+    """Return whether an incident's account may lack events that have no delivery yet.
+
+    Ask before counting, or they could get one in between.
+    """
+    params = {
+        "sub": incident.subscription_id,
+        "recovered_at": incident.recovered_at or incident.closed_at,
+        "maximum": _OUTBOX_ROWS_READ,
+    }
+    return bool(fetch_value(conn, _SQL.awaits_fan_out, params))
+
+
 def is_stranded_here(conn: Connection[Any], incident: Incident, since: datetime) -> bool:
     """Return whether this node has events for an incident's endpoint that nothing is sending."""
     sub = incident.subscription_id
@@ -140,7 +154,7 @@ def read_account(
     since = read_trouble_since(conn, incident)
     now = read_database_time(conn)  # first, because ``on_each_node`` may give ``conn`` back
     parts = conditions.parts_of_incident(settled_at, removed_at)
-    account = Account()
+    account = Account(is_fan_out_behind=any(run(lambda node: awaits_fan_out(node, incident))))
     if settled_at and parts == conditions.HISTORY:
         count_lacks = partial(count_lacking_deliveries, until=until, for_customer=for_customer)
         lacks = add_up(lambda node: count_lacks(node, [sub])[sub])
@@ -148,7 +162,7 @@ def read_account(
         if start := earliest_time(starts):
             later = max(start, settled_at)
             lacks += add_up(lambda node: Account(off_periods=read_off_periods(node, sub, later)))
-        account = Account(later=lacks.missing + lacks.to_close)
+        account = replace(account, later=lacks.missing + lacks.to_close, on_hold=lacks.on_hold)
     off_until = earliest_time([until, settled_at])
 
     def read_node(node: Connection[Any]) -> Account:

@@ -16,7 +16,11 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN d.discarded_at IS NOT NULL THEN 'discarded'
      WHEN d.dead_at IS NOT NULL THEN 'dead'
      WHEN d.worker_id IS NULL AND {is_stopped} THEN 'held'
+     WHEN {is_deferred} THEN 'waiting'
      WHEN {is_awaited} OR d.last_error IS NOT NULL OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
+
+-- name: is_on_hold
+d.deferred_for = 'hold' AND d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until
 
 -- name: is_stopped
 -- A tenant's pause also holds the deliveries of its removed subscriptions.
@@ -92,7 +96,8 @@ d.id = ANY (ARRAY({ids}))
 
 -- name: counted_rows
 (SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
-        d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at
+        d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at,
+        d.next_attempt_at, d.deferred_for, d.deferred_from, d.deferred_until
    FROM webhook_deliveries d
   WHERE {part} AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
   LIMIT %(maximum)s)
@@ -111,9 +116,14 @@ SELECT o.id, c.*
               count(*) FILTER (WHERE d.place = 'erased' AND d.discarded_at IS NULL) AS to_close,
               count(*) FILTER (WHERE d.place = 'erased' AND d.dead_at IS NULL) AS erased_waiting,
               count(*) FILTER (WHERE d.attempt_count = 0 AND d.place IN ('waiting', 'held', 'dead')) AS untried,
+              count(*) FILTER (WHERE d.is_on_hold AND d.place IN ('waiting', 'held')) AS on_hold,
+              count(*) FILTER (WHERE (d.is_on_hold OR d.awaits_probe) AND d.place IN ('waiting', 'held', 'dead')) AS staying,
               min(d.created_at) FILTER (WHERE d.place IN ('waiting', 'held', 'dead')) AS oldest_at,
               min(d.created_at) FILTER (WHERE d.place = 'held') AS oldest_held_at
-         FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at FROM ({rows}) d OFFSET 0) d) c
+         FROM (SELECT {place} AS place, d.attempt_count, d.created_at, d.dead_at, d.discarded_at,
+                      {is_on_hold} AS is_on_hold,
+                      d.current_state = 'ENCRYPTED' AND {is_deferred} AS awaits_probe
+                 FROM ({rows}) d OFFSET 0) d) c
 
 -- name: lacks_deliveries
 -- Whether an incident of the subscription still has deliveries to wait for.
@@ -223,6 +233,23 @@ SELECT true FROM webhook_outboxes o
  WHERE o.created_at < fencepost_now() - interval '1 second'
    AND (%(tenant)s::text = '*' OR o.tenant = %(tenant)s OR (o.tenant IS NULL AND %(tenant)s IS NULL))
  LIMIT 1
+
+-- name: awaits_fan_out
+-- Whether events that would be in the subscription's account await their fan-out, or too many wait to tell. As in "place",
+-- one from after the recovery counts after a minute.
+WITH
+s AS MATERIALIZED (
+    SELECT s.id, s.tenant, s.event_type_patterns || s.tenant_patterns AS patterns,
+           least(t.now - interval '1 second', greatest(coalesce(%(recovered_at)s, t.now), t.now - interval '1 minute')) AS until
+      FROM webhook_subscriptions s CROSS JOIN fencepost_now() AS t(now)
+     WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.off_at IS NULL
+),
+oldest AS (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s)
+SELECT count(*) = %(maximum)s
+       OR bool_or((s.tenant = '*' OR s.tenant IS NOT DISTINCT FROM o.tenant)
+                  AND (SELECT coalesce(e.only_subscription_id = s.id, e.event_type LIKE ANY (s.patterns))
+                         FROM webhook_events e WHERE e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'))
+  FROM s JOIN oldest o ON o.created_at < s.until
 
 -- name: give_up_passed_by
 -- Mark the periods that begin at the given times, each with how many events are given up. Those that a source hands over later

@@ -28,8 +28,10 @@ from fencepost.health.diagnosis import (
 )
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
 from fencepost.store.each_node import merge_node_mappings
+from fencepost.store.health.account_conditions import IS_ON_HOLD_SQL
 from fencepost.store.lists import fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
+from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.sending.refused_rows import write_batch_bisecting
 
 _SQL = load_named_statements("health/diagnoses.sql")
@@ -221,7 +223,7 @@ def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDel
             "reasons": encode_text_array(each.reason for each in batch),
             "messages": encode_text_array(each.message for each in batch),
         }
-        conn.execute(_SQL.note_releases, _COMMON_QUERY_PARAMS | params)
+        conn.execute(_expand_sql_fragments(_SQL.note_releases), _COMMON_QUERY_PARAMS | params)
         return batch
 
     # Ignore rows that the database refuses: the next release records the reason again.
@@ -258,7 +260,7 @@ def _diagnose_subscription_batch(
     rows = conn.execute(
         _expand_sql_fragments(_SQL.read_signs), params | {"waiting": encode_uuid_array(waits)}
     ).fetchall()
-    for id_, name, tenant, pause, paused_at, has_delivered, *incident_columns in rows:
+    for id_, name, tenant, pause, paused_at, has_delivered, is_down, *incident_columns in rows:
         facts_by_id[id_] = SubscriptionHealthFacts(
             now,
             name,
@@ -267,6 +269,7 @@ def _diagnose_subscription_batch(
             trouble=IncidentSummary(*incident_columns) if incident_columns[0] else None,
             waits=waits.get(id_, ()),
             has_delivered=has_delivered,
+            is_down=is_down,
         )
     if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_absent):
         for id_, tenant, since in conn.execute(_expand_sql_fragments(_SQL.read_absent), params):
@@ -281,9 +284,13 @@ def _diagnose_subscription_batch(
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     is_troubled = sql.SQL(_SQL.is_troubled)
+    is_deferred = sql.SQL(IS_DEFERRED_SQL)
     return sql.SQL(statement).format(
         troubled=sql.SQL(_SQL.troubled).format(is_troubled=is_troubled),
         stuck=sql.SQL(_SQL.stuck),
         trouble=sql.SQL(_SQL.trouble),
         is_troubled=is_troubled,
+        is_deferred=is_deferred,
+        is_on_hold=sql.SQL(IS_ON_HOLD_SQL),
+        first_on_hold=sql.SQL(_SQL.first_on_hold).format(is_deferred=is_deferred),
     )

@@ -12,6 +12,7 @@ SELECT s.id, s.name, s.tenant,
             WHERE r.subscription_id = s.id AND r.minutes = 1 AND r.delivered > 0
               AND r.starts_at >= (SELECT date_bin('1 minute', fencepost_now() - %(recent)s, 'epoch'))
             LIMIT 1) END IS TRUE AS has_delivered,
+       (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.subscription_id) IS TRUE AS is_down,
        {trouble}
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id AND s.removed_at IS NULL OFFSET 0) s
@@ -86,6 +87,12 @@ unreaped AS MATERIALIZED (
      GROUP BY d.subscription_id
 )
 
+-- name: first_on_hold
+-- A delivery of subscription s that is deferred for a hold.
+SELECT d.id FROM webhook_deliveries d
+ WHERE {is_deferred} AND d.deferred_for = 'hold' AND d.subscription_id = s.id
+ ORDER BY d.event_type COLLATE "C" LIMIT 1
+
 -- name: read_waits
 WITH
 {stuck},
@@ -116,6 +123,10 @@ behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
+                WHEN h.ordered AND (
+                     SELECT {is_on_hold} FROM webhook_deliveries d
+                      WHERE d.subscription_id = h.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+                      ORDER BY d.position, d.id LIMIT 1) THEN 'on_hold'
                 WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
@@ -140,6 +151,8 @@ UNION ALL
 SELECT a.id, 'set_aside', a.since, a.refusal, NULL FROM awaited a WHERE a.refusal IS NOT NULL
 UNION ALL
 SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.tenant = o.tenant
+UNION ALL
+SELECT s.id, 'on_hold', NULL, NULL, d.id FROM subs s CROSS JOIN LATERAL ({first_on_hold}) d
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
@@ -202,6 +215,8 @@ suspects (id, rank) AS (
     SELECT h.subscription_id, CASE h.lane WHEN 2 THEN 0 ELSE 1 END FROM head h
      WHERE h.lane = 2 OR (h.lane = 0 AND h.next_attempt_at < (SELECT late FROM t))
     UNION ALL
+    SELECT s.id, 2 FROM head s(id) CROSS JOIN LATERAL ({first_on_hold}) d WHERE cardinality((SELECT webhook_held_types())) > 0
+    UNION ALL
     SELECT s.id, 1
       FROM (SELECT u.whose FROM unfanned u UNION SELECT o.tenant FROM obstacles o) w
      CROSS JOIN LATERAL (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = w.whose OFFSET 0) s
@@ -250,7 +265,8 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
 -- For each subscription and release reason, keep the latest released delivery as an example. The column since, when these
 -- releases began, is kept if this one comes soon after the previous example was due. After a longer gap it is reset.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
-SELECT d.subscription_id, i.reason, i.message, d.id, d.seq, d.next_attempt_at, t.now, t.now
+SELECT d.subscription_id, i.reason, i.message, d.id, d.seq,
+       CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END, t.now, t.now
   FROM unnest(%(ids)s::uuid[], %(reasons)s::text[], %(messages)s::text[]) AS i(id, reason, message)
  CROSS JOIN (SELECT fencepost_now() AS now) t
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = i.id AND d.next_attempt_at IS NOT NULL OFFSET 0) d

@@ -108,6 +108,11 @@ def find_newer_open_incident(conn: Connection[Any], incident: Incident) -> UUID 
     return fetch_value(conn, _SQL.find_newer_open, params)
 
 
+def is_down(conn: Connection[Any], id_: UUID) -> bool:
+    """Return whether this incident's endpoint only gets probes."""
+    return bool(fetch_value(conn, _SQL.is_down, {"id": id_}))
+
+
 def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:
     """Return a FAILED row of the trail, or None if retention has deleted it."""
     return fetch_one(

@@ -49,6 +49,9 @@ SELECT i.id FROM webhook_incidents i
  WHERE i.subscription_id = %(sub)s AND i.id > %(id)s AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
  ORDER BY i.id DESC LIMIT 1
 
+-- name: is_down
+SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = %(id)s
+
 -- name: read_failure
 SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail ->> 'class' AS error, f.error_message AS message,
        (SELECT (a.detail ->> 'attempt')::integer FROM webhook_delivery_attempts a
