@@ -31,6 +31,7 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import refused_rows
+from fencepost.store.sending.deferrals import defer_held
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
@@ -106,6 +107,15 @@ def pause_tenant(records, sub):
     tenants.pause_tenant(records.conn, sub.tenant, reason=None, actor="test")
 
 
+def hold(records, sub):
+    records.deliveries(sub.id, event_type="held.type")
+    records.conn.execute(
+        "INSERT INTO webhook_sending_holds (event_types, reason, started_by, started_at)"
+        " VALUES ('{held.*}', 'a trigger says no', 'test', fencepost_now() - interval '1 day')"
+    )
+    defer_held(records.conn, [sub.id])
+
+
 def wait(records, sub):
     records.deliveries(sub.id)
 
@@ -144,6 +154,7 @@ WAITS = {
         records.conn, sub.id, reason=None, actor="test"
     ),
     "tenant_paused": pause_tenant,
+    "on_hold": hold,
 }
 TERMS = {
     "order": {"ordered": True},
@@ -300,7 +311,7 @@ def codes(thing):
 def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     reason, seen = case
     word = "failing" if reason.stops else "degraded"
-    word = "paused" if reason.source is WhereDetected.PAUSE else word
+    word = "paused" if reason.source is WhereDetected.PAUSE and reason.stops else word
     for thing in (seen.api, seen.tenant):
         assert (thing["health"], codes(thing)[0]) == (word, reason.code)
     assert seen.bound["health"] == word

@@ -341,6 +341,7 @@ def write(
         "updated_at": begins,
         **columns,
     }
+    del found["waited_for"], found["last_request_at"]  # these are computed
     with conn.transaction(), conn.cursor() as cur:
         cur.execute(
             "WITH e AS (INSERT INTO webhook_events (id, event_type, content_type, payload_bytes,"
