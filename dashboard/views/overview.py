@@ -39,11 +39,12 @@ from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
 from fencepost.dashboard.views.subscriptions import SubscriptionTable, read_subscription_table
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
-from fencepost.deliveries.reasons import ResponsibleParty
 from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
+from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus, Incident
+from fencepost.health.verdict import Verdict
 from fencepost.models import MissingEncryptionKeyBacklog, Worker
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
@@ -54,6 +55,7 @@ from fencepost.stats.figures import (
 from fencepost.store.health.alerts import read_open_alerts
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.statistics.backlog import (
@@ -61,8 +63,11 @@ from fencepost.store.statistics.backlog import (
     FencedWriteCount,
     count_fenced_writes,
     read_backlog,
+    read_hosts,
+    read_routes,
     tenants_of_subscriptions,
 )
+from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
@@ -78,10 +83,10 @@ _ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
 _RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
-_QUEUE_WAIT_WARNING_THRESHOLD: Final = timedelta(minutes=1)
 _MAX_UNHEALTHY_NAMES_SHOWN: Final = (
     3  # the overview names at most this many unhealthy subscriptions
 )
+_MAX_STALLED_INCIDENTS_READ: Final = 50
 _MAX_LISTED_TENANTS: Final = 10
 _HIDE_SILENT_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
 
@@ -121,6 +126,7 @@ def longest_waiting() -> Response:
     sub = period.sub
     tenant = period.effective_tenant
     outbox = None if sub or tenant else reads.add_query(read_oldest_outbox_event)
+    backlog = reads.add_query(read_backlog, sub, tenant=tenant, counts_dead=False)
     rows = reads.add_query(
         list_overdue_deliveries,
         sub,
@@ -139,6 +145,7 @@ def longest_waiting() -> Response:
         is_cut=len(rows) > _MAX_OVERDUE_DELIVERY_ROWS,
         names=subscription_names_by_id(subscription_ids),
         outbox=outbox and outbox(),
+        standing=backlog(),
     )
 
 
@@ -237,6 +244,7 @@ def _metric_tiles_context(
         "overview": read_overview(period, g.now, figures),
         "newest": db.session.scalar(query.order_by(Subscription.id.desc()).limit(1)),
         "max_named": _MAX_LISTED_TENANTS,
+        "max_listed": _MAX_UNHEALTHY_NAMES_SHOWN,
         "fenced_out": FENCED_OUT_LABEL,
         "unfinished": [state.lower() for state in UNFINISHED],
     }
@@ -250,7 +258,7 @@ def _tables_context(
     @cache
     def unhealthy_subscriptions() -> UnhealthySubscriptions:
         if overview is not None:
-            return overview.survey
+            return overview.verdict.survey
         return ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
 
     @cache
@@ -333,7 +341,6 @@ class SubscriptionCounts:
     paused_tenants: Sequence[str]
     estimated: int = 0  # estimated number of failing subscriptions among those not examined
     degraded: int = 0
-    attention: Sequence[tuple[UUID, HealthDiagnosis]] = ()  # the few least healthy subscriptions
 
     @property
     def failing_count(self) -> int:
@@ -350,7 +357,9 @@ class Overview:
     standing: BacklogCounts
     figures: DeliveryMetrics
     before: DeliveryMetrics  # the statistics of the comparison period; empty if none is chosen
-    recent: int  # deliveries that succeeded within _RECENT_SUCCESS_WINDOW
+    verdict: Verdict
+    unhealthy: Sequence[tuple[UUID, HealthDiagnosis]]  # not explained by us or by their host
+    names: Mapping[UUID, str]  # of a subscription of each failing type
     fenced: FencedWriteCount
     workers: WorkerSummary
     census: SubscriptionCounts
@@ -358,12 +367,11 @@ class Overview:
     refused: Sequence[RefusedRowGroup]
     alerts: Sequence[AlertSummary]
     # Incidents whose subscription is paused, or has recovered but still misses events, each with
-    # that subscription's name. Those in ``census.attention`` are left out.
+    # that subscription's name. Those that are listed as unhealthy are left out.
     unsettled: Sequence[tuple[str, Incident]] = ()
     # The user is bound to a tenant, so sees no workers, encryption keys or alerts.
     is_bound: bool = False
     is_partial: bool = False  # a node is unreachable, so some data is missing
-    survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
 
     @property
     def delivered_per_minute(self) -> float:
@@ -402,80 +410,18 @@ class Overview:
         return since is None or since - window.since <= window.until - since
 
     @property
-    def status_headline(self) -> str:
-        """The status line: a short statement of whether deliveries are being sent."""
-        if not (self.workers.healthy_count or self.is_bound or self.is_partial):
-            return "Not delivering"
-        if self.failing_subscriptions_text:
-            return "Delivering to everyone except"
-        if (
-            self.census.failing_count
-            and self.census.failing_count + self.census.paused >= self.census.total
-        ):
-            return "Deliveries are failing"
-        if self.recent or self.standing.in_flight:
-            return "Some deliveries are failing" if self.census.failing_count else "Delivering"
-        return self._idle_status_line
-
-    @property
-    def _idle_status_line(self) -> str:
-        if self.keyless:
-            return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
-        oldest = self.standing.oldest_due_at
-        if oldest is not None and self.now - oldest > _QUEUE_WAIT_WARNING_THRESHOLD:
-            return "Deliveries are waiting, and none succeeded in the last 5 minutes"
-        if self.census.failing_count:
-            return "Nothing was delivered in the last 5 minutes"
-        is_filtered = self.period.effective_tenant or self.period.sub
-        if is_filtered and self.census.paused and self.census.paused >= self.census.total:
-            return "Deliveries are held"
-        return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
-
-    @property
-    def failing_subscriptions_text(self) -> str:
-        """The name or number of the failing subscriptions if all the others work, or else ""."""
-        counts = self.census
-        is_working = self.recent and (self.workers.healthy_count or self.is_bound)
-        is_count_exact = not (
-            self.period.sub or self.is_partial or counts.estimated or counts.paused
-        )
-        if not (is_working and is_count_exact and 0 < counts.failing_count < counts.total):
-            return ""
-        if counts.failing_count > 1:
-            return f"{counts.failing_count:,} subscriptions"
-        return next(iter(counts.worst.values()))
-
-    @property
-    def party_at_fault(self) -> ResponsibleParty | None:
-        """Which side is at fault for the failures, if that is clear without comparing causes."""
-        failing = [each for _, each in self.census.attention if each.health is HealthStatus.FAILING]
-        parties = {problem.reason.whose for each in failing for problem in each.problems[:1]}
-        if (
-            self.is_bound
-            or self.census.failing_count >= _MAX_UNHEALTHY_NAMES_SHOWN
-            or len(parties) != 1
-        ):
-            return None
-        is_sender_healthy = self.failing_subscriptions_text and not (
-            self.workers.with_overdue_heartbeat or self.workers.unable_to_deliver_by_reason
-        )
-        return (
-            next(iter(parties))
-            if is_sender_healthy or parties == {ResponsibleParty.SENDER}
-            else None
-        )
-
-    @property
     def tiles_etag_data(self) -> object:
         """A value that changes with the tiles' content, but not with every heartbeat."""
         return (
-            self.period.query_params(), self.standing, self.figures, self.before, self.recent,
+            self.period.query_params(), self.standing, self.figures, self.before,
             self.fenced, self.census, self.workers.alive_or_late_count, self.keyless,
             sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
             [(worker.worker_id, health) for worker, health in self.workers.rows],
-            self.status_headline,
+            self.verdict.headline, self.verdict.obstacles, self.verdict.types, self.names,
+            self.verdict.host_outages, self.unhealthy[:_MAX_UNHEALTHY_NAMES_SHOWN],
+            len(self.unhealthy),
         )  # fmt: skip
 
 
@@ -494,6 +440,10 @@ def read_overview(
     missing_keys = tuple if is_filtered else reads.add_query(read_missing_encryption_keys)
     refused = tuple if is_filtered else reads.add_query(read_refused_row_groups)
     alerts = tuple if is_bound else all_node_reads.add_query(read_open_alerts)
+    sources = tuple if is_bound else all_node_reads.add_query(list_sources)
+    routes = reads.add_query(read_routes)
+    outbox = None if is_filtered else reads.add_query(read_oldest_outbox_event)
+    types = reads.add_query(sample_types, sub, tenant=tenant)
     before: Callable[[], DeliveryMetrics] = DeliveryMetrics
     if period.vs:
         earlier_window = ComparisonPeriod(period).window
@@ -524,43 +474,71 @@ def read_overview(
         )()
     unhealthy = ops.health.omit_paused_and_removed(ctx, survey())
     counts = count_subscriptions(tenant, unhealthy, sub)
+    standing = backlog()
+    workers = read_worker_summary(now)
+    oldest_event = outbox() if outbox else None
+    verdict = Verdict(
+        now=now,
+        total=counts.total,
+        paused=counts.paused,
+        survey=unhealthy,
+        hosts=read_hosts(current_request_connection(), counts.ids_failing),
+        types=find_failing_types(types()),
+        has_delivered=recent().delivered > 0,
+        is_sending=standing.in_flight > 0,
+        has_deliveries_on_hold=standing.on_hold > 0,
+        oldest_due_at=standing.oldest_due_at,
+        is_filtered=is_filtered,
+        is_partial=bool(fleet.sorted_omitted_node_names()),
+        lacks_key=bool(missing_keys()),
+        running_workers=None if is_bound else workers.alive_or_late_count,
+        able_workers=None if is_bound else workers.healthy_count,
+        unserved=workers.unserved,
+        holds=ops.holds.list_standing_holds(ctx),
+        routes=routes(),
+        sources=sources(),
+        outbox_head=(oldest_event.event_id, oldest_event.created_at) if oldest_event else None,
+    )
+    of_hosts = {id_ for ids in verdict.host_outages.values() for id_ in ids}
+    others = [(id_, each) for id_, each in verdict.customers.items() if id_ not in of_hosts]
+    listed = dict(others[:_MAX_UNHEALTHY_NAMES_SHOWN])
+    shown_ids = of_hosts | listed.keys()
     return Overview(
         period=period,
         now=now,
-        standing=backlog(),
+        standing=standing,
         figures=figures,
         before=before(),
-        recent=recent().delivered,
+        verdict=verdict,
+        unhealthy=others,
+        names=subscription_names_by_id(
+            {each.subscription_ids[0] for each in verdict.types}, with_tenants=not tenant
+        ),
         fenced=fenced(),
-        workers=read_worker_summary(now),
+        workers=workers,
         census=counts,
         keyless=missing_keys(),
         refused=refused(),
         alerts=summarize_alerts(
-            each for each in alerts() if _should_show_alert(each, period, counts)
+            each
+            for each in alerts()
+            if _is_in_view(each, period) and not _is_repetition(each, verdict, shown_ids)
         ),
-        unsettled=_paused_or_unreplayed_incidents(period, unhealthy),
+        unsettled=_paused_or_unreplayed_incidents(period, listed.values()),
         is_bound=is_bound,
         is_partial=bool(fleet.sorted_omitted_node_names()),
-        survey=unhealthy,
     )
 
 
 def _paused_or_unreplayed_incidents(
-    period: StatisticsPageParams, unhealthy: UnhealthySubscriptions
+    period: StatisticsPageParams, listed: Iterable[HealthDiagnosis]
 ) -> Sequence[tuple[str, Incident]]:
-    """Return the newest incidents that are paused, or have recovered but still miss events."""
+    """Return the newest incidents that are paused, then those that recovered but miss events."""
     scope = IncidentFilter(sub=period.sub, tenant=period.effective_tenant, only="stalled")
-    stalled = ops.incidents.list_incident_page(
-        ctx, scope, limit=2 * _MAX_UNHEALTHY_NAMES_SHOWN
-    ).rows
-    shown_ids = {
-        unhealthy.found[id_].incident_id
-        for id_ in unhealthy.worst_n_ids(_MAX_UNHEALTHY_NAMES_SHOWN)
-    }
-    unlisted = [incident for incident in stalled if incident.id not in shown_ids][
-        :_MAX_UNHEALTHY_NAMES_SHOWN
-    ]
+    stalled = ops.incidents.list_incident_page(ctx, scope, limit=_MAX_STALLED_INCIDENTS_READ).rows
+    shown_ids = {each.incident_id for each in listed}
+    unlisted = [incident for incident in stalled if incident.id not in shown_ids]
+    unlisted.sort(key=lambda incident: not incident.paused_at)
     name_by_id = subscription_names_by_id(
         {incident.subscription_id for incident in unlisted},
         with_tenants=not period.effective_tenant,
@@ -618,7 +596,6 @@ def count_subscriptions(
             Tenant.id.in_(ids_query.with_only_columns(Subscription.tenant))
         )
     failing = unhealthy.ids_with_health(HealthStatus.FAILING)
-    ranked = unhealthy.ids_worst_first()
     worst = {id_: unhealthy.found[id_] for id_ in failing[:_MAX_UNHEALTHY_NAMES_SHOWN]}
     # Use a UNION: "is paused" and "its tenant is paused" each have an index, but an OR of the two
     # could use neither.
@@ -644,7 +621,6 @@ def count_subscriptions(
         ).all(),
         estimated=unhealthy.estimates[HealthStatus.FAILING],
         degraded=unhealthy.counts_by_health_and_reason()[HealthStatus.DEGRADED],
-        attention=[(id_, unhealthy.found[id_]) for id_ in ranked[:_MAX_UNHEALTHY_NAMES_SHOWN]],
     )
 
 
@@ -676,6 +652,7 @@ _PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     ),
     AlertKind.QUEUE_OLD: AlertLink("Oldest waiting", "overview.longest_waiting", {"live": "1"}),
     AlertKind.SUBSCRIPTION_FAILING: AlertLink("Incidents", "incidents.index", {"unsettled": "1"}),
+    AlertKind.SUBSCRIPTION_OFF: AlertLink("Incidents", "incidents.index", {"unsettled": "1"}),
     AlertKind.DELIVERIES_BLOCKED: AlertLink("Subscriptions", "subscriptions.index"),
     AlertKind.JOB_FAILING: AlertLink("Workers", "workers.index"),
     AlertKind.CLOCK_WRONG: AlertLink("Workers", "workers.index"),
@@ -683,7 +660,7 @@ _PAGE_LINK_BY_ALERT_KIND: Final[Mapping[AlertKind, AlertLink]] = {
     **{kind: AlertLink("Sources", "sources.index") for kind in AlertKind if kind.is_about_source},
     **{kind: AlertLink("Nodes", "nodes.index") for kind in AlertKind if kind.is_about_fleet_node},
 }
-"""The list page for each kind of alert. Pause alerts have none: the status line covers pauses."""
+"""The list page for each kind of alert. Pauses and holds have none: the verdict covers them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -694,6 +671,7 @@ class AlertSummary:
     others: int
     since: datetime
     link: AlertLink
+    is_urgent: bool  # it goes on, and is about more than one subscription
 
 
 _INSTALLATION_WIDE_ALERT_KINDS: Final = frozenset(
@@ -704,21 +682,29 @@ _INSTALLATION_WIDE_ALERT_KINDS: Final = frozenset(
         AlertKind.DELIVERIES_BLOCKED,
     }
 )
+_SUBSCRIPTION_ALERT_KINDS: Final = {AlertKind.SUBSCRIPTION_FAILING, AlertKind.SUBSCRIPTION_OFF}
+_OBSTACLES_BY_ALERT_KIND: Final = {
+    AlertKind.DELIVERIES_BLOCKED: {"route", "other"},
+    AlertKind.SOURCE_FAILING: {"source"},
+    AlertKind.SOURCE_BEHIND: {"source"},
+}
 
 
-def _should_show_alert(
-    alert: Alert, period: StatisticsPageParams, counts: SubscriptionCounts
-) -> bool:
-    """Return whether to show an alert: not if it is filtered out or its subscription is listed."""
+def _is_in_view(alert: Alert, period: StatisticsPageParams) -> bool:
     if alert.kind in _INSTALLATION_WIDE_ALERT_KINDS:
         return not (period.sub or period.effective_tenant)
-    if alert.kind is not AlertKind.SUBSCRIPTION_FAILING:
+    if alert.kind not in _SUBSCRIPTION_ALERT_KINDS:
         return True
-    matches_filter = period.sub in {None, alert.subscription_id} and period.effective_tenant in {
-        None,
-        alert.tenant,
-    }
-    return matches_filter and alert.subscription_id not in dict(counts.attention)
+    is_of_tenant = period.effective_tenant in {None, alert.tenant}
+    return is_of_tenant and period.sub in {None, alert.subscription_id}
+
+
+def _is_repetition(alert: Alert, verdict: Verdict, shown_ids: set[UUID]) -> bool:
+    """Return whether another item of "Needs attention" says what this alert does."""
+    if alert.kind is AlertKind.SUBSCRIPTION_FAILING:
+        return alert.subscription_id in shown_ids
+    kinds = _OBSTACLES_BY_ALERT_KIND.get(alert.kind, set())
+    return any(each.kind in kinds for each in verdict.obstacles)
 
 
 def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
@@ -732,7 +718,13 @@ def summarize_alerts(alerts: Iterable[Alert]) -> Sequence[AlertSummary]:
         if not same_kind or same_kind[0].is_quiet == alert.is_quiet:
             same_kind.append(alert)
     return [
-        AlertSummary(group[0].summary, len(group) - 1, group[0].since, _link_for_alerts(group))
+        AlertSummary(
+            group[0].summary,
+            len(group) - 1,
+            group[0].since,
+            _link_for_alerts(group),
+            is_urgent=not (group[0].is_quiet or kind in _SUBSCRIPTION_ALERT_KINDS),
+        )
         for kind, group in by_kind.items()
         if kind in _PAGE_LINK_BY_ALERT_KIND
     ]

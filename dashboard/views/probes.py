@@ -27,11 +27,13 @@ from fencepost.deliveries.states import State
 from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
+from fencepost.health.routes import RouteName
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.health import diagnoses, notices
+from fencepost.store.health.routes import list_failing_routes
 from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_schema_compatible
@@ -168,6 +170,7 @@ def _read_node_metrics() -> _NodeScrapeResult:
         for name, description in COUNTER_HELP_TEXTS.items()
     ]
     node_metrics += _backlog_and_worker_gauges()
+    node_metrics += _outage_gauges()
     node_metrics += _source_gauges()
     recent_figures = read_counters_and_histograms(
         conn, TimeWindow(g.now - LATENCY_METRICS_WINDOW, g.now)
@@ -208,6 +211,26 @@ def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[
         yield family
 
 
+def _outage_gauges() -> Iterator[Metric]:
+    conn = current_request_connection()
+    counts = backlog.count_outages(conn)
+    yield _make_gauge(
+        "endpoints_down", "Endpoints that are down and get only probes.", counts.down_endpoints
+    )
+    yield _make_gauge("holds", "Holds on sending that have not been released.", counts.holds)
+    age = g.now - (counts.held_since or g.now)
+    yield _make_gauge("oldest_hold_seconds", "Age of the oldest hold.", age.total_seconds())
+    failing = {each.name for each in list_failing_routes(conn)}
+    family = GaugeMetricFamily(
+        "fencepost_route_failing",
+        "1 if nearly all hosts fail on this route of ours, otherwise 0.",
+        labels=["route"],
+    )
+    for name in RouteName:
+        family.add_metric([name], name in failing)
+    yield family
+
+
 def _source_gauges() -> Iterator[Metric]:
     families = {
         name: GaugeMetricFamily(f"fencepost_{name}", description, labels=["source"])
@@ -243,6 +266,11 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     for phase in backlog.BACKLOG_COUNT_FIELDS:
         states.add_metric([phase], getattr(counts, phase))
     yield states
+    yield _make_gauge(
+        "outbox_events",
+        f"Events that await fan-out, counted up to {backlog.MAX_EXACT_BACKLOG_SIZE:,}.",
+        counts.in_outbox,
+    )
     yield _make_gauge(
         "dead_letters", "Deliveries in the DLQ that are not discarded.", _count_dead_letters()
     )

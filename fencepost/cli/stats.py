@@ -22,9 +22,11 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.timeline import WaitReason
 from fencepost.errors import InvalidInputError
 from fencepost.events import check_tenant_id
+from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.shapes.convert import stats_json
 from fencepost.stats.figures import Stats
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
+from fencepost.store.statistics.backlog import BacklogCounts, read_backlog
 from fencepost.store.statistics.figures import resolve_time_window, sum_stats_across_nodes
 
 _COUNT_FIELD_BY_LABEL: Final = {
@@ -80,13 +82,32 @@ def stats_command(
         stats = sum_stats_across_nodes(
             run_on_nodes, resolve_time_window(db.conn, window.since, window.until), sub, tenant
         )
-    if as_json:
-        print_json(stats_json(stats, tenant=tenant))
-    else:
-        _print_stats(stats)
+        if as_json:
+            print_json(stats_json(stats, tenant=tenant))
+            return
+        reads = ops.statistics.QueryBatch(db, tenant)
+        backlog = reads.add_query(read_backlog, sub, tenant=tenant, counts_dead=False)()
+    _print_stats(stats, backlog)
 
 
-def _print_stats(stats: Stats) -> None:
+def _describe_backlog(backlog: BacklogCounts) -> str | None:
+    counts = {
+        "awaiting fan-out": backlog.in_outbox,
+        "queued": backlog.waiting,
+        "in flight": backlog.in_flight,
+        "waiting to retry": backlog.sleeping,
+        "waiting for the endpoint": backlog.down,
+        "on hold": backlog.on_hold,
+    }
+    parts = [
+        f"{MAX_ROWS_COUNTED}+ {label}" if count > MAX_ROWS_COUNTED else f"{count} {label}"
+        for label, count in counts.items()
+        if count
+    ]
+    return ", ".join(parts) or None
+
+
+def _print_stats(stats: Stats, backlog: BacklogCounts) -> None:
     states = ", ".join(f"{count} {state}" for state, count in stats.states.items() if count)
     figures = stats.figures
     reasons = ", ".join(
@@ -102,6 +123,7 @@ def _print_stats(stats: Stats) -> None:
             "first try": _format_percent(figures.first_try_rate),
             **{label: getattr(figures, name) for label, name in _COUNT_FIELD_BY_LABEL.items()},
             "dead letters": reasons or None,
+            "backlog now": _describe_backlog(backlog),
         }
     )
     if segments := figures.percentiles_by_timeline_segment():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
@@ -13,14 +13,17 @@ from uuid import UUID
 
 from fencepost.deliveries.dead_letters import DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter, StatusCodeRange
+from fencepost.health.routes import MIN_CUSTOMERS, UNANSWERED_ERRORS, Route, RouteName
 from fencepost.models import ErrorClass
 
-MIN_HOSTS_TO_BLAME_SENDER: Final = 3
+MIN_ENDPOINTS_OF_HOST: Final = 5
+"""If this many endpoints fail on one host, the outage is that host's."""
+
 CORRELATED_FAILURE_WINDOW: Final = timedelta(minutes=15)
-"""If enough hosts begin to fail within this time, the fault is probably the sender's."""
+"""Hosts that begin to fail within this time may have a common cause."""
 
 _LOCAL_FAULT_HINTS: Final[Mapping[str, str]] = {
-    ErrorClass.LOCAL_ERROR: "The request did not leave the worker. Check its log and the proxy.",
+    ErrorClass.LOCAL_ERROR: "The request did not leave the worker. Check the proxy and DNS.",
     ErrorClass.CRASH_LOOP: "Workers crashed on these deliveries. Check their logs.",
     ErrorClass.LEASE_EXPIRED: "Workers died or stalled. Check their logs.",
     ErrorClass.KEY_UNAVAILABLE: "Workers lack an encryption key.",
@@ -48,6 +51,20 @@ _MANY_HOSTS_FAILING_HINTS: Final[Mapping[str | int, str]] = {
 """What to check if many hosts fail with this error class or status."""
 
 
+def name_outage(routes: Collection[str]) -> str:
+    """Say that these routes are failing, without a full stop."""
+    names = " and ".join(RouteName(each).in_words for each in sorted(routes))
+    verb = "is" if len(routes) == 1 else "are"
+    return f"{names[0].upper()}{names[1:]} {verb} failing"
+
+
+def have_routes_worked(routes: Iterable[Route], since: datetime) -> bool:
+    """Return whether each route on which requests have failed since then has also worked."""
+    earliest = since - CORRELATED_FAILURE_WINDOW  # routes date a failure by its request's start
+    times = [each.worked_until for each in routes if each.failed_at and each.failed_at >= earliest]
+    return bool(times) and all(at and at > since for at in times)
+
+
 @dataclass(frozen=True, slots=True)
 class FailureCause:
     """Failed deliveries with the same error class and status, of any subscription."""
@@ -60,6 +77,7 @@ class FailureCause:
     began: Mapping[str | None, datetime]  # when the endpoints began to fail, by their URL's host
     last_at: datetime
     is_replayable: bool  # whether any of the dead letters can be sent again
+    routes: Sequence[Route] = ()  # of the nodes that have these failures
 
     @property
     def subscription_count(self) -> int:
@@ -91,18 +109,39 @@ class FailureCause:
             return "Us", _LOCAL_FAULT_HINTS[self.error]
         if self.error in _CONFIG_ERROR_HINTS:
             return "Settings", _CONFIG_ERROR_HINTS[self.error]
+        if outages := self._failing_routes:
+            return "Likely us", f"{name_outage(outages)}."
+        if self.host_count == 1 and self.subscription_count >= MIN_ENDPOINTS_OF_HOST:
+            return "Likely them", f"All are on one host, {next(iter(self.began))}."
         check = _MANY_HOSTS_FAILING_HINTS.get(self.status or self.error)
-        if check and self.peak_hosts_failing_together >= MIN_HOSTS_TO_BLAME_SENDER:
-            return (
-                "Likely us",
-                f"{self.peak_hosts_failing_together} hosts began to fail together. Check {check}.",
-            )
-        if self.status:
-            return "Likely them", "The request arrived, and this was the response."
-        if self.host_count < MIN_HOSTS_TO_BLAME_SENDER:
-            hosts = "one host" if self.host_count == 1 else "two hosts"
-            return "Likely them", f"Only {hosts} so far."
-        return "Likely them", "The hosts began to fail at different times."
+        together = self.peak_hosts_failing_together
+        if check and together >= MIN_CUSTOMERS:
+            return "Unclear", f"{together} hosts began to fail together. Check {check}."
+        hint = self._evidence_against_them
+        return ("Likely them", hint) if hint else ("Unclear", "Too few hosts to tell.")
+
+    @property
+    def _failing_routes(self) -> set[str]:
+        """The routes during whose outage a host began to fail in this way."""
+        if self.status or self.error not in UNANSWERED_ERRORS:
+            return set()
+        latest = max(self.began.values())
+        return {
+            each.name
+            for each in self.routes
+            if each.failing_since and each.failing_since <= latest
+            if (each.name == RouteName.RESOLVER) == (self.error == ErrorClass.DNS)
+        }
+
+    @property
+    def _evidence_against_them(self) -> str | None:
+        if self.status or self.error not in UNANSWERED_ERRORS:
+            return "The request arrived, and this was the response."
+        if self.retrying and have_routes_worked(self.routes, max(self.began.values())):
+            return "Other requests get through."
+        if self.host_count >= MIN_CUSTOMERS:
+            return "The hosts began to fail at different times."
+        return None
 
     def narrow_list_filter(self, list_filter: DeliveryFilter) -> DeliveryFilter:
         """Narrow a list filter to the deliveries with this cause's error class and status."""
@@ -126,6 +165,7 @@ def causes_from_tallies(
     retrying: Iterable[DeadLetterTally],
     origins: Mapping[UUID, str],
     removed: Container[UUID] = (),
+    routes: Sequence[Route] = (),
 ) -> list[FailureCause]:
     """Sum failure counts by cause, leaving out the subscriptions that are not in ``origins``."""
     dead_by_cause = _group_tallies_by_cause(dead, origins)
@@ -148,6 +188,7 @@ def causes_from_tallies(
             ),
             last_at=max(each.last_at for each in all_tallies),
             is_replayable=has_endpoint and error != ErrorClass.PAYLOAD_ERASED,
+            routes=routes,
         )
         causes.append(cause)
     return _sort_by_subscription_count(causes)
@@ -202,4 +243,5 @@ def _sum_identical_causes(causes: Sequence[FailureCause]) -> FailureCause:
         began=_first_failure_by_host(start for each in causes for start in each.began.items()),
         last_at=max(each.last_at for each in causes),
         is_replayable=any(each.is_replayable for each in causes),
+        routes=[route for each in causes for route in each.routes],
     )

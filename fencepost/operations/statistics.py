@@ -17,6 +17,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 from psycopg import Connection
 
 from fencepost.health.alerts import Alert
+from fencepost.health.failing_types import TypeSample
 from fencepost.models import EndpointThrottling, MissingEncryptionKeyBacklog, TenantHealthStats
 from fencepost.operations.context import OperationContext
 from fencepost.stats.figures import DeliveryMetrics, TimeSeries
@@ -30,10 +31,11 @@ from fencepost.store.each_node import (
     sum_capped_counts,
 )
 from fencepost.store.health import alerts, diagnoses
+from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import read_endpoint_slowdowns
-from fencepost.store.statistics import backlog, figures, trends
+from fencepost.store.statistics import backlog, failing_types, figures, trends
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -148,6 +150,7 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
     backlog.has_running_workers: any,
     backlog.read_backlog: backlog.BacklogCounts.merge_from_nodes,
+    backlog.read_routes: lambda parts: list(chain(*parts)),
     backlog.read_subscription_backlogs: partial(
         merge_node_mappings, backlog.SubscriptionBacklog.merge_from_nodes
     ),
@@ -162,11 +165,13 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,
     diagnoses.survey_subscription_health: diagnoses.merge_health_surveys,
     event_types.list_catalogue_entries: event_types.merge_node_catalogues,
+    failing_types.sample_types: TypeSample.merge_from_nodes,
     figures.read_counters_and_histograms: DeliveryMetrics.sum_of,
     figures.read_metrics_by_subscription: partial(merge_node_mappings, DeliveryMetrics.sum_of),
     figures.read_rollup_checksum: sum,
     figures.read_metrics_time_series: TimeSeries.sum_of,
     figures.read_series_by_subscription: partial(merge_node_mappings, DeliveryMetrics.sum_of),
+    list_sources: lambda parts: list(chain(*parts)),
     read_missing_encryption_keys: partial(_merge_counts_by_reason, attrgetter("why")),
     read_refused_row_groups: partial(_merge_counts_by_reason, attrgetter("step", "error")),
     read_endpoint_slowdowns: partial(merge_node_mappings, _merge_endpoint_slowdowns),

@@ -100,7 +100,7 @@ def test_what_a_paused_subscription_holds_is_said_to_be_held(
     )
     page = viewer.get("/overview").text
     assert tiles(page)["waiting"][0] == "2"
-    assert "2 held" in page
+    assert "2 paused" in page
     assert "Oldest waiting" not in page
     assert "1 is paused" in page
 
@@ -293,7 +293,7 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -
     page = viewer.get("/overview").text
     alarm = page.split('role="alert">')[-1].split("</p>")[0]
     assert "The last worker heartbeat was" in alarm
-    assert "Not delivering</h1>" in page
+    assert "Not delivering: no worker is running</h1>" in page
     assert "0 of 2 workers alive" in page
     records.beat("w-1")
     page = viewer.get("/overview").text
@@ -373,8 +373,8 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
     records.dead(sub, 2)
     kinds = {
         "dlq.growing": (ALL_SUBSCRIPTIONS_ID, 120, "120 deliveries became dead letters"),
-        "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
         "transaction.old": (ALL_SUBSCRIPTIONS_ID, 2400, "has been open for 40 min"),
+        "subscription.failing": (sub, 0.9, "90% of the latest attempts for shop fail"),
     }
     for kind, (whose, value, _) in kinds.items():
         records.conn.execute(
@@ -396,7 +396,8 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
 
 def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
     def note():
-        return re.findall(r'"alert">.*?<p>(.*?)[.]', " ".join(viewer.get("/overview").text.split()))
+        page = " ".join(viewer.get("/overview").text.split())
+        return re.findall(r'testid="alert">.*?<p>(.*?)[.]', page)
 
     add = """
         INSERT INTO webhook_alerts

@@ -28,7 +28,7 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     make_deliveries(
         records.conn, make_subscription(records.conn, state="paused", paused_reason="x"), 3
     )
-    exact = {"waiting": 10_503, "held": 3, "sleeping": 0, "in_flight": 0}
+    exact = {"waiting": 10_503, "held": 3, "sleeping": 0, "down": 0, "on_hold": 0, "in_flight": 0}
     assert scrape() == exact
     assert (
         backlog.read_backlog(records.conn).held == 3

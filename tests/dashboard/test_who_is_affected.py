@@ -129,12 +129,12 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
     page = operator.get("/dlq").text
     row = part(page, "cause-dns-0")
     assert re.match(
-        r"The host name was not found Likely us\. 4 hosts .* DNS resolver\."
+        r"The host name was not found Unclear\. Too few hosts to tell\."
         r" 4 subscriptions on 4 hosts have 3 dead letters \. 4 are retrying",
         words(row),
     )
     assert words(part(page, "cause-tls-0")).startswith(
-        "The secure connection failed Likely them. Only one host"
+        "The secure connection failed Unclear. Too few hosts"
     )
     *_, dead, retrying = (html.unescape(url) for url in re.findall(r'href="([^"]+)', row))
     assert (matches(operator, retrying), matches(operator, dead)) == ("4", "3")
@@ -148,11 +148,11 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
 @pytest.mark.parametrize(
     ("error", "status", "hosts", "minutes_apart", "verdict"),
     [
-        ("timeout", 0, "abc", 1, "Likely us"),
-        ("timeout", 0, "abc", 60, "Likely them"),
-        ("timeout", 0, "aaa", 1, "Likely them"),
+        ("timeout", 0, "abcde", 1, "Unclear"),
+        ("timeout", 0, "abcde", 60, "Likely them"),
+        ("timeout", 0, "aaaaa", 1, "Likely them"),
         ("http_5xx", 500, "abc", 1, "Likely them"),
-        ("http_4xx", 403, "abc", 1, "Likely us"),
+        ("http_4xx", 403, "abcde", 1, "Unclear"),
         ("crash_loop", 0, "a", 1, "Us"),
         ("filter_failed", 0, "abc", 1, "Settings"),
     ],

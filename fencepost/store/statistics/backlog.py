@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
 from operator import itemgetter
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
+from urllib.parse import urlsplit
 from uuid import UUID
 
 from psycopg import Connection, sql
@@ -21,6 +22,7 @@ from fencepost.deliveries.causes import MostWidespreadCauses, causes_from_tallie
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
+from fencepost.health.routes import Route
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
@@ -43,6 +45,7 @@ from fencepost.store.lists import (
     read_database_time,
 )
 from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,
@@ -50,11 +53,12 @@ from fencepost.store.statistics.figures import (
 )
 
 _SQL = load_named_statements("statistics/backlog.sql")
+_ROUTES_SQL = load_named_statements("health/routes.sql")
 
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 """Where counting stops for each subscription, when many subscriptions are counted separately."""
 
-BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "in_flight")
+BACKLOG_COUNT_FIELDS: Final = ("waiting", "held", "sleeping", "down", "on_hold", "in_flight")
 MAX_EXACT_BACKLOG_SIZE: Final = 100_000
 BACKLOG_SAMPLE_TABLE_PAGES: Final = 4_000
 """A backlog that is too large to count is estimated from this many table pages (32 MB)."""
@@ -91,7 +95,10 @@ class BacklogCounts:
     Attributes:
         waiting: due and not leased.
         held: waiting on a paused subscription or tenant.
-        sleeping: not due yet.
+        sleeping: not due yet, and not deferred.
+        down: deferred until their endpoint is back.
+        on_hold: deferred until a hold is released.
+        in_outbox: events that await fan-out, and so have no deliveries yet.
         dead: in the DLQ and not discarded.
         dead_lately: the part of ``dead`` that entered within ``RECENT_FAILURE_WINDOW``.
         oldest_due_at: ignores held deliveries.
@@ -101,6 +108,9 @@ class BacklogCounts:
     waiting: int
     held: int
     sleeping: int
+    down: int
+    on_hold: int
+    in_outbox: int
     in_flight: int
     dead: int
     dead_lately: int
@@ -108,10 +118,20 @@ class BacklogCounts:
     next_due_at: datetime | None
     oldest_dead_at: datetime | None
 
+    @property
+    def unfinished(self) -> int:
+        """The number of deliveries that wait for any reason or are in flight."""
+        return self.waiting + self.sleeping + self.down + self.on_hold + self.in_flight
+
+    @property
+    def total(self) -> int:
+        """The unfinished deliveries and the events that await fan-out."""
+        return self.unfinished + self.in_outbox
+
     @classmethod
     def merge_from_nodes(cls, parts: Sequence[BacklogCounts]) -> BacklogCounts:
         """Add up the backlogs of several nodes."""
-        counts = (*BACKLOG_COUNT_FIELDS, "dead", "dead_lately")
+        counts = (*BACKLOG_COUNT_FIELDS, "in_outbox", "dead", "dead_lately")
         return cls(
             **_sum_capped_fields(parts, counts, MAX_ROWS_COUNTED),
             oldest_due_at=earliest_time(part.oldest_due_at for part in parts),
@@ -127,6 +147,8 @@ class SubscriptionBacklog:
     id: UUID
     waiting: int
     sleeping: int
+    down: int
+    on_hold: int
     dead: int
 
     @classmethod
@@ -135,7 +157,9 @@ class SubscriptionBacklog:
         return cls(
             parts[0].id,
             **_sum_capped_fields(
-                parts, ("waiting", "sleeping", "dead"), COUNT_CAP_PER_SUBSCRIPTION
+                parts,
+                ("waiting", "sleeping", "down", "on_hold", "dead"),
+                COUNT_CAP_PER_SUBSCRIPTION,
             ),
         )
 
@@ -279,6 +303,14 @@ class HttpStatusCount:
         )
 
 
+class OutageCounts(NamedTuple):
+    """How many endpoints are down, how many holds stand, and when the oldest of those began."""
+
+    down_endpoints: int
+    holds: int
+    held_since: datetime | None
+
+
 def _sum_capped_fields(parts: Sequence[object], names: Iterable[str], cap: int) -> dict[str, Any]:
     return {name: sum_capped_counts((getattr(part, name) for part in parts), cap) for name in names}
 
@@ -297,13 +329,19 @@ def read_backlog(
     scope = time_index_scope = sql.SQL(condition).format()
     lanes = sql.SQL(_SQL.busy_lanes)
     lane = sql.SQL("lane")
+    events = _SQL.all_events
     if tenant is not None:
         lanes = sql.SQL(_SQL.tenant_lanes)
         lane = sql.SQL("tenant")
+        events = _SQL.events_of_tenant
         time_index_scope = sql.SQL(_SQL.of_tenant).format(scope=scope)
         scope = sql.SQL(_SQL.of_many).format()
     query = sql.SQL(_SQL.read_backlog).format(
-        lanes=lanes.format(scope=scope), scope=scope, lane=lane, by_time=time_index_scope
+        lanes=lanes.format(scope=scope),
+        scope=scope,
+        by_time=time_index_scope,
+        events=sql.SQL(_SQL.events_of_one if sub else events),
+        **_lane_fragments(lane, scope),
     )
     params = {
         "sub": sub,
@@ -329,7 +367,8 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
         "float", fetch_value(conn, _SQL.sample_percent, {"pages": BACKLOG_SAMPLE_TABLE_PAGES})
     )
     with conn.cursor(row_factory=dict_row) as cur:
-        (sample,) = cur.execute(_SQL.sample_backlog, {"percent": percent})
+        query = _SQL.sample_backlog.format(is_deferred=IS_DEFERRED_SQL)
+        (sample,) = cur.execute(query, {"percent": percent})
     estimates: dict[str, Any] = {
         name: max(MAX_EXACT_BACKLOG_SIZE + 1, round(int(sample[name]) * 100 / percent))
         for name in capped_fields
@@ -353,9 +392,24 @@ def read_subscription_backlogs(
 
 def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
     """Fill in the lanes to scan. The per-tenant index has the tenant in place of the lane."""
-    if tenant is None:
-        return sql.SQL(statement).format(lane=sql.SQL("lane"), lanes=sql.SQL("0, 1, 2"))
-    return sql.SQL(statement).format(lane=sql.SQL("tenant"), lanes=sql.SQL("%(tenant)s::text"))
+    lane = sql.SQL("lane" if tenant is None else "tenant")
+    lanes = sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text")
+    return sql.SQL(statement).format(lanes=lanes, **_lane_fragments(lane, sql.SQL(_SQL.of_each)))
+
+
+def _lane_fragments(lane: sql.SQL, scope: sql.Composable) -> dict[str, sql.Composable]:
+    """Return the fragments that tell retries from deferred deliveries."""
+    is_deferred = sql.SQL(IS_DEFERRED_SQL)
+    is_later = sql.SQL(_SQL.is_later).format(lane=lane)
+    count = sql.SQL(_SQL.count_deferred)
+    return {
+        "lane": lane,
+        "is_later": is_later,
+        "is_down": sql.SQL(_SQL.is_down).format(is_deferred=is_deferred),
+        "sleepers": sql.SQL(_SQL.sleepers).format(is_deferred=is_deferred, is_later=is_later),
+        "count_down": count.format(is_deferred=is_deferred, scope=scope, reason="endpoint"),
+        "count_on_hold": count.format(is_deferred=is_deferred, scope=scope, reason="hold"),
+    }
 
 
 def count_due_by_subscription(
@@ -464,6 +518,26 @@ def tenants_of_subscriptions(conn: Connection[Any], subs: Sequence[UUID]) -> Seq
     if not subs:
         return []
     return fetch_column(conn, _SQL.list_affected, {"subs": encode_uuid_array(subs)})
+
+
+def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, str]:
+    """Return the host of each subscription's URL."""
+    if not subs:
+        return {}
+    rows = conn.execute(_SQL.list_origins, {"subs": encode_uuid_array(subs)})
+    return {id_: urlsplit(origin).hostname or origin for id_, origin, _ in rows}
+
+
+def read_routes(conn: Connection[Any]) -> Sequence[Route]:
+    """Return what this node knows of its routes. A request bound to a tenant gets nothing."""
+    if fetch_value(conn, _SQL.is_confined):
+        return []
+    return fetch_all(conn, Route, _ROUTES_SQL.read_routes)
+
+
+def count_outages(conn: Connection[Any]) -> OutageCounts:
+    """Count this node's down endpoints and standing holds."""
+    return cast("OutageCounts", fetch_one(conn, OutageCounts, _SQL.count_outages))
 
 
 # Dead letter groups
@@ -586,9 +660,8 @@ def read_ranked_failure_causes(
         not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
     )
     is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
-    return MostWidespreadCauses(
-        causes_from_tallies(dead.tallies, retrying, origins, removed)[:MAX_DLQ_GROUPS], is_exact
-    )
+    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, read_routes(conn))
+    return MostWidespreadCauses(causes[:MAX_DLQ_GROUPS], is_exact)
 
 
 def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:

@@ -181,11 +181,72 @@ SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS h
         ORDER BY d.next_attempt_at
         LIMIT 1) d
 
+-- name: is_down
+-- Whether deliveries of lane l's subscription wait for their endpoint.
+(SELECT true FROM webhook_deliveries d
+  WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = l.subscription_id
+  ORDER BY d.event_type COLLATE "C" LIMIT 1) IS NOT NULL
+
+-- name: is_later
+-- Delivery d is in lane l and not due yet. The range ends before those that are on hold.
+d.worker_id IS NULL AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane
+AND d.next_attempt_at > t.now AND d.next_attempt_at < t.now + interval '500 days'
+
+-- name: sleepers
+-- Lane l's deliveries that are neither due nor deferred. Nearly all of a down endpoint's are deferred, and only the
+-- table says which, so no more than l.reach of them are read.
+(SELECT FROM webhook_deliveries d WHERE NOT l.is_down AND {is_later} ORDER BY d.next_attempt_at LIMIT %(maximum)s)
+UNION ALL
+SELECT
+  FROM (SELECT d.* FROM webhook_deliveries d WHERE l.is_down AND {is_later} ORDER BY d.next_attempt_at LIMIT l.reach) d
+ WHERE ({is_deferred}) IS NOT TRUE
+
+-- name: count_deferred
+-- One whose last request is due counts as waiting instead.
+SELECT count(*)
+  FROM (SELECT
+          FROM (SELECT d.next_attempt_at FROM webhook_deliveries d
+                 WHERE {is_deferred} AND d.deferred_for = {reason} AND {scope}
+                 ORDER BY d.subscription_id, d.event_type COLLATE "C"
+                 LIMIT 2 * %(maximum)s::bigint) d
+         WHERE d.next_attempt_at > t.now
+         LIMIT %(maximum)s) c
+
+-- name: of_each
+d.subscription_id = o.id
+
+-- name: all_events
+SELECT FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s
+
+-- name: events_of_tenant
+SELECT FROM webhook_tenant_outbox o WHERE o.tenant = %(tenant)s ORDER BY o.id LIMIT %(maximum)s
+
+-- name: events_of_one
+-- Those of the oldest events whose type the subscription takes. Its filter may still drop them.
+SELECT
+  FROM webhook_subscriptions s
+ CROSS JOIN LATERAL (
+       (SELECT o.event_id, o.tenant FROM webhook_tenant_outbox o
+         WHERE s.tenant <> '*' AND o.tenant = s.tenant ORDER BY o.id LIMIT %(maximum)s)
+       UNION ALL
+       (SELECT o.event_id, o.tenant FROM webhook_outboxes o
+         WHERE coalesce(s.tenant, '*') = '*' ORDER BY o.id LIMIT %(maximum)s)) o
+ CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
+ WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.created_at <= e.created_at
+   AND (s.tenant IS NOT NULL OR o.tenant IS NULL) AND coalesce(s.tenant = %(tenant)s, %(tenant)s::text IS NULL)
+   AND coalesce(s.id = e.only_subscription_id,
+                e.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns) AND e.event_type NOT LIKE 'fencepost.%%')
+
 -- name: read_backlog
 -- Counts the backlog lane by lane. A lane is indexed by due time, so its due and its not yet due deliveries are each one range.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
+deferred AS MATERIALIZED (SELECT ({count_down}) AS down, ({count_on_hold}) AS on_hold FROM t),
+marked AS MATERIALIZED (
+    SELECT l.*, 1 + %(maximum)s / greatest(1, count(*) FILTER (WHERE l.is_down) OVER ()) AS reach
+      FROM (SELECT l.*, (SELECT down > 0 FROM deferred) AND {is_down} AS is_down FROM lane l OFFSET 0) l
+),
 -- The lanes that have a due delivery.
 place AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, l.head, t.now,
@@ -209,25 +270,12 @@ due AS NOT MATERIALIZED (
 SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
        (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS held,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
-       (SELECT count(*)
-          FROM (SELECT
-                  FROM lane l
-                 CROSS JOIN LATERAL (
-                       SELECT
-                         FROM webhook_deliveries d
-                        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                          AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
-                        ORDER BY d.next_attempt_at
-                        LIMIT %(maximum)s) d
-                 LIMIT %(maximum)s) c) AS sleeping,
-       (SELECT min(CASE WHEN l.head > t.now THEN l.head ELSE (
-                   SELECT d.next_attempt_at
-                     FROM webhook_deliveries d
-                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                      AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
-                    ORDER BY d.next_attempt_at
-                    LIMIT 1) END)
-          FROM lane l) AS next_due_at,
+       (SELECT count(*) FROM (SELECT FROM marked l CROSS JOIN LATERAL ({sleepers}) d LIMIT %(maximum)s) c) AS sleeping,
+       (SELECT down FROM deferred), (SELECT on_hold FROM deferred),
+       (SELECT count(*) FROM ({events}) c) AS in_outbox,
+       (SELECT min(CASE WHEN l.head > t.now AND (SELECT on_hold = 0 FROM deferred) THEN l.head ELSE (
+                   SELECT d.next_attempt_at FROM webhook_deliveries d WHERE {is_later} ORDER BY d.next_attempt_at LIMIT 1) END)
+          FROM marked l WHERE NOT l.is_down) AS next_due_at,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
@@ -263,20 +311,23 @@ SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer / g
 -- Sample the same pages every time, so that the estimate changes only when the backlog does.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.is_paused), 0) AS held,
-       coalesce(sum(d.sleeping), 0) AS sleeping, coalesce(sum(d.in_flight), 0) AS in_flight
-  FROM (SELECT d.subscription_id, count(d.worker_id) AS in_flight,
+       coalesce(sum(d.later) FILTER (WHERE d.reason IS NULL), 0) AS sleeping,
+       coalesce(sum(d.later) FILTER (WHERE d.reason = 'endpoint'), 0) AS down,
+       coalesce(sum(d.later) FILTER (WHERE d.reason = 'hold'), 0) AS on_hold, coalesce(sum(d.in_flight), 0) AS in_flight
+  FROM (SELECT d.subscription_id, CASE WHEN {is_deferred} THEN d.deferred_for END AS reason, count(d.worker_id) AS in_flight,
                count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at <= (SELECT now FROM t)) AS due,
-               count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at > (SELECT now FROM t)) AS sleeping
+               count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at > (SELECT now FROM t)) AS later
           FROM webhook_deliveries d TABLESAMPLE SYSTEM (%(percent)s) REPEATABLE (0)
          WHERE d.next_attempt_at IS NOT NULL
-         GROUP BY d.subscription_id) d
+         GROUP BY 1, 2) d
   LEFT JOIN LATERAL (
        SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_paused
          FROM webhook_subscriptions s WHERE s.id = d.subscription_id AND s.removed_at IS NULL OFFSET 0) s ON true
 
 -- name: read_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
-SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead
+SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead,
+       ({count_down}) AS down, ({count_on_hold}) AS on_hold
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN t
  CROSS JOIN LATERAL (
@@ -294,14 +345,9 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
-                 FROM unnest(ARRAY[{lanes}]) AS l(lane)
-                CROSS JOIN LATERAL (
-                      SELECT
-                        FROM webhook_deliveries d
-                       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
-                         AND d.subscription_id = o.id AND d.{lane} = l.lane AND d.next_attempt_at > t.now
-                       ORDER BY d.next_attempt_at
-                       LIMIT %(maximum)s) d
+                 FROM (SELECT l.*, {is_down} AS is_down, %(maximum)s AS reach
+                         FROM (SELECT o.id AS subscription_id, unnest(ARRAY[{lanes}]) AS lane) l OFFSET 0) l
+                CROSS JOIN LATERAL ({sleepers}) d
                 LIMIT %(maximum)s) c) sleeping
  CROSS JOIN LATERAL (
        SELECT count(*)
@@ -439,6 +485,13 @@ SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
 
 -- name: list_origins
 SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)
+
+-- name: is_confined
+SELECT current_user = 'fencepost_tenant'
+
+-- name: count_outages
+SELECT (SELECT count(*) FROM webhook_down_endpoints) AS down_endpoints, count(*) AS holds, min(h.started_at) AS held_since
+  FROM webhook_sending_holds h WHERE h.released_at IS NULL
 
 -- name: has_workers
 SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')

@@ -1,0 +1,298 @@
+"""Decides the overview's first sentence: what stops events from arriving, worst first."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+from typing import Final, Literal, NamedTuple
+from uuid import UUID
+
+from fencepost.deliveries.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
+from fencepost.deliveries.holds import Hold
+from fencepost.deliveries.reasons import REASON_BY_CODE, Reason, ResponsibleParty
+from fencepost.health.diagnosis import (
+    WAIT_PROBLEM_THRESHOLD,
+    HealthDiagnosis,
+    Problem,
+    UnhealthySubscriptions,
+)
+from fencepost.health.failing_types import FailingType
+from fencepost.health.incidents import HealthStatus
+from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName
+from fencepost.models import ErrorClass
+from fencepost.relay.sources import Source, SourceState
+
+_MAX_NAMED: Final = 3
+_HOST_ERRORS: Final = UNANSWERED_ERRORS | {ErrorClass.HTTP_5XX}
+_REASONS_WITH_OWN_RULE: Final = {"no_worker", "kms_away", "on_hold", "local_error", "fan_out"}
+
+
+class Obstacle(NamedTuple):
+    """A problem on our side, however many subscriptions it affects.
+
+    Attributes:
+        example_id: a delivery that it affects, or an event for the fan-out.
+        is_urgent: it comes before customers' failures in the first sentence.
+    """
+
+    kind: Literal["workers", "hold", "route", "source", "fan-out", "other"]
+    title: str
+    detail: str
+    since: datetime | None = None
+    example_id: UUID | None = None
+    is_urgent: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verdict:
+    """What we know, and what follows from it. The defaults are all that a tenant may know.
+
+    Attributes:
+        total: the number of subscriptions in view, of which ``paused`` are paused.
+        hosts: the host of each failing subscription.
+        has_delivered: a delivery has succeeded in the last 5 minutes.
+        is_filtered: only one tenant or subscription is in view.
+        is_partial: a node is unreachable.
+        running_workers: how many report, of which ``able_workers`` can send. None if unknown.
+        unserved: the nodes that have no worker.
+        outbox_head: the id and time of the oldest event that awaits fan-out.
+    """
+
+    now: datetime
+    total: int
+    paused: int = 0
+    survey: UnhealthySubscriptions = field(default_factory=UnhealthySubscriptions)
+    hosts: Mapping[UUID, str] = field(default_factory=dict)
+    types: Sequence[FailingType] = ()
+    has_delivered: bool = False
+    is_sending: bool = False
+    has_deliveries_on_hold: bool = False
+    oldest_due_at: datetime | None = None
+    is_filtered: bool = False
+    is_partial: bool = False
+    lacks_key: bool = False
+    running_workers: int | None = None
+    able_workers: int | None = None
+    unserved: Sequence[str] = ()
+    holds: Sequence[Hold] = ()
+    routes: Sequence[Route] = ()
+    sources: Sequence[Source] = ()
+    outbox_head: tuple[UUID, datetime] | None = None
+
+    @property
+    def headline(self) -> str:
+        """The first sentence. ``exception`` or the place of ``leading_type`` completes it."""
+        if self.urgent:
+            return self.urgent[0].title
+        if self.leading_type:
+            return f"All of {self.leading_type.event_type} fails"
+        if self.exception:
+            return "Delivering to everyone except"
+        if self._failing_count and self._failing_count + self.paused >= self.total:
+            return "Deliveries are failing"
+        if self.has_delivered or self.is_sending:
+            return "Some deliveries are failing" if self._failing_count else "Delivering"
+        return self._idle_headline
+
+    @property
+    def _idle_headline(self) -> str:
+        if self.lacks_key:
+            return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
+        if self._is_late(self.oldest_due_at):
+            return "Deliveries are waiting, and none succeeded in the last 5 minutes"
+        if self.is_filtered and self.paused and self.paused >= self.total:
+            return "Deliveries are paused"
+        if self._failing_count:
+            return "Nothing was delivered in the last 5 minutes"
+        return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
+
+    def _is_late(self, since: datetime | None) -> bool:
+        return since is not None and self.now - since > WAIT_PROBLEM_THRESHOLD
+
+    # Our side
+
+    @cached_property
+    def obstacles(self) -> Sequence[Obstacle]:
+        """The problems on our side, worst first."""
+        return [
+            *self._missing_workers(),
+            *self._holds(),
+            *self._outage(),
+            *self._stuck_sources(),
+            *self._stuck_fan_out(),
+            *sorted(self._other_obstacles(), key=lambda each: (not each.is_urgent, each.title)),
+        ]
+
+    @property
+    def urgent(self) -> Sequence[Obstacle]:
+        """The obstacles that the first paragraph names."""
+        return [each for each in self.obstacles if each.is_urgent]
+
+    def _missing_workers(self) -> Iterator[Obstacle]:
+        advice = "Events wait, and none is lost. Start one with: fencepost worker."
+        if self.able_workers == 0 and not self.is_partial:
+            if self.running_workers:
+                detail = "Events wait, and none is lost."
+                yield Obstacle("workers", "Not delivering: no worker can send", detail)
+            else:
+                yield Obstacle("workers", "Not delivering: no worker is running", advice)
+        elif self.unserved:
+            nodes = _name_some(f"node {name}" for name in self.unserved)
+            yield Obstacle("workers", f"No worker is running for {nodes}", advice)
+
+    def _holds(self) -> Iterator[Obstacle]:
+        title = "Sending is on hold"
+        detail = "Events wait until the hold is released, and use no attempts."
+        if self.holds:
+            types = [name for each in self.holds for name in each.event_types]
+            if not any(each.is_for_everything for each in self.holds):
+                title += f" for {_name_some(types)}"
+            yield Obstacle("hold", title, detail, min(each.started_at for each in self.holds))
+        elif self.has_deliveries_on_hold and self.running_workers is None:
+            yield Obstacle("hold", "Some deliveries are on hold", detail)
+
+    def _outage(self) -> Iterator[Obstacle]:
+        reason = REASON_BY_CODE[ErrorClass.LOCAL_ERROR]
+        known = self._obstacle_of(reason) if reason in self._problems else None
+        comfort = "The cause is on our side. Events keep their attempts, and follow when it ends."
+        if starts := {each.name: each.failing_since for each in self.routes if each.failing_since}:
+            detail = f"Nearly all hosts fail before they answer. {comfort}"
+            example_id = known.example_id if known else None
+            yield Obstacle("route", name_outage(starts), detail, min(starts.values()), example_id)
+        elif known:
+            messages = (problem.message or "" for _, problem in self._problems[reason])
+            is_proxy = any(each.startswith("the proxy ") for each in messages)
+            title = name_outage([RouteName.PROXY]) if is_proxy else known.title
+            detail = f"{known.detail} {comfort}"
+            yield Obstacle("route", title, detail, known.since, known.example_id)
+
+    def _stuck_sources(self) -> Iterator[Obstacle]:
+        failing = [each for each in self.sources if each.state is SourceState.FAILING]
+        lagging = [each for each in self.sources if each.is_lagging and each not in failing]
+        if stuck := failing + lagging:
+            names = _name_some(f"source {each.name}" for each in stuck)
+            verb = "are late" if any(each.is_being_read for each in stuck) else "are not coming in"
+            detail = " ".join(
+                f"Source {each.name}: {each.status_in_words.rstrip('.')}."
+                for each in stuck[:_MAX_NAMED]
+            )
+            yield Obstacle("source", f"Events from {names} {verb}", detail)
+
+    def _stuck_fan_out(self) -> Iterator[Obstacle]:
+        event_id, since = self.outbox_head or (None, None)
+        is_stuck = self._is_late(since) or REASON_BY_CODE["fan_out"] in self._problems
+        if is_stuck and self.able_workers:
+            detail = "Workers have not created their deliveries for over a minute."
+            yield Obstacle("fan-out", "Events are waiting for fan-out", detail, since, event_id)
+
+    def _other_obstacles(self) -> Iterator[Obstacle]:
+        for reason in self._problems:
+            if _is_ours(reason) and reason.code not in _REASONS_WITH_OWN_RULE:
+                yield self._obstacle_of(reason)
+
+    def _obstacle_of(self, reason: Reason) -> Obstacle:
+        affected = self._problems[reason]
+        first = min((problem for _, problem in affected), key=lambda each: each.since or self.now)
+        count = len(affected) + self.survey.estimates[reason.code]
+        whom = affected[0][0].subscription_full_name if count == 1 else f"{count:,} subscriptions"
+        advice = _capitalize(first.message or reason.advice).rstrip(".")
+        is_failing = any(each.health is HealthStatus.FAILING for each, _ in affected)
+        return Obstacle(
+            "other",
+            _capitalize(reason.detail),
+            f"{advice}. This affects {whom}.",
+            first.since,
+            first.example_id,
+            is_urgent=reason.stops and is_failing,
+        )
+
+    @cached_property
+    def _problems(self) -> Mapping[Reason, Sequence[tuple[HealthDiagnosis, Problem]]]:
+        return self.survey.problems_by_reason()
+
+    # Customers
+
+    @cached_property
+    def customers(self) -> Mapping[UUID, HealthDiagnosis]:
+        """The subscriptions that have problems of their own, with only those, worst first."""
+        found = {}
+        for id_ in self.survey.ids_worst_first():
+            diagnosis = self.survey.found[id_]
+            if own := [each for each in diagnosis.problems if not _is_ours(each.reason)]:
+                found[id_] = replace(diagnosis, problems=own)
+        return found
+
+    @cached_property
+    def failing(self) -> Mapping[UUID, Problem]:
+        """The worst problem of each of ``customers`` that is failing."""
+        return {
+            id_: each.problems[0]
+            for id_, each in self.customers.items()
+            if each.health is HealthStatus.FAILING
+        }
+
+    @cached_property
+    def _failing_count(self) -> int:
+        return self.survey.counts_by_health_and_reason()[HealthStatus.FAILING]
+
+    @cached_property
+    def host_outages(self) -> Mapping[str, Sequence[UUID]]:
+        """The hosts on which many subscriptions fail, with those, the most first."""
+        by_host = defaultdict(list)
+        for id_, problem in self.failing.items():
+            if problem.reason.code in _HOST_ERRORS and id_ in self.hosts:
+                by_host[self.hosts[id_]].append(id_)
+        ranked = sorted(by_host.items(), key=lambda each: -len(each[1]))
+        return {host: ids for host, ids in ranked if len(ids) >= MIN_ENDPOINTS_OF_HOST}
+
+    @property
+    def leading_type(self) -> FailingType | None:
+        """The type that always fails, if nothing is worse."""
+        return self.types[0] if self.types and not (self.urgent or self.failing) else None
+
+    @cached_property
+    def exception(self) -> str:
+        """The name or number of the failing subscriptions if all the others work, or else ""."""
+        count = self._failing_count
+        is_exact = count == len(self.failing) and not (self.is_partial or self.paused)
+        is_working = self.has_delivered and not (self.urgent or self.types or self._may_be_route)
+        if not (is_exact and is_working and 0 < count < self.total):
+            return ""
+        if count > 1:
+            return f"{count:,} subscriptions"
+        one = self.customers[next(iter(self.failing))]
+        return one.name if self.is_filtered else one.subscription_full_name
+
+    @property
+    def is_their_side(self) -> bool:
+        """Whether the receivers are clearly at fault, without comparing their causes."""
+        parties = {each.reason.whose for each in self.failing.values()}
+        is_few = len(self.failing) < _MAX_NAMED
+        return bool(self.exception) and is_few and parties == {ResponsibleParty.RECEIVER}
+
+    @property
+    def _may_be_route(self) -> bool:
+        """Whether an endpoint gives no answer, and no other has answered by its route since."""
+        return any(
+            not have_routes_worked(self.routes, each.since or self.now)
+            for each in self.failing.values()
+            if each.reason.code in UNANSWERED_ERRORS
+        )
+
+
+def _is_ours(reason: Reason) -> bool:
+    return reason.whose is ResponsibleParty.SENDER
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def _name_some(names: Iterable[str]) -> str:
+    unique = list(dict.fromkeys(names))
+    named = ", ".join(unique[:_MAX_NAMED])
+    others = len(unique) - _MAX_NAMED
+    return f"{named} and {others:,} more" if others > 0 else named

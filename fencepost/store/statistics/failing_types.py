@@ -1,0 +1,44 @@
+"""Samples the newest deliveries for event types that always fail."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from psycopg import Connection, sql
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
+from fencepost.health.failing_types import MIN_FAILURES, TypeSample, TypeStreak
+from fencepost.store.lists import filter_to_sql
+from fencepost.store.queries import load_named_statements
+
+_SQL = load_named_statements("statistics/failing_types.sql")
+
+DELIVERIES_SAMPLED: Final = 2_000
+_PARAMS: Final = {
+    "lately": timedelta(days=1),
+    "suspects": 10,
+    "per_suspect": 400,
+    "least": MIN_FAILURES,
+    "errors": [
+        code for code, each in REASON_BY_CODE.items() if each.whose is ResponsibleParty.RECEIVER
+    ],
+}
+
+
+def sample_types(
+    conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
+) -> TypeSample:
+    """Return the evidence for ``find_failing_types``. This reads at most 8,000 deliveries."""
+    subs = (sub,) if sub else ()
+    tenants = (tenant,) if tenant else ()
+    scope, params = filter_to_sql(DeliveryFilter(sub=subs, tenant=tenants))
+    query = sql.SQL(_SQL.sample_types).format(scope=scope, columns=sql.SQL(_SQL.columns))
+    params |= {**_PARAMS, "newest": DELIVERIES_SAMPLED}
+    rows = conn.execute(query, params, prepare=False).fetchall()
+    return TypeSample(
+        streaks=[TypeStreak(*row) for row in rows if row[1]],
+        arrivals={event_type: at for event_type, id_, _, at, _ in rows if id_ is None},
+    )

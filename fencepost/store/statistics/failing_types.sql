@@ -1,0 +1,66 @@
+-- No index has the event type, so this reads the newest deliveries by id.
+
+-- name: columns
+d.id, d.subscription_id, d.event_type COLLATE "C" AS event_type, d.current_state, d.attempt_count, d.last_error,
+d.created_at, d.updated_at, d.discarded_at
+
+-- name: sample_types
+-- A row for each streak, and one without a subscription for each type's last arrival.
+WITH
+t AS MATERIALIZED (SELECT fencepost_uuid7_floor(fencepost_now() - %(lately)s) AS first_id),
+-- One endpoint among thousands hardly shows in the newest deliveries, so those at which few types fail are read too.
+suspects AS (
+    SELECT d.subscription_id
+      FROM (SELECT d.subscription_id, d.event_type FROM webhook_deliveries d
+             WHERE d.last_error IS NOT NULL AND d.id >= (SELECT first_id FROM t) AND {scope}
+             ORDER BY d.id DESC LIMIT %(newest)s) d
+     GROUP BY d.subscription_id
+    HAVING count(*) >= %(least)s
+     ORDER BY count(DISTINCT d.event_type COLLATE "C"), count(*) DESC, d.subscription_id
+     LIMIT %(suspects)s
+),
+sample AS (
+    (SELECT {columns} FROM webhook_deliveries d
+      WHERE d.id >= (SELECT first_id FROM t) AND {scope}
+      ORDER BY d.id DESC LIMIT %(newest)s)
+    UNION
+    SELECT d.*
+      FROM suspects s
+     CROSS JOIN LATERAL (
+           -- A range, so that only the subscription's index has this order. A limit that the planner cannot see avoids a sort.
+           SELECT {columns} FROM webhook_deliveries d
+            WHERE d.subscription_id BETWEEN s.subscription_id AND s.subscription_id
+            ORDER BY d.subscription_id DESC, d.id DESC LIMIT (SELECT %(per_suspect)s)) d
+     WHERE d.id >= (SELECT first_id FROM t)
+),
+outcomes AS MATERIALIZED (
+    SELECT d.*, d.current_state = 'DELIVERED' AS has_arrived,
+           d.current_state = 'DELIVERED' AND d.attempt_count = 1 AS is_first_try
+      FROM sample d
+     WHERE (d.current_state = 'DELIVERED' OR d.last_error = ANY (%(errors)s::text[]))
+       AND d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%'
+),
+-- A run is an endpoint's deliveries between two that arrived at the first try.
+numbered AS (
+    SELECT o.*,
+           count(*) FILTER (WHERE o.is_first_try) OVER (PARTITION BY o.subscription_id ORDER BY o.id) AS run,
+           count(*) FILTER (WHERE o.is_first_try) OVER (PARTITION BY o.subscription_id) AS last_run,
+           max(o.updated_at) FILTER (WHERE o.has_arrived) OVER (PARTITION BY o.subscription_id, o.event_type) AS arrived_at
+      FROM outcomes o
+     WHERE (o.subscription_id IN (SELECT f.subscription_id FROM outcomes f WHERE NOT f.has_arrived)) IS TRUE
+),
+runs AS (
+    SELECT n.*, min(n.event_type) OVER run = max(n.event_type) OVER run AS is_alone
+      FROM numbered n
+     WHERE NOT n.is_first_try AND n.last_run > 0
+    WINDOW run AS (PARTITION BY n.subscription_id, n.run)
+)
+SELECT r.event_type, r.subscription_id, count(*), min(r.created_at), r.arrived_at IS NOT NULL
+  FROM runs r
+ WHERE NOT r.has_arrived AND (r.arrived_at IS NULL OR r.created_at > r.arrived_at)
+ GROUP BY r.event_type, r.subscription_id, r.arrived_at
+-- An outage is one run of all types. The last run may be the start of one, unless it rejects a type that never arrived.
+HAVING count(DISTINCT r.run) >= %(least)s
+    OR bool_or(r.is_alone AND (r.run < r.last_run OR (r.last_error = 'http_4xx' AND r.arrived_at IS NULL)))
+UNION ALL
+SELECT o.event_type, NULL, 0, max(o.updated_at), true FROM outcomes o WHERE o.has_arrived GROUP BY o.event_type
