@@ -391,7 +391,7 @@ _ALL_REASONS: Final = (
         EffectOnDelivery.FIX,
         "sending.held",
         "sending is on hold",
-        "release the hold",
+        "release the hold once it is safe to send",
         stops=False,
     ),
     Reason(
