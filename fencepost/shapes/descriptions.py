@@ -85,6 +85,7 @@ FIELD_DESCRIPTIONS: Final[Mapping[str, str]] = _SUBSCRIPTION_OPTION_HELP | {
     "headers": "the custom headers, with masked values",
     "headers_note": "how the headers were rebuilt",
     "health": "what its heartbeats show",
+    "hold_id": "the hold's id",
     "http_status_code": "the status that the receiver answered",
     "id": "its id",
     "idempotency_key": "the key that it was published with",

@@ -57,7 +57,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
-_DELIVERY_COLUMNS_SQL = sql.SQL(_SQL.columns).format(
+_DELIVERY_COLUMNS_SQL: sql.Composable = sql.SQL(_SQL.columns).format(
     is_deferred=sql.SQL(lists.IS_STILL_DEFERRED_SQL)
 )
 
