@@ -47,7 +47,7 @@ ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_br
 # The tests that depend most on the versions of Python and libraries.
 ELSEWHERE := tests/unit tests/transport tests/postgres/sending/test_worker.py $(wildcard tests/postgres/*/test_publish*.py)
 # The tests that depend on the version of PostgreSQL.
-OF_THE_SERVER := tests/fleet/test_holds.py tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
+OF_THE_SERVER := tests/fleet/test_embargoes.py tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
 # What of them is repeated on other versions.
 REPEATED := -m 'versions or not slow'
 

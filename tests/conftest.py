@@ -58,7 +58,7 @@ SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
 DEPEND_ON_VERSIONS = (
     "api/test_fast_path.py",
     "encrypted/*",
-    "fleet/test_holds.py",
+    "fleet/test_embargoes.py",
     "fleet/test_membership.py",
     "fleet/test_removal.py",
     "postgres/*/test_*claims.py",

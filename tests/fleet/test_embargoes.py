@@ -1,4 +1,4 @@
-"""A node that lacks an edit: what it holds, what it cannot hold, and how it makes up for that."""
+"""A node that lacks an edit: what it embargoes, what it cannot, and how it makes up for that."""
 
 import sys
 from datetime import timedelta
@@ -80,7 +80,7 @@ def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, ap
     assert len(free_to_fan_out(shared.b)) == 3
 
 
-def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
+def test_fan_out_does_not_read_an_embargoed_backlog(shared, api, tenant):
     for each in (tenant, other := f"other-{tenant}"):
         shared.tenant(each, "b")
     with shared.stalled(), connect(shared.b.url, role="worker") as conn:
@@ -101,7 +101,9 @@ def test_fan_out_does_not_read_a_held_backlog(shared, api, tenant):
 
 
 @pytest.mark.parametrize("refs", ["NULL", """'{"order": "1"}'"""], ids=["plain", "with references"])
-def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant, keyring, refs):
+def test_fan_out_does_not_read_embargoed_events_without_a_tenant(
+    shared, api, tenant, keyring, refs
+):
     shared.tenant(tenant, "b")
     read = """
         SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
@@ -126,7 +128,9 @@ def test_fan_out_does_not_read_held_events_without_a_tenant(shared, api, tenant,
             assert conn.execute(read).fetchone()[0] - before < 100
 
 
-def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(shared, api, tenant):
+def test_no_tenant_overtakes_an_embargoed_one_at_an_ordered_subscription_for_all(
+    shared, api, tenant
+):
     shared.tenant(tenant, "b")
     api.subscribe(name="archive", tenant="*", ordered=True)
     shared.catch_up()
@@ -138,7 +142,7 @@ def test_no_tenant_overtakes_a_held_one_at_an_ordered_subscription_for_all(share
         assert not free_to_fan_out(shared.b)
 
 
-def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, monkeypatch):
+def test_a_backlog_waits_too_and_the_embargo_shows(shared, api, tenant, environ, monkeypatch):
     monkeypatch.setattr(nodes, "EMBARGO_WARN_SECONDS", 1e-6)
     shared.tenant(tenant, "b")
     subs = [
@@ -162,7 +166,7 @@ def test_a_backlog_waits_too_and_the_hold_shows(shared, api, tenant, environ, mo
     assert not shared.b.rows("SELECT FROM webhook_waiting_for_copies")
 
 
-def test_held_events_keep_the_types_of_their_time_through_a_repair(shared, api, tenant):
+def test_embargoed_events_keep_the_types_of_their_time_through_a_repair(shared, api, tenant):
     shared.tenant(tenant, "b")
     path = f"/subscriptions/{api.subscribe(tenant=tenant, event_types=['a.*'])['id']}"
     with shared.stalled():
@@ -191,7 +195,7 @@ def test_a_new_endpoint_is_not_unknown_while_it_is_on_its_way(shared, api, tenan
     api.post(f"/subscriptions/{id_}/test", status=202)
 
 
-def test_a_worker_of_the_release_before_obeys_a_hold(shared, api, tenant, environ, tmp_path):
+def test_a_worker_of_the_release_before_obeys_an_embargo(shared, api, tenant, environ, tmp_path):
     shared.tenant(tenant, "b")
     with Receiver() as receiver:
         held = api.subscribe(tenant=tenant, name="held", url=f"{receiver.url}/held")["id"]
