@@ -593,7 +593,9 @@ def delivery_phase(delivery: Delivery, now: datetime) -> Phase | None:
     state = delivery.current_state
     if state in HELD:
         return Phase.INFLIGHT
-    if state in WAITING and not delivery.deferred_for:
+    if delivery.deferred_for:
+        return Phase.ON_HOLD if delivery.deferred_for == "hold" else Phase.DOWN
+    if state in WAITING:
         due = delivery.next_attempt_at
         return Phase.SLEEPING if due is not None and due > now else Phase.WAITING
     return Phase.PARKED if state is State.DLQ else None

@@ -74,8 +74,7 @@ def refresh_rows() -> Response:
         rows, ops.deliveries.nodes_for_list_filter(ctx, scope)
     )
     states = [
-        (row.id, row.seq, delivery_phase(row, g.now), row.deferred_for, row.id in unmatched_ids)
-        for row in rows
+        (row.id, row.seq, delivery_phase(row, g.now), row.id in unmatched_ids) for row in rows
     ]
     fenced_count = 0 if g.actor.tenant else list_rows.count_fenced_writes()
     return render_block_or_304(

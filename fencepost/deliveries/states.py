@@ -103,6 +103,8 @@ class Phase(StrEnum):
 
     WAITING = "waiting"  # due but not claimed
     SLEEPING = "sleeping"  # not due yet
+    DOWN = "down"  # deferred while its endpoint is down
+    ON_HOLD = "on_hold"  # deferred while its type is on hold
     INFLIGHT = "inflight"  # leased by a worker
     PARKED = "parked"  # in the DLQ
 

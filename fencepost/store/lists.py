@@ -51,6 +51,8 @@ IS_STILL_DEFERRED_SQL = _SQL.phase_deferred.format(is_deferred=_IS_DEFERRED)
 _DELIVERY_PHASE_PREDICATES = {
     Phase.WAITING: _SQL.phase_waiting,
     Phase.SLEEPING: _SQL.phase_sleeping.format(is_deferred=_IS_DEFERRED),
+    Phase.DOWN: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'endpoint'",
+    Phase.ON_HOLD: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'hold'",
     Phase.INFLIGHT: _SQL.held,
     Phase.PARKED: _SQL.dead,
 }

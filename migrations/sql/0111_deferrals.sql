@@ -52,7 +52,7 @@ CREATE FUNCTION fencepost_is_held(event_type text, patterns text[]) RETURNS bool
     AS $$ SELECT event_type LIKE ANY (patterns) AND event_type NOT LIKE 'fencepost.%' $$;
 
 CREATE FUNCTION webhook_held_types() RETURNS text[]
-    LANGUAGE plpgsql STABLE
+    LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path FROM CURRENT
     AS $$
 BEGIN
     RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL

@@ -10,6 +10,7 @@ from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.store.health.diagnoses import survey_subscription_health
+from fencepost.store.health.notices import _describe_last_failures
 from fencepost.store.history.deliveries import discard_delivery, list_deliveries, replay_delivery
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.statistics.rollups import roll_up_new_trail_rows
@@ -101,6 +102,7 @@ def test_waiting_for_the_endpoint_is_no_queueing_sleep_or_replay(shop):
     assert "waits for the endpoint" in details.explanation.next
     assert shop.waits(event) == [("held", "endpoint")]
     assert shop.listed(phase=Phase.SLEEPING) == set()
+    assert len(shop.listed(phase=Phase.DOWN)) == 8
 
     shop.conn.execute(
         "UPDATE webhook_deliveries SET deferred_from = deferred_from + '1 h' WHERE event_id = %s",
@@ -123,6 +125,7 @@ def test_a_wait_that_an_operator_ends_keeps_its_reason(shop, end):
     shop.run()
     shop.hold()
     shop.run(40)
+    assert shop.listed(phase=Phase.ON_HOLD) == {event}
     assert shop.waits(event) == [("sleeping", None), ("held", "hold")]
     with shop.conn.transaction():
         end(shop.conn, shop.details(event).delivery.id, actor="user a", reason="why")
@@ -155,12 +158,21 @@ def test_pages_promise_nothing_that_stays_deferred(shop, read):
     assert "Send 5 events now" in page
 
     shop.hold()
-    shop.run(20)
     page = read(shop.incident_path)
     assert "8 events are on hold" in page
     assert 'data-testid="send-missing"' not in page
     assert "Send now" not in read(delivery_path)
+    shop.run(240, every=120)
     assert "aiting for the endpoint" not in read("/deliveries")
+    with shop.conn.transaction():
+        discard_delivery(shop.conn, shop.details(event).delivery.id, actor="INSIDE", reason=None)
+    assert "On hold" in read(delivery_path)
+
+
+def test_the_failing_mail_says_that_events_follow_by_themselves(shop):
+    shop.go_down()
+    ids = shop.column("SELECT id FROM webhook_incidents")
+    assert "follow by themselves" in _describe_last_failures(shop.conn, ids)[ids[0]]
 
 
 def test_a_hold_is_the_only_problem_even_behind_it_in_order(shop):

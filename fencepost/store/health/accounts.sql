@@ -20,7 +20,8 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN {is_awaited} OR d.last_error IS NOT NULL OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 
 -- name: is_on_hold
-d.deferred_for = 'hold' AND d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until
+-- Also true before a worker has deferred it, as of a retry that is not due.
+d.worker_id IS NULL AND fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
 
 -- name: is_stopped
 -- A tenant's pause also holds the deliveries of its removed subscriptions.
@@ -97,7 +98,7 @@ d.id = ANY (ARRAY({ids}))
 -- name: counted_rows
 (SELECT d.event_id, d.event_type, d.current_state, d.lane, d.replay_id, d.worker_id, d.attempt_count, d.last_error,
         d.last_status, d.dead_reason, d.created_at, d.dead_at, d.discarded_at,
-        d.next_attempt_at, d.deferred_for, d.deferred_from, d.deferred_until
+        d.next_attempt_at, d.deferred_from, d.deferred_until
    FROM webhook_deliveries d
   WHERE {part} AND ({is_history} OR (d.tenant IS NOT NULL OR NOT %(for_customer)s) AND (d.created_at < %(until)s) IS NOT FALSE)
   LIMIT %(maximum)s)

@@ -21,6 +21,7 @@ from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import State
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload
 from fencepost.health import incidents
+from fencepost.health.diagnosis import DOWN_NOTE
 from fencepost.health.incidents import HistoryStepKind, Incident, IncidentHistoryStep, PauseCause
 from fencepost.health.messages import MailItem, mail_topic_for_notice, notice_to_mail_item
 from fencepost.health.notices import (
@@ -199,8 +200,9 @@ def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[
         id_: (
             f"{describe_attempt_outcome(status, error)}."
             f" {suggest_fix_for_failure(status, error, message)}"
+            f"{f' {DOWN_NOTE}' if is_down else ''}"
         )
-        for id_, status, error, message in rows
+        for id_, status, error, is_down, message in rows
     }
 
 

@@ -149,6 +149,7 @@ UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::
 
 -- name: read_causes
 SELECT i.id, i.status, i.cause,
+       (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id) AS is_down,
        (SELECT a.error_message FROM webhook_delivery_attempts a WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
   FROM webhook_incidents i WHERE i.id = ANY (%(ids)s::uuid[])
 

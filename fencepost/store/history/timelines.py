@@ -124,6 +124,7 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
     subscription = get_subscription(conn, delivery.subscription_id, with_removed=True)
     params = {
         "event_id": delivery.event_id,
+        "event_type": delivery.event_type,
         "id": delivery.id,
         "silent_after": WORKER_HEARTBEAT_TIMEOUT,
         "tenant": subscription.tenant,
@@ -131,7 +132,6 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(_SQL.read_context, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
-    row["is_on_hold"] = delivery.deferred_for == "hold"
     may_be_slowed = is_due and not (delivery.is_test or delivery.deferred_for)
     slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if may_be_slowed else {}
     if slowdown := slowdowns.get(subscription.id):

@@ -19,6 +19,7 @@ SELECT min(a.created_at) FILTER (WHERE a.seq = 1) AS origin,
 SELECT fencepost_now() AS now, fencepost_tenant() IS NOT NULL AS is_bound,
        coalesce((SELECT e.erased_at IS NOT NULL FROM webhook_events e WHERE e.id = %(event_id)s), false) AS is_erased,
        w.workers, w.last_beat, w.trouble,
+       fencepost_is_held(%(event_type)s, webhook_held_types()) AS is_on_hold,
        n.paused_reason AS tenant_paused_reason, n.max_in_flight AS tenant_max_in_flight, n.rate_limit_per_second AS tenant_rate,
        (SELECT head.id
           FROM webhook_deliveries d

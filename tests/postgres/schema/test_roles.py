@@ -178,6 +178,8 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         "webhook_closed_types",
         "webhook_worker_revisions",
     }
+    for role in ("worker", "dashboard", "tenant"):
+        allowed[role].add("webhook_held_types")
     for role, expected in allowed.items():
         rows = superuser.execute(
             "SELECT proname FROM pg_proc WHERE prosecdef AND proname LIKE 'webhook%%'"
