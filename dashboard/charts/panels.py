@@ -108,8 +108,9 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     " Parked is the time from a delivery's outcome to its replay or discard.",
     "End to end": "From publishing to the success or the dead letter. A replay does not count "
     "again: its delay is under Parked.",
-    "Backlog": "Deliveries that are queued, in flight or waiting to retry, including those of "
-    f"paused subscriptions. The trend covers the last {TREND_WINDOW.seconds // 60} minutes.",
+    "Backlog": "Deliveries that are in flight or wait for any reason. The tile, unlike the chart, "
+    "also counts each event that awaits fan-out. "
+    f"The trend covers the last {TREND_WINDOW.seconds // 60} minutes.",
     "Queued": "Due, but not yet claimed by a worker. Deliveries of paused subscriptions are "
     "held, and do not count as the oldest.",
     "In flight": "Claimed by a worker or being sent.",

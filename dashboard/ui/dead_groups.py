@@ -11,9 +11,9 @@ from uuid import UUID
 
 from flask import request
 
-from fencepost.deliveries.causes import FailureCause
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadType, DeadTypes
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.health.causes import FailureCause
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.health.incidents import HealthStatus
 

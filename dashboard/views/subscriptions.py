@@ -56,6 +56,7 @@ from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
 from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
 from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
+from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import MAX_ROWS_COUNTED, Delivery, Subscription
 from fencepost.stats.figures import (
@@ -73,6 +74,7 @@ from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog
+from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_metrics_by_subscription,
@@ -564,6 +566,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     streaks = reads.add_query(backlog.read_failure_streaks, [id_])
     slowdowns = reads.add_query(read_endpoint_slowdowns, [id_])
     failures = reads.add_query(backlog.read_last_failures, [id_])
+    types = reads.add_query(sample_types, id_, tenant=g.actor.tenant)
     current_backlog = reads.add_query(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
     )()
@@ -595,6 +598,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
         "failure": read_last_subscription_failure(id_),
         "last_error": next((each.error for each in failures().values()), None),
+        "failing_types": find_failing_types(types()),
         "standing": current_backlog,
         "release": _read_fixable_wait_reason(subscription),
         "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],

@@ -10,9 +10,9 @@ from functools import cached_property
 from typing import Final, Literal, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
 from fencepost.deliveries.holds import Hold
 from fencepost.deliveries.reasons import REASON_BY_CODE, Reason, ResponsibleParty
+from fencepost.health.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
 from fencepost.health.diagnosis import (
     WAIT_PROBLEM_THRESHOLD,
     HealthDiagnosis,

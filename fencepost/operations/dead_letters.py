@@ -7,7 +7,6 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.deliveries.causes import MostWidespreadCauses, merge_causes
 from fencepost.deliveries.dead_letters import (
     DeadGroups,
     DeadTypes,
@@ -16,6 +15,7 @@ from fencepost.deliveries.dead_letters import (
     merge_node_types,
 )
 from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.health.causes import MostWidespreadCauses, merge_causes
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.operations.context import OperationContext
 from fencepost.operations.deliveries import nodes_for_list_filter

@@ -151,6 +151,7 @@ def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
     roll(records.conn)
     page = viewer.get(f"/subscriptions/{sub}").text
     found = tiles(page)
+    assert found.pop("outbox")[0] == "0"
     assert {name: value for name, (value, _) in found.items()} == {
         "waiting": "3", "sleeping": "3", "in-flight": "0", "dlq": "4",
     }  # fmt: skip

@@ -12,7 +12,7 @@ from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.statistics import backlog, failing_types
-from support.dashboard import matches, tiles
+from support.dashboard import matches, portal_client, tiles
 from support.factories import publish, stop_time
 from support.moves import roll, track
 
@@ -149,7 +149,10 @@ def test_silence_is_blamed_on_a_side_only_with_evidence(viewer, records):
 
 @pytest.mark.parametrize("status", [404, 503])
 def test_a_type_that_always_fails_is_named(app, viewer, records, status):
-    play(records, records.subscription("erp", tenant="acme").id, "oRoRoRo", status)
+    sub = records.subscription("erp", tenant="acme").id
+    play(records, sub, "oRoRoRo", status)
+    for client, root in ((viewer, ""), (portal_client(app, records), "/portal")):
+        assert "All of refund.created fails" in client.get(f"{root}/subscriptions/{sub}").text
     page = viewer.get("/overview").text
     assert headline(page) == "All of refund.created fails at acme/erp"
     link = re.search(r'"failing-type".*?href="(/[^"]+)', page, re.DOTALL)[1]
@@ -190,6 +193,11 @@ def test_the_backlog_tells_deferrals_and_events_from_retries(app, viewer, record
     for page in (*pages, *(as_tenant(app, records, path) for path in paths)):
         assert {name: tiles(page)[name][0] for name in expected} == expected
     assert tiles(pages[0])["backlog"][0] == "11"
+    assert [matches(viewer, tiles(pages[0])[name][1]) for name in ("sleeping", "down")] == [
+        "2",
+        "7",
+    ]
+    assert "3 for the endpoint" in viewer.get("/subscriptions").text
     assert "4 on hold" in viewer.get("/overview/waiting").text
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 2)
     estimate = backlog.count_or_estimate_backlog(records.conn)

@@ -9,11 +9,11 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from fencepost.deliveries.causes import causes_from_tallies
 from fencepost.deliveries.dead_letters import DeadGroups, DeadLetterTally
 from fencepost.deliveries.explanation import describe_trail_row
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import Cause, State
+from fencepost.health.causes import causes_from_tallies
 from fencepost.health.incidents import FAILURES_TO_OPEN_INCIDENT
 from fencepost.models import ErrorClass
 from fencepost.store.configuration.tenants import get_tenant, read_health_and_erasure

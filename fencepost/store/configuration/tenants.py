@@ -119,7 +119,7 @@ def read_health_and_erasure(
     ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
     to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
-    unfinished = min(backlog.waiting + backlog.sleeping + backlog.in_flight, MAX_ROWS_COUNTED + 1)
+    unfinished = min(backlog.unfinished, MAX_ROWS_COUNTED + 1)
     return TenantHealthStats(
         endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
     )

@@ -18,10 +18,10 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterTally
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
+from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.health.routes import Route
 from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import TimeWindow
