@@ -107,7 +107,9 @@ def test_a_hold_outlasts_a_crash_with_requests_in_flight(
         first = start("a", lease_seconds=2, deadline_seconds=60)
         receiver.wait_for(2)
         log = tmp_path / "hold.log"
-        command_as(environ(db_url), log, "hold", "start", "--type", "bad.*", "--reason", "deploy")
+        command_as(
+            environ(db_url), log, "hold", "start", "--event-type", "bad.*", "--reason", "deploy"
+        )
         first.send(signal.SIGKILL)
         first.wait()
         receiver.release()

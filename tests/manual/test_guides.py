@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from support.commands import Terminal, steps
-from support.manual import ROOT, TUTORIAL, guide, running_up
+from support.manual import INCIDENT_STORIES, ROOT, TUTORIAL, guide, running_up
 from support.ports import free_port
 
 pytestmark = pytest.mark.slow
@@ -71,6 +71,6 @@ def test_a_guide_can_be_followed(follow, name, server, fresh_database):
     assert list(steps(guide(name)))
     with fresh_database("template0") as url:
         empty = server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"])
-        with follow(guide(name), TEST_DATABASE_URL=empty) as terminal:
+        with follow(INCIDENT_STORIES.sub("", guide(name)), TEST_DATABASE_URL=empty) as terminal:
             terminal.type("fencepost delivery list --error filter_failed --error transform_failed")
             assert not terminal.shows("_failed")

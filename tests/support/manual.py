@@ -1,6 +1,7 @@
 """Installing and starting Fencepost as a reader of the manual does."""
 
 import os
+import re
 import shutil
 import sys
 from contextlib import contextmanager
@@ -16,6 +17,10 @@ OUTSIDE = os.environ | {
     "PIP_CONSTRAINT": str(ROOT / "constraints.txt"),
 }
 TUTORIAL = list(steps((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")))
+INCIDENT_STORIES = re.compile(
+    r"^## (Their outage|Our outage|A bad deploy)$(.*?)(?=^## )", re.MULTILINE | re.DOTALL
+)
+"""The sections that tests/postgres/outages/test_incident_guide.py types, on a moved clock."""
 
 
 def guide(name):

@@ -117,6 +117,7 @@ def tour(records: Records) -> Tour:
         "discards.show": [f"/discards/{each}" for each in (unsure, giving_up, gave_up)],
         "discards.confirm_cancel": [f"/discards/{giving_up}/confirm/cancel"],
         "dlq.index": [
+            "/dlq?group=type",
             "/dlq", f"/dlq?sub={sub.id}&code=404", "/dlq?q=nothing-like-it", "/dlq?group=none",
             f"/dlq?group=none&sub={sub.id}&code=404", "/dlq?group=none&q=nothing-like-it",
         ],

@@ -1,0 +1,80 @@
+"""The three stories of the incident guide, typed while they happen."""
+
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from fencepost.models import AttemptResult, ErrorClass
+from support.commands import Terminal, steps
+from support.manual import INCIDENT_STORIES, guide
+from support.outages import HOUR, OK, UNAVAILABLE
+
+pytestmark = pytest.mark.slow
+
+STORIES = {title: list(steps(text)) for title, text in INCIDENT_STORIES.findall(guide("incidents"))}
+
+
+@pytest.fixture
+def follow(receivers, environ, tmp_path):
+    simulation = receivers.simulation
+    settings = environ(simulation.url, keys=",".join(simulation.keys))
+    settings["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+
+    def follow(commands, shown):
+        with Terminal(tmp_path, settings, name="operator") as terminal:
+            terminal.type(commands)
+            print(terminal.output)
+            assert terminal.shows(shown), terminal.output
+            return terminal.output
+
+    return follow
+
+
+def test_their_outage(receivers, follow):
+    during, after = STORIES["Their outage"]
+    receivers.add(tenant="globex")
+    receivers.answer(UNAVAILABLE)
+    events = receivers.publish(5, "invoice.paid", "globex")
+    receivers.run(140)
+    follow(*during)
+    receivers.answer(OK)
+    receivers.run(160)
+    follow(*after)
+    assert receivers.arrivals.keys() == set(events)
+
+
+def test_our_outage(receivers, follow):
+    during, after = STORIES["Our outage"]
+    events = []
+    for n in range(5):
+        receivers.add(f"h{n}.example", tenant=f"t{n}")
+        events += receivers.publish(1, "invoice.paid", f"t{n}")
+    receivers.answer(AttemptResult(None, ErrorClass.CONNECT, detail={"proxy": True}))
+    receivers.run(80)
+    assert "it is ours" in follow(*during)
+    receivers.answer(replace(OK, detail={"proxy": True}))
+    receivers.run(120)
+    follow(*after)
+    assert receivers.arrivals.keys() == set(events)
+
+
+def test_a_bad_deploy(receivers, follow):
+    hold, discard, release = STORIES["A bad deploy"]
+    receivers.add()
+    older = receivers.publish(1, "invoice.paid")
+    receivers.simulation.wait(HOUR)
+    receivers.publish(2, "invoice.paid")
+    follow(*hold)
+    others = receivers.publish(1, "user.created")
+    receivers.run(20)
+    assert list(receivers.arrivals) == others
+    receivers.publish(3, "invoice.paid")
+    receivers.simulation.wait(1)
+    follow(*discard)
+    newer = receivers.publish(1, "invoice.paid")
+    follow(*release)
+    receivers.run(40)
+    assert receivers.arrivals.keys() == {*older, *others, *newer}
