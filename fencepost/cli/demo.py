@@ -32,9 +32,10 @@ from fencepost.cli.session import audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.demo import customers, setup, shop, takeover
+from fencepost.demo import customers, outage, setup, shop, takeover
 from fencepost.demo.customers import (
     DOWN_ENDPOINT,
+    RETURNING_ENDPOINT,
     SLOW_ENDPOINT,
     TENANTS_WITH_PORTAL_LINKS,
     SampleShopEvent,
@@ -80,9 +81,10 @@ def demo_command(seconds: float | None) -> None:
     """Run a demo with sample customers and traffic.
 
     Starts everything that `fencepost up` does, with three dozen customers and a generated day of
-    history. From then on the traffic is real: one endpoint is flaky and one is down, and a worker
-    is frozen so that another takes over. Prints links to two customers' portals, and to an
-    application that embeds them.
+    history. From then on the traffic is real: one endpoint is flaky, one has dead letters to
+    replay, and one has an outage that ends by itself after a minute or two. A worker is frozen so
+    that another takes over. Prints links to two customers' portals, and to an application that
+    embeds them.
 
     Ctrl-C stops everything. The data stays in FENCEPOST_HOME.
     """
@@ -132,6 +134,7 @@ def _child_process_environ(receivers: ReceiverServer, shop_origins: str) -> dict
     """Return the environment for the child processes."""
     notice = (
         "Demo: the history before its start is generated, and everything since is real."
+        f" The outage of {RETURNING_ENDPOINT.tenant} ends by itself."
         f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({receivers.url})"
     )
     environ = _DEFAULT_ENV_VARS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
@@ -248,6 +251,7 @@ class LiveDemo:
             self._announce_successful_retry,
             lambda: self._demonstrate_lease_takeover(environ),
             lambda: self._publish_on_outage_toggle(receivers),
+            lambda: self._demonstrate_outage(receivers),
         ]
         self._scenarios = [start() for start in self._scenario_factories]
 
@@ -311,6 +315,19 @@ class LiveDemo:
                 break
             yield
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
+
+    def _demonstrate_outage(self, receivers: ReceiverServer) -> Generator[None, None, None]:
+        delivery = yield from outage.run_outage_scenario(
+            self._connection_for_db_role,
+            receivers,
+            publish=partial(self._publish_event, RETURNING_ENDPOINT.tenant),
+            dashboard_url=self._services.dashboard_browser_url,
+            tell=lambda text: click.echo(f"\n{text}"),
+        )
+        self._print_delivery_link(
+            f"The events that waited for {RETURNING_ENDPOINT.tenant} are arriving, like this one:",
+            delivery,
+        )
 
     def _demonstrate_lease_takeover(self, environ: dict[str, str]) -> Generator[None, None, None]:
         if self._first_worker_ids is None:

@@ -14,6 +14,8 @@ from fnmatch import fnmatch
 from random import Random
 from typing import Any, Final
 
+from fencepost.health.incidents import DOWN_AFTER
+
 EVENT_INTERVAL: Final = timedelta(seconds=4)
 """The time between events in the live demo, and at the end of the generated history."""
 
@@ -24,7 +26,7 @@ EVENT_TYPES: Final[Mapping[str, tuple[str, Mapping[str, str | int]]]] = {
     "invoice.sent": ("An invoice was sent.", {"amount": 12900, "due_in_days": 30}),
 }
 RETRY_SCHEDULE: Final = {"max_attempts": 5, "backoff_base_seconds": 2, "backoff_cap_seconds": 8}
-"""The retry schedule of the demo's subscriptions, short enough for the user to watch it run out."""
+"""The retry schedule of most subscriptions, short enough for the user to watch it run out."""
 
 _FLAKY_SUCCEEDS_BY_ATTEMPT: Final = 3  # the attempt on which even a flaky endpoint succeeds
 _GOLDEN_RATIO_FRACTION: Final = 0.618034
@@ -56,6 +58,7 @@ class DemoEndpoint:
         delay: its usual response time, in seconds.
         flaky: the share of events whose first attempt fails.
         expressions: a filter or a transformation. Such an endpoint has no history.
+        retry_preset: its schedule, in place of ``RETRY_SCHEDULE``.
     """
 
     tenant: str
@@ -65,6 +68,7 @@ class DemoEndpoint:
     flaky: float = 0.0
     outage: Outage | None = None
     expressions: Mapping[str, str] = field(default_factory=dict)
+    retry_preset: str | None = None
 
     @property
     def url_path(self) -> str:
@@ -97,6 +101,11 @@ DOWN_ENDPOINT: Final = DemoEndpoint(
         SimulatedResponse(503, b"the ERP connector is not running\n"), timedelta(minutes=26)
     ),
 )
+# Generated history has no probes, so it holds only the time before this endpoint counts as down.
+BRIEF_OUTAGE: Final = Outage(SimulatedResponse(502, b"a deploy is under way\n"), DOWN_AFTER)
+RETURNING_ENDPOINT: Final = DemoEndpoint(
+    "zephyr-cargo", "tracking", outage=BRIEF_OUTAGE, retry_preset="three-days"
+)
 SLOW_ENDPOINT: Final = DemoEndpoint("initech", "warehouse", delay=1.2)
 _RECOVERED_ENDPOINT: Final = DemoEndpoint(
     "oakline-dental",
@@ -119,6 +128,7 @@ _GENERIC_ENDPOINT_NAMES: Final = ("orders", "accounting", "crm", "shop", "shippi
 ENDPOINTS: Final = (
     FLAKY_ENDPOINT,
     DOWN_ENDPOINT,
+    RETURNING_ENDPOINT,
     SLOW_ENDPOINT,
     _RECOVERED_ENDPOINT,
     DemoEndpoint(
@@ -150,6 +160,7 @@ TENANTS_WITH_PORTAL_LINKS: Final = (FLAKY_ENDPOINT.tenant, DOWN_ENDPOINT.tenant)
 _EVENT_WEIGHT_BY_TENANT: Final = {
     FLAKY_ENDPOINT.tenant: 24,
     DOWN_ENDPOINT.tenant: 12,
+    RETURNING_ENDPOINT.tenant: 3,
     SLOW_ENDPOINT.tenant: 3,
     _RECOVERED_ENDPOINT.tenant: 16,
 } | {tenant: 1 + 4 / (n + 1) for n, tenant in enumerate(_LOW_TRAFFIC_TENANTS)}

@@ -18,11 +18,14 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.retry import RetryPolicy, classify_attempt_result
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy, classify_attempt_result
 from fencepost.deliveries.states import Fact, State
 from fencepost.demo.customers import (
+    BRIEF_OUTAGE,
+    DOWN_ENDPOINT,
     EVENT_INTERVAL,
     RETRY_SCHEDULE,
+    RETURNING_ENDPOINT,
     DemoEndpoint,
     SampleShopEvent,
     SimulatedResponse,
@@ -42,6 +45,7 @@ HISTORY_DURATION: Final = timedelta(days=1)
 
 _SQL: Final = load_named_statements("demo.sql")
 _ROWS_PER_BATCH: Final = 1000
+_EVENTS_IN_BRIEF_OUTAGE: Final = 4
 _JSON_CONTENT_TYPE: Final = "application/json"
 _HOUR: Final = timedelta(hours=1)
 _MILLISECOND: Final = timedelta(milliseconds=1)
@@ -73,9 +77,7 @@ def insert_generated_history(conn: Connection[Any], installation: HistoryInputs)
     now, since = next(conn.execute(_SQL.read_gap, {"length": HISTORY_DURATION}))
     history = _HistoryRowBuilder(installation, now)
     random = Random(now.timestamp())  # noqa: S311 - no secret
-    for at, tenant in zip(
-        _generate_past_event_times(since, now, random), weighted_tenant_sequence(), strict=False
-    ):
+    for at, tenant in _generate_past_events(since, now, random):
         history.add_event(SampleShopEvent.make_random(at, tenant, random), at, random)
     params = {
         "since": since,
@@ -97,6 +99,29 @@ def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any,
     """Split rows, to stay well within the statement and idle-in-transaction timeouts."""
     for start in range(0, len(rows), _ROWS_PER_BATCH):
         yield rows[start : start + _ROWS_PER_BATCH]
+
+
+def _generate_past_events(
+    since: datetime, now: datetime, random: Random
+) -> Iterator[tuple[datetime, str]]:
+    """Yield each event's time and tenant, with enough in the brief outage for it to be noticed."""
+    outage_began = now - BRIEF_OUTAGE.began
+    times = _generate_past_event_times(since, now, random)
+    for at, tenant in zip(times, weighted_tenant_sequence(), strict=False):
+        if tenant != RETURNING_ENDPOINT.tenant or at < outage_began:
+            yield at, tenant
+    if since < outage_began:
+        for n in range(_EVENTS_IN_BRIEF_OUTAGE):
+            yield (
+                outage_began + BRIEF_OUTAGE.began * n / _EVENTS_IN_BRIEF_OUTAGE,
+                RETURNING_ENDPOINT.tenant,
+            )
+
+
+def _retry_policy(endpoint: DemoEndpoint) -> RetryPolicy:
+    if preset := endpoint.retry_preset:
+        return RetryPolicy(max_attempts=RETRY_PRESETS[preset].max_attempts, preset=preset)
+    return _RETRY_POLICY
 
 
 def _generate_past_event_times(
@@ -157,7 +182,9 @@ class _HistoryRowBuilder:
         for endpoint, rolls in self._endpoints[event.tenant]:
             if endpoint.subscribes_to(event.type):
                 delivery = _SimulatedDelivery(
-                    _random_uuid7_at(created_at, random), self.rows["trail"]
+                    _random_uuid7_at(created_at, random),
+                    self.rows["trail"],
+                    _retry_policy(endpoint),
                 )
                 delivery.add_trail_row(State.RECEIVED, at, {"node": FAKE_NODE_AND_WORKER_NAME})
                 delivery.add_trail_row(
@@ -217,7 +244,7 @@ class _HistoryRowBuilder:
             return None
         if outage.ended and age < outage.ended:
             return None
-        if outage.ended is None and not self._installation.is_down:
+        if endpoint is DOWN_ENDPOINT and not self._installation.is_down:
             return None
         return outage.answer
 
@@ -228,8 +255,9 @@ class _SimulatedDelivery:
     at: datetime  # the time of the last trail row
     state: State | Fact
 
-    def __init__(self, id_: UUID, trail: list[tuple[Any, ...]]) -> None:
+    def __init__(self, id_: UUID, trail: list[tuple[Any, ...]], policy: RetryPolicy) -> None:
         self.id = id_
+        self._policy = policy
         self._trail = trail
         self._seq = 0
         self.attempts = 0
@@ -274,7 +302,7 @@ class _SimulatedDelivery:
         self.add_trail_row(
             Fact.FAILED, at, timing | {"code": "status", "class": self.error}, response_columns
         )
-        delay = _RETRY_POLICY.next_delay_unless_exhausted(
+        delay = self._policy.next_delay_unless_exhausted(
             self.attempts, self.first_attempt_at or at, at, random
         )
         if delay is None:
@@ -289,7 +317,7 @@ class _SimulatedDelivery:
         """Return the delivery's columns from ``current_state`` on. Each lease made one attempt."""
         dlq_columns = ("budget_spent", self.at) if self.state is State.DLQ else (None, None)
         return (
-            self.state.value, self._seq, self.attempts, self.attempts, _RETRY_POLICY.max_attempts,
+            self.state.value, self._seq, self.attempts, self.attempts, self._policy.max_attempts,
             self.first_attempt_at, self.due, self._status, self.error, *dlq_columns,
             created_at, self.at,
         )  # fmt: skip

@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from fencepost.demo.customers import (
+    BRIEF_OUTAGE,
     DOWN_ENDPOINT,
     ENDPOINTS,
+    RETURNING_ENDPOINT,
     DemoEndpoint,
     SimulatedResponse,
     evenly_spread_fractions,
@@ -48,6 +50,7 @@ class ReceiverServer(ThreadingHTTPServer):
         self._state_file = memory
         port = 0
         self.is_down = True
+        self.has_returned = False  # whether the outage of RETURNING_ENDPOINT is over
         with suppress(OSError, ValueError, TypeError):
             if memory:
                 port, self.is_down = json.loads(memory.read_bytes())
@@ -84,6 +87,8 @@ class ReceiverServer(ThreadingHTTPServer):
             roll = self._roll_by_event[endpoint, event_id]
         if endpoint is DOWN_ENDPOINT and endpoint.outage and self.is_down:
             return endpoint.outage.answer
+        if endpoint is RETURNING_ENDPOINT and not self.has_returned:
+            return BRIEF_OUTAGE.answer
         return endpoint.simulate_response(roll, attempt)
 
     def count_events_by_customer(self, tenant: str) -> Counter[str]:

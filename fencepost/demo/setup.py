@@ -55,8 +55,10 @@ def build_subscription_specs(
             "tenant": endpoint.tenant,
             "event_types": [endpoint.event_types],
         }
+        preset = endpoint.retry_preset
+        schedule = {"retry_preset": preset} if preset else RETRY_SCHEDULE
         specs[endpoint] = parse_subscription_spec(
-            {**fields, **RETRY_SCHEDULE, **endpoint.expressions}, rules
+            {**fields, **schedule, **endpoint.expressions}, rules
         )
     return specs
 

@@ -1,4 +1,8 @@
--- Writes the demo's generated history. These statements run as the owner role.
+-- Writes the demo's generated history, as the owner role, and follows its live outage.
+
+-- name: find_down_incident
+SELECT e.incident_id FROM webhook_down_endpoints e JOIN webhook_subscriptions s ON s.id = e.subscription_id
+ WHERE s.tenant = %(tenant)s AND e.probed_at > e.down_since
 
 -- name: read_gap
 -- The period to fill with history. It starts after the newest event, so a second run continues the first.

@@ -20,6 +20,7 @@ import pytest
 import requests
 
 from fencepost.demo.customers import ENDPOINTS
+from fencepost.local.postgres import EmbeddedServer
 from support.local import Command, processes_of, wait_until_nothing_runs
 from support.ports import free_port
 from support.waiting import eventually
@@ -162,6 +163,17 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     fenced = paste(demo.says(r"was fenced:\n.+\n  (.+)\n")[1])
     assert all(word in fenced for word in ("LEASE_EXPIRED", "DELIVERED", "FENCED"))
     assert "generated" not in fenced
+
+    demo.says(r"Its incident:\n.+/incidents/")
+    demo.says("is up again")
+    with EmbeddedServer(home) as server, psycopg.connect(server.superuser_url()) as conn:
+        conn.execute(  # skips the minute until the next probe
+            "UPDATE webhook_incidents SET probed_at = down_since + interval '1 ms'"
+            " WHERE probed_at IS NOT NULL"
+        )
+    waited = paste(demo.says(r"like this one:\n.+\n  (.+)\n")[1])
+    assert "] DELIVERED" in waited
+    assert "] FAILED" not in waited, "it was published during the outage, and got no request then"
     demo.run("verify").check_returncode()
     figures = json.loads(demo.run("stats", "--json").stdout)
     assert figures["states"]["DELIVERED"] > 5_000
