@@ -22,6 +22,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from fencepost.bench import outage
 from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.overload import measure_overload
@@ -53,7 +54,13 @@ PARTS = (
     "steady",
     *API_BENCHMARKS,
 )
+OUTAGES = {f"outage-{scenario}": scenario for scenario in outage.FIGURE_LABELS}  # only on request
 ROWS = (
+    *(
+        (part, name, f"{scenario.capitalize()}: {label}")
+        for part, scenario in OUTAGES.items()
+        for name, label in outage.FIGURE_LABELS[scenario].items()
+    ),
     ("transaction", "outbox", "No worker, commits/s with a plain outbox table"),
     ("transaction", "sql share", "… by SQL, as a share of that"),
     ("transaction", "python share", "… by publish(), as a share of that"),
@@ -194,10 +201,18 @@ def figures_of(called: PublishBenchmarkResults) -> Figures:
 
 def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
     """Run one part on a database of its own."""
-    if part == "transaction":
-        return commit(python, args)
-    if part == "overload":
-        return overload(python, args)
+    if part in OUTAGES:
+        plan = BenchmarkPlan(
+            workers=args.workers,
+            deliveries=args.deliveries,
+            seconds=args.seconds,
+            rate=args.rate,
+            tenants=args.down,
+            step=args.step,
+        )
+        return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
+    if run := {"transaction": commit, "overload": overload}.get(part):
+        return run(python, args)
     if part in DRAINS:
         return drain(python, part, args)
     if part in API_BENCHMARKS or part in TENANT_TRAFFIC_BENCHMARKS:
@@ -267,7 +282,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", help="the other release's Python (default: this code alone)")
     parser.add_argument("--baseline-only", action="store_true")
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--parts", nargs="+", choices=(*PARTS, *OUTAGES), default=PARTS)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--deliveries", type=int, default=8000, help="enough for 2 s or more")
@@ -277,6 +292,10 @@ def main() -> None:
     )
     parser.add_argument("--connections", type=int, default=BenchmarkPlan().connections)
     parser.add_argument("--aged", action="store_true", help="as in fencepost bench")
+    parser.add_argument(
+        "--step", type=int, default=BenchmarkPlan().step, help="as in fencepost bench"
+    )
+    parser.add_argument("--down", type=int, help="endpoints in outage-crowd (default: 5,000)")
     args = parser.parse_args()
     sides = {} if args.baseline_only else {"this": sys.executable}
     if args.baseline:

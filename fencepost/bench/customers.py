@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
@@ -92,7 +92,7 @@ def running_customer_servers(
         f"{name}-{n}": f"{scheme}://{address}:{port}/webhooks"
         for n, address in enumerate(addresses)
     }
-    _subscribe_tenants(db, urls)
+    subscribe_tenants(db, urls, backoff_base_seconds=1)
     idle = traffic.idle_seconds
     config = {
         "port": port,
@@ -112,9 +112,10 @@ def running_customer_servers(
         yield servers
 
 
-def _subscribe_tenants(db: BenchmarkDatabase, urls: dict[str, str]) -> None:
+def subscribe_tenants(db: BenchmarkDatabase, urls: Mapping[str, str], **options: object) -> None:
+    """Give each tenant a subscription with its URL."""
     entries = [
-        {"name": "receiver", "tenant": tenant, "url": url, "backoff_base_seconds": 1}
+        {"name": "receiver", "tenant": tenant, "url": url, **options}
         for tenant, url in urls.items()
     ]
     path = db.folder / "subscriptions.yaml"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import selectors
@@ -12,9 +13,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
 
@@ -30,6 +32,7 @@ from fencepost.local.processes import argv_exiting_with_parent
 _START_AND_IO_TIMEOUT_SECONDS: Final = 10.0
 _MAX_RATE_TEST_CONNECTION_COUNT: Final = 64
 _HTTP_2XX_STATUS_LINE_PREFIX: Final = b"HTTP/1.1 2"
+_EVENT_NUMBER_PATTERN: Final = re.compile(rb'{"number": (\d+)')
 _HEADERS_SENT_BY_NGINX: Final = ("Date", "Server", "Connection")
 
 _NGINX_CONFIG: Final = """
@@ -130,6 +133,56 @@ def running_receivers(plan: BenchmarkPlan, folder: Path) -> Iterator[RunningRece
             )
         max_rate = measure_max_request_rate(port, payload=plan.payload)
         yield RunningReceivers(kind, port, hanging_port, max_rate, failing_port, pid)
+
+
+@dataclass(slots=True)
+class RecordingReceiver:
+    """A receiver that answers 503 while it is down, and what it got, by the events' numbers."""
+
+    is_down: bool
+    url: str = ""
+    clock: Callable[[], float] = time.monotonic
+    requests: Counter[int] = field(default_factory=Counter)
+    last_at: dict[int, float] = field(default_factory=dict)
+    arrived_at: dict[int, float] = field(default_factory=dict)  # the first accepted request
+
+    def answer(self, request: bytes) -> bytes:
+        """Record a request and return its response."""
+        is_down = self.is_down
+        if match := _EVENT_NUMBER_PATTERN.search(request):
+            number = int(match[1])
+            self.requests[number] += 1
+            self.last_at[number] = self.clock()
+            if not is_down:
+                self.arrived_at.setdefault(number, self.last_at[number])
+        if is_down:
+            return responder.build_response(responder.FAILURE_RESPONSE_HEAD)
+        return responder.build_response()
+
+
+@contextmanager
+def recording_receiver(*, is_down: bool) -> Iterator[RecordingReceiver]:
+    """Run a receiver in a thread. Stop its workers before the block ends."""
+    receiver = RecordingReceiver(is_down)
+
+    class Protocol(responder.FixedResponseProtocol):
+        def _handle_request(self, request: bytes) -> bytes:
+            return receiver.answer(request)
+
+    loop = asyncio.new_event_loop()
+    listen = loop.create_server(lambda: Protocol(b"", b""), "127.0.0.1", 0, backlog=8192)
+    server = loop.run_until_complete(listen)
+    receiver.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/webhooks"
+    thread = threading.Thread(target=loop.run_forever, name="receiver")
+    thread.start()
+    try:
+        yield receiver
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        server.close()
+        loop.run_until_complete(asyncio.sleep(0))  # closes the connections that have just ended
+        loop.close()
 
 
 def _responder_argv(port: int, *options: str) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Final, cast
 
 _CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _END_OF_HEADERS: Final = b"\r\n\r\n"
-_FAILURE_RESPONSE_HEAD: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
+FAILURE_RESPONSE_HEAD: Final = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n"
 _SUCCESS_RESPONSE_HEAD: Final = b"HTTP/1.1 204 No Content\r\n"
 
 REALISTIC_RESPONSE_HEADERS: Final = (
@@ -113,7 +113,7 @@ def main() -> None:
     if args.body:
         status = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n" % args.body
     if args.fail:
-        status = _FAILURE_RESPONSE_HEAD
+        status = FAILURE_RESPONSE_HEAD
     if args.hang:
         status = None
     asyncio.run(serve(args.port, status, b"x" * args.body))

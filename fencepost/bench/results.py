@@ -43,6 +43,7 @@ _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 BenchmarkName = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
     "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
+    "outage",
 ]  # fmt: skip
 DEFAULT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("drain", "published", "steady")
 API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed")
@@ -63,6 +64,7 @@ ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
     "one-endpoint",
     *API_BENCHMARKS,
     *CUSTOMER_SERVER_BENCHMARKS,
+    "outage",
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 
@@ -93,6 +95,7 @@ class BenchmarkPlan:
     tenants: int | None = None
     tenant_payload: int = 2000
     aged: int = 0  # the number of old events to insert before the ``transaction`` benchmark
+    step: int = 60  # the most seconds that the clock of ``outage`` skips at once
 
     @property
     def subscription_names(self) -> list[str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import asdict, replace
 from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
+from fencepost.bench import outage
 from fencepost.bench.database import temporary_database
 from fencepost.bench.measure import run_benchmark
 from fencepost.bench.receivers import running_receivers
@@ -53,6 +56,7 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
         "fencepost bench --part one-endpoint --part http --part latency",
         "fencepost bench --hanging 0.5 --rate 500 --json",
         "fencepost bench --backlog 1000000 --sleeping",
+        "fencepost bench --part outage --scenario back --deliveries 2000",
     ),
 )
 @click.option(
@@ -74,19 +78,21 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     "--deliveries",
     type=click.IntRange(1),
     help="Deliveries in the backlogs of `drain`, `overload` and `relay`; `published` uses half as"
-    " many. Default: about ten seconds of work.",
+    " many. Default: about ten seconds of work, and 20,000 events in `outage`.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(0.1),
     default=5.0,
-    help="Duration of each measurement, except those of backlogs and `published`.",
+    help="Duration of each measurement, except those of backlogs and `published`."
+    " In `outage` the default is 60.",
 )
 @click.option(
     "--rate",
     type=click.FloatRange(0, min_open=True),
     help="Events per second in `steady` (default: half the rate of the previous part)"
-    ", `latency`, `tenants-latency`, `transaction` and `relay` (100), and `long-tail` (200).",
+    ", `latency`, `tenants-latency`, `transaction`, `relay` and `outage` (100),"
+    " and `long-tail` (200).",
 )
 @click.option(
     "--connections",
@@ -100,7 +106,8 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
 @click.option(
     "--tenants",
     type=click.IntRange(1, 50_000),
-    help="Tenants in the parts with customers. Default: 100, and 10,000 in `long-tail`.",
+    help="Tenants in the parts with customers. Default: 100, and 10,000 in `long-tail`."
+    " In `outage`, those that are down at once: 5,000.",
 )
 @click.option(
     "--payload",
@@ -130,6 +137,19 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     is_flag=True,
     help="Start `transaction` from two million events and a checkpoint. Adds about two minutes.",
 )
+@click.option(
+    "--scenario",
+    "scenarios",
+    type=click.Choice(list(outage.FIGURE_LABELS)),
+    multiple=True,
+    help="Scenario of `outage` to run. Repeatable. Default: all.",
+)
+@click.option(
+    "--step",
+    type=click.IntRange(1, 3600),
+    default=BenchmarkPlan().step,
+    help="Seconds that the clock of `outage` skips at once. Over 60, probes are left out.",
+)
 @json_option
 def bench_command(
     *,
@@ -137,6 +157,7 @@ def bench_command(
     sleeping: bool,
     aged: bool,
     deliveries: int | None,
+    scenarios: tuple[str, ...],
     **options: Any,  # noqa: ANN401
 ) -> None:
     """Measure delivery throughput and latency on this machine.
@@ -160,14 +181,23 @@ def bench_command(
     More parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
     to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
 
+    `outage` runs alone, for several minutes a scenario. In `dead` an endpoint is down for three
+    days of a moved clock, and in `back` it returns after eight hours. `crowd` times healthy
+    endpoints while thousands are down.
+
     Exits with 1 if the run violates an invariant.
     """
     count = deliveries or _DELIVERY_COUNT_BY_TRANSPORT[options["transport"]]
-    if click.get_current_context().get_parameter_source("payload") is not ParameterSource.DEFAULT:
+    if _is_given("payload"):
         options["tenant_payload"] = options["payload"]
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
     plan = BenchmarkPlan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
     _check_option_conflicts(plan)
+    if "outage" in plan.parts:
+        seconds = plan.seconds if _is_given("seconds") else outage.WINDOW_SECONDS
+        plan = replace(plan, deliveries=deliveries or outage.EVENTS, seconds=seconds)
+        _run_outages(plan, scenarios or outage.FIGURE_LABELS, as_json=as_json)
+        return
     with (
         temporary_database(plan, say=print_to_stderr) as db,
         running_receivers(plan, db.folder) as receivers,
@@ -189,6 +219,25 @@ def bench_command(
         for rule, rows in figures.broken.items():
             print_to_stderr(f"{rule}: {len(rows)} rows, such as {rows[0]}")
         raise click.ClickException("the run violated an invariant; its results are invalid")
+
+
+def _is_given(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is not ParameterSource.DEFAULT
+
+
+def _run_outages(plan: BenchmarkPlan, scenarios: Iterable[str], *, as_json: bool) -> None:
+    found = {name: outage.measure_outage(name, plan, say=print_to_stderr) for name in scenarios}
+    if as_json:
+        setting = {"machine": describe_machine(), "versions": software_versions()}
+        print_json({"outage": found, "parameters": asdict(plan), **setting})
+        return
+    print_name_value_lines(
+        {
+            f"{scenario}, {outage.FIGURE_LABELS[scenario][name]}": f"{round(value, 2):,}"
+            for scenario, figures in found.items()
+            for name, value in figures.items()
+        }
+    )
 
 
 def _check_option_conflicts(plan: BenchmarkPlan) -> None:
@@ -214,10 +263,15 @@ def _check_options_fit_benchmarks(plan: BenchmarkPlan) -> None:
         raise click.UsageError("--aged: needs --part transaction")
     if plan.has_tenant and parts.isdisjoint(API_BENCHMARKS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
-    if plan.tenants and parts.isdisjoint(CUSTOMER_SERVER_BENCHMARKS):
+    if "outage" in parts and (len(parts) > 1 or plan.backlog or plan.response):
         raise click.UsageError(
-            f"--tenants: needs one of the parts {', '.join(CUSTOMER_SERVER_BENCHMARKS)}"
+            "--part outage: cannot run with other parts, --backlog or --response"
         )
+    if "outage" not in parts and (_is_given("scenarios") or _is_given("step")):
+        raise click.UsageError("--scenario and --step: need --part outage")
+    with_tenants = (*CUSTOMER_SERVER_BENCHMARKS, "outage")
+    if plan.tenants and parts.isdisjoint(with_tenants):
+        raise click.UsageError(f"--tenants: needs one of the parts {', '.join(with_tenants)}")
 
 
 def _print_results(figures: BenchmarkResults) -> None:

@@ -150,3 +150,26 @@ SELECT true FROM fencepost_outbox WHERE id = %(id)s;
 
 -- name: has_waiting_events
 SELECT EXISTS (SELECT FROM webhook_outboxes);
+
+-- name: replace_clock
+-- The offset is in a sequence, because replacing the function at each step would discard every cached plan.
+CREATE SEQUENCE bench_seconds_ahead MINVALUE 0;
+SELECT setval('bench_seconds_ahead', 0);
+GRANT SELECT ON bench_seconds_ahead TO PUBLIC;
+CREATE FUNCTION bench_clock() RETURNS timestamptz LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+BEGIN
+    RETURN clock_timestamp() + make_interval(secs => pg_sequence_last_value('public.bench_seconds_ahead'));
+END $$;
+GRANT EXECUTE ON FUNCTION bench_clock TO PUBLIC;
+CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE PARALLEL SAFE RETURN bench_clock();
+
+-- name: move_clock
+SELECT setval('bench_seconds_ahead', %(seconds)s), set_config('synchronous_commit', 'off', true);
+
+-- name: publish_payloads
+SELECT count(webhook_publish('bench.outage'::text, payload, tenant => %(tenant)s::text))
+  FROM unnest(%(payloads)s::bytea[]) AS payload;
+
+-- name: has_unfinished
+SELECT EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
+    OR EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NOT NULL);

@@ -123,6 +123,15 @@ def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatc
     assert min(found["overload"].values()) > 0
 
 
+def test_the_outage_part_follows_a_dead_endpoint_for_three_days(bench):
+    options = ("--scenario=dead", "--deliveries=200", "--step=3600")
+    found = json.loads(bench.run("bench", "--part=outage", *options, "--json").stdout)
+    dead = found["outage"]["dead"]
+    assert 1 <= dead["fewest_requests"] < dead["requests_per_event"] < 3
+    assert 72 <= dead["shortest_hours"] < 75
+    assert dead["wal_mb"] > 0
+
+
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -131,6 +140,8 @@ def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatc
         (("--failing", "0.5", "--hanging", "0.5"), "more than 0.9"),
         (("--part", "steady", "--part", "http"), "needs --rate"),
         (("--part", "http", "--hanging", "0.5"), "cannot run with"),
+        (("--part", "outage", "--part", "http"), "cannot run with"),
+        (("--scenario", "dead"), "need --part outage"),
         (("--aged",), "needs --part transaction"),
         (("--for-tenant",), "needs --part"),
         (("--tenants", "5"), "needs one of the parts"),

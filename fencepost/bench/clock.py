@@ -1,0 +1,75 @@
+"""Moves the clocks of a benchmark's own database and of one worker together."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from importlib.resources import files
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
+from fencepost.local.processes import argv_exiting_with_parent
+from fencepost.store.queries import load_named_statements
+
+_SQL: Final = load_named_statements("bench.sql")
+_WORKER_SETTINGS: Final = {
+    "FENCEPOST_DOORBELL": "0",  # a step cannot end a wait for NOTIFY
+    "FENCEPOST_LEASE_SECONDS": "300",  # a lease that is taken just before a step outlasts it
+}
+
+
+class MovedClock:
+    """Runs in real time while the worker is busy, and skips ahead while it rests."""
+
+    def __init__(
+        self, conn: Connection[Any], worker: subprocess.Popen[bytes], pool: RunningSubprocesses
+    ) -> None:
+        self._conn = conn
+        self._worker = worker
+        self._pool = pool
+        self._ahead = 0
+        self._is_resting = False
+
+    def now(self) -> float:
+        """Return monotonic seconds, including those skipped."""
+        return time.monotonic() + self._ahead
+
+    def step(self, seconds: int) -> None:
+        """Skip ahead unless the worker is still busy, and let it do what is due."""
+        assert self._worker.stdin  # noqa: S101 - stdin and stdout are pipes
+        assert self._worker.stdout  # noqa: S101
+        if self._is_resting:
+            self._ahead += seconds
+            self._conn.execute(_SQL.move_clock, {"seconds": self._ahead})
+        with suppress(BrokenPipeError):
+            self._worker.stdin.write(b"%d\n" % self._ahead)
+        self._is_resting = self._worker.stdout.readline() == b"resting\n"
+        self._pool.raise_if_any_exited()
+
+
+@contextmanager
+def worker_on_moved_clock(db: BenchmarkDatabase) -> Iterator[MovedClock]:
+    """Replace the database's clock for good, and run a worker for the duration of the block."""
+    launcher = files("fencepost.worker") / "moved_clock.py"
+    log = db.folder / "worker.log"
+    with db.connect("owner") as conn, log.open("ab") as out:
+        conn.execute(_SQL.replace_clock)
+        with subprocess.Popen(  # noqa: S603 - our own program
+            argv_exiting_with_parent([db.python, "-P", str(launcher)]),
+            env={**db.environ, **_WORKER_SETTINGS},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=out,
+            bufsize=0,
+        ) as worker:
+            pool = RunningSubprocesses({log: worker})
+            try:
+                clock = MovedClock(conn, worker, pool)
+                clock.step(0)
+                yield clock
+            finally:
+                pool.stop(db.settings.deadline_seconds)
