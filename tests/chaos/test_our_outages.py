@@ -120,7 +120,7 @@ def test_a_hold_outlasts_a_crash_with_requests_in_flight(
         assert types.count("bad.one") == 2
 
         (hold,) = db.execute("SELECT id::text FROM webhook_sending_holds").fetchone()
-        command_as(environ(db_url), log, "hold", "release", hold, "--yes")
+        command_as(environ(db_url), log, "hold", "release", hold)
         eventually(lambda: count(db, "webhook_deliveries WHERE current_state <> 'DELIVERED'") == 0)
         assert len({each.header("webhook-id") for each in receiver.requests}) == 21
         check(db, receiver.requests)

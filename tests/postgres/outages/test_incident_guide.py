@@ -26,7 +26,6 @@ def follow(receivers, environ, tmp_path):
     def follow(commands, shown):
         with Terminal(tmp_path, settings, name="operator") as terminal:
             terminal.type(commands)
-            print(terminal.output)
             assert terminal.shows(shown), terminal.output
             return terminal.output
 
