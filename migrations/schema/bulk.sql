@@ -346,6 +346,7 @@ ALTER TABLE ONLY webhook_discards
     ADD CONSTRAINT webhook_discards_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_discards_of_tenant ON webhook_discards USING btree (tenant, id) WHERE (tenant IS NOT NULL);
 CREATE INDEX webhook_discards_running ON webhook_discards USING btree (id) WHERE (state = 'RUNNING'::text);
+CREATE TRIGGER webhook_discards_rule AFTER UPDATE OF state ON webhook_discards FOR EACH ROW WHEN (((new.state <> old.state) AND (new.tenant IS NULL) AND (new.filter ? 'unsent'::text))) EXECUTE FUNCTION webhook_follow_discard();
 CREATE TRIGGER webhook_discards_tenant BEFORE INSERT ON webhook_discards FOR EACH ROW EXECUTE FUNCTION webhook_name_tenant();
 GRANT SELECT ON TABLE webhook_discards TO fencepost_worker;
 GRANT SELECT,INSERT,UPDATE ON TABLE webhook_discards TO fencepost_dashboard;
@@ -378,6 +379,97 @@ CREATE VIEW public_fencepost_tenant.webhook_discards AS
   WITH CASCADED CHECK OPTION;
 ALTER TABLE ONLY public_fencepost_tenant.webhook_discards ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
 GRANT SELECT,INSERT,UPDATE ON TABLE public_fencepost_tenant.webhook_discards TO fencepost_tenant;
+
+
+-- What each discard of unsent events covers. It outlasts the discard, since a source may relay such events at any later time.
+CREATE TABLE webhook_discard_rules (
+    id uuid NOT NULL,
+    patterns text[] NOT NULL,
+    since timestamp with time zone NOT NULL,
+    until timestamp with time zone NOT NULL,
+    state text DEFAULT 'DRAFT'::text NOT NULL,
+    started_by text,
+    reason text,
+    awaiting_fan_out bigint DEFAULT 0 NOT NULL,
+    in_sources jsonb DEFAULT '{}'::jsonb NOT NULL,
+    discarded_later bigint DEFAULT 0 NOT NULL
+);
+ALTER TABLE ONLY webhook_discard_rules
+    ADD CONSTRAINT webhook_discard_rules_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_discard_rules_state ON webhook_discard_rules USING btree (state);
+GRANT SELECT,INSERT ON TABLE webhook_discard_rules TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_discard_rules TO fencepost_worker;
+GRANT UPDATE (discarded_later)
+    ON TABLE webhook_discard_rules TO fencepost_dashboard;
+GRANT UPDATE (discarded_later)
+    ON TABLE webhook_discard_rules TO fencepost_worker;
+
+
+-- The events that a started discard of unsent events covers.
+CREATE VIEW webhook_discarded_events AS
+ SELECT e.id AS event_id,
+    r.id AS discard_id,
+    r.state,
+    r.started_by,
+    r.reason
+   FROM (webhook_events e
+     JOIN webhook_discard_rules r ON (((e.created_at < r.until) AND (e.created_at >= r.since) AND fencepost_is_held(e.event_type, r.patterns))))
+  WHERE (r.state = ANY (ARRAY['RUNNING'::text, 'DONE'::text, 'FAILED'::text]));
+GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_dashboard;
+GRANT SELECT ON TABLE webhook_discarded_events TO fencepost_worker;
+
+
+-- Gives a rule the state of its discard.
+CREATE FUNCTION webhook_follow_discard() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    -- A fan-out either commits before the discard's first batch, or sees its rule.
+    IF NEW.state = 'RUNNING' THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0));
+    END IF;
+    UPDATE webhook_discard_rules SET state = NEW.state, started_by = NEW.started_by, reason = NEW.reason
+     WHERE id = NEW.id;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_follow_discard() FROM PUBLIC;
+
+
+-- Discards the deliveries that the fan-out has just made of these events.
+CREATE FUNCTION webhook_apply_discard_rules(event_ids uuid[]) RETURNS void
+    LANGUAGE sql
+    AS $$
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+picked AS MATERIALIZED (
+    SELECT d.id, r.*
+      FROM unnest(event_ids) AS i(id)
+     CROSS JOIN LATERAL (SELECT * FROM webhook_discarded_events r WHERE r.event_id = i.id ORDER BY r.discard_id LIMIT 1) r
+     CROSS JOIN LATERAL (SELECT d.id FROM webhook_deliveries d WHERE d.event_id = i.id OFFSET 0) d
+),
+moved AS (
+    UPDATE webhook_deliveries d
+       SET current_state = 'DLQ', seq = d.seq + 2, next_attempt_at = NULL, discarded_at = t.now, dead_at = t.now,
+           dead_reason = 'discarded: ' || p.reason, moved_in = pg_current_xact_id(), updated_at = t.now
+      FROM picked p CROSS JOIN t
+     WHERE d.id = p.id AND d.current_state = 'ENCRYPTED'
+    RETURNING d.id, d.seq, d.fencing_token, d.dead_reason, p.discard_id, p.started_by, p.reason, t.now
+),
+trail AS (
+    INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail, fencing_token, created_at)
+    SELECT m.id, r.*, m.fencing_token, m.now
+      FROM moved m
+     CROSS JOIN LATERAL (
+           VALUES (m.seq - 1, 'DISCARDED', jsonb_build_object('operator', m.started_by, 'reason', m.reason)),
+                  (m.seq, 'DLQ', jsonb_build_object('reason', m.dead_reason))) r
+)
+UPDATE webhook_discard_rules r SET discarded_later = r.discarded_later + m.count
+  FROM (SELECT discard_id, count(*) FROM moved GROUP BY 1) m
+ WHERE r.id = m.discard_id
+$$;
+REVOKE ALL ON FUNCTION webhook_apply_discard_rules(event_ids uuid[]) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_apply_discard_rules(event_ids uuid[]) TO fencepost_worker;
 
 
 -- Adds the tenant that drafts a bulk action to its filter, so that an operator who repeats it covers the same.

@@ -44,9 +44,11 @@ ALTER TABLE ONLY webhook_sending_holds
     ADD CONSTRAINT webhook_sending_holds_pkey PRIMARY KEY (id);
 CREATE INDEX webhook_sending_holds_standing ON webhook_sending_holds USING btree (id) WHERE (released_at IS NULL);
 GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_dashboard;
-GRANT SELECT ON TABLE webhook_sending_holds TO fencepost_worker;
+GRANT SELECT,INSERT ON TABLE webhook_sending_holds TO fencepost_worker;
 GRANT UPDATE (released_by, released_at)
     ON TABLE webhook_sending_holds TO fencepost_dashboard;
+GRANT UPDATE (released_by, released_at)
+    ON TABLE webhook_sending_holds TO fencepost_worker;
 
 
 -- Whether holds with these patterns cover an event type. Alerts, notices and tests are never on hold.
@@ -55,18 +57,23 @@ CREATE FUNCTION fencepost_is_held(event_type text, patterns text[]) RETURNS bool
     AS $$ SELECT event_type LIKE ANY (patterns) AND event_type NOT LIKE 'fencepost.%' $$;
 REVOKE ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) FROM PUBLIC;
 GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_tenant;
 GRANT ALL ON FUNCTION fencepost_is_held(event_type text, patterns text[]) TO fencepost_worker;
 
 
--- Returns the patterns of the holds that stand.
+-- Returns the patterns of the holds that stand, and of the discards of unsent events that are running.
 CREATE FUNCTION webhook_held_types() RETURNS text[]
-    LANGUAGE plpgsql STABLE
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL);
+    RETURN ARRAY(SELECT unnest(fencepost_patterns(h.event_types)) FROM webhook_sending_holds h WHERE h.released_at IS NULL
+                 UNION ALL
+                 SELECT unnest(r.patterns) FROM webhook_discard_rules r WHERE r.state = 'RUNNING');
 END $$;
 REVOKE ALL ON FUNCTION webhook_held_types() FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_tenant;
 GRANT ALL ON FUNCTION webhook_held_types() TO fencepost_worker;
 
 

@@ -179,6 +179,7 @@ DECLARE
     held uuid[];
     held_types text[];
     may_defer boolean;
+    discarded uuid[];
 BEGIN
     deliveries := 0;
     -- One worker at a time, so that deliveries are created in publishing order.
@@ -206,6 +207,12 @@ BEGIN
     held := webhook_held_subscriptions();
     held_types := webhook_held_types();
     may_defer := held_types <> '{}' OR EXISTS (SELECT FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL);
+    IF EXISTS (SELECT FROM webhook_discard_rules r WHERE r.state IN ('RUNNING', 'DONE', 'FAILED')) THEN
+        discarded := (SELECT array_agg(DISTINCT e.event_id) FROM webhook_discarded_events e WHERE e.event_id = ANY (event_ids));
+        IF discarded IS NOT NULL THEN
+            slots := 0;
+        END IF;
+    END IF;
     made_at := fencepost_now();
     RETURN QUERY
     WITH
@@ -291,6 +298,9 @@ BEGIN
         RETURN;
     END IF;
 
+    IF discarded IS NOT NULL THEN
+        PERFORM webhook_apply_discard_rules(discarded);
+    END IF;
     IF plain > 0 THEN
         DELETE FROM webhook_outbox o WHERE o.id = ANY (positions);
     END IF;

@@ -138,7 +138,7 @@ GRANT ALL ON FUNCTION webhook_take_edits(edits json) TO fencepost_worker;
 GRANT ALL ON FUNCTION webhook_take_edits(edits json) TO fencepost_dashboard;
 
 
--- The edits that concern this node and have not arrived. What they affect waits.
+-- Embargoes: the edits that concern this node and have not arrived. What they affect waits.
 CREATE VIEW webhook_holds AS
  SELECT kind,
     subject,
@@ -176,7 +176,7 @@ BEGIN
 END $$;
 
 
--- Returns the outbox position before which all events are held, so that fan-out skips a held backlog.
+-- Returns the outbox position before which all events are under embargo, so that fan-out skips them.
 CREATE FUNCTION webhook_first_unheld() RETURNS bigint
     LANGUAGE plpgsql STABLE
     SET search_path TO 'public', 'pg_temp'

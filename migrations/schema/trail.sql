@@ -67,7 +67,8 @@ CREATE VIEW public_fencepost_tenant.webhook_delivery_attempts AS
                 r.reason
                FROM (public_fencepost_tenant.webhook_discards r
                  JOIN public_fencepost_tenant.webhook_operator_actions o ON ((o.target = (r.id)::text))))) THEN (detail - 'replay_id'::text)
-            ELSE '{"operator": "an operator"}'::jsonb
+            WHEN (detail @> '{"reason": "the endpoint is back", "operator": "a worker"}'::jsonb) THEN (detail || '{"operator": "an operator"}'::jsonb)
+            ELSE jsonb_strip_nulls(jsonb_build_object('operator', 'an operator', 'waited_for', (detail -> 'waited_for'::text)))
         END AS detail
    FROM webhook_delivery_attempts a
   WHERE ( SELECT true
