@@ -32,8 +32,9 @@ from fencepost.store.configuration import keys, subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, holds
 from fencepost.store.sending.bulk import draft_discard, draft_replay
+from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.invariants import check
@@ -120,6 +121,7 @@ class Simulation:
         )
         self.keys = [Keyring.generate_key_setting(), Keyring.generate_key_setting()]
         self.witness = Witness(self.root, lambda: self.now)
+        self.has_had_hold = False
         self._links: list[ReconnectingDbConnection] = []
         self._stalled: SteppedWorker | None = None
         self._drains_next = False
@@ -206,7 +208,9 @@ class Simulation:
         return worker
 
     def work(self, worker: SteppedWorker) -> None:
-        """Let each of a worker's loops turn once."""
+        """Let each of a worker's loops turn once. Of its upkeep, only a hold needs a job."""
+        if self.has_had_hold:
+            ReviewDeferralsStep(worker.link, on_due=lambda: None)()
         for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
             worker.steps[name]()
 
@@ -227,8 +231,9 @@ class Simulation:
                 worker.steps[name]()
         return worker
 
-    def send_all_that_is_due(self, reply: Callable[[OutgoingRequest], AttemptResult]) -> None:
-        """Let the workers take turns until nothing more leaves. ``reply`` answers each request."""
+    def send_all_that_is_due(self, reply: Callable[[OutgoingRequest], AttemptResult]) -> bool:
+        """Let the workers take turns until nothing more leaves. Return whether anything moved."""
+        has_moved = False
         idle_turns = 0
         while idle_turns < 3 and (work := self._due_work()):
             if idle_turns:  # a limit or the pace of a replay may be in the way
@@ -244,6 +249,8 @@ class Simulation:
                 worker.steps["settle"]()
             self.wait(0.002)
             idle_turns = 0 if started or self._due_work() != work else idle_turns + 1
+            has_moved |= not idle_turns
+        return has_moved
 
     def _due_work(self) -> dict[str, object]:
         """Return what waits for a worker, in a form that changes with any progress."""
@@ -368,6 +375,7 @@ class Simulation:
 
     def check(self) -> None:
         """Fail when something does not hold at this moment."""
+        self.witness.check_holds()
         assert self.witness.wrong == []
         check(self.root, self.witness.requests)
 
@@ -386,6 +394,8 @@ class Simulation:
 
         Fails when something is left that nobody will ever do.
         """
+        while self.witness.holds:
+            do(self, release, 0)
         left: list[Any] = []
         for _ in range(30):
             # Each time: an answer that was not written yet may pause one.
@@ -454,6 +464,20 @@ def resume(simulation: Simulation, which: int) -> None:
     )
 
 
+def hold(simulation: Simulation, which: int) -> None:
+    """Hold everything, or the one type that is published."""
+    started = holds.add_hold(simulation.people, [("*", "a.*")[which % 2]], "x", actor="dana")
+    assert holds.confirm_holds(simulation.people)
+    simulation.has_had_hold = True
+    simulation.witness.see_hold(started.id)
+
+
+def release(simulation: Simulation, which: int) -> None:
+    standing = sorted(holds.list_holds(simulation.people), key=lambda each: each.event_types)
+    released = holds.release_hold(simulation.people, standing[which % len(standing)], actor="dana")
+    simulation.witness.see_release(released.id)
+
+
 def remove(simulation: Simulation, which: int) -> None:
     subscriptions.remove_subscription(
         simulation.people, _subscription(simulation, which), actor="dana"
@@ -493,7 +517,7 @@ def kill(simulation: Simulation, which: int) -> None:
 
 ACTS: Final[Sequence[Act]] = (
     *[replay] * 4, *[discard] * 2, *[replay_many] * 3, *[discard_many] * 2, pause, resume, resume,
-    remove, rotate, revoke, change_keys, restart, kill,
+    remove, rotate, revoke, change_keys, restart, kill, hold, release, release,
 )  # fmt: skip
 
 
@@ -532,7 +556,26 @@ class Witness:
         self.payloads: dict[UUID, bytes] = {}
         """What was published, by event."""
         self.requests: list[Received] = []
+        self.holds: dict[UUID, int] = {}
+        """For each standing hold, how many attempts had been recorded when it began."""
         self.wrong: list[str] = []
+
+    def see_hold(self, id_: UUID) -> None:
+        self.holds.setdefault(id_, self._count_attempts())
+
+    def see_release(self, id_: UUID) -> None:
+        self.check_holds()
+        del self.holds[id_]
+
+    def check_holds(self) -> None:
+        """A request may still leave during a hold, but only if its attempt was recorded before."""
+        if self.holds and self._count_attempts() > min(self.holds.values()):
+            self.wrong.append("an attempt was recorded during a hold")
+
+    def _count_attempts(self) -> int:
+        return self._conn.execute(
+            "SELECT FROM webhook_delivery_attempts WHERE state = 'ATTEMPTED'"
+        ).rowcount
 
     def see(self, worker_id: str, request: OutgoingRequest) -> None:
         """Look at a request that a worker lets leave at this moment."""

@@ -40,7 +40,7 @@ REPLIES = (
 )
 
 ALWAYS = {
-    *("go on", "work", "fault", "stall", "answer", "act"),
+    *("go on", "work", "fault", "stall", "answer", "act", "act hold", "act release"),
     *State, *Fact, "dead: subscription_removed", "refused: DELIVERED",
 } - {Fact.RELEASED}  # fmt: skip
 IN_MANY = {
