@@ -13,9 +13,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import urlsplit
 
-from support.ledger import MINUTE, PAUSE_AFTER, RETENTION, require
+from support.ledger import HOUR, MINUTE, PAUSE_AFTER, RETENTION, SECOND, require
 
-SECOND = timedelta(seconds=1)
 TOLD_AFTER = 10 * MINUTE
 RELAPSE_WITHIN = 15 * MINUTE
 CALM_AFTER = 22 * MINUTE  # the time for a relapse, and that over which failures are counted
@@ -26,6 +25,7 @@ _REASSURANCE = re.compile(r"[Nn]othing is missing|No event was lost")
 _NUMBER = r"(\d+|an)(?: later)?(?: events?)?"
 _CLAIMS = {
     "missing": re.compile(rf"missed (?:up to )?{_NUMBER}"),
+    "on_hold": re.compile(rf"{_NUMBER} (?:is|are) on hold"),
     "discarded": re.compile(rf"{_NUMBER} (?:was|were) (?:discarded|cancelled)"),
     "erased": re.compile(rf"{_NUMBER} (?:was|were) erased"),
 }
@@ -92,6 +92,7 @@ class Judge:
         for endpoint in self._endpoints:
             places = Counter(ledger.place(endpoint, owed) for owed in endpoint.owed.values())
             places["late"] = len(ledger.late(endpoint))
+            places["on_hold"] = sum(not owed.is_erased for owed in ledger.on_hold(endpoint))
             places["to_fetch"] = len(ledger.to_fetch(endpoint, self.trouble_since(endpoint)))
             places["to_close"] = sum(
                 owed.is_closed is False for owed in ledger.at(endpoint, "erased")
@@ -220,6 +221,7 @@ class Judge:
         self._check_timeline(endpoint, incident, found["timeline"])
         person = self._screens.person(endpoint.customer if as_customer else None)
         page = person.read(f"/incidents/{incident.id}")
+        self.check_banner(person, page)
         self._check_headline(endpoint, incident, text_of(page, "headline", "h1"))
         for name, url, count in _TILE.findall(page):
             require(int(count) == account[name], "page and API agree", f"{name} {count} {account}")
@@ -306,11 +308,23 @@ class Judge:
 
     # Other pages
 
+    def check_banner(self, person, page):
+        """Operators read who holds sending and why, while the hold stands. Customers never do."""
+        banners = re.findall(r'data-testid="hold-banner">(.*?)</p>', page, re.DOTALL)
+        if person.role == "customer":
+            is_told = banners or any(hold.reason in page for hold in self._ledger.holds)
+            require(not is_told, "customers do not see a hold", banners)
+            return
+        standing = self._ledger.standing_holds
+        require(len(banners) == len(standing), "pages show each hold", banners)
+        for hold, banner in zip(standing, banners, strict=True):
+            require(hold.reason in banner and hold.by in banner, "pages show each hold", banner)
+
     def check_pages(self, endpoint):
         """The operator's lists open, and the portal's list says what the ledger does."""
         ledger = self._ledger
         operator = self._screens.person(None)
-        operator.read("/events")
+        self.check_banner(operator, operator.read("/events"))
         for row in _ROW.findall(operator.read("/subscriptions")):
             has_failure = "/deliveries/" in row.partition('"Current failure"')[2]
             require(not (has_failure and "Healthy" in row), "healthy has no current failure", row)
@@ -320,7 +334,9 @@ class Judge:
             dead = sum(len(ledger.at(each, "dead")) for each in sendable)
             require(int(ready[1]) <= dead, "ready to replay", f"“{outlook}”, of {dead}")
         if endpoint.customer and not endpoint.removed_at:
-            page = self._screens.person(endpoint.customer).read("/subscriptions")
+            customer = self._screens.person(endpoint.customer)
+            page = customer.read("/subscriptions")
+            self.check_banner(customer, page)
             row = text_of(page, f"row-{endpoint.id}", "li")
             failed = re.search(r"(\d+) events? failed", row)
             dead = len(ledger.at(endpoint, "dead"))
@@ -328,8 +344,12 @@ class Judge:
 
     def check_overview(self):
         ledger = self._ledger
-        page = self._screens.person(None).read("/")
+        operator = self._screens.person(None)
+        page = operator.read("/")
+        self.check_banner(operator, page)
         words = f"{text_of(page, 'verdict', 'h1')} {text_of(page, 'sentence', 'p')}"
+        names_hold = "on hold" in text_of(page, "verdict", "h1").lower()
+        require(names_hold == bool(ledger.standing_holds), "a hold leads the overview", words)
         sending = [each for each in self._endpoints if not each.removed_at]
         if any(self._is_down(each) and not ledger.is_held(each) for each in sending):
             is_named = "failing" in words and "None of" not in words
@@ -358,6 +378,20 @@ class Judge:
             if not endpoint.removed_at:
                 self._check_that_stop_was_told(endpoint)
                 self._check_that_outage_was_told(endpoint)
+        for hold in ledger.holds:
+            self._check_alerts_of(hold)
+
+    def _check_alerts_of(self, hold):
+        ledger = self._ledger
+        states = [each["state"] for _, each in ledger.alerts if hold.reason in each["summary"]]
+        lasted = (hold.until or ledger.now) - hold.at
+        least, most = lasted > HOUR + MINUTE, lasted >= HOUR
+        details = f"{hold}: {states}"
+        require(least <= states.count("open") <= most, "a forgotten hold alerts once", details)
+        if not hold.until:
+            require("closed" not in states, "a hold's alert ends with it", details)
+        elif states and ledger.now - hold.until > MINUTE:
+            require(states == ["open", "closed"], "a hold's alert ends with it", details)
 
     def _new(self, name, messages):
         seen, self._judged[name] = self._judged[name], len(messages)
@@ -415,6 +449,10 @@ class Judge:
     def _check_alert(self, at, alert):
         details = alert["summary"]
         require(alert["kind"] != "job.failing", "no job fails", details)
+        if (alert["kind"], alert["state"]) == ("queue.old", "open"):
+            is_on_hold = any(hold.at < at for hold in self._ledger.standing_holds)
+            has_failed = any(each.failures for each in self._ledger.endpoints)
+            require(has_failed or not is_on_hold, "a hold is no old queue", details)
         if alert["subscription_id"] is None:
             return
         endpoint = self._ledger.endpoint(alert["subscription_id"])
@@ -432,6 +470,9 @@ class Judge:
         name, says = re.fullmatch(r"Your webhook endpoint (\S+) (.*)", title).groups()
         endpoint = next(each for each in self._ledger.endpoints if each.name == name)
         details = f"“{title}. {text}”"
+        names_hold = any(hold.reason in text for hold in self._ledger.holds)
+        has_own_cause = endpoint.failures or endpoint.stops
+        require(has_own_cause and not names_hold, "no customer is mailed for a hold", details)
         stops = {
             "was paused": ("paused", {"gone"}),
             "was paused by our team": ("paused", {"operator"}),
@@ -544,7 +585,10 @@ def _fault_in_words(words, places, given_up, is_over):
     }
     if _REASSURANCE.search(words) and (surely or places["to_close"] or given_up):
         return f"it lacks {dict(places)}, and {dict(given_up)} were given up"
-    if (said["missing"] or is_over) and not surely <= said["missing"] <= at_most:
+    if said["on_hold"] not in {0, places["on_hold"]}:
+        return f"{places['on_hold']} are on hold"
+    missing = said["missing"] or said["on_hold"]
+    if (missing or is_over) and not surely <= missing <= at_most:
         return f"it has missed {surely}"
     if (said["discarded"] or is_over) and said["discarded"] != given_up["discarded"]:
         return f"{given_up['discarded']} were discarded"

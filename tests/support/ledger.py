@@ -14,7 +14,12 @@ from fnmatch import fnmatchcase
 
 RETENTION = timedelta(days=7)
 PAUSE_AFTER = timedelta(days=5)
+THREE_DAYS = timedelta(days=3)
+HOUR = timedelta(hours=1)
 MINUTE = timedelta(minutes=1)
+SECOND = timedelta(seconds=1)
+NO_TIME = timedelta(0)
+JOB_DELAY = 5 * SECOND
 FILTER = "payload.total > 100"
 
 
@@ -42,6 +47,9 @@ class Event:
     is_test: bool = False
     is_erased: bool = False
 
+    def matches(self, types):
+        return not self.is_addressed and fnmatchcase(self.type, types)
+
 
 @dataclass(eq=False)
 class Owed:
@@ -53,6 +61,9 @@ class Owed:
         is_due: it must be sent as soon as nothing holds it back.
         is_closed: somebody has given up on it, although it was erased or had passed by.
             None if the ledger cannot know.
+        skips_probes: it was asked for, or its answer was lost, so it may go to a down endpoint.
+        least_age: how much of its three days has surely run: its wait for a down endpoint.
+        most_age: how much may have run. The two differ, because retry delays are random.
     """
 
     event: Event
@@ -66,6 +77,24 @@ class Owed:
     was_replayed: bool = False
     is_due: bool = True
     is_closed: bool | None = False
+    skips_probes: bool = False
+    least_age: timedelta = NO_TIME
+    most_age: timedelta = NO_TIME
+
+    @property
+    def retry_by(self):
+        """When it is due at the latest, under ``three-days``."""
+        if not self.attempts:
+            return self.changed_at
+        return self.failed_at + min(15 * 2 ** (self.attempts - 1), 12 * 3600) * SECOND
+
+    @property
+    def may_be_out_of_time(self):
+        return self.most_age > THREE_DAYS - MINUTE
+
+    @property
+    def is_out_of_time(self):
+        return self.least_age > THREE_DAYS + MINUTE
 
     @property
     def is_erased(self):
@@ -84,12 +113,32 @@ class Stop:
 
 
 @dataclass(eq=False)
+class Hold:
+    id: str
+    types: str
+    reason: str
+    by: str
+    at: datetime
+    until: datetime | None = None
+
+
+@dataclass(eq=False)
+class Outage:
+    """The time in which an endpoint is down."""
+
+    since: datetime
+    is_known: bool = False  # the workers' jobs have run since
+    probe: Owed | None = None
+    probed_at: datetime | None = None
+
+
+@dataclass(eq=False)
 class Endpoint:
     id: str
     name: str
     tenant: str | None
     kind: str  # plain, ordered, limited or filtered
-    max_attempts: int
+    max_attempts: int | None  # None under three-days
     off_when_gone: bool
     types: str = "*"
     has_filter: bool = False
@@ -100,6 +149,8 @@ class Endpoint:
     tests: dict[str, Owed] = field(default_factory=dict)
     failures: list[datetime] = field(default_factory=list)
     successes: list[datetime] = field(default_factory=list)
+    retryable: list[tuple[datetime, bool]] = field(default_factory=list)  # and if an event's first
+    outage: Outage | None = None
     filter_failures: list[datetime] = field(default_factory=list)
     given_up: list[tuple[datetime, str, str]] = field(default_factory=list)  # when, how, by whom
     taken_back: list[tuple[datetime, str, datetime]] = field(default_factory=list)  # and when
@@ -125,8 +176,11 @@ class Endpoint:
         return [at for at in self.failures if not self.successes or at > self.successes[-1]]
 
     def takes(self, event):
-        is_ours = self.tenant in {event.tenant, "*"}
-        return is_ours and not event.is_addressed and fnmatchcase(event.type, self.types)
+        return self.tenant in {event.tenant, "*"} and event.matches(self.types)
+
+    def has_only_failed_since(self, at):
+        """Whether it has had no success and no resume since."""
+        return all(each <= at for each in [*self.successes[-1:], self.resumed_at or at])
 
     def filters_out(self, event):
         return self.has_filter and event.total is not None and event.total <= 100
@@ -135,8 +189,10 @@ class Endpoint:
 class Ledger:
     def __init__(self, now):
         self._now = now
+        self._aged_at = now()
         self.events = {}
         self.endpoints = []
+        self.holds = []
         self.paused_tenants = set()
         self.removed_tenants = set()
         self.notices = []  # as the operator's pager got them, each with its time
@@ -155,6 +211,20 @@ class Ledger:
 
     def is_held(self, endpoint):
         return endpoint.state in {"paused", "off"} or endpoint.tenant in self.paused_tenants
+
+    @property
+    def standing_holds(self):
+        return [hold for hold in self.holds if not hold.until]
+
+    def holds_on(self, event):
+        return [hold for hold in self.standing_holds if event.matches(hold.types)]
+
+    def is_probed(self, endpoint):
+        """Whether the endpoint is down, and the workers have had the time to notice."""
+        outage = endpoint.outage
+        if not outage or endpoint.removed_at or self.is_held(endpoint):
+            return False
+        return outage.is_known and endpoint.has_only_failed_since(outage.since)
 
     # Where each event is
 
@@ -177,6 +247,24 @@ class Ledger:
         entries = [each.owed.get(event.id) for each in self.endpoints]
         return any(owed and owed.state == "waiting" for owed in entries)
 
+    def unsent(self, *states):
+        """Each endpoint with each of its events in these states, also the erased ones."""
+        return [
+            (endpoint, owed)
+            for endpoint in self.endpoints
+            for owed in endpoint.owed.values()
+            if owed.state in states
+        ]
+
+    def on_hold(self, endpoint):
+        waiting = [owed for owed in endpoint.owed.values() if owed.state == "waiting"]
+        return [owed for owed in waiting if self.holds_on(owed.event) and not owed.is_closed]
+
+    def stays_deferred(self, endpoint, owed):
+        """Whether the event would still wait after a press of **Send**."""
+        is_untried = owed.state == "waiting" and not (owed.was_sent or owed.was_replayed)
+        return bool(self.holds_on(owed.event)) or (is_untried and self.is_probed(endpoint))
+
     def late(self, endpoint):
         """The waiting events that are not simply on their first way."""
         return [
@@ -184,6 +272,7 @@ class Ledger:
             for owed in self.at(endpoint, "waiting")
             if owed.failed_at
             or owed.was_replayed
+            or (owed.queued_at and self.stays_deferred(endpoint, owed))
             or self.now - (owed.queued_at or self.now) > MINUTE
         ]
 
@@ -211,6 +300,37 @@ class Ledger:
         for endpoint in self.endpoints:
             for owed in endpoint.owed.values():
                 owed.queued_at = owed.queued_at or self.now
+                if owed.state == "waiting" and not endpoint.max_attempts:
+                    self._age(endpoint, owed)
+        self._aged_at = self.now
+
+    def _age(self, endpoint, owed):
+        """A pause or a hold stops the three days, from when the event is due."""
+        start = max(self._aged_at, owed.since)
+        if self.is_held(endpoint) or self.holds_on(owed.event):
+            owed.most_age += max(min(self.now, owed.retry_by) - start, NO_TIME)
+        else:
+            owed.most_age += self.now - start
+            if self.is_probed(endpoint) and not owed.skips_probes:
+                owed.least_age += self.now - start
+        owed.is_due |= self.now > owed.retry_by + JOB_DELAY
+
+    def see_jobs_run(self):
+        """The workers have learnt which endpoints are down, and which are back."""
+        for endpoint in self.endpoints:
+            if not (outage := endpoint.outage):
+                continue
+            if endpoint.has_only_failed_since(outage.since) and not self.is_held(endpoint):
+                outage.is_known = True
+                continue
+            endpoint.outage = None
+            if outage.is_known and any(at > outage.since for at in endpoint.successes):
+                self._call_backlog(endpoint, outage)
+
+    def _call_backlog(self, endpoint, outage):
+        for owed in self.at(endpoint, "waiting"):
+            has_own_fault = outage.since - owed.since > 3 * (self.now - outage.since)
+            owed.is_due |= not (has_own_fault or self.holds_on(owed.event))
 
     def expire(self, event):
         """Retention has deleted an event."""
@@ -257,16 +377,22 @@ class Ledger:
                 if owed.state == "waiting":
                     self._move(owed, "dead")
 
+    def backfill(self, endpoint, event):
+        owed = self.owe(endpoint, event)
+        owed.was_replayed = owed.skips_probes = True
+
     def send_again(self, endpoint, entries):
         for owed in entries:
             if owed.state == "passed_by":
-                self.owe(endpoint, owed.event).was_replayed = True
+                self.backfill(endpoint, owed.event)
                 continue
             if owed.state == "discarded":
                 self._take_back(endpoint, owed, "discarded")
             if owed.state != "waiting":
                 owed.attempts = 0
+                owed.least_age = owed.most_age = NO_TIME
                 owed.was_replayed = True
+            owed.skips_probes |= owed.was_sent or owed.was_replayed
             owed.is_due = True
             self._move(owed, "waiting")
 
@@ -300,7 +426,28 @@ class Ledger:
         if owed.event.is_test:
             may_send = endpoint.tenant not in self.paused_tenants
         require(may_send, "a pause holds", f"{endpoint.name} got {owed}")
-        owed.was_sent = True
+        require(not self.holds_on(owed.event), "a hold holds", f"{endpoint.name} got {owed}")
+        if not owed.event.is_test:
+            self._check_order(endpoint, owed)
+            self._check_probe(endpoint, owed)
+        owed.was_sent = owed.skips_probes = True
+
+    def _check_order(self, endpoint, owed):
+        if endpoint.kind != "ordered" or owed.was_replayed:
+            return
+        held = [each for each in self.on_hold(endpoint) if not each.was_replayed]
+        passed = [each for each in held if each.since < owed.since and not each.is_erased]
+        require(not passed, "order holds behind a held event", f"{endpoint.name} got {owed}")
+
+    def _check_probe(self, endpoint, owed):
+        if not self.is_probed(endpoint) or owed.skips_probes or owed.may_be_out_of_time:
+            return
+        outage = endpoint.outage
+        if outage.probe and self.place(endpoint, outage.probe) == "waiting":
+            is_time = self.now - outage.probed_at > MINUTE - JOB_DELAY
+            require(is_time, "a down endpoint gets one probe a minute", f"{endpoint.name}: {owed}")
+        outage.probe = owed
+        outage.probed_at = self.now
 
     def see_answer(self, endpoint, event_id, status):
         """The sender has got an answer. ``status`` is None for a timeout."""
@@ -309,15 +456,35 @@ class Ledger:
             return
         owed = endpoint.owed[event_id]
         owed.attempts += 1
-        owed.is_due = False
+        owed.is_due = owed.skips_probes = False
         if status == 200:
             endpoint.successes.append(self.now)
             self._move(owed, "arrived")
             return
-        is_final = status in {404, 410, 422} or owed.attempts >= endpoint.max_attempts
+        is_rejected = status in {404, 410, 422}
+        if is_rejected:
+            endpoint.retryable.clear()
+        elif not endpoint.max_attempts and endpoint.kind != "ordered":
+            self._see_retryable_failure(endpoint, owed)
+        is_final = is_rejected or owed.attempts == endpoint.max_attempts or owed.is_out_of_time
         self._fail(endpoint, owed, "dead" if is_final else "waiting", self.now)
         if status == 410 and endpoint.state == "active":
             self.stop(endpoint, "off" if endpoint.off_when_gone else "paused", "gone")
+
+    def _see_retryable_failure(self, endpoint, owed):
+        endpoint.retryable.append((self.now, owed.attempts == 1))
+        run = [each for each in endpoint.retryable if endpoint.has_only_failed_since(each[0])]
+        since = run[0][0]
+        is_wide = sum(is_first for _, is_first in run) >= 3 or len(run) >= 50
+        if is_wide and self.now - since >= MINUTE:
+            endpoint.outage = endpoint.outage or Outage(since)
+
+    def see_last_requests(self, endpoint, since, read_end):
+        """Where random delays decide whether a failed request was the last, ask the product."""
+        for owed in self.at(endpoint, "waiting", "held"):
+            has_just_failed = owed.failed_at and owed.failed_at >= since
+            if has_just_failed and owed.may_be_out_of_time and read_end(owed.event):
+                self._move(owed, "dead")
 
     def _fail(self, endpoint, owed, state, at):
         insort(endpoint.failures, at)
@@ -359,11 +526,28 @@ class Ledger:
         """Workers have done all that they can."""
         for endpoint in self.endpoints:
             due = [] if endpoint.tenant in self.paused_tenants else [*endpoint.tests.values()]
-            waiting = self.at(endpoint, "waiting")
-            is_blocked = endpoint.kind == "ordered" and any(
-                owed.state == "waiting" and not owed.is_due and owed.is_closed is not True
-                for owed in endpoint.owed.values()
-            )
-            due += [] if is_blocked else [owed for owed in waiting if owed.is_due]
+            if self.is_probed(endpoint):
+                self._check_that_it_is_probed(endpoint)
+            else:
+                due += self._due(endpoint)
             due = [owed for owed in due if owed.state == "waiting" and not owed.is_erased]
             require(not due, "what is due is sent", f"{endpoint.name} lacks {due[:2]}")
+
+    def _due(self, endpoint):
+        held = self.on_hold(endpoint)
+        due = [owed for owed in self.at(endpoint, "waiting") if owed.is_due and owed not in held]
+        if endpoint.kind != "ordered":
+            return due
+        is_blocked = any(
+            owed.state == "waiting" and not owed.is_due and owed.is_closed is not True
+            for owed in endpoint.owed.values()
+        )
+        ahead = [owed for owed in due if all(owed.since < each.event.at for each in held)]
+        return [] if is_blocked else ahead
+
+    def _check_that_it_is_probed(self, endpoint):
+        for owed in self._due(endpoint):
+            details = f"{endpoint.name} lacks {owed}"
+            require(not owed.is_out_of_time, "three days end with a last request", details)
+            is_recent = self.now - endpoint.failures[-1] < MINUTE + 2 * JOB_DELAY
+            require(is_recent, "a down endpoint is probed", details)

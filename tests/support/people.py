@@ -13,7 +13,7 @@ import re
 from datetime import timedelta
 
 from support.judge import text_of
-from support.ledger import FILTER, Endpoint, Event, require
+from support.ledger import FILTER, Endpoint, Event, Hold, require
 from support.world import FAULTS, Receiver, forms_of
 
 TENANT_OF_SLOT = ("acme", "acme", "birch", None, "*")
@@ -23,6 +23,7 @@ KINDS = {
     "limited": {"max_in_flight": 4, "rate_limit_per_second": 20},
     "filtered": {"filter": FILTER},
 }
+HELD_TYPES = ("*", "invoice.*", "refund.made")
 WAITS = {
     "a minute": 61,
     "12 minutes": 12 * 60,
@@ -65,21 +66,24 @@ class People:
 
     @action(1, needs_endpoint=False)
     def add(self, slot, rng):
+        kind = rng.choice(list(KINDS))
+        attempts = rng.choice([1, 3, 1000, None, None])
+        return self.add_endpoint(slot, kind, attempts, off_when_gone=rng.random() < 0.4)
+
+    def add_endpoint(self, slot, kind, attempts=None, *, off_when_gone=False):
         tenant = TENANT_OF_SLOT[slot]
         if slot in self.slots or tenant in self.ledger.removed_tenants:
             return None
         name = f"shop{len(self.ledger.endpoints) + 1}"
-        kind = rng.choice(list(KINDS))
-        attempts = rng.choice([1, 3, 1000])
-        off_when_gone = rng.random() < 0.4
+        retries = {"max_attempts": attempts} if attempts else {"retry_preset": "three-days"}
         if tenant not in {None, "*"}:
             contacts = {"tenant": tenant, "contacts": [f"{tenant}@customer.test"]}
             self.calls.call("POST", "/tenants", json=contacts)
         id_ = self.world.subscribe(
             name=name,
             tenant=tenant,
-            max_attempts=attempts,
             off_when_gone=off_when_gone,
+            **retries,
             **KINDS[kind],
         )
         endpoint = Endpoint(id_, name, tenant, kind, attempts, off_when_gone)
@@ -88,16 +92,16 @@ class People:
         self.ledger.endpoints.append(endpoint)
         self.world.receivers[endpoint] = Receiver()
         off = ", which a 410 turns off" if off_when_gone else ""
-        return f"The operator adds the {kind} {name} for {tenant}, with {attempts} attempts{off}."
+        return f"The operator adds the {kind} {name} for {tenant}, with {retries}{off}."
 
     @action(24)
-    def publish(self, endpoint, rng):
+    def publish(self, endpoint, rng, count=None):
         """Publish events in one transaction."""
         tenant = "birch" if endpoint.tenant == "*" else endpoint.tenant
         if tenant in self.ledger.removed_tenants:
             return None
         simulation = self.world.simulation
-        count = rng.choice([1, 1, 3, 12])
+        count = count or rng.choice([1, 1, 3, 12])
         with simulation.root.transaction():
             for _ in range(count):
                 type_ = rng.choice(["invoice.paid", "invoice.paid", "refund.made"])
@@ -119,6 +123,18 @@ class People:
         self.world.receivers[endpoint] = Receiver(fault, until)
         told = f"The receiver of {endpoint.name} {fault} for {lasts or 'now'}."
         return f"{told} {self.publish(endpoint, rng) or ''}"
+
+    @action(7)
+    def go_down(self, endpoint, rng):
+        """Fail for long enough that an endpoint under ``three-days`` is down."""
+        if endpoint.max_attempts or self.world.receivers[endpoint].fault:
+            return None
+        fault = rng.choice(["answers 503", "times out"])
+        self.world.receivers[endpoint] = Receiver(fault)
+        told = self.publish(endpoint, rng, 5)
+        self.world.send()
+        self.world.pass_time(WAITS["a minute"])
+        return f"The receiver of {endpoint.name} {fault} for now. {told or ''} A minute passes."
 
     @action(8)
     def repair_receiver(self, endpoint, rng):
@@ -286,6 +302,119 @@ class People:
         self.ledger.remove(endpoint)
         self.slots = {slot: each for slot, each in self.slots.items() if each is not endpoint}
 
+    # Holds
+
+    @action(3)
+    def hold(self, endpoint, rng):
+        ledger = self.ledger
+        types = rng.choice(HELD_TYPES)
+        reason = f"deploy {len(ledger.holds) + 1} is bad"
+        operator = self.world.person(None)
+        by = rng.choice(["dana", "robot"])
+        if by == "robot":
+            answer = self.calls.post("/holds", json={"event_types": [types], "reason": reason})
+            require(answer["in_force"] and not answer["in_flight"], "a hold is in force", answer)
+        else:
+            form = _form_for(operator.read("/holds/new"), "/holds")
+            _, is_done = operator.submit(form, event_types=types.lstrip("*"), reason=reason)
+            require(is_done, "a button works", form.label)
+        id_ = self.world.api("/holds")["data"][-1]["id"]
+        ledger.holds.append(Hold(id_, types, reason, by, ledger.now))
+        self.world.judge.check_banner(operator, operator.read("/holds"))
+        return f"The operator {by} holds {types}. {self.publish(endpoint, rng) or ''}"
+
+    @action(7, needs_endpoint=False)
+    def release(self, _, rng):
+        ledger = self.ledger
+        if not ledger.standing_holds:
+            return None
+        hold = rng.choice(ledger.standing_holds)
+        operator = self.world.person(None)
+        page = operator.read(f"/holds/{hold.id}/confirm/release")
+        freed = [
+            owed for _, owed in ledger.unsent("waiting") if ledger.holds_on(owed.event) == [hold]
+        ]
+        least = sum(not owed.is_erased for owed in freed)  # an erased one may have died unseen
+        shown = _number(text_of(page, "hold-waiting", "strong"))
+        require(least <= shown <= len(freed), "a release's count", f"{shown}, not {least}")
+        if rng.random() < 0.5:
+            self.calls.post(f"/holds/{hold.id}/release", json={})
+        else:
+            require(operator.submit(_form_for(page, "/release"))[1], "a button works", "release")
+        hold.until = ledger.now
+        return f"The operator releases {hold.types}, for which {shown} wait."
+
+    @action(7)
+    def discard_unsent(self, endpoint, rng):
+        """Discard by type and time under a hold, while the newest events await their fan-out."""
+        ledger = self.ledger
+        if not ledger.standing_holds:
+            return None
+        hold = rng.choice(ledger.standing_holds)
+        types = rng.choice(HELD_TYPES) if hold.types == "*" else hold.types
+        since = rng.choice([hold.at, ledger.now - timedelta(days=2)])
+        fanned_out = set(ledger.events.values())
+        told = self.publish(endpoint, rng)
+        self.world.simulation.wait(0.01)
+        wrong = {
+            each for each in ledger.events.values() if each.matches(types) and each.at >= since
+        }
+        unsent = [
+            (each, owed) for each, owed in ledger.unsent("waiting", "dead") if owed.event in wrong
+        ]
+        count = rng.choice([self._count_by_api, self._count_on_page])
+        eligible, awaiting, start = count({"type": types, "from": since.isoformat()})
+        self._check_eligible(eligible, [pair for pair in unsent if pair[1].event in fanned_out])
+        expected = len(wrong - fanned_out)
+        require(
+            awaiting == expected, "a draft's count", f"{awaiting} await fan-out, not {expected}"
+        )
+        self.world.simulation.wait(0.01)
+        self.publish(endpoint, rng, 1)
+        start()
+        self.world.simulation.finish_bulk_actions()
+        for each, owed in unsent:
+            if not owed.is_closed:
+                ledger.give_up(each, [owed], "operator")
+        return (
+            f"{told or ''} The operator discards {eligible} + {awaiting} of {types} since {since}."
+            " One more is published after the count."
+        )
+
+    def _check_eligible(self, shown, unsent):
+        """A removed tenant's deliveries are discarded at a time that the ledger does not know."""
+        removed = self.ledger.removed_tenants
+        least = sum(owed.is_closed is False for _, owed in unsent)
+        most = sum(not owed.is_closed or each.tenant in removed for each, owed in unsent)
+        require(least <= shown <= most, "a draft's count", f"{shown}, not {least}")
+
+    def _count_by_api(self, scope):
+        """Return the deliveries, the events that await fan-out, and how to start their discard."""
+        draft = self.calls.post("/discards", json={"filter": scope, "unsent": True}, status=201)
+
+        def start():
+            body = {"reason": "wrong totals", "confirm": draft["eligible"]}
+            self.calls.post(f"/discards/{draft['id']}/start", json=body)
+
+        return draft["eligible"], draft["unsent"]["awaiting_fan_out"], start
+
+    def _count_on_page(self, scope):
+        operator = self.world.person(None)
+        form = _form_for(operator.read("/holds/discard"), "/discards")
+        url, is_done = operator.submit(form, **scope)
+        require(is_done, "a button works", form.label)
+        page = operator.open(url)
+        eligible = _number(text_of(page, "discard-eligible", "strong"))
+        awaiting = _number(text_of(page, "unsent-counts", "p"))
+
+        def start():
+            form = _form_for(page, "/start")
+            require(_number(form.label) == eligible + awaiting, "a button's number", form.label)
+            _, is_done = operator.submit(form, reason="wrong totals", confirm=eligible + awaiting)
+            require(is_done, "a button works", form.label)
+
+        return eligible, awaiting, start
+
     # Single events
 
     @action(3)
@@ -378,7 +507,7 @@ class People:
         require(person.submit(start, reason="why not")[1], "a button works", start.label)
         self.world.simulation.finish_bulk_actions()
         for event in events:
-            ledger.owe(endpoint, event).was_replayed = True
+            ledger.backfill(endpoint, event)
         return f"The {person.role} backfills {endpoint.name}: “{start.label}”."
 
     # Incidents' buttons
@@ -401,14 +530,17 @@ class People:
         def missing():
             return self._sent_by(endpoint, incident)
 
+        def counted():
+            return [owed for owed in missing() if not self.ledger.stays_deferred(endpoint, owed)]
+
         def number_in(page):
             label = _form_for(page, "/send-missing").label
             _check_label(
-                label, endpoint, [owed.event for owed in missing() if not owed.was_sent], 0
+                label, endpoint, [owed.event for owed in counted() if not owed.was_sent], 0
             )
             return _number(label)
 
-        press = _Press(self, person, "/send-missing", number_in, missing, self._fresh(endpoint))
+        press = _Press(self, person, "/send-missing", number_in, counted, self._fresh(endpoint))
         told = press.run(page, self._meanwhile(endpoint, rng, may_pause=True))
         if press.form:
             self.world.simulation.finish_bulk_actions()
@@ -430,6 +562,7 @@ class People:
             endpoint.stop and endpoint.tenant not in ledger.paused_tenants
         )
         lacks = [owed for owed in self._sent_by(endpoint, incident) if owed.state != "waiting"]
+        lacks = [owed for owed in lacks if not ledger.holds_on(owed.event)]
         is_offered = "/confirm/resume" in page
         require(is_offered or not (lacks and is_free), "what is missing is offered", incident)
 

@@ -201,24 +201,37 @@ class World:
         self.send()
         simulation.run_jobs("background")
         self._follow_erasures()
-        self.judge.take_snapshots()
-        were_active = {each for each in self.ledger.endpoints if each.state == "active"}
-        notices = len(self.ledger.notices)
-        simulation.run_jobs("upkeep")
-        if self._note_notices(were_active, notices):
+        while self._run_upkeep():
             simulation.wait(2.1)
-            simulation.run_jobs("upkeep")
-            self._note_notices(were_active, len(self.ledger.notices))
         self.ledger.check_that_nothing_is_held_up()
         simulation.run_jobs("mail")
 
+    def _run_upkeep(self):
+        """Run the jobs, and send what they let go. Return whether they now have more to learn."""
+        ledger = self.ledger
+        self.judge.take_snapshots()
+        were_active = {each for each in ledger.endpoints if each.state == "active"}
+        had_outage = any(each.outage for each in ledger.endpoints)
+        notices = len(ledger.notices)
+        self.simulation.run_jobs("upkeep")
+        ledger.see_jobs_run()
+        may_defer = had_outage or bool(ledger.holds)
+        if self.simulation.has_events_to_fan_out:
+            return self._note_notices(were_active, notices) or may_defer
+        return may_defer and self.send()
+
     def send(self):
+        """Return whether the workers had anything to do."""
+        began_at = self.ledger.now
         self.ledger.see_workers_run()
         were_free = [each for each in self.ledger.endpoints if not self.ledger.is_held(each)]
-        self.simulation.send_all_that_is_due(self._reply)
+        has_moved = self.simulation.send_all_that_is_due(self._reply)
         for endpoint in were_free:
-            self.ledger.apply_filter(endpoint, partial(self._read_end, endpoint))
+            read_end = partial(self._read_end, endpoint)
+            self.ledger.apply_filter(endpoint, read_end)
+            self.ledger.see_last_requests(endpoint, began_at, read_end)
         require(not self.simulation.witness.wrong, "the engine", self.simulation.witness.wrong)
+        return has_moved
 
     def _follow_erasures(self):
         """A removed tenant's event is erased some time after its delivery to * has ended."""
@@ -234,7 +247,7 @@ class World:
         return next((each for each in deliveries if each["subscription_id"] == endpoint.id), None)
 
     def _read_end(self, endpoint, event):
-        """Return when a delivery ended without a request, or None if it still waits."""
+        """Return when a delivery was given up or filtered out, or None if it still waits."""
         if (delivery := self.read_delivery(endpoint, event)) is None:
             return self.ledger.now
         return delivery["dead_at"] and datetime.fromisoformat(delivery["dead_at"])
@@ -251,8 +264,6 @@ class World:
     def _note_notices(self, were_active, earlier):
         """Send what the jobs have published. Return whether customers' endpoints got any of it."""
         ledger = self.ledger
-        if not self.simulation.has_events_to_fan_out:
-            return False
         self.simulation.workers[0].fan_out_without_room()
         addressees = []
         for found in self.api_list(f"/events?type=fencepost.endpoint.*&from=-{TICK_SECONDS}s"):

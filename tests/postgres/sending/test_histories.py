@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import os
+import random
 from collections import Counter
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -14,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from support import histories, judge, ledger
-from support.people import WEIGHTS
+from support.people import WEIGHTS, People
 from support.world import World
 
 HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
@@ -48,6 +49,27 @@ def test_all_that_is_said_is_true(new_world):
     if HISTORIES >= 16:
         common = {name for name, weight in WEIGHTS.items() if weight >= 7}
         assert common <= {first for first, _ in pairs}
+
+
+@pytest.mark.slow
+def test_a_long_outage_costs_only_the_events_that_waited_three_days(new_world):
+    """Few of the first histories leave an endpoint down for this long."""
+    rng = random.Random(0)
+    with new_world() as world:
+        people = People(world)
+        people.add_endpoint(0, "plain")
+        shop = people.slots[0]
+        people.act("go_down", 0, rng)
+        world.pass_time(2 * 86400)
+        people.publish(shop, rng, 8)
+        world.pass_time(26 * 3600)
+        assert world.ledger.is_probed(shop)
+        people.act("repair_receiver", 0, rng)
+        world.pass_time(61)
+        world.judge.check_states()
+        world.judge.check_incident(shop, world.judge.incidents[shop][0], as_customer=False)
+        states = [owed.state for owed in shop.owed.values()]
+        assert states[:13] == ["dead"] * 5 + ["arrived"] * 8
 
 
 @pytest.mark.parametrize("module", [ledger, judge])
