@@ -31,6 +31,7 @@ class ReviewDeferralsStep:
             endpoints = deferrals.list_to_probe(conn)
             is_deferring = bool(endpoints) and deferrals.defer_backlogs(conn, endpoints)
             if endpoints and not is_deferring:
+                deferrals.forget_unknown(conn, endpoints)
                 deferrals.start_probes(conn, endpoints)
         if ended or endpoints:
             self._on_due()

@@ -336,6 +336,8 @@ def _result_for_missing_token(reply: AttemptResult, message: str) -> AttemptResu
     # Tenants see only the summary or code set here, because ``message`` may name network addresses.
     if reply.status is None:
         detail["summary"] = _describe_no_token_response(reply)
+        detail["symptom"] = reply.error
+        detail |= {key: reply.detail[key] for key in ("ip", "proxy") if key in reply.detail}
     else:
         detail["code"] = FailureSubcategory.TOKEN_REFUSED
     return AttemptResult(

@@ -41,7 +41,7 @@ class FailingRoutes:
 
     def excuse(self, failure: LeaseOutcome) -> LeaseOutcome | None:
         """Return the failure as one of ours, which uses no attempt or time, or else None."""
-        error = failure.error
+        error = str(failure.detail.get("symptom", failure.error))
         if not (self._names and error in UNANSWERED_ERRORS) or failure.status or failure.is_ours:
             return None
         ip = cast("str | None", failure.detail.get("ip"))

@@ -33,6 +33,9 @@ EVENTS_TO_BE_DOWN: Final = 3
 FAILURES_TO_BE_DOWN: Final = 50
 """An outage of this length makes an endpoint down, if this many events had their first failure in
 it, or it has more failures than two events can have. Retries of a few bad events do neither."""
+DOWN_WITH_BAD_EVENTS_AFTER: Final = timedelta(minutes=15)
+_BAD_EVENT_AGE: Final = timedelta(seconds=30)
+"""If events kept failing beside the last success, a minute without another one says little."""
 
 RECOVERED_AFTER_NO_FAILURE_FOR: Final = timedelta(seconds=15)
 """While the failure rate is still high, recovery needs a success and this long without failure."""
@@ -134,6 +137,7 @@ class AttemptOutcome(NamedTuple):
         is_own: the event is an alert or a notice.
         is_rejected: the failure is of a kind that is not retried.
         is_first: no earlier attempt of the delivery counts.
+        tried_since: the start of the delivery's retry schedule.
     """
 
     subscription_id: UUID
@@ -147,6 +151,7 @@ class AttemptOutcome(NamedTuple):
     is_own: bool = False
     is_rejected: bool = False
     is_first: bool = False
+    tried_since: datetime | None = None
 
 
 class SubscriptionSnapshot(NamedTuple):
@@ -195,7 +200,9 @@ class Incident:
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
         outage_since: the start of a run of nothing but retryable failures, other than 429. It has
-            ``outage_failures``, of which ``outage_events`` were a delivery's first.
+            ``outage_failures``, of which ``outage_events`` were a delivery's first, and
+            ``outage_old_failures`` of deliveries that had been failing before the last success.
+        last_refusal_at: the last failure that had an HTTP status.
         down_since: the start of the last outage that made the endpoint down. It is down until a
             later success or resume; see ``webhook_down_endpoints``.
         oldest_delivery_id: the oldest delivery that has failed.
@@ -232,6 +239,8 @@ class Incident:
     outage_since: datetime | None = None
     outage_failures: int = 0
     outage_events: int = 0
+    outage_old_failures: int = 0
+    last_refusal_at: datetime | None = None
     down_since: datetime | None = None
     first_failure_id: UUID
     first_failure_seq: int
@@ -297,6 +306,8 @@ class Incident:
             self.last_failure_at = failure.at
             self.cause = failure.cause or self.cause
             self.status = failure.status
+            if failure.status:
+                self.last_refusal_at = failure.at
         if not self.last_success_at or failure.at >= self.last_success_at:
             self.streak += 1
             self.success_streak = 0
@@ -317,13 +328,18 @@ class Incident:
             self.outage_since = failure.at
             self.outage_failures = 0
             self.outage_events = 0
+            self.outage_old_failures = 0
         self.outage_failures += 1
         self.outage_events += failure.is_first
+        if failure.tried_since and self.last_success_at and not failure.is_first:
+            self.outage_old_failures += self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
+        has_bad_events = self.outage_old_failures >= EVENTS_TO_BE_DOWN
+        down_after = DOWN_WITH_BAD_EVENTS_AFTER if has_bad_events else DOWN_AFTER
         is_wide = (
             self.outage_events >= EVENTS_TO_BE_DOWN or self.outage_failures >= FAILURES_TO_BE_DOWN
         )
         is_down = self.down_since and self._has_lasted_since(self.down_since)
-        if is_wide and failure.at - self.outage_since >= DOWN_AFTER and not is_down:
+        if is_wide and failure.at - self.outage_since >= down_after and not is_down:
             self.down_since = self.outage_since
 
     def _has_lasted_since(self, start: datetime) -> bool:

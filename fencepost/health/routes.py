@@ -27,7 +27,7 @@ the other recently tried ones by this much, and nobody has answered by it for th
 _RECENTLY: Final = timedelta(minutes=1)
 _MANY_CUSTOMERS: Final = 25
 _KEPT_CONNECTIONS_LAST: Final = timedelta(seconds=150)
-_DISPROVED_FOR: Final = timedelta(minutes=15)
+_ANSWERS_COUNT_FOR: Final = timedelta(minutes=5)
 _UNUSED_AFTER: Final = timedelta(minutes=30)
 
 
@@ -68,12 +68,14 @@ class TriedEndpoint(NamedTuple):
 
     Attributes:
         customer: its tenant, or else its own id.
+        is_left_over: it fails with an event from before the end of our last outage.
     """
 
     subscription_id: UUID
     customer: str
     origin: str
     at: datetime
+    is_left_over: bool = False
 
 
 def list_routes_of_answer(origin: str, ip: str | None, *, by_proxy: bool) -> list[RouteName]:
@@ -119,10 +121,11 @@ class Route:
     recovered_at: datetime | None = None
 
     def add_answer(self, at: datetime, *, is_new_connection: bool) -> None:
-        """Note an answer, which ends an outage that began before its request."""
+        """Note an answer. Only one on a new connection shows that the whole route works."""
         self.answered_at = max(at, self.answered_at or at)
-        if is_new_connection:
-            self.connected_at = max(at, self.connected_at or at)
+        if not is_new_connection:
+            return
+        self.connected_at = max(at, self.connected_at or at)
         if self.failing_since and at >= self.failing_since:
             self.failing_since = None
             self.recovered_at = at
@@ -151,18 +154,20 @@ class Route:
 
         ``answered`` has each endpoint's latest answer, by any route.
         """
-        began_at = min(each.at for each in failing)
-        if now - began_at < MIN_SILENCE:
-            return False
         failing_ids = {each.subscription_id for each in failing}
-        # Those that went on failing after an answer disproved an outage do not prove the next.
-        if self.recovered_at and began_at < self.recovered_at + _DISPROVED_FOR:
+        # Those that went on failing after an answer disproved an outage do not prove the next,
+        # unless an endpoint that has answered since has joined them.
+        if self.recovered_at:
             recovered = (each.subscription_id for each in answered if each.at >= self.recovered_at)
             if failing_ids.isdisjoint(recovered):
-                return False
+                failing = [each for each in failing if not each.is_left_over]
+        began_at = min((each.at for each in failing), default=now)
+        if now - began_at < MIN_SILENCE:
+            return False
         customers = count_customers(failing)
-        # A few failures are compared with the answers from just before them, however long ago.
-        since = (now if customers >= _MANY_CUSTOMERS else began_at) - _RECENTLY
+        since = max(began_at - _RECENTLY, now - _ANSWERS_COUNT_FOR)
+        if customers >= _MANY_CUSTOMERS:
+            since = now - _RECENTLY
         others = count_customers(
             each
             for each in answered

@@ -8,6 +8,8 @@ ALTER TABLE webhook_incidents
     ADD COLUMN outage_since timestamptz,
     ADD COLUMN outage_failures integer NOT NULL DEFAULT 0,
     ADD COLUMN outage_events integer NOT NULL DEFAULT 0,
+    ADD COLUMN outage_old_failures integer NOT NULL DEFAULT 0,
+    ADD COLUMN last_refusal_at timestamptz,
     ADD COLUMN down_since timestamptz,
     ADD COLUMN probed_at timestamptz,
     ADD COLUMN probe_id uuid,

@@ -12,6 +12,7 @@ from psycopg import Connection
 
 from fencepost.health import routes
 from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName, TriedEndpoint
+from fencepost.models import ErrorClass
 from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
@@ -19,9 +20,9 @@ _SQL = load_named_statements("health/routes.sql")
 _IS_ANYONE_UNANSWERED = _SQL.is_anyone_unanswered.format(is_unanswered=_SQL.is_unanswered)
 _LIST_UNANSWERED = _SQL.list_unanswered.format(is_unanswered=_SQL.is_unanswered)
 
-_ERRORS: Final = {"errors": sorted(UNANSWERED_ERRORS)}
-_TRAIL_ROWS_SEARCHED: Final = 50_000
-_JUDGED_AFTER_FAILURE_FOR: Final = timedelta(seconds=45)
+_ERRORS: Final = {"errors": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]}
+_TRAIL_ROWS_SEARCHED: Final = 20_000
+_JUDGED_AFTER_FAILURE_FOR: Final = timedelta(minutes=6)
 
 
 def list_failing_routes(conn: Connection[Any]) -> list[Route]:
@@ -74,10 +75,13 @@ def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
 
 def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:
     since = route.worked_until
-    rows = conn.execute(_LIST_UNANSWERED, {**_ERRORS, "since": since})
+    rows = conn.execute(
+        _LIST_UNANSWERED, {**_ERRORS, "since": since, "recovered_at": route.recovered_at}
+    )
     on_route = [
         TriedEndpoint(*columns)
         for error, ip, by_proxy, *columns in rows
+        if error in UNANSWERED_ERRORS
         if RouteName.of_failure(error, ip, by_proxy=by_proxy) == route.name
     ]
     return [each for each in on_route if since is None or each.at >= since]

@@ -6,13 +6,14 @@ SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_unanswered})
 
 -- name: is_unanswered
 i.closed_at IS NULL AND i.failing_since IS NOT NULL AND i.status IS NULL AND i.cause = ANY (%(errors)s::text[])
+AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
 
 -- name: read_routes
 SELECT r.name, r.answered_at, r.connected_at, r.failing_since, r.failed_at, r.recovered_at FROM webhook_routes r ORDER BY r.name
 
 -- name: read_outcomes
--- The latest request of each kind in a batch of the trail. "error" is NULL for an answer. For a failure that a worker has
--- taken as ours, it is the error that the request had.
+-- The latest request of each kind in a batch of the trail. "error" is NULL for an answer. A "symptom" is the error behind a
+-- missing OAuth2 token, or behind a failure that a worker has taken as ours.
 SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
        (SELECT (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = d.subscription_id)
           FROM webhook_deliveries d WHERE d.id = o.delivery_id)
@@ -28,14 +29,18 @@ SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
 
 -- name: list_unanswered
 -- The endpoints that have begun to fail since a time, without an answer. Each is dated by the start of its request.
-SELECT i.cause, a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE, i.subscription_id, coalesce(i.tenant, i.subscription_id::text),
-       (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = i.subscription_id), b.at
+-- Customers may share a token server, so all of those count as one host.
+SELECT coalesce(a.detail ->> 'symptom', i.cause), a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE,
+       i.subscription_id, coalesce(i.tenant, i.subscription_id::text),
+       CASE WHEN i.cause = 'token_unavailable' THEN ''
+            ELSE (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = i.subscription_id) END,
+       b.at, (i.oldest_delivery_id < fencepost_uuid7_floor(%(recovered_at)s)) IS TRUE
   FROM webhook_incidents i
  CROSS JOIN LATERAL (
        SELECT a.detail, a.latency_ms FROM webhook_delivery_attempts a
         WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq OFFSET 0) a
  CROSS JOIN LATERAL (SELECT i.failing_since - coalesce(a.latency_ms, 0) * interval '1 millisecond' AS at) b
- WHERE {is_unanswered} AND i.paused_at IS NULL AND i.told_at IS NULL
+ WHERE {is_unanswered} AND i.paused_at IS NULL
    AND i.failing_since >= coalesce(%(since)s::timestamptz, '-infinity')
 
 -- name: list_answered
@@ -50,14 +55,16 @@ SELECT s.id, coalesce(nullif(s.tenant, '*'), s.id::text), s.endpoint_origin, o.a
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
 
 -- name: withdraw_blame
--- Deletes these endpoints' records. An incident that had opened before our outage stays, without the failures since.
+-- Deletes these endpoints' records. An incident that was told, or had opened before, stays without the failures.
 WITH deleted AS (
     DELETE FROM webhook_incidents i
-     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE
+     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
+       AND i.told_at IS NULL AND (i.opened_at < i.failing_since) IS NOT TRUE
+    RETURNING i.id
 )
 UPDATE webhook_incidents i
    SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL, pauses_at = NULL, review_at = fencepost_now()
- WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND i.opened_at < i.failing_since
+ WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND i.id NOT IN (SELECT id FROM deleted)
 
 -- name: write_routes
 INSERT INTO webhook_routes SELECT * FROM jsonb_populate_recordset(NULL::webhook_routes, %(rows)s)

@@ -51,10 +51,11 @@ failures AS MATERIALIZED (
     SELECT d.subscription_id, e.*, coalesce(e.detail ->> 'class', 'failed') AS cause, n.state = 'DLQ' AS is_dead,
            d.event_type LIKE 'fencepost.%%' AS is_own, n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
            (SELECT (p.detail -> 'attempt')::int <= d.budget_start + 1 FROM webhook_delivery_attempts p
-             WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first
+             WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first, d.first_attempt_at
       FROM ends e
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_type, d.budget_start FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
+           SELECT d.subscription_id, d.event_type, d.budget_start, d.first_attempt_at
+             FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
      CROSS JOIN LATERAL (
            SELECT n.state, n.detail FROM webhook_delivery_attempts n WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
      WHERE e.state = 'FAILED' AND NOT fencepost_is_test(d.event_type)
@@ -79,7 +80,7 @@ others AS MATERIALIZED (
      WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
 )
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
-       NULL, false, 0::bigint, NULL
+       f.first_attempt_at, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
@@ -87,7 +88,7 @@ SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
        -- are skipped, because they bypass its filter. The id is wrapped in an array, because uuid has no max().
        (max(ARRAY[o.delivery_id]) FILTER (
             WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
-       NULL, NULL, 0, false, false, false, false, o.actor, o.is_erased, count(o.actor),
+       NULL, NULL, 0, false, false, false, false, NULL, o.actor, o.is_erased, count(o.actor),
        array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1)
   FROM others o JOIN watched w ON w.id = o.subscription_id
  GROUP BY o.subscription_id, o.is_success, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')

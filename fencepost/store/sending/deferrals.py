@@ -11,10 +11,16 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.probes import PROBE_INTERVAL, ProbeCandidates, ProbedGroup, choose_probe
+from fencepost.deliveries.probes import PROBE_INTERVAL, ProbeGroup, add_next_probe
 from fencepost.deliveries.retry import MAX_RETRY_AFTER
 from fencepost.store.lists import fetch_column
-from fencepost.store.queries import encode_bool_array, encode_uuid_array, load_named_statements
+from fencepost.store.queries import (
+    encode_bool_array,
+    encode_float_array,
+    encode_text_array,
+    encode_uuid_array,
+    load_named_statements,
+)
 from fencepost.store.sending.refused_rows import record_database_refusals, write_batch_bisecting
 
 _SQL = load_named_statements("sending/deferrals.sql")
@@ -80,20 +86,37 @@ def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> 
 def start_probes(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> None:
     """End the deferral of one due delivery of each of these endpoints."""
     params = {"subs": encode_uuid_array(each.subscription_id for each in endpoints)}
-    candidates = defaultdict(list)
-    for sub, *columns in conn.execute(_expand(_SQL.list_probe_candidates), params):
-        candidates[sub].append(ProbeCandidates(*columns))
-    probe_ids = []
-    rows = []
-    for endpoint in endpoints:
-        probe_id = None
-        history = [ProbedGroup(*each) for each in endpoint.history]
-        if due := candidates[endpoint.subscription_id]:
-            probe_id, history = choose_probe(due, history)
-            probe_ids.append(probe_id)
-        rows.append({"id": endpoint.incident_id, "probe_id": probe_id, "probes": history})
+    groups = defaultdict(list)
+    for sub, event_type, is_tried in conn.execute(_expand(_SQL.list_probe_groups), params):
+        groups[sub].append(ProbeGroup(event_type, is_tried))
+    histories = {
+        each.subscription_id: [ProbeGroup(*group) for group in each.history] for each in endpoints
+    }
+    histories |= {sub: add_next_probe(histories[sub], due) for sub, due in groups.items()}
+    probe_ids = _pick_probes(conn, {sub: histories[sub][-1] for sub in groups})
+    rows = [
+        {"id": incident_id, "probe_id": probe_ids.get(sub), "probes": histories[sub]}
+        for sub, incident_id, *_ in endpoints
+    ]
     conn.execute(_SQL.note_probes, {"rows": json.dumps(rows, default=str)})
-    _review(conn, probe_ids, are_probes=True)
+    _review(conn, list(probe_ids.values()), are_probes=True)
+
+
+def _pick_probes(conn: Connection[Any], groups: Mapping[UUID, ProbeGroup]) -> dict[UUID, UUID]:
+    params = {
+        "subs": encode_uuid_array(groups),
+        "types": encode_text_array(each.event_type for each in groups.values()),
+        "are_tried": encode_bool_array(each.is_tried for each in groups.values()),
+        "fractions": encode_float_array(each.fraction for each in groups.values()),
+    }
+    ids = _list_ids(conn, _SQL.pick_probes, params)
+    return {sub: id_ for sub, id_ in zip(groups, ids, strict=True) if id_}
+
+
+def forget_unknown(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> None:
+    """Stop taking an endpoint for down while our own failures keep its probes from leaving."""
+    ids = encode_uuid_array(each.incident_id for each in endpoints if not each.is_new)
+    conn.execute(_SQL.forget_unknown, {"ids": ids, "after": 10 * PROBE_INTERVAL})
 
 
 def wait_for_attempts(conn: Connection[Any]) -> None:
@@ -123,5 +146,8 @@ def _review(conn: Connection[Any], ids: Sequence[UUID], *, are_probes: bool = Fa
 @cache
 def _expand(statement: LiteralString) -> LiteralString:
     return statement.format(
-        is_deferred=IS_DEFERRED_SQL, stopped_at=_SQL.stopped_at, wakes_at=_SQL.wakes_at
+        is_deferred=IS_DEFERRED_SQL,
+        stopped_at=_SQL.stopped_at,
+        wakes_at=_SQL.wakes_at,
+        due_of_group=_SQL.due_of_group.format(is_deferred=IS_DEFERRED_SQL),
     )

@@ -78,8 +78,10 @@ trail AS (
 SELECT id FROM moved
 
 -- name: stopped_at
--- When a pause or a hold stopped the clock of delivery l, if one did.
+-- When a pause, a hold or a failure of ours stopped the clock of delivery l, if one did.
 SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
+             (SELECT i.last_failure_at FROM webhook_incidents i
+               WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.down_since IS NULL),
              (SELECT n.paused_at FROM webhook_tenants n WHERE n.id = s.tenant AND n.paused_reason IS NOT NULL),
              (SELECT min(h.started_at) FROM webhook_sending_holds h
                WHERE h.released_at IS NULL AND fencepost_is_held(l.event_type, fencepost_patterns(h.event_types))))
@@ -180,6 +182,12 @@ SELECT e.subscription_id, e.incident_id, n.is_new, CASE WHEN n.is_new THEN '[]' 
  ORDER BY e.probed_at NULLS FIRST
  LIMIT %(batch)s
 
+-- name: forget_unknown
+-- An endpoint whose probes have not been leaving our side is no longer known to be down, so its events keep their time.
+UPDATE webhook_incidents i SET down_since = NULL, outage_since = NULL
+ WHERE i.id = ANY (%(ids)s::uuid[]) AND i.last_failure_at < fencepost_now() - %(after)s
+   AND (SELECT d.last_error = 'local_error' FROM webhook_deliveries d WHERE d.id = i.probe_id)
+
 -- name: list_undeferred
 -- The deliveries of these down endpoints that should wait, but do not yet. Fan-outs and settlements defer their own, so
 -- after the first time only those that are nearly due are read. What somebody asked to be sent gets its request.
@@ -198,28 +206,41 @@ SELECT d.id
         ORDER BY d.next_attempt_at LIMIT %(batch)s) d
  LIMIT %(batch)s
 
--- name: list_probe_candidates
--- For each of these endpoints' types, the oldest and newest due delivery among the tried ones, and among the untried.
+-- name: list_probe_groups
+-- These endpoints' due deliveries, grouped by type and by whether they have been tried.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 oldest AS (
     SELECT unnest(%(subs)s::uuid[]) AS sub, '' COLLATE "C" AS event_type, false AS is_tried,
-           NULL::timestamptz AS due_at, NULL::uuid AS id
+           NULL::timestamptz AS due_at
     UNION ALL
     SELECT o.sub, following.*
       FROM oldest o
      CROSS JOIN LATERAL (
-           SELECT d.event_type COLLATE "C", d.last_error IS NOT NULL, d.deferred_from, d.id FROM webhook_deliveries d
+           SELECT d.event_type COLLATE "C", d.last_error IS NOT NULL, d.deferred_from FROM webhook_deliveries d
             WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = o.sub
               AND (d.event_type COLLATE "C", d.last_error IS NOT NULL) > (o.event_type, o.is_tried)
             ORDER BY 1, 2, 3 LIMIT 1) following
 )
-SELECT o.sub, o.event_type, o.is_tried, o.id,
-       (SELECT d.id FROM webhook_deliveries d
-         WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = o.sub
-           AND d.event_type COLLATE "C" = o.event_type AND (d.last_error IS NOT NULL) = o.is_tried AND d.deferred_from <= t.now
-         ORDER BY d.deferred_from DESC LIMIT 1)
-  FROM oldest o JOIN t ON o.due_at <= t.now
+SELECT o.sub, o.event_type, o.is_tried FROM oldest o JOIN t ON o.due_at <= t.now
+
+-- name: pick_probes
+-- Takes the delivery at a fraction of each group: 0 is the newest and 1 the oldest. Only 100 at each end are read.
+SELECT x.ids[1 + round(g.fraction * (cardinality(x.ids) - 1))]
+  FROM unnest(%(subs)s::uuid[], %(types)s::text[], %(are_tried)s::boolean[], %(fractions)s::float8[]) WITH ORDINALITY
+       AS g(sub, event_type, is_tried, fraction, n)
+ CROSS JOIN LATERAL (
+       SELECT array_agg(d.id ORDER BY d.deferred_from DESC, d.position DESC) AS ids
+         FROM (({due_of_group} ORDER BY d.deferred_from LIMIT 100)
+               UNION
+               ({due_of_group} ORDER BY d.deferred_from DESC LIMIT 100)) d) x
+ ORDER BY g.n
+
+-- name: due_of_group
+SELECT d.id, d.deferred_from, d.position FROM webhook_deliveries d
+ WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = g.sub
+   AND d.event_type COLLATE "C" = g.event_type AND (d.last_error IS NOT NULL) = g.is_tried
+   AND d.deferred_from <= (SELECT fencepost_now())
 
 -- name: note_probes
 UPDATE webhook_incidents i SET probed_at = fencepost_now(), probe_id = p.probe_id, probes = p.probes

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from fencepost.models import AttemptResult
+from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
 from support.outages import HOUR, OK, UNAVAILABLE
@@ -97,6 +97,37 @@ def test_no_unlucky_choice_of_probes_keeps_an_endpoint_down(receivers, fails):
     receivers.answer(lambda request: UNAVAILABLE if fails(request) else OK)
     receivers.run(300)
     assert receivers.arrivals.keys() >= set(good)
+
+
+def test_probes_find_good_events_between_runs_of_bad_ones(receivers):
+    receivers.add()
+    receivers.go_down()
+    _, good, _ = (receivers.publish(count) for count in (9, 12, 9))
+    receivers.answer(lambda request: OK if request.event in good else UNAVAILABLE)
+    receivers.run(366, every=61)
+    assert receivers.arrivals.keys() == set(good)
+
+
+def test_a_stream_of_bad_events_delays_no_good_one_between_them(receivers):
+    receivers.add()
+    good = []
+    receivers.answer(lambda request: OK if request.event in good else UNAVAILABLE)
+    for minute in range(9):
+        good += receivers.publish(int(minute in {0, 1, 4, 8}))
+        receivers.publish(3)
+        receivers.run()
+        assert receivers.arrivals.keys() == set(good)
+        receivers.run(50, every=25)
+
+
+def test_failures_on_our_side_stop_the_three_days(receivers):
+    receivers.add()
+    receivers.go_down(10)
+    receivers.answer(AttemptResult(None, ErrorClass.LOCAL_ERROR))
+    receivers.run(48 * HOUR, every=12 * HOUR)
+    receivers.answer(UNAVAILABLE)
+    receivers.run(30 * HOUR, every=10 * HOUR)
+    assert receivers.dead == []
 
 
 def test_a_rejected_probe_sends_no_backlog_to_its_death(receivers):

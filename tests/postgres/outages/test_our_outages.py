@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
+from fencepost.worker.oauth import _result_for_missing_token
 from support.outages import OK, UNAVAILABLE
 
 pytestmark = pytest.mark.slow
@@ -73,7 +74,7 @@ def test_without_evidence_endpoints_keep_the_blame(receivers, hosts, tenants, fa
     assert blamed(receivers) == {f"t{each}" for each in tenants}
 
 
-def test_a_few_failures_at_the_end_of_a_batch_are_theirs(receivers):
+def test_a_few_failures_at_the_end_of_a_batch_are_theirs_until_its_answers_are_old(receivers):
     add_customers(receivers, 8)
     publish_to(receivers, range(3))
     receivers.run()
@@ -81,6 +82,8 @@ def test_a_few_failures_at_the_end_of_a_batch_are_theirs(receivers):
     publish_to(receivers, range(3, 8))
     receivers.run(140)
     assert len(blamed(receivers)) == 5
+    receivers.run(200, every=100)
+    assert blamed(receivers) == set()
 
 
 def test_a_success_by_the_same_route_disproves_it_for_good(receivers):
@@ -109,3 +112,49 @@ def test_an_endpoint_that_was_failing_before_keeps_its_incident(receivers):
     publish_to(receivers, range(1, 6))
     receivers.run(60)
     assert (failing_routes(receivers), blamed(receivers)) == (["proxy"], {"t0"})
+
+
+def test_an_endpoint_that_had_answered_with_errors_keeps_its_incident(receivers):
+    add_customers(receivers, 6)
+    receivers.answer(UNAVAILABLE)
+    publish_to(receivers, [0])
+    receivers.run(20)
+    receivers.answer(PROXY_503)
+    receivers.run(80, every=80)
+    publish_to(receivers, range(1, 6))
+    receivers.run(40)
+    assert (failing_routes(receivers), blamed(receivers)) == (["proxy"], {"t0"})
+
+
+def test_the_next_outage_is_ours_too_if_it_hits_other_customers(receivers):
+    add_customers(receivers, 10)
+    for numbers in (range(5), range(5, 10)):
+        receivers.answer(PROXY_503)
+        publish_to(receivers, numbers)
+        receivers.run(40)
+        assert failing_routes(receivers) == ["proxy"]
+        receivers.answer(BY_PROXY)
+        receivers.run(240, every=120)
+
+
+def test_neither_an_open_connection_nor_a_token_request_shifts_the_blame(receivers):
+    add_customers(receivers, 7, **THREE_ATTEMPTS)
+    replies = {
+        "h5.example": replace(OK, detail={"proxy": True, "reused": True}),
+        "h6.example": _result_for_missing_token(PROXY_503, "no token"),
+    }
+    receivers.answer(lambda request: replies.get(request.host, PROXY_503))
+    publish_to(receivers, [*range(5), 6])
+    receivers.run(20)
+    publish_to(receivers, [5])
+    receivers.run(200, every=50)
+    assert (blamed(receivers), receivers.dead) == (set(), [])
+
+
+def test_on_a_quiet_night_the_fifth_customer_shows_that_it_is_ours(receivers):
+    add_customers(receivers, 5)
+    receivers.answer(PROXY_503)
+    for n in range(5):
+        publish_to(receivers, [n])
+        receivers.run(200, every=100)
+    assert failing_routes(receivers) == ["proxy"]
