@@ -161,6 +161,7 @@ class SubscriptionSnapshot(NamedTuple):
         stopped_at: when it was paused, turned off or removed.
         resumed_at: when it, or its tenant, was last resumed.
         has_expression: it has a filter or a transformation.
+        blocked_until: when a hold or a failure on our side last ended.
     """
 
     id: UUID
@@ -171,6 +172,7 @@ class SubscriptionSnapshot(NamedTuple):
     resumed_at: datetime | None = None
     has_expression: bool = True
     edited_at: datetime | None = None
+    blocked_until: datetime | None = None
 
 
 class MinuteOutcomeCounts(NamedTuple):
@@ -200,8 +202,8 @@ class Incident:
         streak: the failures since the last success, the first at ``failing_since``.
         success_streak: the successes since the last failure, up to ``FAILURES_TO_OPEN_INCIDENT``.
         outage_since: the start of a run of nothing but retryable failures, other than 429. It has
-            ``outage_failures``, of which ``outage_events`` were a delivery's first, and
-            ``outage_old_failures`` of deliveries that had been failing before the last success.
+            ``outage_failures``, of which ``outage_events`` were a delivery's first.
+        has_bad_events: in that run, an event failed that had kept failing before the last success.
         last_refusal_at: the last failure that had an HTTP status.
         down_since: the start of the last outage that made the endpoint down. It is down until a
             later success or resume; see ``webhook_down_endpoints``.
@@ -239,7 +241,7 @@ class Incident:
     outage_since: datetime | None = None
     outage_failures: int = 0
     outage_events: int = 0
-    outage_old_failures: int = 0
+    has_bad_events: bool = False
     last_refusal_at: datetime | None = None
     down_since: datetime | None = None
     first_failure_id: UUID
@@ -291,6 +293,11 @@ class Incident:
         if outcome.cause and outcome.delivery_id:
             if self._restarts_days_until_pause(outcome, endpoint.edited_at):
                 self.pauses_at = outcome.at + AUTO_PAUSE_AFTER
+            elif self.pauses_at and (blocked_until := endpoint.blocked_until):
+                # Time in which we may not have tried is no evidence either.
+                self.pauses_at += max(
+                    timedelta(), min(blocked_until, outcome.at) - self.last_failure_at
+                )
             self._add_failure(outcome, outcome.delivery_id)
         else:
             self._add_successes(outcome, has_expression=endpoint.has_expression)
@@ -328,13 +335,12 @@ class Incident:
             self.outage_since = failure.at
             self.outage_failures = 0
             self.outage_events = 0
-            self.outage_old_failures = 0
+            self.has_bad_events = False
         self.outage_failures += 1
         self.outage_events += failure.is_first
         if failure.tried_since and self.last_success_at and not failure.is_first:
-            self.outage_old_failures += self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
-        has_bad_events = self.outage_old_failures >= EVENTS_TO_BE_DOWN
-        down_after = DOWN_WITH_BAD_EVENTS_AFTER if has_bad_events else DOWN_AFTER
+            self.has_bad_events |= self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
+        down_after = DOWN_WITH_BAD_EVENTS_AFTER if self.has_bad_events else DOWN_AFTER
         is_wide = (
             self.outage_events >= EVENTS_TO_BE_DOWN or self.outage_failures >= FAILURES_TO_BE_DOWN
         )

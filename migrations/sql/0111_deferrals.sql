@@ -8,7 +8,7 @@ ALTER TABLE webhook_incidents
     ADD COLUMN outage_since timestamptz,
     ADD COLUMN outage_failures integer NOT NULL DEFAULT 0,
     ADD COLUMN outage_events integer NOT NULL DEFAULT 0,
-    ADD COLUMN outage_old_failures integer NOT NULL DEFAULT 0,
+    ADD COLUMN has_bad_events boolean NOT NULL DEFAULT false,
     ADD COLUMN last_refusal_at timestamptz,
     ADD COLUMN down_since timestamptz,
     ADD COLUMN probed_at timestamptz,

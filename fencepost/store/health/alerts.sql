@@ -106,11 +106,9 @@ i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinit
 AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r
       WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
-AND (SELECT true FROM webhook_sending_holds h
-      WHERE coalesce(h.released_at, 'infinity') > i.last_failure_at
-        AND fencepost_is_held((SELECT d.event_type FROM webhook_deliveries d WHERE d.id = i.last_failure_id),
-                              fencepost_patterns(h.event_types))
-      LIMIT 1) IS NULL
+AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
+            OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
+       FROM webhook_deliveries d WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
 
 -- name: is_lasting
 -- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the

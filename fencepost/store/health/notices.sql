@@ -49,7 +49,7 @@ due AS MATERIALIZED (
      WHERE i.pauses_at - %(remind_before)s <= (SELECT fencepost_now())
        AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s
        AND i.last_failure_at >= s.updated_at           -- an edit may have repaired it
-       AND i.told_at IS NOT NULL AND {is_lasting} AND (i.tenant IS NULL OR {is_ours})
+       AND i.told_at IS NOT NULL AND {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
      LIMIT %(limit)s
 ),
 told AS (UPDATE webhook_incidents i SET reminded_at = fencepost_now() FROM due WHERE i.id = due.id RETURNING i.*)

@@ -143,7 +143,9 @@ coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at E
 -- In a fleet, only a tenant's own node tracks its incidents. A subscription without a single tenant has separate incidents on every
 -- node.
 SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause, {stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
-       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at
+       s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at,
+       greatest((SELECT max(h.released_at) FROM webhook_sending_holds h),
+                (SELECT r.noted_at FROM webhook_releases r WHERE r.subscription_id = s.id AND r.reason = 'local_error')) AS blocked_until
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true

@@ -92,13 +92,15 @@ SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
 -- lasted has a fault of its own, and keeps its schedule. So does one whose Retry-After a worker of 0.5.0 did not record.
 SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
   FROM webhook_delivery_attempts a
- WHERE l.was = 'endpoint' AND l.reason IS NULL AND l.due_at > l.now
+ WHERE l.was IS NOT NULL AND l.reason IS NULL AND l.due_at > l.now
    AND a.delivery_id = l.id AND a.seq = l.seq - 1 AND a.http_status_code IS DISTINCT FROM 429
    AND (a.detail ? 'retry_after_ms'
         OR (SELECT r.detail ->> 'reason' FROM webhook_delivery_attempts r
              WHERE r.delivery_id = l.id AND r.seq = l.seq) IS DISTINCT FROM 'retry_after')
-   AND (SELECT i.last_success_at > i.down_since AND i.down_since - l.start_at <= 3 * (l.now - i.down_since)
-          FROM webhook_incidents i WHERE i.subscription_id = l.subscription_id AND i.closed_at IS NULL)
+   AND (SELECT i.last_success_at >= l.updated_at AND i.down_since - l.start_at <= 3 * (l.now - i.down_since)
+          FROM webhook_incidents i WHERE i.subscription_id = l.subscription_id AND i.down_since IS NOT NULL
+           AND i.began_at <= l.updated_at AND (i.closed_at < l.updated_at) IS NOT TRUE
+         ORDER BY i.id DESC LIMIT 1)
 OFFSET 0
 
 -- name: list_of_down_endpoints

@@ -3,6 +3,7 @@
 import psycopg
 import pytest
 
+from fencepost.models import AttemptResult
 from fencepost.store.sending.deferrals import defer_retries, wait_for_attempts
 from support.outages import HOUR, OK, UNAVAILABLE
 
@@ -90,3 +91,40 @@ def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receive
     receivers.run(40)
     assert receivers.arrivals.keys() == set(events)
     assert receivers.column("SELECT told_at FROM webhook_incidents") == [None]
+
+
+def test_a_hold_that_kept_nothing_back_silences_no_incident(receivers):
+    receivers.add(tenant="acme")
+    receivers.answer(AttemptResult(404))
+    receivers.publish(10, tenant="acme")
+    receivers.run(20)
+    receivers.hold("*")
+    receivers.release_holds()
+    receivers.run(HOUR, every=HOUR)
+    assert receivers.column("SELECT told_at IS NOT NULL FROM webhook_incidents") == [True]
+
+
+def test_days_on_hold_lead_to_no_automatic_pause(receivers):
+    receivers.add()
+    events = receivers.go_down()
+    receivers.hold("*")
+    receivers.run(140 * HOUR, every=70 * HOUR)
+    receivers.release_holds()
+    receivers.run(60)
+    receivers.answer(OK)
+    receivers.run(100)
+    assert receivers.arrivals.keys() == set(events)
+
+
+def test_retries_follow_the_release_if_their_endpoint_came_back_meanwhile(receivers):
+    receivers.add()
+    events = receivers.go_down(3)
+    receivers.run(8 * HOUR, every=900)
+    receivers.hold("a.b")
+    receivers.run(20)
+    receivers.answer(OK)
+    events += receivers.publish(1, "c.d")
+    receivers.run(100)
+    receivers.release_holds()
+    receivers.run(20)
+    assert receivers.arrivals.keys() == set(events)
