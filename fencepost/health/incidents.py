@@ -137,7 +137,7 @@ class AttemptOutcome(NamedTuple):
         is_own: the event is an alert or a notice.
         is_rejected: the failure is of a kind that is not retried.
         is_first: no earlier attempt of the delivery counts.
-        tried_since: the start of the delivery's retry schedule.
+        tried_since: the delivery's first attempt.
     """
 
     subscription_id: UUID

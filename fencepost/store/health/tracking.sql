@@ -51,11 +51,12 @@ failures AS MATERIALIZED (
     SELECT d.subscription_id, e.*, coalesce(e.detail ->> 'class', 'failed') AS cause, n.state = 'DLQ' AS is_dead,
            d.event_type LIKE 'fencepost.%%' AS is_own, n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
            (SELECT (p.detail -> 'attempt')::int <= d.budget_start + 1 FROM webhook_delivery_attempts p
-             WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first, d.first_attempt_at
+             WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first,
+           (SELECT p.created_at FROM webhook_delivery_attempts p
+             WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED' ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since
       FROM ends e
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_type, d.budget_start, d.first_attempt_at
-             FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
+           SELECT d.subscription_id, d.event_type, d.budget_start FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
      CROSS JOIN LATERAL (
            SELECT n.state, n.detail FROM webhook_delivery_attempts n WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
      WHERE e.state = 'FAILED' AND NOT fencepost_is_test(d.event_type)
@@ -80,7 +81,7 @@ others AS MATERIALIZED (
      WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
 )
 SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
-       f.first_attempt_at, NULL, false, 0::bigint, NULL
+       f.tried_since, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
