@@ -26,7 +26,7 @@ MAKE_NOTHING = {
     "start_replay", "pause_replay", "resume_replay", "cancel_replay", "start_discard",
     "cancel_discard", "set_role", "disable_user", "enable_user", "end_sessions",
     "end_portal_sessions", "pause_source", "resume_source", "retry_refused_rows",
-    "discard_refused_rows",
+    "discard_refused_rows", "start_hold", "release_hold",
     "discard_missing",  # discards nothing twice
     "send_missing",  # finds the replay that it has started
 }  # fmt: skip

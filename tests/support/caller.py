@@ -27,7 +27,12 @@ from support.dashboard import portal_client
 from support.moves import open_incident
 from support.records import add_minute
 
-PLACES = {"number": "1", "event_type": "a.b", "source": "billing"}
+PLACES = {
+    "number": "1",
+    "event_type": "a.b",
+    "source": "billing",
+    "hold_id": "01936b2c-7a10-7000-8000-5f0c1f2a9b3d",
+}
 KINDS = {
     "sub": ["subscription_id"], "subscription": ["subscription_id"], "replay": ["replay_id"],
     "tenant": ["tenant"], "type": ["word"], "worker": ["word"], "actor": ["word"],

@@ -160,5 +160,7 @@ def _is_refused_wrongly(case, response):
         return "idempotent" not in (case.query or {})  # this parameter requires the header
     if any(case.path.startswith(path) and field in own for path, own in OWN_LANGUAGE.items()):
         return False
+    if case.path == "/api/v1/discards" and case.body.get("unsent"):
+        return field not in FILTER_PARAMETERS  # it needs two of them, and takes only three
     is_catalogue = case.path.startswith("/api/v1/event-types")
     return field not in (DOCUMENTS if is_catalogue else RELATED)

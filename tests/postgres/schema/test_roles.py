@@ -67,6 +67,7 @@ WORKER = {
         "webhook_rollup_sums",
         "webhook_rollups",
         "webhook_routes",
+        "webhook_sending_holds",
         "webhook_schema_findings",
         "webhook_slowdowns",
         "webhook_unchecked_events",
