@@ -515,7 +515,7 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     outbox_age = database_checks.oldest_outbox_event_age(conn)
     if outbox_age is not None and outbox_age > _QUEUE_STUCK_AFTER_SECONDS:
         message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
-        if diagnoses.is_holding_work_for_edits(conn):
+        if diagnoses.has_embargo(conn):
             fix = REASON_BY_CODE["node_behind"].advice
         else:
             fix = "start a worker, or check the log of the running one"

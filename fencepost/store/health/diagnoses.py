@@ -201,7 +201,7 @@ def refresh_survey_from_owner(
     return replace(survey, found=diagnoses)
 
 
-def is_holding_work_for_edits(conn: Connection[Any]) -> bool:
+def has_embargo(conn: Connection[Any]) -> bool:
     """Return whether this node is holding deliveries until an edit is replicated to it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
