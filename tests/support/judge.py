@@ -348,8 +348,9 @@ class Judge:
         page = operator.read("/")
         self.check_banner(operator, page)
         words = f"{text_of(page, 'verdict', 'h1')} {text_of(page, 'sentence', 'p')}"
-        names_hold = "on hold" in text_of(page, "verdict", "h1").lower()
-        require(names_hold == bool(ledger.standing_holds), "a hold leads the overview", words)
+        if verdict := text_of(page, "verdict", "h1"):  # there is none before the first event
+            names_hold = "on hold" in verdict
+            require(names_hold == bool(ledger.standing_holds), "a hold leads the overview", words)
         sending = [each for each in self._endpoints if not each.removed_at]
         if any(self._is_down(each) and not ledger.is_held(each) for each in sending):
             is_named = "failing" in words and "None of" not in words
@@ -539,6 +540,7 @@ class Judge:
         is_lasting = lost and streak and ledger.now - streak[0] > TOLD_AFTER + 2 * MINUTE
         if is_lasting and streak[-1] in endpoint.filter_failures:
             is_lasting = endpoint.has_filter
+        is_lasting = is_lasting and not ledger.was_hold_in_the_way(endpoint)
         if is_lasting and self._is_down(endpoint) and not ledger.is_held(endpoint):
             require(incident.stage == "told", "an outage is told", details)
             is_open = self._is_alert_open(endpoint, "subscription.failing")

@@ -175,6 +175,11 @@ class Endpoint:
         """The failures since the last success."""
         return [at for at in self.failures if not self.successes or at > self.successes[-1]]
 
+    @property
+    def deserves_pause(self):
+        streak = [at for at in self.failure_streak if at >= (self.resumed_at or at)]
+        return self.state == "active" and bool(streak) and streak[-1] - streak[0] >= PAUSE_AFTER
+
     def takes(self, event):
         return self.tenant in {event.tenant, "*"} and event.matches(self.types)
 
@@ -218,6 +223,16 @@ class Ledger:
 
     def holds_on(self, event):
         return [hold for hold in self.standing_holds if event.matches(hold.types)]
+
+    def was_hold_in_the_way(self, endpoint):
+        """Whether a hold has kept the endpoint from showing that its last failure is past."""
+        return any(
+            not hold.until or (hold.until > owed.failed_at and owed.state != "dead")
+            for owed in endpoint.owed.values()
+            if owed.failed_at == endpoint.failures[-1]
+            for hold in self.holds
+            if owed.event.matches(hold.types)
+        )
 
     def is_probed(self, endpoint):
         """Whether the endpoint is down, and the workers have had the time to notice."""
@@ -513,12 +528,10 @@ class Ledger:
         """Only the product knows the moment of a pause for failing, but it must be deserved."""
         if endpoint.state != "active":
             return
-        streak = [at for at in endpoint.failure_streak if at >= (endpoint.resumed_at or at)]
-        since = min(streak, default=self.now)
         require(
-            streak and streak[-1] - since >= PAUSE_AFTER,
+            endpoint.deserves_pause,
             "only five days without a success pause an endpoint",
-            f"{endpoint.name} has failed since {since}",
+            f"{endpoint.name} has failed since {endpoint.failure_streak[:1]}",
         )
         self.stop(endpoint, "paused", "failing")
 

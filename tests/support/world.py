@@ -202,7 +202,9 @@ class World:
         simulation.run_jobs("background")
         self._follow_erasures()
         while self._run_upkeep():
-            simulation.wait(2.1)
+            # A probe may bring about a pause, which the ledger learns of from the slower alerts.
+            is_pausing = any(each.deserves_pause for each in self.ledger.endpoints)
+            simulation.wait(TICK_SECONDS if is_pausing else 2.1)
         self.ledger.check_that_nothing_is_held_up()
         simulation.run_jobs("mail")
 

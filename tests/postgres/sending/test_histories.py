@@ -62,6 +62,7 @@ def test_a_long_outage_costs_only_the_events_that_waited_three_days(new_world):
         people.act("go_down", 0, rng)
         world.pass_time(2 * 86400)
         people.publish(shop, rng, 8)
+        world.tick()  # too soon for another probe
         world.pass_time(26 * 3600)
         assert world.ledger.is_probed(shop)
         people.act("repair_receiver", 0, rng)

@@ -154,3 +154,20 @@ def test_every_rule_holds_whatever_follows_what(
     print("\n".join(f"{count:>7}  {what}" for what, count in sorted(Story.seen.items())))
     expected = ALWAYS | IN_MANY if STORIES else ALWAYS
     assert expected - (+Story.seen).keys() == set()
+
+
+@pytest.mark.slow
+def test_a_hold_stops_what_a_worker_has_just_claimed(
+    fresh_database, settings, endpoint_keyring, monkeypatch
+):
+    """The few stories above seldom start a hold at this moment."""
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    with (
+        fresh_database() as url,
+        closing(Simulation(url, settings, endpoint_keyring)) as simulation,
+    ):
+        simulation.publish(2)
+        assert simulation.stall(0, "claim", lambda: acts.do(simulation, acts.hold, 0))
+        simulation.check()
+        simulation.calm_down()
+        assert len(simulation.witness.requests) == 4
