@@ -225,11 +225,11 @@ class Ledger:
         return [hold for hold in self.standing_holds if event.matches(hold.types)]
 
     def was_hold_in_the_way(self, endpoint):
-        """Whether a hold has kept the endpoint from showing that its last failure is past."""
+        """Whether a hold has put off the retry of the endpoint's last failure."""
         return any(
-            not hold.until or (hold.until > owed.failed_at and owed.state != "dead")
+            not hold.until or hold.until > owed.failed_at
             for owed in endpoint.owed.values()
-            if owed.failed_at == endpoint.failures[-1]
+            if owed.state == "waiting" and owed.failed_at == endpoint.failures[-1]
             for hold in self.holds
             if owed.event.matches(hold.types)
         )

@@ -205,6 +205,7 @@ class World:
             # A probe may bring about a pause, which the ledger learns of from the slower alerts.
             is_pausing = any(each.deserves_pause for each in self.ledger.endpoints)
             simulation.wait(TICK_SECONDS if is_pausing else 2.1)
+            simulation.beat()
         self.ledger.check_that_nothing_is_held_up()
         simulation.run_jobs("mail")
 
