@@ -130,18 +130,19 @@ def error_page_response(
     return response
 
 
-def _error_page_navigation(status: int) -> dict[str, bool]:
+def _error_page_navigation(status: int) -> dict[str, object]:
     """Return an error page's navigation data, looking up the user if that has not happened yet.
 
     A 429 or 503 skips the lookup, which would add to the load.
     """
-    has_tenants = False
+    data: dict[str, object] = {"has_selectable_tenants": False, "holds": ()}
     if status not in {429, 503}:
         with suppress(FencepostError, psycopg.Error, SQLAlchemyError):
             if actor := g.get("actor") or auth.actor_from_session():
                 g.actor = actor
-                has_tenants = layout.NavigationBarData().has_selectable_tenants
-    return {"has_selectable_tenants": has_tenants}
+                nav = layout.NavigationBarData()
+                data = {"has_selectable_tenants": nav.has_selectable_tenants, "holds": nav.holds}
+    return data
 
 
 def _params_except_time_range(field: str | None) -> list[tuple[str, str]] | None:

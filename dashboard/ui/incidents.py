@@ -280,7 +280,8 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
         )
         return NextStepAdvice(f"{what} until you ask for it.", "warn", send, discard=discard)
     if account.has_missing:
-        is_on_hold = account.on_hold or (account.dead and not account.has_sendable)
+        needs_click = account.dead or account.to_fetch
+        is_on_hold = account.on_hold or (needs_click and not account.has_sendable)
         advice = (
             "What is on hold cannot be sent until the hold ends."
             if is_on_hold

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Final
 
 from flask import Blueprint, Response, flash, request, url_for
@@ -17,6 +18,7 @@ from fencepost.dashboard.ui.htmx import (
 )
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import parse_path_id
+from fencepost.deliveries.filters import format_time_bound
 from fencepost.deliveries.holds import UNCONFIRMED_WARNING, split_types
 from fencepost.deliveries.unsent import is_of_unsent
 from fencepost.errors import InvalidInputError
@@ -73,8 +75,13 @@ def start() -> BaseResponse:
 @blueprint.get("/holds/discard")
 @requires_role("operator")
 def choose_unsent() -> Response:
-    """Ask which unsent events to count for a discard."""
-    return render_page_or_fragment("discards/new.html", faults=None)
+    """Ask which unsent events to count for a discard. Suggest an hour before the hold began."""
+    since = None
+    if hold_id := request.args.get("hold"):
+        hold = ops.holds.get_hold(ctx, parse_path_id(hold_id, "hold"))
+        start = hold.started_at.replace(second=0, microsecond=0) - timedelta(hours=1)
+        since = format_time_bound(start)[0]
+    return render_page_or_fragment("discards/new.html", faults=None, since=since)
 
 
 @blueprint.get("/holds/<hold_id>/confirm/release")

@@ -390,12 +390,13 @@ def _describe_discard_draft(draft: Discard, counts: UnsentCounts | None) -> str:
     if counts is None:
         return f"{_describe_dlq_match_count(draft)}, {draft.eligible} of them can be discarded."
     text = (
+        f"Published from {draft.filter['from'][0]} to {draft.filter['to'][0]}.\n"
         f"Unsent deliveries: {draft.eligible}. Events awaiting fan-out: {counts.awaiting_fan_out}."
         f" Events in sources: {counts.in_sources}."
     )
     for name in counts.uncounted_sources:
         text += f" Source {name} could not be counted; the discard covers its events too."
-    return text
+    return "\n".join([text, *counts.warnings])
 
 
 def _run_discard_to_end(db: Session, started: Discard) -> Discard:

@@ -85,15 +85,21 @@ UNCONFIRMED_WARNING: Final = (
 
 @dataclass(frozen=True, slots=True)
 class HeldCount:
-    """What waits for one hold and no other. ``events`` await fan-out."""
+    """What waits for one hold and no other.
+
+    ``events`` await fan-out. ``behind`` are deliveries of other types that keep their order.
+    """
 
     deliveries: int
     events: int
+    behind: int
     is_capped: bool
 
     def __str__(self) -> str:
         """Return the counts in words."""
         text = format_count_with_noun(self.deliveries, "delivery", "deliveries")
+        if self.behind:
+            text += f" (and {self.behind:,} more behind, in order)"
         if self.events:
             text += f" and {format_count_with_noun(self.events, 'event')} awaiting fan-out"
         return f"at least {text}" if self.is_capped else text
@@ -114,9 +120,9 @@ def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str
     return [EVERYTHING] if EVERYTHING in globs else sorted(globs)
 
 
-def find_typos(hold: Hold, known_types: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each of a hold's patterns that matches no known event type."""
-    for pattern in hold.event_types:
+def find_typos(patterns: Sequence[str], known_types: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each pattern that matches no known event type."""
+    for pattern in patterns:
         if pattern != EVERYTHING and not fnmatch.filter(known_types, pattern):
             nearest = get_close_matches(pattern, known_types, n=1)
             hint = f" Did you mean {nearest[0]}?" if nearest else ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple, Self
@@ -12,6 +12,7 @@ from fencepost.deliveries.holds import check_types
 from fencepost.errors import InvalidInputError
 from fencepost.events import glob_to_sql_like
 from fencepost.models import BulkAction
+from fencepost.text import format_count_with_noun
 
 _FILTER_KEY: Final = "unsent"
 
@@ -72,6 +73,7 @@ class UnsentCounts:
     awaiting_fan_out: int
     by_source: Mapping[str, int | None]
     discarded_later: int
+    warnings: Sequence[str] = ()
 
     @property
     def in_sources(self) -> int:
@@ -87,3 +89,23 @@ class UnsentCounts:
     def events(self) -> int:
         """All events that were counted."""
         return self.awaiting_fan_out + self.in_sources
+
+
+class OutsideCount(NamedTuple):
+    """A node's waiting events of a discard's types from before and after its period."""
+
+    earlier: int
+    later: int
+    is_capped: bool
+
+
+def describe_outside(counts: Sequence[OutsideCount]) -> Iterator[str]:
+    """Yield warnings about the waiting events that a discard's period leaves out."""
+    earlier = sum(each.earlier for each in counts)
+    later = sum(each.later for each in counts)
+    for count, side in ((earlier, "before"), (later, "after")):
+        if count:
+            events = format_count_with_noun(count, "waiting event")
+            yield f"Not covered: {events} of these types, published {side} this period."
+    if any(each.is_capped for each in counts):
+        yield "Too many events wait to count all that lie outside this period."

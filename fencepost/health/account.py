@@ -48,6 +48,8 @@ class OffPeriod(NamedTuple):
         erased: those of them that were erased since.
         hidden: those of them that a customer cannot list, as their type has become private.
         to_fetch: those of them that a backfill would bring, unless somebody has given up on them.
+        discarded: those of them that a discard of unsent events covers.
+        on_hold: those to fetch whose type is on hold.
         is_cut: the period has too many events to look at all of them.
         is_settled: a worker has looked at all of them, and found none to fetch.
     """
@@ -59,6 +61,8 @@ class OffPeriod(NamedTuple):
     erased: int
     hidden: int
     to_fetch: int
+    discarded: int
+    on_hold: int
     is_cut: bool
     given_up_at: datetime | None
     given_up: int | None
@@ -68,8 +72,8 @@ class OffPeriod(NamedTuple):
 
     @property
     def unfetched(self) -> int:
-        """The events that were not erased, and that no backfill is to bring."""
-        return self.passed_by - self.erased - self.to_fetch
+        """The events that were neither erased nor discarded, and that no backfill is to bring."""
+        return self.passed_by - self.erased - self.discarded - self.to_fetch
 
     @property
     def is_open(self) -> bool:
@@ -153,12 +157,12 @@ class Account:
     @property
     def sendable(self) -> int:
         """The missing events that leave now if somebody asks for it."""
-        return self.missing - self.staying
+        return self.missing - self.staying - sum(period.on_hold for period in self.off_periods)
 
     @property
     def has_sendable(self) -> bool:
         """Whether any event is sendable, or may be."""
-        return bool(self.sendable) or any(period.is_open for period in self.off_periods)
+        return bool(self.sendable) or any(each.is_cut and each.is_open for each in self.off_periods)
 
     @property
     def on_hold_in_words(self) -> str:
@@ -227,8 +231,9 @@ class Account:
         periods = self.off_periods
         given_up = sum(each.unfetched for each in periods if each.given_up_at)
         erased = sum(each.erased for each in periods)
+        discard_verb = "cancelled" if for_customer else "discarded"
         kinds = (
-            (Place.DISCARDED, self.discarded, "cancelled" if for_customer else "discarded"),
+            (Place.DISCARDED, self.discarded, discard_verb),
             (Place.ERASED, self.erased + erased, "erased"),
             (Place.PASSED_BY, given_up, "given up"),
         )
@@ -242,6 +247,8 @@ class Account:
             if count:
                 names = sorted({each.by_whom(for_customer=for_customer) for each in records})
                 clauses.append(_describe_given_up(place, count, verb, names))
+        if discarded := sum(each.discarded for each in periods):
+            clauses.append(_describe_given_up(Place.PASSED_BY, discarded, discard_verb, ()))
         if unwanted := sum(each.unfetched for each in periods if not each.given_up_at):
             types = "is of a type" if unwanted == 1 else "are of types"
             clauses.append(f"{unwanted:,} that passed it by {types} that it no longer takes")

@@ -102,12 +102,13 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
         )
 
     reports = ctx.run_on_each_node(report)
+    known_types = {name for each in reports for name in each.known_types}
     return HoldEffect(
         hold,
         in_flight=sum(each.in_flight for each in reports),
         old_workers=[name for each in reports for name in each.old_workers],
         unreachable_nodes=_other_nodes(ctx, [each.node for each in reports if each.has_hold]),
-        typos=list(find_typos(hold, {name for each in reports for name in each.known_types})),
+        typos=list(find_typos(hold.event_types, known_types)),
     )
 
 
@@ -117,6 +118,7 @@ def count_held(ctx: OperationContext, hold: Hold) -> HeldCount:
     return HeldCount(
         sum(each.deliveries for each in counts),
         sum(each.events for each in counts),
+        sum(each.behind for each in counts),
         any(each.is_capped for each in counts),
     )
 

@@ -58,6 +58,7 @@ class Row:
         event_id: the id for the row's event, which is the same each time the row is read.
         stored_id: the column ``event_id``, which equals ``event_id`` unless it is not a UUIDv7.
         published: when it was published, on this process's monotonic clock.
+        inserted: when it was inserted, if known. That is earlier if it was committed late.
         size: the bytes of all its columns.
         is_left: the row is too large to copy and stays in the outbox; its content was not read.
         was_encrypted: ``publish`` encrypted the row, and the relay has decrypted it.
@@ -75,6 +76,7 @@ class Row:
     payload: bytes | None = field(default=None, repr=False)
     binary_payload: bytes | None = field(default=None, repr=False)
     encrypted: bytes | None = field(default=None, repr=False)
+    inserted: float | None = None
     id: int = 0
     stored_id: UUID | None = None
     size: int = 0

@@ -18,10 +18,10 @@ class LocalAndSourceTime(NamedTuple):
     theirs: float
 
 
-def estimate_publish_time(
+def estimate_insert_time(
     published_at: float, *, read: LocalAndSourceTime, caught_up: LocalAndSourceTime | None
 ) -> float:
-    """Return when a row was published, on our monotonic clock.
+    """Return when a row was inserted, on our monotonic clock.
 
     Args:
         published_at: the row's ``published_at``, on the source's clock.
@@ -33,7 +33,16 @@ def estimate_publish_time(
     if caught_up is not None:
         second_estimate = caught_up.ours + (published_at - caught_up.theirs)
         # caught_up is the last read that emptied the backlog. second_estimate is right unless the
-        # source's clock was adjusted between that read and the row's insert. The time of that read
-        # is a third estimate, because the row was committed after it.
-        estimate = max(estimate, second_estimate, caught_up.ours)
+        # source's clock was adjusted between that read and the row's insert.
+        estimate = max(estimate, second_estimate)
+    return min(estimate, read.ours)
+
+
+def estimate_publish_time(
+    published_at: float, *, read: LocalAndSourceTime, caught_up: LocalAndSourceTime | None
+) -> float:
+    """Return when a row was published: not before ``caught_up``, since it was committed later."""
+    estimate = estimate_insert_time(published_at, read=read, caught_up=caught_up)
+    if caught_up is not None:
+        estimate = max(estimate, caught_up.ours)
     return min(estimate, read.ours)

@@ -124,6 +124,9 @@ class UnsentCounts(TypedDict):
     discarded_later: Annotated[
         int, Meta(description="discarded deliveries that were made after the draft")
     ]
+    warnings: Annotated[
+        list[str], Meta(description="of a draft: unknown types, and what waits outside its period")
+    ]
 
 
 class WithUnsent(TypedDict, total=False):

@@ -8,6 +8,11 @@ BEGIN
     EXECUTE format('CREATE VIEW webhook_down_endpoints AS
                     SELECT e.subscription_id, e.incident_id, e.down_since, e.probed_at FROM %I.webhook_down_endpoints e
                      WHERE (SELECT true FROM webhook_incidents i WHERE i.id = e.incident_id)', (current_schemas(false))[2]);
+    EXECUTE format('CREATE OR REPLACE VIEW webhook_published_events AS SELECT * FROM %I.webhook_published_events e
+                     WHERE e.tenant = fencepost_tenant()
+                       AND (e.only_subscription_id IS NULL
+                            OR (SELECT true FROM webhook_subscriptions s WHERE s.id = e.only_subscription_id))',
+                   (current_schemas(false))[2]);
 END $$;
 
 -- Tenants see what a replayed or discarded delivery had waited for, and that a retry was brought forward.

@@ -21,12 +21,35 @@ SELECT e.id AS event_id, r.id AS discard_id, r.state, r.started_by, r.reason
     ON e.created_at < r.until AND e.created_at >= r.since AND fencepost_is_held(e.event_type, r.patterns)
  WHERE r.state IN ('RUNNING', 'DONE', 'FAILED');
 
+-- In both views, the rules' periods save the lookup for nearly all events.
+CREATE OR REPLACE VIEW webhook_published_events AS
+SELECT e.id, e.event_type, e.tenant, e.only_subscription_id, e.created_at, e.erased_at,
+       coalesce(e.relayed_at, e.created_at) AS stored_at,
+       e.erased_at IS NULL
+       AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = e.id)
+       AND NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = e.tenant AND t.removed_at IS NOT NULL) AS is_sendable,
+       CASE WHEN e.created_at <@ (SELECT range_agg(tstzrange(r.since, r.until)) FROM webhook_discard_rules r)
+            THEN (SELECT true FROM webhook_discarded_events x WHERE x.event_id = e.id LIMIT 1) END IS TRUE AS is_discarded
+  FROM webhook_events e;
+
+CREATE OR REPLACE VIEW webhook_backfill_events AS
+SELECT e.id, e.event_type, e.tenant, e.created_at
+  FROM webhook_events e
+ WHERE e.only_subscription_id IS NULL AND e.event_type NOT LIKE 'fencepost.%' AND e.erased_at IS NULL
+   AND NOT EXISTS (SELECT FROM webhook_outbox o WHERE o.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_tenant_outbox o WHERE o.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = e.id)
+   AND NOT EXISTS (SELECT FROM webhook_tenants t WHERE t.id = e.tenant AND t.removed_at IS NOT NULL)
+   AND CASE WHEN e.created_at <@ (SELECT range_agg(tstzrange(r.since, r.until)) FROM webhook_discard_rules r)
+            THEN (SELECT true FROM webhook_discarded_events x WHERE x.event_id = e.id LIMIT 1) END IS NOT TRUE;
+
 CREATE FUNCTION webhook_follow_discard() RETURNS trigger
     LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
     AS $$
 BEGIN
-    -- A fan-out either commits before the discard's first batch, or sees its rule.
+    -- A fan-out or a backfill's batch either commits before the discard's first batch, or sees its rule.
     IF NEW.state = 'RUNNING' THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_discard_rules', 0));
         PERFORM pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0));
     END IF;
     UPDATE webhook_discard_rules SET state = NEW.state, started_by = NEW.started_by, reason = NEW.reason

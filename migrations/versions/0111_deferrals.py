@@ -1,7 +1,7 @@
 """A delivery can be deferred, while its endpoint is down or its type is on hold.
 
-Locks: ACCESS EXCLUSIVE on deliveries, incidents and the views of both, for catalog changes.
-SHARE ROW EXCLUSIVE on workers and discards, for their triggers.
+Locks: ACCESS EXCLUSIVE on deliveries, incidents, their views and those of events, for catalog
+changes. SHARE ROW EXCLUSIVE on workers and discards, for their triggers.
 """
 
 from fencepost.store.schema import execute_in_views, execute_sql

@@ -14,7 +14,7 @@ def test_an_operator_holds_discards_and_releases(operator, viewer, post, records
     assert post(viewer, "/holds", reason="no").status_code == 403
     assert post(operator, "/holds", reason="").status_code == 422
     post(operator, "/holds", reason="<b>wrong", event_types="a.b, c.d")
-    for path in ("/dlq", "/_f/holds"):
+    for path in ("/dlq", "/_f/holds", "/nowhere", "/deliveries?from=x"):
         assert "&lt;b&gt;wrong" in viewer.get(path).text
     hold = f"/holds/{records.value('SELECT id FROM webhook_sending_holds')}"
     assert "3 events awaiting" in operator.get(f"{hold}/confirm/release").text
@@ -39,6 +39,19 @@ def test_tenants_neither_see_nor_make_holds(app, operator, post, records):
     page = portal_client(app, records, "acme").get("/portal/events", follow_redirects=True)
     assert page.status_code == 200
     assert "our secret" not in page.text
+    assert "our secret" not in portal_client(app, records, "acme").get("/portal/nowhere").text
+
+
+def test_a_draft_names_its_period_and_what_it_leaves_out(environ, db_url, operator, post, records):
+    records.value("SELECT webhook_publish('a.b'::text, '{}')")
+    period = ("--from", "2020-01-01", "--to", "2020-01-02")
+    types = ("--event-type", "a.*", "--event-type", "typo.*")
+    said = Commands(environ, db_url).run("dlq", "discard", "--unsent", *types, *period, "--yes")
+    assert "from 2020-01-01T00:00:00Z to 2020-01-02T00:00:00Z" in said.stderr
+    assert "1 waiting event of these types, published after" in said.stderr
+    assert "typo.* matches no known" in said.stderr
+    draft = post(operator, "/discards", unsent="1", **UNSENT | {"type": "typo.*"}).location
+    assert "typo.* matches no known" in operator.get(draft).text
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,7 @@ e.event_type = ANY ((SELECT webhook_closed_types({tenant}))::text[])
 
 -- name: is_wanted
 -- Whether event e can be sent to the subscription today.
-e.erased_at IS NULL AND {takes} AND NOT {is_closed}
+e.erased_at IS NULL AND NOT e.is_discarded AND {takes} AND NOT {is_closed}
 
 -- name: is_unsent
 (SELECT true FROM webhook_deliveries d WHERE d.event_id = e.id AND d.subscription_id = %(passed_by)s) IS NULL
@@ -194,7 +194,7 @@ SELECT nullif(s.tenant, '*') FROM webhook_subscriptions s WHERE s.id = %(passed_
 -- at most %(maximum)s.
 WITH events AS NOT MATERIALIZED (SELECT * FROM webhook_published_events e WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s)
 SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepost_tenant() IS NULL THEN 0 ELSE c.closed END AS hidden,
-       c.to_fetch,
+       c.discarded, c.to_fetch, c.on_hold,
        (c.meant = %(maximum)s OR num_nonnulls(cut.low, cut.high) > 0) IS TRUE AS is_cut, p.given_up_at, p.given_up, p.is_by_customer,
        (SELECT o.actor FROM webhook_operator_actions o
          WHERE o.target = s.id::text AND o.action = 'subscription.give_up' AND o.outcome = 'done' AND o.created_at >= p.given_up_at
@@ -214,8 +214,12 @@ SELECT p.since, b.until, p.event_types, c.passed_by, c.erased, CASE WHEN fencepo
        SELECT count(*) AS meant, count(*) FILTER (WHERE e.is_unsent) AS passed_by,
               count(e.erased_at) FILTER (WHERE e.is_unsent) AS erased,
               count(*) FILTER (WHERE e.is_unsent AND e.is_closed) AS closed,
-              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted AND (e.stored_at <= p.given_up_at) IS NOT TRUE) AS to_fetch
-         FROM (SELECT e.erased_at, e.stored_at, {is_unsent} AS is_unsent, {is_closed} AS is_closed, {is_wanted} AS is_wanted
+              count(*) FILTER (WHERE e.is_unsent AND e.is_discarded AND e.erased_at IS NULL) AS discarded,
+              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted) AS to_fetch,
+              count(*) FILTER (WHERE e.is_unsent AND e.is_wanted AND e.is_on_hold) AS on_hold
+         FROM (SELECT e.erased_at, e.is_discarded, {is_unsent} AS is_unsent, {is_closed} AS is_closed,
+                      {is_wanted} AND (e.stored_at <= p.given_up_at) IS NOT TRUE AS is_wanted,
+                      fencepost_is_held(e.event_type, (SELECT webhook_held_types())) AS is_on_hold
                  FROM (SELECT * FROM events e WHERE e.id >= coalesce(cut.low, r.low) AND e.id < coalesce(cut.high, r.high)
                        UNION ALL
                        SELECT * FROM events e

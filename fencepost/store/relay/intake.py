@@ -173,6 +173,7 @@ def publish_rows(
         "macs": encode_bytea_array(accepted.sealed.mac for accepted in batch),
         "refs": encode_bytea_array(accepted.sealed.refs for accepted in batch),
         "ages": encode_float_array(max(0.0, now - accepted.row.published) for accepted in batch),
+        "insert_ages": encode_float_array(now - (each.row.inserted or now) for each in batch),
         "traceparents": encode_text_array(accepted.traceparent for accepted in batch),
     }
     results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)

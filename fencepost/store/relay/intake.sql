@@ -47,10 +47,23 @@ WITH mark AS (
        AND m.fencing_token = %(fencing_token)s                 -- guard: a later holder was here
        AND m.server = {server}                                 -- guard: older rows may have to be relayed again first
     RETURNING m.relayed_at
+),
+-- A row that was committed late keeps the time of its insert if a discard of unsent events covers that.
+times AS (
+    SELECT e.place,
+           CASE WHEN i.at < p.at
+                     AND EXISTS (SELECT FROM webhook_discard_rules r
+                                  WHERE r.state <> 'CANCELLED' AND i.at >= r.since AND i.at < r.until
+                                    AND p.at >= r.until AND fencepost_is_held(e.type, r.patterns))
+                THEN i.at ELSE p.at END AS at
+      FROM unnest(%(event_types)s::text[], %(ages)s, %(insert_ages)s) WITH ORDINALITY AS e(type, age, insert_age, place)
+     CROSS JOIN fencepost_now() AS t(now)
+     CROSS JOIN LATERAL (SELECT t.now - make_interval(secs => e.age)) p(at)
+     CROSS JOIN LATERAL (SELECT t.now - make_interval(secs => e.insert_age)) i(at)
 )
 SELECT mark.relayed_at, r.place, r.is_alike, r.first_mac, r.refusal
   FROM mark
   LEFT JOIN LATERAL webhook_relay_events(
            %(ids)s, %(event_types)s, %(content_types)s, %(keys)s, %(sizes)s::integer[], %(key_ids)s, %(payloads)s, %(macs)s,
            CASE WHEN mark.relayed_at IS NOT NULL THEN %(node)s::text END, %(tenants)s, %(subscriptions)s::uuid[], %(refs)s,
-           ARRAY(SELECT (SELECT fencepost_now()) - make_interval(secs => age) FROM unnest(%(ages)s) age), %(traceparents)s) r ON true
+           ARRAY(SELECT at FROM times ORDER BY place), %(traceparents)s) r ON true

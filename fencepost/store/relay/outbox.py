@@ -242,6 +242,9 @@ class SourceOutboxTable:
             published=times.estimate_publish_time(
                 published_at, read=clocks, caught_up=read_params.caught_up
             ),
+            inserted=times.estimate_insert_time(
+                published_at, read=clocks, caught_up=read_params.caught_up
+            ),
             event_type=event_type or "",
             tenant=tenant,
             content_type=content_type,

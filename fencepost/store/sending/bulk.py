@@ -1008,6 +1008,7 @@ def _run_backfill_batch(
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
             conn.execute(_SQL.hold_retention)
+            conn.execute(_SQL.hold_discards)
             conn.execute(_SQL.hold_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
             params |= _backfill_sql_params(sub, replay.filter)

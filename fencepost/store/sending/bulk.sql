@@ -507,6 +507,10 @@ SELECT {columns} FROM drafted
 -- batch adds.
 SELECT FROM webhook_retention FOR SHARE
 
+-- name: hold_discards
+-- A discard of unsent events starts before this batch or after it. See webhook_follow_discard.
+SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_discard_rules', 0))
+
 -- name: hold_subscription
 -- NOWAIT avoids a deadlock: a backfill locks its webhook_replays row and then the subscription, and a tenant's removal locks them
 -- in the opposite order.

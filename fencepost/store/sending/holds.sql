@@ -39,26 +39,35 @@ p AS MATERIALIZED (
            EXISTS (SELECT FROM webhook_discard_rules WHERE state = 'RUNNING') AS is_discarding
 ),
 waiting AS (
-    (SELECT 'deferred' AS place, d.event_id, d.event_type FROM webhook_deliveries d
-      WHERE {is_deferred} AND d.deferred_for = 'hold' LIMIT %(limit)s)
+    (SELECT 'deferred' AS place, d.event_id, d.event_type, d.is_ordered, d.subscription_id, d.position, d.id
+       FROM webhook_deliveries d WHERE {is_deferred} AND d.deferred_for = 'hold' LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'queue', d.event_id, CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END
+    (SELECT 'queue', d.event_id, CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END,
+            d.is_ordered, d.subscription_id, d.position, d.id
        FROM webhook_deliveries d WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id)
+    (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id), false, NULL, NULL, NULL
        FROM webhook_outboxes o LIMIT %(limit)s)
 ),
+judged AS (
+    SELECT w.*, fencepost_is_held(w.event_type, p.own) AS is_own, fencepost_is_held(w.event_type, p.others) AS is_others,
+           (SELECT true FROM webhook_discarded_events x
+             WHERE (w.place = 'outbox' OR p.is_discarding) AND x.event_id = w.event_id
+               AND (w.place = 'outbox' OR x.state = 'RUNNING') LIMIT 1) IS NULL AS is_kept
+      FROM waiting w CROSS JOIN p
+),
+in_order AS (
+    SELECT NOT is_own AND bool_or(is_own) OVER ahead AND NOT bool_or(is_others) OVER ahead AS is_behind
+      FROM judged WHERE is_ordered AND is_kept AND NOT fencepost_is_test(event_type)
+    WINDOW ahead AS (PARTITION BY subscription_id ORDER BY position, id)
+),
 counted AS (
-    SELECT w.place, count(*) = %(limit)s AS is_capped,
-           count(*) FILTER (WHERE fencepost_is_held(w.event_type, p.own)
-                              AND NOT fencepost_is_held(w.event_type, p.others)
-                              AND (SELECT true FROM webhook_discarded_events x
-                                    WHERE (w.place = 'outbox' OR p.is_discarding) AND x.event_id = w.event_id
-                                      AND (w.place = 'outbox' OR x.state = 'RUNNING') LIMIT 1) IS NULL) AS held
-      FROM waiting w CROSS JOIN p GROUP BY w.place
+    SELECT place, count(*) = %(limit)s AS is_capped, count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS held
+      FROM judged GROUP BY place
 )
 SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,
        coalesce(sum(held) FILTER (WHERE place = 'outbox'), 0)::bigint AS events,
+       (SELECT count(*) FROM in_order WHERE is_behind) AS behind,
        bool_or(is_capped) IS TRUE AS is_capped
   FROM counted

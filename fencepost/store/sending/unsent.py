@@ -7,12 +7,13 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.deliveries.unsent import UnsentCounts, is_of_unsent
+from fencepost.deliveries.unsent import OutsideCount, UnsentCounts, UnsentScope, is_of_unsent
 from fencepost.models import BulkAction
-from fencepost.store.lists import fetch_one
+from fencepost.store.lists import fetch_all, fetch_one
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("sending/unsent.sql")
+_MAX_ROWS_READ: Final = 50_000
 
 MATCHES_SQL: Final = _SQL.matches
 DRAFT_SQL: Final = _SQL.draft.replace("{matches}", MATCHES_SQL)
@@ -24,6 +25,12 @@ def read_counts(conn: Connection[Any], discard: BulkAction) -> UnsentCounts | No
     if not is_of_unsent(discard):
         return None
     return fetch_one(conn, UnsentCounts, _SQL.read_counts, {"id": discard.id})
+
+
+def count_outside(conn: Connection[Any], scope: UnsentScope) -> OutsideCount:
+    """Count this node's waiting events of a scope's types that its period leaves out."""
+    params = scope.sql_params | {"limit": _MAX_ROWS_READ}
+    return fetch_all(conn, OutsideCount, _SQL.count_outside, params)[0]
 
 
 def copy_finished_rules(source: Connection[Any], target: Connection[Any]) -> None:

@@ -69,6 +69,30 @@ RETURNING {columns}
 -- name: read_counts
 SELECT awaiting_fan_out, in_sources AS by_source, discarded_later FROM webhook_discard_rules WHERE id = %(id)s
 
+-- name: count_outside
+-- The events of a discard's types that wait outside its period. Those that another discard covers are left out.
+WITH
+queued AS (
+    SELECT d.event_id, d.event_type FROM webhook_deliveries d
+     WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+     ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s
+),
+in_outbox AS (SELECT o.event_id FROM webhook_outboxes o LIMIT %(limit)s),
+waiting AS (
+    SELECT event_id FROM queued WHERE fencepost_is_held(event_type, %(patterns)s)
+    UNION
+    SELECT event_id FROM in_outbox
+)
+SELECT count(*) FILTER (WHERE e.created_at < %(since)s) AS earlier,
+       count(*) FILTER (WHERE e.created_at >= %(until)s) AS later,
+       %(limit)s IN ((SELECT count(*) FROM queued), (SELECT count(*) FROM in_outbox)) AS is_capped
+  FROM waiting w
+ CROSS JOIN LATERAL (
+       SELECT e.created_at FROM webhook_published_events e
+        WHERE e.id = w.event_id AND (e.created_at < %(since)s OR e.created_at >= %(until)s)
+          AND fencepost_is_held(e.event_type, %(patterns)s) AND NOT e.is_discarded
+       OFFSET 0) e
+
 -- name: list_finished_rules
 SELECT id, patterns, since, until, started_by, reason FROM webhook_discard_rules WHERE state = 'DONE'
 

@@ -28,3 +28,16 @@ def test_rows_are_discarded_when_they_arrive(app, ours, records, environ, is_rea
         ours.conn.execute("SELECT event_id, current_state FROM webhook_deliveries").fetchall()
     )
     assert (rows.pop(wrong), list(rows.values())) == ("DLQ", ["ENCRYPTED"] * 2)
+
+
+def test_a_row_that_is_committed_after_the_discard_is_covered(app, ours, relay, records, environ):
+    records.subscription("shop")
+    with app.conn.transaction():
+        wrong = app.insert()
+        Commands(environ, ours.url).run(*DISCARD, "--yes")
+        ours.drain(relay)
+        right = app.insert()
+    ours.drain(relay)
+    ours.fan_out()
+    rows = ours.conn.execute("SELECT event_id, current_state FROM webhook_deliveries")
+    assert dict(rows.fetchall()) == {wrong: "DLQ", right: "ENCRYPTED"}

@@ -1,0 +1,122 @@
+"""What pages say during a hold, and that no other way sends what was discarded."""
+
+import html
+import re
+from contextlib import closing
+from datetime import UTC, timedelta
+
+import pytest
+
+from fencepost import operations as ops
+from fencepost.cli.session import Session
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.models import AttemptResult
+from support.outages import HOUR, OK, UNAVAILABLE, Receivers
+from support.world import World, forms_of
+
+pytestmark = pytest.mark.slow
+
+
+class Shop(Receivers):
+    def __init__(self, world, ctx):
+        super().__init__(world.simulation)
+        self.world = world
+        self.ctx = ctx
+
+    def read(self, tenant, path):
+        return html.unescape(" ".join(self.world.person(tenant).read(path).split()))
+
+    def draft_discard(self):
+        self.simulation.wait(1)
+        scope = DeliveryFilter(type=("a.*",), since=timedelta(minutes=5))
+        return ops.bulk.draft_unsent_discard(self.ctx, scope, reason="wrong")
+
+    def discard(self):
+        started = ops.bulk.start_own_draft(self.ctx, self.draft_discard())
+        assert ops.bulk.run_discard_batch(self.ctx, started).state == "DONE"
+
+    def press(self, tenant, path, action, **fields):
+        person = self.world.person(tenant)
+        form = next(each for each in forms_of(person.read(path)) if action in each.action)
+        person.submit(form, **fields)
+
+
+@pytest.fixture
+def shop(fresh_database, settings, endpoint_keyring, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
+    with fresh_database() as url, closing(World(url, settings, endpoint_keyring)) as world:
+        shop = Shop(world, Session(world.simulation.people, settings(url), "dashboard"))
+        world.simulation.root.execute("UPDATE webhook_subscriptions SET event_types = '{none}'")
+        yield shop
+
+
+def test_backfills_and_earlier_replays_skip_what_was_discarded(shop):
+    shop.add()
+    shop.answer(AttemptResult(404))
+    since = shop.simulation.now
+    shop.publish(2)
+    right = shop.publish(1, "c.d")
+    shop.run(20)
+    shop.answer(OK)
+    missed = (shop.ctx, shop.add("new.example"), since, shop.simulation.now)
+    ops.bulk.start_own_draft(shop.ctx, ops.bulk.draft_backfill(*missed, reason="x"))
+    replay = ops.bulk.draft_replay(shop.ctx, DeliveryFilter(), reason="x")
+    shop.discard()
+    assert ops.bulk.draft_backfill(*missed, reason="x").eligible == 1
+    ops.bulk.start_own_draft(shop.ctx, replay)
+    shop.simulation.finish_bulk_actions()
+    shop.run(20)
+    assert list(shop.arrivals) == right
+
+
+def test_an_incident_offers_nothing_held_or_discarded_that_passed_by(shop):
+    sub = shop.add(tenant="acme", event_types=["a.*", "c.*"])
+    shop.answer(UNAVAILABLE)
+    right = shop.publish(5, "c.d", "acme")
+    shop.run(140)
+    shop.press(None, f"/subscriptions/{sub}/confirm/turn-off", str(sub), reason="x")
+    shop.simulation.wait(1)
+    shop.answer(OK)
+    shop.hold("a.*")
+    wrong = shop.publish(3, "a.b", "acme")
+    right += shop.publish(2, "c.d", "acme")
+    shop.run(20)
+    shop.world.calls.post(f"/subscriptions/{sub}/resume", json={})
+    shop.run(180, every=60)
+    page = f"/incidents/{shop.column('SELECT id FROM webhook_incidents')[0]}"
+    assert "Send 2 events now" in shop.read(None, page)
+    shop.discard()
+    shop.release_holds()
+    assert "Send 2 events now" in shop.read("acme", page)
+    shop.press("acme", page, "send-missing")
+    shop.simulation.finish_bulk_actions()
+    shop.run(60, every=30)
+    assert shop.arrivals.keys() & {*right, *wrong} == set(right)
+    assert "3 that passed it by were cancelled" in shop.read("acme", page)
+
+
+def test_the_portal_does_not_claim_to_try_what_is_on_hold(shop):
+    shop.add(tenant="acme")
+    shop.answer(UNAVAILABLE)
+    shop.publish(5, "a.b", "acme")
+    shop.run(140)
+    shop.hold("*")
+    page = shop.read("acme", "/")
+    assert "We have put 5 events on hold" in page
+    assert "still trying" not in page
+
+
+def test_an_ordered_endpoint_behind_a_long_hold(shop):
+    shop.add(tenant="acme", ordered=True)
+    shop.hold("a.b")
+    suggested = shop.simulation.now.astimezone(UTC) - timedelta(hours=1)
+    shop.publish(1, "a.b", "acme")
+    shop.publish(5, "c.d", "acme")
+    shop.run(HOUR / 2, every=HOUR / 4)
+    assert "Send a test" not in shop.read("acme", "/")
+    page = shop.read(None, "/holds")
+    assert "1 delivery (and 5 more behind, in order)" in page
+    form = shop.read(None, re.search(r'href="(/holds/discard[^"]*)', page)[1])
+    assert f'value="{suggested:%Y-%m-%dT%H:%M}"' in form
+    (warning,) = ops.bulk.read_unsent_counts(shop.ctx, shop.draft_discard()).warnings
+    assert "1 waiting event of these types, published before" in warning
