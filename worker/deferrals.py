@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
+
+from psycopg import Connection
 
 from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.health import tracking
@@ -11,14 +13,24 @@ from fencepost.store.sending import deferrals
 from fencepost.worker.loop import ReconnectingDbConnection
 
 DEFERRAL_POLL_SECONDS: Final = 2.0
+_ENDPOINTS_REVIEWED_PER_SECOND: Final = 500
+_MAX_REVIEW_INTERVAL_SECONDS: Final = 10.0
 
 
 class ReviewDeferralsStep:
     """Works in batches, one worker at a time. ``on_due`` is called when deliveries become due."""
 
-    def __init__(self, db: ReconnectingDbConnection, *, on_due: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        db: ReconnectingDbConnection,
+        *,
+        on_due: Callable[[], None],
+        clock: Callable[[], float],
+    ) -> None:
         self._db = db
         self._on_due = on_due
+        self._clock = clock
+        self._next_review_at = clock()
 
     def __call__(self) -> float:
         """End outdated deferrals, defer the backlogs of down endpoints, and start their probes."""
@@ -27,13 +39,22 @@ class ReviewDeferralsStep:
             if not tracking.try_lock_incidents(conn):
                 return DEFERRAL_POLL_SECONDS
             deferrals.pin_plans(conn)
-            ended = deferrals.review_outdated(conn)
-            endpoints = deferrals.list_to_probe(conn)
+            down = deferrals.count_down(conn)
+            ended = self._review_if_due(conn, down)
+            endpoints = deferrals.list_to_probe(conn) if down else []
             is_deferring = bool(endpoints) and deferrals.defer_backlogs(conn, endpoints)
             if endpoints and not is_deferring:
                 deferrals.forget_unknown(conn, endpoints)
                 deferrals.start_probes(conn, endpoints)
         if ended or endpoints:
             self._on_due()
-        has_more = ended or is_deferring or len(endpoints) == deferrals.DELIVERIES_PER_BATCH
-        return 0 if has_more else DEFERRAL_POLL_SECONDS
+        return 0 if ended or is_deferring else DEFERRAL_POLL_SECONDS
+
+    def _review_if_due(self, conn: Connection[Any], down: int) -> int:
+        """A review looks at every down endpoint, so it is rarer when there are thousands."""
+        if self._clock() < self._next_review_at:
+            return 0
+        if not (ended := deferrals.review_outdated(conn)):
+            rest = min(_MAX_REVIEW_INTERVAL_SECONDS, down // _ENDPOINTS_REVIEWED_PER_SECOND)
+            self._next_review_at = self._clock() + rest
+        return ended

@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import islice
 from typing import Final, TypeVar
 from uuid import UUID
 
@@ -76,7 +77,8 @@ MAX_TRACKED_SUBSCRIPTIONS = 2000
 """How many subscriptions' limits are remembered. The least recently used is evicted first."""
 
 MAX_CACHED_RAISED_LIMITS = 256
-"""How many recently used subscriptions keep an increased share while they have no open request."""
+MAX_CACHED_LOWERED_LIMITS = 64
+"""How many recently used subscriptions keep their own share while they have no open request."""
 
 SLOWDOWN_EXPIRY_SECONDS = 300.0
 """A subscription counts as slowed down for at most this long after its last failed request."""
@@ -219,7 +221,10 @@ class HeldLeaseRegistry:
                 share = boosted.get(subscription_id) or self._shares.share_of_subscription(
                     subscription_id
                 )
-                if held >= share:
+                # One request proves no wait, and thousands of failing endpoints have just one.
+                if held >= share and (
+                    held > 1 or len(self._wait_reasons) < MAX_CACHED_LOWERED_LIMITS
+                ):
                     self._record_wait_reason(subscription_id, "slot", claims.now)
             for tenant, room in self._claim_limits_by_tenant().items():
                 if room == 0:
@@ -585,16 +590,15 @@ class AdaptiveConcurrencyLimits:
     def non_default_shares(self, open_requests: Mapping[UUID, int]) -> dict[UUID, int]:
         """Return the shares that differ from the initial share, given the open requests.
 
-        Every claim sends these shares to the database, so an increased share that was not used
-        recently is left out. It applies again once the subscription has an open request.
+        Every claim sends these shares to the database, so a share that was not used recently is
+        left out. It applies again once the subscription has an open request.
         """
-        shares = {
-            id_: limit.share for id_, limit in self._failing.items() if limit.share < self.first
-        }
+        failed_lately = islice(reversed(self._failing.items()), MAX_CACHED_LOWERED_LIMITS)
+        shares = {id_: limit.share for id_, limit in failed_lately if limit.share < self.first}
         shares |= {
             id_: share
             for id_ in open_requests
-            if (share := self.share_of_subscription(id_)) > self.first
+            if (share := self.share_of_subscription(id_)) != self.first
         }
         shares |= self._grown_shares
         timed_out_ids = self._timed_out_ids_in_fair_order()

@@ -318,7 +318,8 @@ class Worker:
             db, worker_id=self.worker_id, in_flight=self.in_flight, clock=monotonic_seconds
         )
         deferrals = self._idle_detector.run_less_often_when_idle(
-            ReviewDeferralsStep(db, on_due=self._wake_claim_loop), IDLE_WORK_POLL_SECONDS
+            ReviewDeferralsStep(db, on_due=self._wake_claim_loop, clock=monotonic_seconds),
+            IDLE_WORK_POLL_SECONDS,
         )
         moves = RecoverTenantMovesStep(
             db, url=url, schema=settings.schema, worker_id=self.worker_id

@@ -19,7 +19,7 @@ ALTER TABLE webhook_incidents
 CREATE INDEX webhook_incidents_down ON webhook_incidents (subscription_id) WHERE closed_at IS NULL AND down_since IS NOT NULL;
 
 CREATE VIEW webhook_down_endpoints AS
-SELECT i.subscription_id, i.id AS incident_id, i.down_since, i.probed_at, i.probe_id, i.probes
+SELECT i.subscription_id, i.id AS incident_id, i.down_since, i.probed_at
   FROM webhook_incidents i
  WHERE i.closed_at IS NULL AND i.down_since >= coalesce(greatest(i.last_success_at, i.resumed_at), '-infinity')
    AND (SELECT s.retry_preset = 'three-days' AND NOT s.ordered AND s.state = 'active' AND s.removed_at IS NULL

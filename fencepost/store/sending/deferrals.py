@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.probes import PROBE_INTERVAL, ProbeGroup, add_next_probe
 from fencepost.deliveries.retry import MAX_RETRY_AFTER
-from fencepost.store.lists import fetch_column
+from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import (
     encode_bool_array,
     encode_float_array,
@@ -60,6 +60,11 @@ def defer_held(conn: Connection[Any], subs: Collection[UUID]) -> int:
 def review_outdated(conn: Connection[Any]) -> int:
     """End or change a batch of the deferrals whose reason no longer holds. Return how many."""
     return _review(conn, _list_ids(conn, _SQL.list_outdated, {"nil": UUID(int=0)}))
+
+
+def count_down(conn: Connection[Any]) -> int:
+    """Return how many endpoints are down, or have been lately."""
+    return fetch_value(conn, _SQL.count_down) or 0
 
 
 def list_to_probe(conn: Connection[Any]) -> list[DownEndpoint]:

@@ -169,20 +169,34 @@ SELECT d.id
 -- name: list_to_probe
 -- The down endpoints that have just gone down, or whose next probe is due. A probe that was rejected, filtered out or
 -- discarded did not find the endpoint down, so the next one follows at once.
-WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
-SELECT e.subscription_id, e.incident_id, n.is_new, CASE WHEN n.is_new THEN '[]' ELSE e.probes END
-  FROM webhook_down_endpoints e
- CROSS JOIN t
- CROSS JOIN LATERAL (SELECT (e.probed_at > e.down_since) IS NOT TRUE AS is_new) n
- WHERE n.is_new
-    OR (e.probed_at <= t.now - %(interval)s OR e.probe_id IS NULL
-        OR (SELECT d.dead_reason <> 'budget_spent' FROM webhook_deliveries d WHERE d.id = e.probe_id))
-       AND (SELECT true FROM webhook_deliveries d
-             WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = e.subscription_id
-               AND d.deferred_from <= t.now
-             ORDER BY d.event_type COLLATE "C" LIMIT 1)
- ORDER BY e.probed_at NULLS FIRST
- LIMIT %(batch)s
+-- Requests to down endpoints get about half of the workers' slots at most, since they may all hang.
+WITH
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+due AS MATERIALIZED (
+    SELECT i.subscription_id, i.id, n.is_new, CASE WHEN n.is_new THEN '[]' ELSE i.probes END AS probes
+      FROM webhook_incidents i
+     CROSS JOIN t
+     CROSS JOIN LATERAL (SELECT (i.probed_at > i.down_since) IS NOT TRUE AS is_new) n
+     WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL
+       AND CASE WHEN n.is_new OR i.probe_id IS NULL OR i.probed_at <= t.now - %(interval)s THEN true
+                WHEN i.outage_since IS NULL OR i.last_failure_at < i.probed_at
+                THEN (SELECT d.dead_reason <> 'budget_spent' FROM webhook_deliveries d WHERE d.id = i.probe_id) END
+     ORDER BY i.probed_at NULLS FIRST
+)
+SELECT i.* FROM due i
+ WHERE CASE WHEN i.is_new OR (
+                 SELECT true FROM webhook_deliveries d
+                  WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = i.subscription_id
+                    AND d.deferred_from <= (SELECT now FROM t)
+                  ORDER BY d.event_type COLLATE "C" LIMIT 1)
+            THEN (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.subscription_id) END
+ LIMIT (SELECT greatest(10, least(%(batch)s, sum(w.concurrency) / 2 - (
+               SELECT count(*) FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL AND d.deferred_for = 'endpoint')))
+          FROM webhook_workers w WHERE w.state = 'running' AND w.beat_at > (SELECT now FROM t) - %(interval)s)
+
+-- name: count_down
+-- An upper bound of the down endpoints.
+SELECT count(*) FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL
 
 -- name: forget_unknown
 -- An endpoint whose probes have not been leaving our side is no longer known to be down, so its events keep their time.

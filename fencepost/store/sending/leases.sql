@@ -582,11 +582,22 @@ walked_tenants AS (
             LIMIT 1) f
      WHERE v.n < %(visits)s
 ),
+-- Leave out the tenants whose earliest delivery is deferred, so that thousands of down endpoints add little to a claim. That
+-- cannot be seen if a subscription has deliveries from before it was the tenant's.
+awake_tenants AS MATERIALIZED (
+    SELECT v.* FROM walked_tenants v
+     WHERE CASE WHEN v.first_due_at <= (SELECT now + interval '1 minute' FROM t) THEN true
+                WHEN (SELECT d.next_attempt_at > (SELECT now + interval '1 minute' FROM t)
+                             AND d.next_attempt_at = d.deferred_until AND d.deferred_for = 'endpoint' AND d.deferred_from IS NOT NULL
+                        FROM webhook_deliveries d WHERE {by_due_time} AND d.next_attempt_at IS NOT NULL
+                       ORDER BY d.next_attempt_at LIMIT 1) IS NOT TRUE THEN true
+                ELSE v.tenant IN (SELECT s.tenant FROM webhook_subscriptions s WHERE s.tenant_since IS NOT NULL) END
+),
 -- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits. A removed tenant has no pause or limits.
 tenants AS MATERIALIZED (
     SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
            least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
-      FROM walked_tenants v
+      FROM awake_tenants v
      CROSS JOIN t
      CROSS JOIN LATERAL (SELECT * FROM webhook_tenant_flows f WHERE f.tenant = v.tenant OFFSET 0) f
       LEFT JOIN LATERAL (
