@@ -46,6 +46,7 @@ class Event:
     is_addressed: bool = False  # a test or a notice, which passes event types and filters
     is_test: bool = False
     is_erased: bool = False
+    is_discarded: bool = False  # a discard of unsent events covers it
 
     def matches(self, types):
         return not self.is_addressed and fnmatchcase(self.type, types)
@@ -256,6 +257,7 @@ class Ledger:
 
     def to_fetch(self, endpoint, since):
         passed = [owed for owed in self.passed_by(endpoint, since) if endpoint.takes(owed.event)]
+        passed = [owed for owed in passed if not owed.event.is_discarded]
         return [owed for owed in passed if not (owed.is_closed or owed.event.is_erased)]
 
     def is_awaited(self, event):

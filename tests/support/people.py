@@ -373,6 +373,8 @@ class People:
         self.publish(endpoint, rng, 1)
         start()
         self.world.simulation.finish_bulk_actions()
+        for event in wrong:
+            event.is_discarded = True
         for each, owed in unsent:
             if not owed.is_closed:
                 ledger.give_up(each, [owed], "operator")
@@ -490,7 +492,7 @@ class People:
         events = [
             event
             for event in ledger.events.values()
-            if endpoint.takes(event) and not event.is_erased
+            if endpoint.takes(event) and not (event.is_erased or event.is_discarded)
             if event in passed or event.id not in endpoint.owed
             if ledger.now - event.at < timedelta(days=3)
         ]
