@@ -31,6 +31,7 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
     find_first_live_positions,
 )
+from fencepost.worker.due_tenants import DueTenants
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.start import DeliveryStarter
@@ -55,6 +56,7 @@ CLAIM_LOCK_TIMEOUT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
 MIN_SUBSCRIPTIONS_PER_CLAIM = 16
+LISTED_TENANTS_PER_CLAIM = 24
 SUBSCRIPTIONS_PER_CLAIM = 200
 SUBSCRIPTIONS_PER_IDLE_CLAIM = 1000
 """Subscriptions that one claim visits: more when idle, fewer when the first few fill all slots."""
@@ -182,6 +184,7 @@ class ClaimStep:
         self._clock = clock
         self._rng = rng
         self._backlogs = SubscriptionBacklogTracker(clock)
+        self._due_tenants = DueTenants(clock)
         self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
@@ -211,6 +214,8 @@ class ClaimStep:
                 return NO_FREE_SLOT_WAIT_SECONDS
             with self._db.borrow() as conn:
                 live = self._backlogs.find_live_delivery_starts(conn)
+                if self._is_new_pass:
+                    self._due_tenants.begin_pass(conn)
                 with self._acquire_claim_lock_fairly():
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
@@ -309,21 +314,20 @@ class ClaimStep:
             self._reset_subscription_scan(is_stuck=is_stuck)
         self._pass_hit_limit |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
-        is_searching = self._claims_in_pass > 0 and self._pass_is_idle
         claims = claim_due_deliveries(
             conn,
             worker_id=self._worker_id,
             lease=self._lease,
             room=capacity,
             cursor=self._cursor,
-            visits=SUBSCRIPTIONS_PER_IDLE_CLAIM
-            if is_searching
-            else self._visit_limits[is_among_tenants],
+            visits=self._count_visits(is_among_tenants=is_among_tenants),
             turn=self._rng.randrange(5),
             live=backlog_ends,
             has_tenants=self._has_tenants,
             environment=self._environment,
+            due_tenants=self._due_tenants.tenants,
         )
+        self._due_tenants.record_claim(claims)
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
@@ -349,10 +353,17 @@ class ClaimStep:
         )
         return leased, self._seconds_to_next_claim(claims, 0)
 
+    def _count_visits(self, *, is_among_tenants: bool) -> int:
+        if self._claims_in_pass > 0 and self._pass_is_idle:
+            return SUBSCRIPTIONS_PER_IDLE_CLAIM
+        limit = self._visit_limits[is_among_tenants]
+        # Each listed tenant has work, and the fan-out waits while a claim runs.
+        return min(limit, LISTED_TENANTS_PER_CLAIM) if self._due_tenants.tenants else limit
+
     def _reset_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
         self._claims_in_pass = 0
-        self._due_at = math.inf
+        self._due_at = self._due_tenants.due_at
         self._pass_hit_limit = False
         self._is_rate_limited = False
         self._pass_is_idle = self._cursor == INITIAL_CLAIM_CURSOR or is_stuck

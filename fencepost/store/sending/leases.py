@@ -7,6 +7,7 @@ are not frozen, because frozen ones are slow to build.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
@@ -215,6 +216,7 @@ def claim_due_deliveries(
     live: Mapping[UUID, FirstLiveDeliveryPosition] | None = None,
     has_tenants: bool = False,
     environment: str | None = None,
+    due_tenants: Sequence[str] | None = None,
 ) -> ClaimResult:
     """Lease due deliveries of up to ``visits`` subscriptions and tenants after ``cursor``.
 
@@ -222,9 +224,14 @@ def claim_due_deliveries(
     decides whether that fifth is rounded up or down. It must be random: a counter could fall in
     step with the cursor and starve some subscriptions. ``live`` comes from
     ``find_first_live_positions`` and marks the deliveries that overtake their subscription's
-    backlog. Nothing is leased if ``environment`` is not the database's.
+    backlog. Nothing is leased if ``environment`` is not the database's. ``due_tenants`` comes from
+    ``find_due_tenants``, and has the claim skip other tenants.
     """
+    if due_tenants:
+        first = bisect_right(due_tenants, _unpack_claim_cursor(cursor)[1] or "")
+        due_tenants = due_tenants[first : first + 2 * visits]
     params = {
+        "due_tenants": None if due_tenants is None else encode_text_array(due_tenants),
         "worker_id": worker_id,
         "lease": lease,
         "late": _DELIVERY_OVERDUE_AFTER,
@@ -359,6 +366,12 @@ def _per_tenant_claim_params(
         "tenant_waited_for": encode_text_array(reason for reason, _ in waits),
         "tenant_waited_at": encode_timestamp_array(at for _, at in waits),
     }
+
+
+def find_due_tenants(conn: Connection[Any]) -> tuple[list[str], int, float]:
+    """Return the tenants with something due, how many others wait, and the least of their waits."""
+    ((tenants, sleeping, due_in),) = conn.execute(_SQL.find_due_tenants, binary=True)
+    return tenants, sleeping, due_in
 
 
 def find_first_live_positions(

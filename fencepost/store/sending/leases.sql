@@ -578,26 +578,18 @@ walked_tenants AS (
      CROSS JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at FROM webhook_deliveries d
             WHERE {waits_with_tenant} AND d.tenant > v.tenant
+              -- With a sorted list from find_due_tenants, jump to its next tenant.
+              AND d.tenant >= CASE WHEN %(due_tenants)s::text[] IS NULL THEN v.tenant
+                                   ELSE (%(due_tenants)s::text[])[width_bucket(v.tenant, %(due_tenants)s::text[]) + 1] END
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f
      WHERE v.n < %(visits)s
-),
--- Leave out the tenants whose earliest delivery is deferred, so that thousands of down endpoints add little to a claim. That
--- cannot be seen if a subscription has deliveries from before it was the tenant's.
-awake_tenants AS MATERIALIZED (
-    SELECT v.* FROM walked_tenants v
-     WHERE CASE WHEN v.first_due_at <= (SELECT now + interval '1 minute' FROM t) THEN true
-                WHEN (SELECT d.next_attempt_at > (SELECT now + interval '1 minute' FROM t)
-                             AND d.next_attempt_at = d.deferred_until AND d.deferred_for = 'endpoint' AND d.deferred_from IS NOT NULL
-                        FROM webhook_deliveries d WHERE {by_due_time} AND d.next_attempt_at IS NOT NULL
-                       ORDER BY d.next_attempt_at LIMIT 1) IS NOT TRUE THEN true
-                ELSE v.tenant IN (SELECT s.tenant FROM webhook_subscriptions s WHERE s.tenant_since IS NOT NULL) END
 ),
 -- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits. A removed tenant has no pause or limits.
 tenants AS MATERIALIZED (
     SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
            least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
-      FROM awake_tenants v
+      FROM walked_tenants v
      CROSS JOIN t
      CROSS JOIN LATERAL (SELECT * FROM webhook_tenant_flows f WHERE f.tenant = v.tenant OFFSET 0) f
       LEFT JOIN LATERAL (
@@ -771,6 +763,27 @@ summary AS MATERIALIZED (
            ARRAY(SELECT tenant FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
       FROM tenants_left WHERE allowance <= 0
 )
+
+-- name: find_due_tenants
+-- Reads each tenant's earliest due time. The index lacks deliveries from before a subscription was its tenant's.
+WITH RECURSIVE
+t AS MATERIALIZED (SELECT fencepost_now() AS now),
+earliest AS (
+    SELECT '' COLLATE "C" AS tenant, NULL::timestamptz AS due_at
+    UNION ALL
+    SELECT following.*
+      FROM earliest e
+     CROSS JOIN LATERAL (
+           SELECT coalesce(d.tenant, ''), d.next_attempt_at FROM webhook_deliveries d
+            WHERE coalesce(d.tenant, '') > e.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
+              AND isfinite(d.next_attempt_at)::int <> 0
+            ORDER BY 1, 2 LIMIT 1) following
+)
+SELECT coalesce(array_agg(e.tenant ORDER BY e.tenant) FILTER (
+           WHERE e.due_at <= t.now OR e.tenant IN (SELECT s.tenant FROM webhook_subscriptions s WHERE s.tenant_since IS NOT NULL)), '{}'),
+       count(*) FILTER (WHERE e.due_at > t.now),
+       coalesce(date_part('epoch', min(e.due_at - t.now) FILTER (WHERE e.due_at > t.now)), 'infinity')
+  FROM earliest e CROSS JOIN t;
 
 -- name: find_live
 -- For each subscription with overdue deliveries, returns the first delivery that may overtake them ("live"), or else where to
