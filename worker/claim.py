@@ -376,9 +376,8 @@ class ClaimStep:
         self._pass_hit_limit |= bool(claims.kept_back) or _is_any_capacity_exhausted(capacity)
         self._has_claimed_everything = was_pass_empty and not self._pass_hit_limit
         self._in_flight.register_claim_and_limit_hits(claims, until=0)
-        idle = min(
-            MAX_CLAIM_INTERVAL_SECONDS, self._claims_in_pass * BACKOFF_PER_EMPTY_CLAIM_SECONDS
-        )
+        effort = self._claims_in_pass + self._due_tenants.skipped // SUBSCRIPTIONS_PER_IDLE_CLAIM
+        idle = min(MAX_CLAIM_INTERVAL_SECONDS, effort * BACKOFF_PER_EMPTY_CLAIM_SECONDS)
         default_wait = idle if was_pass_empty else 0
         return self._seconds_to_next_claim(claims, default_wait)
 

@@ -11,7 +11,7 @@ from psycopg import Connection
 from fencepost.store.sending.leases import ClaimResult, find_due_tenants
 
 MIN_SLEEPING_TENANTS = 200
-_SECONDS_PER_TENANT: Final = 40e-6  # between searches: ten times what one takes
+_SECONDS_PER_TENANT: Final = 40e-6  # between searches: several times what one takes
 _FULL_PASS_INTERVAL_SECONDS: Final = 60.0
 
 
@@ -25,6 +25,7 @@ class DueTenants:
         self._clock = clock
         self.tenants: Sequence[str] | None = None
         """The tenants for this pass to visit, or None for all."""
+        self.skipped = 0
         self._is_wanted = False
         self._search_at = -math.inf
         self._full_pass_at = -math.inf
@@ -44,11 +45,12 @@ class DueTenants:
         self._is_wanted &= now < self._full_pass_at
         if not self._is_wanted:
             self.tenants = None
+            self.skipped = 0
             self.due_at = math.inf
         elif now < self._search_at:
             self.due_at = self._search_at
         else:
-            self.tenants, sleeping, due_in = find_due_tenants(conn)
-            self._is_wanted = sleeping >= MIN_SLEEPING_TENANTS
-            self._search_at = now + sleeping * _SECONDS_PER_TENANT
+            self.tenants, self.skipped, due_in = find_due_tenants(conn)
+            self._is_wanted = self.skipped >= MIN_SLEEPING_TENANTS
+            self._search_at = now + self.skipped * _SECONDS_PER_TENANT
             self.due_at = now + due_in
