@@ -266,7 +266,16 @@ CREATE VIEW webhook_published_events AS
            FROM webhook_erasures q
           WHERE (q.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_tenants t
-          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL)))))) AS is_sendable
+          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL)))))) AS is_sendable,
+    (
+        CASE
+            WHEN (created_at <@ ( SELECT range_agg(tstzrange(r.since, r.until)) AS range_agg
+               FROM webhook_discard_rules r)) THEN ( SELECT true
+               FROM webhook_discarded_events x
+              WHERE (x.event_id = e.id)
+             LIMIT 1)
+            ELSE NULL::boolean
+        END IS TRUE) AS is_discarded
    FROM webhook_events e;
 GRANT SELECT ON TABLE webhook_published_events TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_published_events TO fencepost_worker;
@@ -280,7 +289,8 @@ CREATE VIEW public_fencepost_tenant.webhook_published_events AS
     created_at,
     erased_at,
     stored_at,
-    is_sendable
+    is_sendable,
+    is_discarded
    FROM webhook_published_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
            FROM public_fencepost_tenant.webhook_subscriptions s
@@ -303,7 +313,15 @@ CREATE VIEW webhook_backfill_events AS
            FROM webhook_erasures q
           WHERE (q.event_id = e.id)))) AND (NOT (EXISTS ( SELECT
            FROM webhook_tenants t
-          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL))))));
+          WHERE ((t.id = e.tenant) AND (t.removed_at IS NOT NULL))))) AND (
+        CASE
+            WHEN (created_at <@ ( SELECT range_agg(tstzrange(r.since, r.until)) AS range_agg
+               FROM webhook_discard_rules r)) THEN ( SELECT true
+               FROM webhook_discarded_events x
+              WHERE (x.event_id = e.id)
+             LIMIT 1)
+            ELSE NULL::boolean
+        END IS NOT TRUE));
 GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_backfill_events TO fencepost_dashboard;
 
@@ -425,8 +443,9 @@ CREATE FUNCTION webhook_follow_discard() RETURNS trigger
     SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
-    -- A fan-out either commits before the discard's first batch, or sees its rule.
+    -- A fan-out or a backfill's batch either commits before the discard's first batch, or sees its rule.
     IF NEW.state = 'RUNNING' THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended('webhook_discard_rules', 0));
         PERFORM pg_advisory_xact_lock(hashtextextended('webhook_fan_out', 0));
     END IF;
     UPDATE webhook_discard_rules SET state = NEW.state, started_by = NEW.started_by, reason = NEW.reason

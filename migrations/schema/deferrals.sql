@@ -5,9 +5,7 @@ CREATE VIEW webhook_down_endpoints AS
  SELECT subscription_id,
     id AS incident_id,
     down_since,
-    probed_at,
-    probe_id,
-    probes
+    probed_at
    FROM webhook_incidents i
   WHERE ((closed_at IS NULL) AND (down_since >= COALESCE(GREATEST(last_success_at, resumed_at), '-infinity'::timestamp with time zone)) AND ( SELECT ((s.retry_preset = 'three-days'::text) AND (NOT s.ordered) AND (s.state = 'active'::text) AND (s.removed_at IS NULL) AND ((s.resumed_at > i.down_since) IS NOT TRUE) AND (( SELECT n.paused_reason
                    FROM webhook_tenants n
