@@ -11,6 +11,7 @@ from uuid import UUID
 from fencepost.caches import put_with_eviction
 
 _SLOTS_PER_SECOND: Final = 1.0
+_SLOTS_PER_SLOW_SECOND: Final = 0.25
 _LATENCY_TOLERANCE_MS: Final = 50
 _ENDS_AFTER_SECONDS: Final = 30.0
 _MAX_TRACKED: Final = 10_000
@@ -29,7 +30,8 @@ class SlowStarts:
     """Ceilings for the shares of receivers that have just come back. The caller must hold a lock.
 
     An ordinary share doubles with each round trip. A ceiling grows by one slot in that time, sets
-    at most one new high a second, and stays while responses take over twice their best time.
+    at most one new high a second, and grows much more slowly while responses take over twice their
+    best time. It must not stop then, because that best may have been an ignored duplicate.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -51,12 +53,14 @@ class SlowStarts:
         put_with_eviction(self._starts, subscription_id, start, limit=_MAX_TRACKED)
         if is_catching_up:
             start.ends_at = now + _ENDS_AFTER_SECONDS
-        start.peak += min(1.0, (now - start.answered_at) * _SLOTS_PER_SECOND)
+        seconds = min(1.0, now - start.answered_at)
+        start.peak += seconds * _SLOTS_PER_SECOND
         start.answered_at = now
         if latency_ms is not None:
             start.best_ms = min(start.best_ms, latency_ms)
-            if latency_ms <= 2 * start.best_ms + _LATENCY_TOLERANCE_MS:
-                start.ceiling = min(start.peak, start.ceiling + 1 / start.ceiling)
+            is_quick = latency_ms <= 2 * start.best_ms + _LATENCY_TOLERANCE_MS
+            growth = 1 / start.ceiling if is_quick else seconds * _SLOTS_PER_SLOW_SECOND
+            start.ceiling = min(start.peak, start.ceiling + growth)
         return int(start.ceiling)
 
     def record_failure(self, subscription_id: UUID) -> None:

@@ -279,6 +279,13 @@ class Incident:
         return bool(self.opened_at and not self.recovered_at and not self.closed_at)
 
     @property
+    def is_back_after_pause(self) -> bool:
+        """Whether the endpoint was down, then paused and resumed, and has just recovered."""
+        if not (self.down_since and self.resumed_at and self.resumed_at > self.down_since):
+            return False
+        return any(step.kind == HistoryStepKind.RECOVERED for step in self.steps)
+
+    @property
     def auto_pause_reason_if_due(self) -> str | None:
         """The reason text for pausing the subscription automatically, or None if it is not due."""
         if not (self.pauses_at and self.failing_since and self.last_failure_at >= self.pauses_at):
@@ -338,8 +345,7 @@ class Incident:
             self.has_bad_events = False
         self.outage_failures += 1
         self.outage_events += failure.is_first
-        if failure.tried_since and self.last_success_at and not failure.is_first:
-            self.has_bad_events |= self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
+        self.has_bad_events |= self._is_bad_event(failure)
         down_after = DOWN_WITH_BAD_EVENTS_AFTER if self.has_bad_events else DOWN_AFTER
         is_wide = (
             self.outage_events >= EVENTS_TO_BE_DOWN or self.outage_failures >= FAILURES_TO_BE_DOWN
@@ -347,6 +353,13 @@ class Incident:
         is_down = self.down_since and self._has_lasted_since(self.down_since)
         if is_wide and failure.at - self.outage_since >= down_after and not is_down:
             self.down_since = self.outage_since
+
+    def _is_bad_event(self, failure: AttemptOutcome) -> bool:
+        if failure.is_first or not (failure.tried_since and self.last_success_at):
+            return False
+        if self.down_since and failure.tried_since >= self.down_since - DOWN_AFTER:
+            return False  # the outage before explains its failures
+        return self.last_success_at - failure.tried_since >= _BAD_EVENT_AGE
 
     def _has_lasted_since(self, start: datetime) -> bool:
         return all(at is None or at <= start for at in (self.last_success_at, self.resumed_at))

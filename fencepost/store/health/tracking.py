@@ -46,6 +46,7 @@ from fencepost.store.queries import (
     encode_uuid_array,
     load_named_statements,
 )
+from fencepost.store.sending import deferrals
 from fencepost.subscriptions.states import ChangeCause
 
 _SQL = load_named_statements("health/tracking.sql")
@@ -150,6 +151,8 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         return IncidentUpdateResult(is_caught_up)
     records = _apply_outcomes_to_incidents(conn, outcomes, as_of)
     _save_incidents(conn, records)
+    if back := [each.subscription_id for each in records if each.is_back_after_pause]:
+        deferrals.wake_after_pause(conn, back)
     _add_discard_steps(conn, discards)
     if resent:
         conn.execute(_SQL.add_resent_steps, {"ids": encode_uuid_array(resent)})

@@ -52,6 +52,12 @@ def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID,
     _review(conn, _list_ids(conn, _SQL.list_of_down_endpoints, params))
 
 
+def wake_after_pause(conn: Connection[Any], subs: Collection[UUID]) -> None:
+    """Bring forward the retries of endpoints that were paused while down, and have recovered."""
+    params = {"subs": encode_uuid_array(subs), "longest_delay": MAX_RETRY_AFTER}
+    _review(conn, _list_ids(conn, _SQL.list_left_asleep, params))
+
+
 def defer_held(conn: Connection[Any], subs: Collection[UUID]) -> int:
     """Defer a batch of these subscriptions' deliveries that are on hold. Return how many."""
     return _review(conn, _list_ids(conn, _SQL.list_held, {"subs": encode_uuid_array(subs)}))

@@ -49,13 +49,14 @@ decided AS MATERIALIZED (
       -- The microseconds keep the given order. Time since counted_to does not count, so the start moves by as much.
      CROSS JOIN greatest(l.counted_to, l.now - (cardinality(%(ids)s::uuid[]) - l.n) * interval '1 microsecond') AS c(due_at)
      CROSS JOIN LATERAL (SELECT c.due_at, l.start_at + (c.due_at - l.counted_to) AS start_at) v
-     WHERE r.reason IS DISTINCT FROM l.was
+     WHERE r.reason IS DISTINCT FROM l.was OR l.wakes_at IS NOT NULL
      LIMIT (SELECT NULL::int)
 ),
 moved AS (
     UPDATE webhook_deliveries d
        SET next_attempt_at = coalesce(c.until, c.due_at), deferred_until = coalesce(c.until, c.due_at),
-           deferred_for = coalesce(c.reason, c.was), deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
+           deferred_for = coalesce(c.reason, c.was, 'endpoint'),
+           deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
            first_due_at = c.start_at, first_attempt_at = CASE WHEN d.first_attempt_at IS NOT NULL THEN c.start_at END,
            -- A retry that is brought forward uses no attempt, so attempts never run out before the three days do.
            budget_start = least(d.attempt_count, d.budget_start + num_nonnulls(c.wakes_at)),
@@ -92,8 +93,8 @@ SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
 -- lasted has a fault of its own, and keeps its schedule. So does one whose Retry-After a worker of 0.5.0 did not record.
 SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
   FROM webhook_delivery_attempts a
- WHERE l.was IS NOT NULL AND l.reason IS NULL AND l.due_at > l.now
-   AND a.delivery_id = l.id AND a.seq = l.seq - 1 AND a.http_status_code IS DISTINCT FROM 429
+ WHERE l.reason IS NULL AND l.due_at > l.now
+   AND a.delivery_id = l.id AND a.seq = l.seq - 1 AND a.state = 'FAILED' AND a.http_status_code IS DISTINCT FROM 429
    AND (a.detail ? 'retry_after_ms'
         OR (SELECT r.detail ->> 'reason' FROM webhook_delivery_attempts r
              WHERE r.delivery_id = l.id AND r.seq = l.seq) IS DISTINCT FROM 'retry_after')
@@ -101,11 +102,24 @@ SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * i
           FROM webhook_incidents i WHERE i.subscription_id = l.subscription_id AND i.down_since IS NOT NULL
            AND i.began_at <= l.updated_at AND (i.closed_at < l.updated_at) IS NOT TRUE
          ORDER BY i.id DESC LIMIT 1)
+   AND (SELECT s.retry_preset = 'three-days' FROM webhook_subscriptions s WHERE s.id = l.subscription_id)
 OFFSET 0
 
 -- name: list_of_down_endpoints
 SELECT i.id FROM unnest(%(ids)s::uuid[], %(subs)s::uuid[]) AS i(id, sub)
  WHERE (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.sub)
+
+-- name: list_left_asleep
+-- These endpoints' retries that were deferred until a pause, and are not due yet.
+SELECT d.id
+  FROM unnest(%(subs)s::uuid[]) AS s(id)
+ CROSS JOIN (VALUES (0), (1)) AS l(lane)
+ CROSS JOIN LATERAL (
+       SELECT d.id FROM webhook_deliveries d
+        WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
+          AND d.next_attempt_at BETWEEN (SELECT fencepost_now()) AND (SELECT fencepost_now() + %(longest_delay)s)
+          AND d.next_attempt_at = d.deferred_until AND d.deferred_from IS NULL
+        ORDER BY d.next_attempt_at DESC LIMIT %(batch)s) d
 
 -- name: list_held
 -- These subscriptions' deliveries that are on hold, and not deferred for it yet.
@@ -191,7 +205,9 @@ SELECT i.* FROM due i
                   ORDER BY d.event_type COLLATE "C" LIMIT 1)
             THEN (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.subscription_id) END
  LIMIT (SELECT greatest(10, least(%(batch)s, sum(w.concurrency) / 2 - (
-               SELECT count(*) FROM webhook_deliveries d WHERE d.worker_id IS NOT NULL AND d.deferred_for = 'endpoint')))
+               SELECT count(*) FROM webhook_deliveries d
+                WHERE d.worker_id IS NOT NULL AND d.deferred_for = 'endpoint'
+                  AND (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = d.subscription_id))))
           FROM webhook_workers w WHERE w.state = 'running' AND w.beat_at > (SELECT now FROM t) - %(interval)s)
 
 -- name: count_down

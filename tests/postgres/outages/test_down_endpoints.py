@@ -228,3 +228,27 @@ def test_claims_that_skip_sleeping_tenants_miss_nothing(receivers, monkeypatch):
         subscriptions.remove_subscription(people, ids[0], actor="dana")
     receivers.run(61, every=61)
     assert receivers.dead == sleeping[:1]
+
+
+def test_a_server_that_falls_over_after_one_success_is_down_again(receivers):
+    receivers.add()
+    receivers.go_down()
+    receivers.publish(10)
+    receivers.answer(lambda _: UNAVAILABLE if receivers.arrivals else OK)
+    receivers.run(220)
+    assert len(receivers.arrivals) == 1
+    assert receivers.down
+
+
+def test_sleeping_retries_follow_a_recovery_after_a_pause(receivers):
+    id_ = receivers.add()
+    events = receivers.go_down(3)
+    receivers.run(6 * HOUR, every=900)
+    for change in (subscriptions.pause_subscription, subscriptions.resume_subscription):
+        with (people := receivers.simulation.people).transaction():
+            change(people, id_, actor="dana")
+        receivers.run(20)
+    receivers.answer(OK)
+    events += receivers.publish()
+    receivers.run(40)
+    assert receivers.arrivals.keys() == set(events)
