@@ -22,7 +22,6 @@ _CONFIRM_TIMEOUT_SECONDS: Final = 600.0  # and for the one after the final dot: 
 _LOGGED_IN: Final = (235, 503)
 _CHALLENGE: Final = 334
 _START_INPUT: Final = 354
-_SHUTTING_DOWN: Final = 421
 _BAD_CREDENTIALS: Final = 535
 _TOO_LARGE: Final = 552
 _MAX_ERROR_LENGTH: Final = 300
@@ -40,6 +39,20 @@ address, a size or a quota. A reply without an enhanced code is retried, because
 also mean that relaying is denied.
 """
 
+# These match a whole reply, from its code on.
+_SERVER_STATUS_PATTERN: Final = re.compile(
+    r"421|454|53[0458]"  # shutting down, throttling, the login
+    r"|\d+ [45]\.(1\.[78]|3\.[125]|4\.5|7\.8)\b"  # the sender, the system, congestion, the login
+)
+_MAILBOX_STATUS_PATTERN: Final = re.compile(r"\d+ [45]\.2\.[12]\b")
+_CONTENT_PATTERN: Final = re.compile(
+    r"^\d+ [45]\.(6\.\d+|2\.3|3\.4)\b|\b(spam|virus|scan|content|size|too (large|big))",
+    re.IGNORECASE,
+)
+_ACCOUNT_PATTERN: Final = re.compile(
+    r"quota|throttl|(rate|sending|daily) ?limit|too many messages|suspended|paused|not verified",
+    re.IGNORECASE,
+)
 
 _Scope = Literal["server", "recipient", "message"]
 
@@ -179,12 +192,23 @@ def _authenticate(
 def _classify_rejection(code: int, reply: bytes | str, scope: _Scope) -> EmailSendFailure:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     error = f"the mail server answered {code} {text}"
-    if scope == "server" or code == _SHUTTING_DOWN:
+    if scope == "server":
         return _failure(error)
     enhanced = _ENHANCED_STATUS_PATTERN.match(text)
     if enhanced and enhanced[0] in _BAD_RECIPIENT_STATUS_CODES and str(code).startswith("5"):
         return _failure(error, "recipient", is_final=True)
-    return _failure(error, scope)
+    return _failure(error, _scope_of(f"{code} {text}", scope))
+
+
+def _scope_of(reply: str, step: _Scope) -> _Scope:
+    """Tell what a refusal concerns. A server may report its own trouble at any step."""
+    if _SERVER_STATUS_PATTERN.match(reply):
+        return "server"
+    if step == "recipient" or _MAILBOX_STATUS_PATTERN.match(reply):
+        return "recipient"
+    if _CONTENT_PATTERN.search(reply):
+        return "message"
+    return "server" if reply.startswith("4") or _ACCOUNT_PATTERN.search(reply) else "message"
 
 
 def _failure(error: str, scope: _Scope = "server", *, is_final: bool = False) -> EmailSendFailure:

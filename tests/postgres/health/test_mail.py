@@ -503,8 +503,23 @@ def test_a_wholly_outdated_message_is_given_up(db, at, inbox):
     assert [each.state for each in mail.list_unsent_messages(db, 9)] == ["failed"]
 
 
-def test_while_the_server_is_down_news_gathers_behind_the_first_message(db, at, inbox):
-    inbox.step, inbox.refusal = "DATA", "421 shutting down"
+def test_a_refusal_is_the_servers_at_whichever_step_it_comes(inbox):
+    for step, reply, scope in (
+        ("RCPT", "454 4.7.0 quota exceeded", "server"),
+        ("DATA", "451 4.3.0 cannot write the queue", "server"),
+        ("DATA", "550 5.4.5 enough for today", "server"),
+        ("DATA", "554 account suspended", "server"),
+        ("DATA", "452 4.2.2 over quota", "recipient"),
+        ("RCPT", "450 greylisted", "recipient"),
+        ("DATA", "554 no", "message"),
+    ):
+        inbox.step, inbox.refusal = step, reply
+        assert send_to(inbox.url).scope == scope, reply
+
+
+@pytest.mark.parametrize("reply", ["421 shutting down", "454 4.7.0 quota exceeded"])
+def test_while_the_server_is_down_news_gathers_behind_the_first_message(db, at, inbox, reply):
+    inbox.step, inbox.refusal = "DATA", reply
     for n, title in enumerate(("a", "b", "c")):
         queue(db, title)
         assert at(n * 20 * MINUTE) == at(n * 20 * MINUTE + 10) == []
