@@ -38,7 +38,7 @@ class Obstacle(NamedTuple):
         is_urgent: it comes before customers' failures in the first sentence.
     """
 
-    kind: Literal["workers", "hold", "route", "source", "fan-out", "other"]
+    kind: Literal["workers", "node", "hold", "route", "source", "fan-out", "other"]
     title: str
     detail: str
     since: datetime | None = None
@@ -57,6 +57,7 @@ class Verdict:
         is_filtered: only one tenant or subscription is in view.
         is_partial: a node is unreachable.
         running_workers: how many report, of which ``able_workers`` can send. None if unknown.
+        unreachable: the nodes that do not answer.
         unserved: the nodes that have no worker.
         outbox_head: the id and time of the oldest event that awaits fan-out.
     """
@@ -70,12 +71,15 @@ class Verdict:
     has_delivered: bool = False
     is_sending: bool = False
     has_deliveries_on_hold: bool = False
+    has_paused_deliveries: bool = False
+    has_backlog: bool = False
     oldest_due_at: datetime | None = None
     is_filtered: bool = False
     is_partial: bool = False
     lacks_key: bool = False
     running_workers: int | None = None
     able_workers: int | None = None
+    unreachable: Sequence[str] = ()
     unserved: Sequence[str] = ()
     holds: Sequence[Hold] = ()
     routes: Sequence[Route] = ()
@@ -93,9 +97,13 @@ class Verdict:
             return "Delivering to everyone except"
         if self._failing_count and self._failing_count + self.paused >= self.total:
             return "Deliveries are failing"
-        if self.has_delivered or self.is_sending:
-            return "Some deliveries are failing" if self._failing_count else "Delivering"
-        return self._idle_headline
+        return self._busy_headline if self.has_delivered or self.is_sending else self._idle_headline
+
+    @property
+    def _busy_headline(self) -> str:
+        if self._failing_count:
+            return "Some deliveries are failing"
+        return "Some figures are missing" if self.is_partial else "Delivering"
 
     @property
     def _idle_headline(self) -> str:
@@ -103,11 +111,17 @@ class Verdict:
             return "Deliveries are waiting for a key, and none succeeded in the last 5 minutes"
         if self._is_late(self.oldest_due_at):
             return "Deliveries are waiting, and none succeeded in the last 5 minutes"
-        if self.is_filtered and self.paused and self.paused >= self.total:
+        if self.paused and self.paused >= self.total:
             return "Deliveries are paused"
         if self._failing_count:
             return "Nothing was delivered in the last 5 minutes"
-        return "Some figures are missing" if self.is_partial else "Nothing to deliver right now"
+        return "Some figures are missing" if self.is_partial else self._quiet_headline
+
+    @property
+    def _quiet_headline(self) -> str:
+        if self.has_paused_deliveries:
+            return "Some deliveries are paused"
+        return "Deliveries are waiting" if self.has_backlog else "Nothing to deliver right now"
 
     def _is_late(self, since: datetime | None) -> bool:
         return since is not None and self.now - since > WAIT_PROBLEM_THRESHOLD
@@ -119,6 +133,7 @@ class Verdict:
         """The problems on our side, worst first."""
         return [
             *self._missing_workers(),
+            *self._missing_nodes(),
             *self._holds(),
             *self._outage(),
             *self._stuck_sources(),
@@ -142,6 +157,12 @@ class Verdict:
         elif self.unserved:
             nodes = _name_some(f"node {name}" for name in self.unserved)
             yield Obstacle("workers", f"No worker is running for {nodes}", advice)
+
+    def _missing_nodes(self) -> Iterator[Obstacle]:
+        if self.unreachable:
+            nodes = _capitalize(_name_some(f"node {name}" for name in self.unreachable))
+            detail = "Events there may not be going out, and these figures leave them out."
+            yield Obstacle("node", f"{nodes} cannot be reached", detail)
 
     def _holds(self) -> Iterator[Obstacle]:
         title = "Sending is on hold"
@@ -220,10 +241,11 @@ class Verdict:
         """The subscriptions that have problems of their own, with only those, worst first."""
         found = {}
         for id_ in self.survey.ids_worst_first():
-            diagnosis = self.survey.found[id_]
-            if own := [each for each in diagnosis.problems if not _is_ours(each.reason)]:
-                found[id_] = replace(diagnosis, problems=own)
-        return found
+            own = _own_part(self.survey.found[id_])
+            if own.problems:
+                found[id_] = own
+        ranks = list(HealthStatus)
+        return dict(sorted(found.items(), key=lambda each: ranks.index(each[1].health)))
 
     @cached_property
     def failing(self) -> Mapping[UUID, Problem]:
@@ -281,6 +303,19 @@ class Verdict:
             for each in self.failing.values()
             if each.reason.code in UNANSWERED_ERRORS
         )
+
+
+def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
+    """Return a diagnosis without our problems, and without the health that they cause."""
+    own = [each for each in diagnosis.problems if not _is_ours(each.reason)]
+    do_we_stop_it = any(_is_ours(each.reason) and each.reason.stops for each in diagnosis.problems)
+    if diagnosis.health is not HealthStatus.FAILING or not do_we_stop_it:
+        return replace(diagnosis, problems=own)
+    lasting = [each for each in own if each.since]  # failures have it while their incident is open
+    is_stopped = any(each.reason.stops for each in lasting)
+    is_failing = is_stopped and diagnosis.failed >= diagnosis.delivered
+    health = HealthStatus.FAILING if is_failing else HealthStatus.DEGRADED
+    return replace(diagnosis, problems=lasting, health=health)
 
 
 def _is_ours(reason: Reason) -> bool:

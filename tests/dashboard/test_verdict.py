@@ -10,7 +10,11 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.health.failing_types import TypeSample, find_failing_types
 from fencepost.models import ErrorClass
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
-from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
+from fencepost.store.sending.settlements import (
+    LeaseOutcome,
+    pause_after_410_gone,
+    record_lease_outcomes,
+)
 from fencepost.store.statistics import backlog, failing_types
 from support.dashboard import matches, portal_client, tiles
 from support.factories import publish, stop_time
@@ -64,10 +68,10 @@ def time_out(records, sub):
 
 
 def play(records, sub, story, status=404):
-    """Send an order for each o and a refund for each r. Capitals fail."""
+    """Send an order for each o and a refund for each r or p. Capitals fail."""
     for letter in story:
         tick(records)
-        type_ = "order.paid" if letter in "oO" else "refund.created"
+        type_ = {"o": "order.paid", "r": "refund.created", "p": "refund.paid"}[letter.lower()]
         (id_,) = records.deliveries(sub, event_type=type_)
         records.send(id_, status if letter.isupper() else 200)
 
@@ -162,10 +166,65 @@ def test_a_type_that_always_fails_is_named(app, viewer, records, status):
     assert headline(as_tenant(app, records, "/overview")) == "All of refund.created fails at erp"
 
 
-@pytest.mark.parametrize("story", ["oRoRo", "oRRR", "oRORORo", "oRoRoRor", "rRoRoRo"])
+@pytest.mark.parametrize("story", ["oRoRo", "oRRR", "oRORORo", "oRoRoRor", "rRoRoRo", "oRPRPRPo"])
 def test_chance_and_outages_name_no_type(records, story):
     play(records, records.subscription().id, story, 503)
-    assert find_failing_types(failing_types.sample_types(records.conn)) == []
+    assert named_types(records) == []
+
+
+def named_types(records):
+    sample = failing_types.sample_types(records.conn)
+    return [each.event_type for each in find_failing_types(sample)]
+
+
+@pytest.mark.parametrize(
+    ("story", "status"), [("oRPRPRPo", 404), ("oRPRPRP", 404), ("oRPRPoRPo", 503)]
+)
+def test_types_that_fail_together_are_named(records, story, status):
+    play(records, records.subscription().id, story, status)
+    assert named_types(records) == ["refund.created", "refund.paid"]
+
+
+def test_a_type_is_found_behind_thousands_of_newer_deliveries(records):
+    sub = records.subscription().id
+    play(records, sub, "oRRRo")
+    tick(records)
+    records.deliveries(sub, 2_100)
+    assert named_types(records) == ["refund.created"]
+
+
+@pytest.mark.parametrize(
+    ("method", "body"), [("DELETE", None), ("PATCH", {"event_types": ["order.*"]})]
+)
+def test_a_type_that_is_no_longer_sent_is_not_named(app, records, method, body):
+    sub = records.subscription().id
+    play(records, sub, "oRRRo")
+    headers = {"Authorization": f"Bearer {records.token('admin')}"}
+    path = f"/api/v1/subscriptions/{sub}"
+    assert app.test_client().open(path, method=method, json=body, headers=headers).status_code < 300
+    assert named_types(records) == []
+
+
+def test_a_missing_worker_makes_no_customer_failing(viewer, records):
+    sub = records.subscription("well").id
+    play(records, sub, "oOoo", 503)
+    time_out(records, records.subscription("silent").id)
+    records.deliveries(sub, 3)
+    tick(records, 600)
+    page = viewer.get("/overview").text
+    assert headline(page) == "Not delivering: no worker is running"
+    assert re.findall(r"<h3>(well|silent)<", page) == ["silent"]
+
+
+def test_deliveries_that_wait_are_something_to_deliver(viewer, records):
+    sub = records.subscription().id
+    records.deliveries(sub, due="fencepost_now() + interval '1 hour'")
+    assert headline(viewer.get("/overview").text) == "Deliveries are waiting"
+    records.deliveries(sub)
+    pause_after_410_gone(records.conn, [sub], worker_id="a")
+    assert headline(viewer.get("/overview").text) == "Deliveries are paused"
+    records.subscription("idle")
+    assert headline(viewer.get("/overview").text) == "Some deliveries are paused"
 
 
 def test_a_type_is_found_at_one_endpoint_among_busier_ones(records, monkeypatch):
@@ -195,7 +254,7 @@ def test_the_backlog_tells_deferrals_and_events_from_retries(app, viewer, record
     assert tiles(pages[0])["backlog"][0] == "11"
     assert [matches(viewer, tiles(pages[0])[name][1]) for name in ("sleeping", "down")] == [
         "2",
-        "7",
+        "3",
     ]
     assert "3 for the endpoint" in viewer.get("/subscriptions").text
     assert "4 on hold" in viewer.get("/overview/waiting").text

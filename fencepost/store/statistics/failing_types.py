@@ -20,7 +20,7 @@ DELIVERIES_SAMPLED: Final = 2_000
 _PARAMS: Final = {
     "lately": timedelta(days=1),
     "suspects": 10,
-    "per_suspect": 400,
+    "of_suspects": 5_000,
     "least": MIN_FAILURES,
     "errors": [
         code for code, each in REASON_BY_CODE.items() if each.whose is ResponsibleParty.RECEIVER
@@ -31,7 +31,7 @@ _PARAMS: Final = {
 def sample_types(
     conn: Connection[Any], sub: UUID | None = None, *, tenant: str | None = None
 ) -> TypeSample:
-    """Return the evidence for ``find_failing_types``. This reads at most 8,000 deliveries."""
+    """Return the evidence for ``find_failing_types``. This reads at most 9,000 deliveries."""
     subs = (sub,) if sub else ()
     tenants = (tenant,) if tenant else ()
     scope, params = filter_to_sql(DeliveryFilter(sub=subs, tenant=tenants))

@@ -30,7 +30,7 @@ sample AS (
            -- A range, so that only the subscription's index has this order. A limit that the planner cannot see avoids a sort.
            SELECT {columns} FROM webhook_deliveries d
             WHERE d.subscription_id BETWEEN s.subscription_id AND s.subscription_id
-            ORDER BY d.subscription_id DESC, d.id DESC LIMIT (SELECT %(per_suspect)s)) d
+            ORDER BY d.subscription_id DESC, d.id DESC LIMIT (SELECT %(of_suspects)s / greatest(count(*), 1) FROM suspects)) d
      WHERE d.id >= (SELECT first_id FROM t)
 ),
 outcomes AS MATERIALIZED (
@@ -50,7 +50,9 @@ numbered AS (
      WHERE (o.subscription_id IN (SELECT f.subscription_id FROM outcomes f WHERE NOT f.has_arrived)) IS TRUE
 ),
 runs AS (
-    SELECT n.*, min(n.event_type) OVER run = max(n.event_type) OVER run AS is_alone
+    SELECT n.*, min(n.event_type) OVER run = max(n.event_type) OVER run AS is_alone,
+           bool_and(n.arrived_at IS NULL) OVER run AS has_none_arrived,
+           bool_and(n.arrived_at IS NULL OR n.created_at > n.arrived_at) OVER run AS has_none_recovered
       FROM numbered n
      WHERE NOT n.is_first_try AND n.last_run > 0
     WINDOW run AS (PARTITION BY n.subscription_id, n.run)
@@ -59,8 +61,13 @@ SELECT r.event_type, r.subscription_id, count(*), min(r.created_at), r.arrived_a
   FROM runs r
  WHERE NOT r.has_arrived AND (r.arrived_at IS NULL OR r.created_at > r.arrived_at)
  GROUP BY r.event_type, r.subscription_id, r.arrived_at
--- An outage is one run of all types. The last run may be the start of one, unless it rejects a type that never arrived.
-HAVING count(DISTINCT r.run) >= %(least)s
-    OR bool_or(r.is_alone AND (r.run < r.last_run OR (r.last_error = 'http_4xx' AND r.arrived_at IS NULL)))
+-- An outage is one run of all types. The last run may be the start of one, unless it rejects types that never arrived.
+-- Several types in a run are no outage if none has arrived since, and they were rejected or it happened twice.
+HAVING (count(DISTINCT r.run) >= %(least)s
+        OR count(DISTINCT r.run) FILTER (WHERE r.has_none_recovered AND r.run < r.last_run) > 1
+        OR bool_or(r.run < r.last_run AND (r.is_alone OR r.has_none_recovered AND r.last_error = 'http_4xx'))
+        OR bool_or(r.has_none_arrived AND r.last_error = 'http_4xx'))
+   AND (SELECT s.removed_at IS NULL AND r.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns)
+          FROM webhook_subscriptions s WHERE s.id = r.subscription_id)
 UNION ALL
 SELECT o.event_type, NULL, 0, max(o.updated_at), true FROM outcomes o WHERE o.has_arrived GROUP BY o.event_type
