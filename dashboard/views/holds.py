@@ -39,7 +39,8 @@ def index() -> Response:
     ]
     running = ops.bulk.list_running_actions(ctx, Discard, _MAX_DISCARDS_READ)
     discards = [each for each in running if is_of_unsent(each)]
-    return render_page_or_fragment("holds/list.html", rows=rows, discards=discards)
+    gaps = ops.holds.list_discard_gaps(ctx)
+    return render_page_or_fragment("holds/list.html", rows=rows, discards=discards, gaps=gaps)
 
 
 @blueprint.get("/_f/holds")
@@ -90,14 +91,17 @@ def confirm_release(hold_id: str) -> Response:
     """Say what a release would send, and ask for confirmation."""
     hold = ops.holds.get_hold(ctx, parse_path_id(hold_id, "hold"))
     waiting = ops.holds.count_held(ctx, hold)
-    return render_page_or_fragment("holds/release.html", hold=hold, waiting=waiting)
+    gaps = [] if hold.released_at else ops.holds.list_discard_gaps(ctx, hold)
+    return render_page_or_fragment("holds/release.html", hold=hold, waiting=waiting, gaps=gaps)
 
 
 @blueprint.post("/holds/<hold_id>/release")
 @requires_role("operator")
 def release(hold_id: str) -> BaseResponse:
     """Release a hold."""
-    for name in ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold")).unreachable_nodes:
+    force = request.form.get("force") == "1"
+    released = ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold"), force=force)
+    for name in released.unreachable_nodes:
         _warn(f"Node {name} keeps the hold until it reaches the owner.")
     return redirect_after_post(url_for(".index"))
 

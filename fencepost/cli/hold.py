@@ -74,6 +74,8 @@ def list_(*, as_json: bool) -> None:
             print_table(columns, [_table_row(db, hold) for hold in holds])
         else:
             click.echo("Nothing is on hold.")
+        for gap in ops.holds.list_discard_gaps(db):
+            print_to_stderr(str(gap))
 
 
 def _table_row(db: Session, hold: Hold) -> tuple[object, ...]:
@@ -83,13 +85,14 @@ def _table_row(db: Session, hold: Hold) -> tuple[object, ...]:
 
 @hold_command.command("release", examples=("fencepost hold release",))
 @click.argument("hold_id", metavar="[ID]", type=click.UUID, required=False)
+@click.option("--force", is_flag=True, help="Even if a discard of its events is incomplete.")
 @json_option
-def release(*, hold_id: UUID | None, as_json: bool) -> None:
+def release(*, hold_id: UUID | None, force: bool, as_json: bool) -> None:
     """Release a hold, and send what waited for it. ID is needed if several stand."""
     with open_session() as db:
         hold = ops.holds.get_hold(db, hold_id) if hold_id else _only_hold(db)
         waiting = ops.holds.count_held(db, hold)
-        released = ops.holds.release_hold(db, hold.id)
+        released = ops.holds.release_hold(db, hold.id, force=force)
         others = ops.holds.list_standing_holds(db)
     if as_json:
         print_json(convert.changed_hold_json(*released))

@@ -83,6 +83,15 @@ def get_merged_action(ctx: OperationContext, kind: type[BulkActionT], id_: UUID)
     raise NotFoundError(f"There is no {kind.thing} {id_}.")
 
 
+def get_merged_actions(
+    ctx: OperationContext, kind: type[BulkActionT], ids: Sequence[UUID]
+) -> Sequence[BulkActionT]:
+    """Return those of these bulk actions that a reachable node has."""
+    if not ctx.nodes_to_query():
+        return bulk.get_actions(ctx.conn, kind, ids)
+    return _read_merged_actions(ctx, kind, ids)
+
+
 def list_started_actions(
     ctx: OperationContext,
     kind: type[BulkActionT],

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.deliveries.discard_gaps import DiscardGap, find_gaps
 from fencepost.deliveries.holds import (
     EVERYTHING,
     HeldCount,
@@ -17,7 +18,9 @@ from fencepost.deliveries.holds import (
     check_types,
     find_typos,
 )
-from fencepost.errors import InvalidInputError, NotFoundError
+from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
+from fencepost.models import Discard
+from fencepost.operations.bulk import get_merged_actions
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration.event_types import list_catalogue_entries
 from fencepost.store.fleet import Node
@@ -79,13 +82,30 @@ def start_hold(ctx: OperationContext, types: Sequence[str] | None, reason: str) 
     return replace(effect, is_confirmed=all(confirmed.values()), unreachable_nodes=unreachable)
 
 
-def release_hold(ctx: OperationContext, id_: UUID) -> Release:
-    """Release a hold. A repeated call only tells the nodes again."""
+def release_hold(ctx: OperationContext, id_: UUID, *, force: bool = False) -> Release:
+    """Release a hold. A repeated call only tells the nodes again.
+
+    Without ``force``, raises ConflictError if a discard of its events is incomplete.
+    """
     hold = get_hold(ctx, id_)
     if hold.released_at is None:
+        gaps = [] if force else list_discard_gaps(ctx, hold)
         with ctx.audited_transaction("hold.release", id_) as (conn, actor):
+            if gaps:
+                raise ConflictError(
+                    "Not released: events that were to be discarded may be sent."
+                    f" {' '.join(map(str, gaps))} To accept that, force the release."
+                )
             hold = holds.release_hold(conn, hold, actor=actor)
     return Release(hold, _other_nodes(ctx, _save_on_nodes(ctx, hold)))
+
+
+def list_discard_gaps(ctx: OperationContext, hold: Hold | None = None) -> list[DiscardGap]:
+    """List where recent discards of unsent events are incomplete: all, or those of a hold."""
+    oldest = hold or next(iter(list_standing_holds(ctx)), None)
+    by_node = ctx.run_on_each_node(lambda conn: holds.list_discard_ids(conn, oldest))
+    discards = get_merged_actions(ctx, Discard, sorted({id_ for ids in by_node for id_ in ids}))
+    return [gap for gap in find_gaps(discards) if hold is None or gap.concerns(hold.event_types)]
 
 
 def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:

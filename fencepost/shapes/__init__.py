@@ -63,6 +63,7 @@ __all__ = [
     "Heard",
     "HeardEvent",
     "Hold",
+    "HoldRelease",
     "Holds",
     "IdempotencyKey",
     "ImportQuery",

@@ -36,6 +36,14 @@ class NewHold(HoldTerms):
     ]
 
 
+class HoldRelease(TypedDict, total=False):
+    """A request to release a hold."""
+
+    force: Annotated[
+        bool | None, Meta(description="release it although a discard of its events is incomplete")
+    ]
+
+
 class Hold(TypedDict):
     """A stop to the sending of some event types, or of all."""
 

@@ -80,3 +80,31 @@ def test_the_command_releases_one_of_overlapping_holds(environ, db_url, records)
     assert "0 deliveries" in fencepost.run("hold", "release", first["id"]).stdout
     assert "2 deliveries" in fencepost.run("hold", "release").stdout
     fencepost.run("hold", "release", status=1)
+
+
+def test_after_a_failed_discard_a_release_needs_force(environ, db_url, operator, post, records):
+    fencepost = Commands(environ, db_url)
+    first, second, third, unrelated = (
+        fencepost.json("hold", "start", "--reason", "x", "--event-type", glob)["id"]
+        for glob in ("*", "a.b", "a.b*", "c.*")
+    )
+    records.value("SELECT webhook_publish('a.b'::text, '{}')")
+    draft = post(operator, "/discards", unsent="1", **UNSENT).location
+    assert "discard-gap" not in operator.get("/holds").text
+    post(operator, f"{draft}/start", reason="wrong", confirm="1")
+    records.conn.execute(
+        "UPDATE webhook_discards SET state = 'FAILED', failure = 'x', finished_at = fencepost_now()"
+    )
+    assert draft in operator.get("/holds").text
+    assert "failed" in fencepost.run("hold", "list").stderr
+    fencepost.run("hold", "release", unrelated)
+
+    assert 'name="force"' in operator.get(f"/holds/{first}/confirm/release").text
+    assert post(operator, f"/holds/{first}/release").status_code == 409
+    assert post(operator, f"/holds/{first}/release", force="1").status_code == 303
+    assert "failed" in fencepost.run("hold", "release", second, status=1).stderr
+    fencepost.run("hold", "release", second, "--force")
+
+    for since, status in (("-5m", 1), ("-2h", 0)):
+        fencepost.run("dlq", "discard", "--unsent", "--event-type", "a.*", "--from", since, "--yes")
+        fencepost.run("hold", "release", third, status=status)

@@ -1,7 +1,10 @@
 """Holds and discards of unsent events reach every node, with or without replication."""
 
 from contextlib import closing
+from unittest.mock import patch
 
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.sending import bulk
 from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
@@ -64,3 +67,34 @@ def test_holds_and_discards_cover_new_nodes_and_moved_tenants(servers, environ):
     assert (done["state"], done["unsent"]["awaiting_fan_out"]) == ("DONE", 1)
     for node in (a, b):
         assert node.value("SELECT count(*) FROM webhook_discard_rules WHERE state = 'DONE'") == 2
+
+
+def test_a_node_that_misses_a_discard_is_named_and_stops_the_release(fleet, new_app):
+    a, b = fleet
+    app = new_app(a)
+    api = Api(app.test_client(), {"admin": a.records.token("admin")})
+    operator = app.test_client()
+    operator.set_cookie("fencepost_session", a.records.user())
+    a.records.subscription()
+    fleet.catch_up()
+    release = f"/holds/{api.post('/holds', json={'reason': 'x'})['id']}/release"
+    asked = {"unsent": True, "reason": "x", "filter": {"type": "a.*", "from": "-1h"}}
+    start = f"/discards/{api.post('/discards', json=asked, status=201)['id']}/start"
+    with patch.object(bulk, "start_portion", side_effect=DatabaseUnavailableError("gone")):
+        api.post(start, json={"confirm": 0}, status=503)
+    assert "has not started on node b" in operator.get("/holds").text
+    api.post(release, json={}, status=409)
+    assert held(b) == [["%"]]
+    api.post(start, json={"confirm": 0})
+    assert "discard-gap" not in operator.get("/holds").text
+
+    b.crash()
+    assert "cannot be checked on node b" in operator.get("/holds").text
+    a.rows("""UPDATE webhook_discards SET nodes = '{"a": 0, "b": null}'""")
+    assert "was not made on node b" in api.post(release, json={}, status=409)["detail"]
+    api.post(release, json={"force": True})
+
+    a.records.beat()
+    page = operator.get("/overview").text
+    assert "Node b cannot be reached" in page.partition("<h1")[2].partition("</h1>")[0]
+    assert "is not failing" not in page

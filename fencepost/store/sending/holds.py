@@ -100,6 +100,11 @@ def list_old_workers(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_old_workers, params)
 
 
+def list_discard_ids(conn: Connection[Any], hold: Hold | None) -> list[UUID]:
+    """List the discards of unsent events since a day before a hold, or before now."""
+    return fetch_column(conn, _SQL.list_discard_ids, {"start": hold and hold.started_at})
+
+
 def count_held(conn: Connection[Any], hold: Hold) -> HeldCount:
     """Count what waits for this hold and no other."""
     others = [each for each in list_holds(conn) if each.id != hold.id]

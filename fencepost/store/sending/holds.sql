@@ -30,6 +30,12 @@ SELECT worker_id FROM webhook_workers
  WHERE state <> 'stopped' AND beat_at >= fencepost_now() - %(silence)s AND revision < %(revision)s
  ORDER BY worker_id
 
+-- name: list_discard_ids
+SELECT id FROM webhook_discard_rules
+ WHERE id >= (SELECT fencepost_uuid7_floor(coalesce(%(start)s, fencepost_now()) - interval '1 day'))
+ ORDER BY state = 'DRAFT', id DESC
+ LIMIT 200
+
 -- name: count_held
 -- Deliveries that are deferred for a hold are read apart, so that no other backlog uses up their limit.
 -- What a discard has yet to reach is left out.
