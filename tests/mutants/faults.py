@@ -412,8 +412,8 @@ FAULTS: Final = [
     Fault(
         "an endpoint that was resumed keeps failing without a new failure",
         "fencepost/store/health/notices.sql",
-        " AND {is_still_failing}",
-        "",
+        "WHERE {is_lasting} AND {is_still_failing}",
+        "WHERE {is_lasting}",
         (_ACCOUNT, HISTORIES),
     ),
     Fault(
