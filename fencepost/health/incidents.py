@@ -51,6 +51,10 @@ AUTO_PAUSE_REMINDER_LEAD_TIME: Final = timedelta(days=1)
 MAX_RELAPSES_IN_HISTORY: Final = 25
 """Relapses beyond this number are counted, but not added to the incident's history."""
 
+_RESTORED_AFTER_OUR_OUTAGE: Final = (
+    *("cause", "status", "last_failure_id", "last_failure_seq", "last_failure_at"),
+    *("last_success_at", "succeeding_since", "recovered_at", "relapses"),
+)
 _EDIT_IS_REPAIR_AFTER: Final = timedelta(days=1)
 _MINUTE: Final = timedelta(minutes=1)
 
@@ -205,6 +209,7 @@ class Incident:
             ``outage_failures``, of which ``outage_events`` were a delivery's first.
         has_bad_events: in that run, an event failed that had kept failing before the last success.
         last_refusal_at: the last failure that had an HTTP status.
+        before_streak: the columns to restore if the streak turns out to be an outage of ours.
         down_since: the start of the last outage that made the endpoint down. It is down until a
             later success or resume; see ``webhook_down_endpoints``.
         oldest_delivery_id: the oldest delivery that has failed.
@@ -243,6 +248,7 @@ class Incident:
     outage_events: int = 0
     has_bad_events: bool = False
     last_refusal_at: datetime | None = None
+    before_streak: dict[str, object] | None = field(default=None, compare=False)
     down_since: datetime | None = None
     first_failure_id: UUID
     first_failure_seq: int
@@ -311,6 +317,8 @@ class Incident:
 
     def _add_failure(self, failure: AttemptOutcome, delivery_id: UUID) -> None:
         """Count a failure. If it is older than the last success, it does not extend the streak."""
+        if self.opened_at and not self.streak:
+            self.before_streak = {name: getattr(self, name) for name in _RESTORED_AFTER_OUR_OUTAGE}
         self._add_to_minute_counts(failure.at, failed=1, dead=failure.is_dead)
         self.oldest_delivery_id = min(self.oldest_delivery_id, delivery_id)
         self.is_of_own_events &= failure.is_own

@@ -10,6 +10,7 @@ ALTER TABLE webhook_incidents
     ADD COLUMN outage_events integer NOT NULL DEFAULT 0,
     ADD COLUMN has_bad_events boolean NOT NULL DEFAULT false,
     ADD COLUMN last_refusal_at timestamptz,
+    ADD COLUMN before_streak jsonb,
     ADD COLUMN down_since timestamptz,
     ADD COLUMN probed_at timestamptz,
     ADD COLUMN probe_id uuid,

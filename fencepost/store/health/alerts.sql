@@ -106,6 +106,12 @@ i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinit
 AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r
       WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
+-- A relapse is old enough to be told at once. While others are silent too, wait to see whether the outage is ours.
+AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
+         THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
+              OR NOT EXISTS (SELECT FROM webhook_incidents o
+                              WHERE o.closed_at IS NULL AND o.id <> i.id AND o.status IS NULL AND o.failing_since IS NOT NULL)
+         ELSE true END
 AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
             OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
        FROM webhook_deliveries d WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE

@@ -216,7 +216,8 @@ SELECT count(*) FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_si
 
 -- name: forget_unknown
 -- An endpoint whose probes have not been leaving our side is no longer known to be down, so its events keep their time.
-UPDATE webhook_incidents i SET down_since = NULL, outage_since = NULL
+-- Its next failure makes it down again.
+UPDATE webhook_incidents i SET down_since = NULL, probed_at = NULL
  WHERE i.id = ANY (%(ids)s::uuid[]) AND i.last_failure_at < fencepost_now() - %(after)s
    AND (SELECT d.last_error = 'local_error' FROM webhook_deliveries d WHERE d.id = i.probe_id)
 
@@ -277,7 +278,7 @@ SELECT d.id, d.deferred_from, d.position FROM webhook_deliveries d
 -- name: note_probes
 UPDATE webhook_incidents i SET probed_at = fencepost_now(), probe_id = p.probe_id, probes = p.probes
   FROM jsonb_to_recordset(%(rows)s) AS p(id uuid, probe_id uuid, probes jsonb)
- WHERE i.id = p.id
+ WHERE i.id = p.id AND i.down_since IS NOT NULL
 
 -- name: wait_for_attempts
 SELECT pg_advisory_xact_lock('webhook_sending_holds'::regclass::oid::integer, 0)

@@ -126,6 +126,8 @@ def test_failures_on_our_side_stop_the_three_days(receivers):
     receivers.answer(AttemptResult(None, ErrorClass.LOCAL_ERROR))
     receivers.run(48 * HOUR, every=12 * HOUR)
     receivers.answer(UNAVAILABLE)
+    receivers.run(HOUR, every=HOUR)
+    assert receivers.down
     receivers.run(30 * HOUR, every=10 * HOUR)
     assert receivers.dead == []
 

@@ -158,3 +158,21 @@ def test_on_a_quiet_night_the_fifth_customer_shows_that_it_is_ours(receivers):
         publish_to(receivers, [n])
         receivers.run(200, every=100)
     assert failing_routes(receivers) == ["proxy"]
+
+
+def test_our_outage_is_no_relapse_of_a_customer_who_has_just_recovered(receivers):
+    add_customers(receivers, 5)
+    receivers.answer(UNAVAILABLE)
+    receivers.publish(10, tenant="t0")
+    receivers.run(20)
+    receivers.answer(BY_PROXY)
+    receivers.run(640, every=160)
+    incidents = "SELECT (cause, relapses, recovered_at, told_at)::text FROM webhook_incidents"
+    before = receivers.column(incidents)
+    receivers.answer(PROXY_503)
+    receivers.publish(10, tenant="t0")
+    for n in range(1, 5):
+        publish_to(receivers, [n])
+        receivers.run(21, every=21)
+    assert failing_routes(receivers) == ["proxy"]
+    assert receivers.column(incidents) == before

@@ -21,6 +21,7 @@ WORKER = {
         "webhook_bodies",
         "webhook_dead_groups",
         "webhook_failing_subscriptions",
+        "webhook_incident_steps",
         "webhook_incidents",
         "webhook_keyless_deliveries",
         "webhook_mail",
