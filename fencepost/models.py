@@ -106,7 +106,7 @@ class EventRoutingStatus(StrEnum):
     def why_no_delivery(self) -> str | None:
         """Why the event has no delivery, worded for customers."""
         return {
-            EventRoutingStatus.PENDING: "It is about to be sent",
+            EventRoutingStatus.PENDING: "It has not been sent yet",
             EventRoutingStatus.FILTERED: "The filter of each endpoint for this type left it out",
             EventRoutingStatus.NOT_SUBSCRIBED: "No endpoint had chosen this type",
             EventRoutingStatus.NO_ENDPOINT: "There was no endpoint at the time",

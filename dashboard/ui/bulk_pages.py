@@ -152,7 +152,12 @@ def start_draft_from_form(
 def render_cancel_confirmation(kind: type[BulkAction], id_: str) -> Response:
     """Ask for confirmation before cancelling a bulk action."""
     action = find_bulk_action(kind, id_)
-    return render_page_or_fragment("bulk/cancel.html", bulk=action, url=_bulk_action_url(action))
+    return render_page_or_fragment(
+        "bulk/cancel.html",
+        bulk=action,
+        unsent=ops.bulk.read_unsent_counts(ctx, action),
+        url=_bulk_action_url(action),
+    )
 
 
 def pause_resume_or_cancel(

@@ -118,7 +118,7 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
             hold in holds.list_holds(conn),
             holds.count_in_flight(conn, hold),
             holds.list_old_workers(conn),
-            [entry.name for entry in entries],
+            [*(entry.name for entry in entries), *holds.list_newest_types(conn)],
         )
 
     reports = ctx.run_on_each_node(report)

@@ -66,6 +66,15 @@ class Listener:
         return [event["event_id"] for event in self.poll()]
 
 
+def test_a_type_on_hold_is_not_heard(api, bound, owner, tenant):
+    listener = Listener(bound)
+    hold = api.call("POST", "/holds", json={"event_types": ["wrong.*"], "reason": "x"}).json
+    publish(owner, tenant, "wrong.total")
+    other = publish(owner, tenant)
+    assert listener.ids() == [other]
+    api.post(f"/holds/{hold['id']}/release", json={})
+
+
 def test_a_late_commit_is_heard_once_and_holds_nothing_up(bound, owner, database, tenant):
     publish(owner, tenant)
     listener = Listener(bound)

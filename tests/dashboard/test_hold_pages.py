@@ -22,7 +22,9 @@ def test_an_operator_holds_discards_and_releases(operator, viewer, post, records
     assert "Discard 2<" in operator.get(draft).text
     assert post(operator, f"{draft}/start", reason="wrong", confirm="2").status_code == 303
     assert "2 events" in operator.get(draft).text
+    assert "2 events that awaited" in operator.get(f"{draft}/confirm/cancel").text
     assert draft in operator.get("/holds").text
+    assert "matches no known" not in operator.get("/holds").text
     assert "hold.start" in operator.get("/audit").text
     assert "1 event awaiting" in operator.get(f"{hold}/confirm/release").text
     post(operator, f"{hold}/release")

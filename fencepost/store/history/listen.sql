@@ -21,6 +21,7 @@ AND CASE WHEN e.only_subscription_id IS NOT NULL THEN e.only_subscription_id = c
          ELSE e.event_type LIKE ANY (%(patterns)s::text[]) END
 AND (e.event_type LIKE ANY (%(asked)s::text[]) OR replace(e.event_type, %(test_prefix)s, '') LIKE ANY (%(asked)s::text[]))
 AND (%(sub)s::uuid IS NULL OR e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[]))
+AND NOT fencepost_is_held(e.event_type, (SELECT webhook_held_types()))
 -- Leave out rows that were restored from another cluster, whose transaction ids this cluster uses again.
 AND e.created_at > to_timestamp(%(started_at)s) - interval '1 hour'
 

@@ -94,6 +94,11 @@ def count_in_flight(conn: Connection[Any], hold: Hold) -> int:
     return fetch_value(conn, _SQL.count_in_flight, {"event_types": hold.event_types}) or 0
 
 
+def list_newest_types(conn: Connection[Any]) -> list[str]:
+    """Return the types of the newest events, which the catalogue may not have yet."""
+    return fetch_column(conn, _SQL.list_newest_types)
+
+
 def list_old_workers(conn: Connection[Any]) -> list[str]:
     """List the running workers that ignore holds."""
     params = {"silence": WORKER_HEARTBEAT_TIMEOUT, "revision": FIRST_REVISION}

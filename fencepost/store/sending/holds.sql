@@ -77,3 +77,6 @@ SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS delive
        (SELECT count(*) FROM in_order WHERE is_behind) AS behind,
        bool_or(is_capped) IS TRUE AS is_capped
   FROM counted
+
+-- name: list_newest_types
+SELECT DISTINCT e.event_type FROM (SELECT event_type FROM webhook_events ORDER BY id DESC LIMIT 1000) e
