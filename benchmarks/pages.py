@@ -295,7 +295,8 @@ def _paths(rule: Rule, samples: Samples) -> Mapping[str, Sequence[str]]:
         "user_id": {"": samples.users},
         "tenant": samples.tenants,
         "event_type": {},  # this history has no catalogue
-        "mail_id": {},  # and no mail
+        "mail_id": {},  # no mail
+        "hold_id": {},  # and no hold
         "number": {"": ["1"]},
         "name": {"tenants": ["tenant"], "subscriptions": ["sub"]}
         if rule.endpoint == "choices.list_choices"

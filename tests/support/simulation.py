@@ -210,7 +210,7 @@ class Simulation:
     def work(self, worker: SteppedWorker) -> None:
         """Let each of a worker's loops turn once. Of its upkeep, only a hold needs a job."""
         if self.has_had_hold:
-            ReviewDeferralsStep(worker.link, on_due=lambda: None)()
+            ReviewDeferralsStep(worker.link, on_due=lambda: None, clock=lambda: self._seconds)()
         for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
             worker.steps[name]()
 

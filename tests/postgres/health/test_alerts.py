@@ -220,6 +220,18 @@ def troubled_source(conn, columns, *, with_refusal=False):
         conn.execute("DELETE FROM webhook_sources")
 
 
+def forgotten_hold(conn, *_):
+    conn.execute(
+        "INSERT INTO webhook_sending_holds (event_types, reason, started_by)"
+        " VALUES ('{*}', 'a bad deploy', 'dana')"
+    )
+    try:
+        while True:
+            yield
+    finally:
+        conn.execute("UPDATE webhook_sending_holds SET released_at = fencepost_now()")
+
+
 TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] = {
     AlertKind.DLQ_GROWING: deaths,
     AlertKind.RETRIES_HIGH: failures,
@@ -227,6 +239,7 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
     AlertKind.QUEUE_OLD: waits,
     AlertKind.SUBSCRIPTION_PAUSED: paused,
     AlertKind.TENANT_PAUSED: paused_tenant,
+    AlertKind.SENDING_HELD: forgotten_hold,
     AlertKind.DELIVERIES_BLOCKED: keyless,
     AlertKind.CLOCK_WRONG: wrong_clock,
     AlertKind.JOB_FAILING: failing_job,
@@ -272,7 +285,7 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
         faults = forgotten_session(db_url)
     else:
         faults = TROUBLES[kind](watch.conn, sub, "invoice.paid")
-    if kind is AlertKind.TENANT_PAUSED:
+    if kind in (AlertKind.TENANT_PAUSED, AlertKind.SENDING_HELD):
         assert of_kind(watch.look(1, faults)) == []
         watch.wait(RULE_BY_ALERT_KIND[kind].least - 60)
     minutes = RULE_BY_ALERT_KIND[kind].opens_after // timedelta(minutes=1)

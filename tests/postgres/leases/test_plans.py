@@ -92,6 +92,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "revision": head_revision(),
             "cursor": INITIAL_CLAIM_CURSOR,
             "tenant_cursor": "",
+            "due_tenants": None,
             "common_room": BATCH,
             "depth": 16,
             "skips": 32,
