@@ -45,6 +45,7 @@ CREATE TABLE webhook_incidents (
     outage_events integer DEFAULT 0 NOT NULL,
     has_bad_events boolean DEFAULT false NOT NULL,
     last_refusal_at timestamp with time zone,
+    before_streak jsonb,
     down_since timestamp with time zone,
     probed_at timestamp with time zone,
     probe_id uuid,
@@ -62,7 +63,7 @@ CREATE INDEX webhook_incidents_untold ON webhook_incidents USING btree (closed_a
 CREATE TRIGGER webhook_incidents_end BEFORE INSERT OR UPDATE OF closed_at ON webhook_incidents FOR EACH ROW WHEN (((new.closed_at IS NOT NULL) AND (new.ended_by IS NULL))) EXECUTE FUNCTION webhook_guess_incident_end();
 GRANT SELECT ON TABLE webhook_incidents TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_incidents TO fencepost_worker;
-GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, down_since, probed_at, probe_id, probes)
+GRANT UPDATE (health, cause, status, opened_at, told_at, reminded_at, pauses_at, paused_at, pause_cause, resumed_at, recovered_at, closed_at, settled_at, is_end_told, is_of_own_events, relapses, streak, success_streak, failing_since, succeeding_since, last_success_at, last_failure_id, last_failure_seq, last_failure_at, oldest_delivery_id, minutes, failed, delivered, dead, review_at, ended_by, outage_since, outage_failures, outage_events, has_bad_events, last_refusal_at, before_streak, down_since, probed_at, probe_id, probes)
     ON TABLE webhook_incidents TO fencepost_worker;
 
 -- What a tenant sees of it.
@@ -109,6 +110,7 @@ CREATE VIEW public_fencepost_tenant.webhook_incidents AS
     outage_events,
     has_bad_events,
     last_refusal_at,
+    before_streak,
     down_since,
     probed_at,
     probe_id,
@@ -154,7 +156,7 @@ ALTER TABLE ONLY webhook_incident_steps
 ALTER TABLE ONLY webhook_incident_steps
     ADD CONSTRAINT step_of_incident FOREIGN KEY (incident_id) REFERENCES webhook_incidents(id) ON DELETE CASCADE;
 GRANT SELECT ON TABLE webhook_incident_steps TO fencepost_dashboard;
-GRANT SELECT,INSERT ON TABLE webhook_incident_steps TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE ON TABLE webhook_incident_steps TO fencepost_worker;
 
 -- What a tenant sees of it.
 CREATE VIEW public_fencepost_tenant.webhook_incident_steps AS
