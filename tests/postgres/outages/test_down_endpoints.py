@@ -76,7 +76,7 @@ def test_sleeping_retries_follow_the_first_success_but_not_before_retry_after(re
     receivers.run(6 * HOUR, every=900)
     later = AttemptResult(503, headers=(("Retry-After", str(20 * HOUR)),))
     receivers.answer(lambda request: later if request.event == patient else UNAVAILABLE)
-    receivers.run(10 * HOUR, every=HOUR)
+    receivers.run(12 * HOUR, every=HOUR)
     assert max(receivers.requests_by_event.values()) <= 14
     receivers.answer(OK)
     new = receivers.publish()
