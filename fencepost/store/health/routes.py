@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -25,9 +25,14 @@ _TRAIL_ROWS_SEARCHED: Final = 20_000
 _JUDGED_AFTER_FAILURE_FOR: Final = timedelta(minutes=6)
 
 
+def list_routes(conn: Connection[Any]) -> Sequence[Route]:
+    """Return what this node knows of its routes."""
+    return fetch_all(conn, Route, _SQL.read_routes)
+
+
 def list_failing_routes(conn: Connection[Any]) -> list[Route]:
     """Return the routes on which this node has an outage of our own."""
-    return [each for each in fetch_all(conn, Route, _SQL.read_routes) if each.failing_since]
+    return [each for each in list_routes(conn) if each.failing_since]
 
 
 def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime | None) -> None:
@@ -35,7 +40,7 @@ def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime
     if not fetch_value(conn, _IS_ANYONE_UNANSWERED, _ERRORS):
         return
     stored = {name.value: Route(name) for name in RouteName}
-    stored |= {each.name: each for each in fetch_all(conn, Route, _SQL.read_routes)}
+    stored |= {each.name: each for each in list_routes(conn)}
     current = {name: replace(each) for name, each in stored.items()}
     _add_outcomes(conn, batch, current)
     if now:

@@ -32,6 +32,7 @@ from fencepost.store.each_node import (
     merge_node_mappings,
     sum_capped_counts,
 )
+from fencepost.store.health.routes import list_routes
 from fencepost.store.history.deliveries import (
     count_deliveries_up_to_cap,
     find_last_row_to_scan,
@@ -53,7 +54,6 @@ from fencepost.store.statistics.figures import (
 )
 
 _SQL = load_named_statements("statistics/backlog.sql")
-_ROUTES_SQL = load_named_statements("health/routes.sql")
 
 COUNT_CAP_PER_SUBSCRIPTION: Final = 1_000
 """Where counting stops for each subscription, when many subscriptions are counted separately."""
@@ -532,7 +532,7 @@ def read_routes(conn: Connection[Any]) -> Sequence[Route]:
     """Return what this node knows of its routes. A request bound to a tenant gets nothing."""
     if fetch_value(conn, _SQL.is_confined):
         return []
-    return fetch_all(conn, Route, _ROUTES_SQL.read_routes)
+    return list_routes(conn)
 
 
 def count_outages(conn: Connection[Any]) -> OutageCounts:
