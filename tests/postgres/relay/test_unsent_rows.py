@@ -2,6 +2,7 @@
 
 import pytest
 
+from fencepost.store.history.listen import read_new_events
 from support.commands import Commands
 
 DISCARD = ("dlq", "discard", "--unsent", "--event-type", "invoice.*", "--from", "-1h")
@@ -41,3 +42,12 @@ def test_a_row_that_is_committed_after_the_discard_is_covered(app, ours, relay, 
     ours.fan_out()
     rows = ours.conn.execute("SELECT event_id, current_state FROM webhook_deliveries")
     assert dict(rows.fetchall()) == {wrong: "DLQ", right: "ENCRYPTED"}
+
+
+def test_a_listener_does_not_hear_a_discarded_row(app, ours, relay, environ):
+    position = read_new_events(ours.conn, None).position_after_events(0)
+    app.insert()
+    Commands(environ, ours.url).run(*DISCARD, "--yes")
+    right = app.insert()
+    ours.drain(relay)
+    assert [event.id for event in read_new_events(ours.conn, position).events] == [right]
