@@ -319,9 +319,12 @@ class Holds(_ApiResourceBase):
         """List the standing holds, oldest first."""
         return self._api.get(shapes.Holds, "holds")["data"]
 
-    def release(self, hold_id: ResourceId) -> shapes.ChangedHold:
-        """Release a hold, and send what no other hold covers."""
-        return self._api.post(shapes.ChangedHold, "holds", hold_id, "release")
+    def release(self, hold_id: ResourceId, *, force: bool = False) -> shapes.ChangedHold:
+        """Release a hold, and send what no other hold covers.
+
+        Without ``force``, raises ConflictError while a discard of its events is incomplete.
+        """
+        return self._api.post(shapes.ChangedHold, "holds", hold_id, "release", force=force)
 
 
 class Discards(_ApiResourceBase):

@@ -74,6 +74,19 @@ def test_every_operation_can_be_reached(
                 assert set(queries) == {"idempotent=true"}, path
 
 
+def test_a_release_can_be_forced(fencepost, records):
+    draft = fencepost.discards.draft(unsent=True, type="forced.*", since="-1h", reason="wrong")
+    fencepost.discards.start(draft["id"])
+    records.conn.execute(
+        "UPDATE webhook_discards SET state = 'FAILED', failure = 'x' WHERE id = %s", (draft["id"],)
+    )
+    hold = fencepost.holds.start("bad deploy", event_types=["forced.*"])
+    with pytest.raises(errors.ConflictError):
+        fencepost.holds.release(hold["id"])
+    assert fencepost.holds.release(hold["id"], force=True)["released_at"]
+    records.conn.execute("DELETE FROM webhook_discard_rules WHERE id = %s", (draft["id"],))
+
+
 def use_events(fencepost: Fencepost) -> None:
     published = fencepost.publish("reach.all", {"n": 1}, idempotency_key="reach")
     assert fencepost.publish("reach.all", {"n": 1}, idempotency_key="reach")["duplicate"]
