@@ -1,20 +1,25 @@
-"""A worker's jobs in a fleet: reporting to the owner, and cleaning up interrupted tenant moves."""
+"""A worker's jobs in a fleet: reporting to the owner, fetching holds, ending interrupted moves."""
 
 from __future__ import annotations
 
 import logging
 import threading
-from contextlib import closing, suppress
-from typing import Final
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Any, Final
+from weakref import WeakSet
 
 import psycopg
+from psycopg import Connection
 from psycopg.errors import UndefinedTable
 
+from fencepost.deliveries.holds import Hold
 from fencepost.errors import DatabaseUnavailableError, FencepostError
 from fencepost.store import fleet
 from fencepost.store.connections import connect, translate_database_errors
 from fencepost.store.fleet import edits, missed, moves
-from fencepost.store.sending.holds import exchange_holds
+from fencepost.store.sending.holds import exchange_holds, list_holds, merge_holds, save_hold
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -22,10 +27,68 @@ log = logging.getLogger(__name__)
 OWNER_REPORT_INTERVAL_SECONDS: Final = 2.0
 CALLS_PER_HOLD_EXCHANGE: Final = 5
 """A worker compares holds with the owner at least this often, even with nothing to report."""
+HOLD_FETCH_SECONDS: Final = 2.0
+"""How long a new connection waits for the other nodes' holds before it is used to send."""
 POLL_WITHOUT_FLEET_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
 UNFINISHED_MOVE_POLL_SECONDS: Final = 5.0
 """How often to check for tenant moves that were interrupted."""
+
+
+class SendingDbConnection(ReconnectingDbConnection):
+    """A connection for steps that send. Each new session goes to ``on_connect`` before any step."""
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        on_connect: Callable[[Connection[Any]], None],
+        **options: Any,  # noqa: ANN401
+    ) -> None:
+        super().__init__(url, **options)
+        self._on_connect = on_connect
+        self._seen: WeakSet[Connection[Any]] = WeakSet()
+
+    @contextmanager
+    def borrow(self) -> Iterator[Connection[Any]]:
+        """Yield the connection."""
+        with super().borrow() as conn:
+            if conn not in self._seen:
+                self._seen.add(conn)
+                self._on_connect(conn)
+            yield conn
+
+
+def fetch_holds(conn: Connection[Any], *, url: str, schema: str) -> None:
+    """Store the holds and releases that this node missed, from the nodes that answer in time."""
+    peers = [node for node in fleet.read_fleet(conn) if not node.is_here]
+    if not peers:
+        return
+    standing = list_holds(conn)
+    answers: dict[str, list[Hold]] = {}
+
+    def ask(node: fleet.Node) -> None:
+        name = "fencepost worker holds"
+        with (
+            suppress(FencepostError, psycopg.Error),
+            connect(node.url(url), role="worker", schema=schema, name=name) as peer,
+        ):
+            answers[node.name] = list_holds(peer, [hold.id for hold in standing])
+
+    deadline = time.monotonic() + HOLD_FETCH_SECONDS
+    threads = [threading.Thread(target=ask, args=(node,), daemon=True) for node in peers]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0, deadline - time.monotonic()))
+    in_time = answers.copy()
+    if silent := [node.name for node in peers if node.name not in in_time]:
+        log.warning("holds.unknown nodes=%s", ",".join(silent))
+    # One transaction, so that no worker sees a release without the hold that replaced it.
+    with conn.transaction():
+        for hold in merge_holds(in_time.values()):
+            if hold not in standing:
+                save_hold(conn, hold)
 
 
 class SyncWithOwnerNodeStep:
@@ -48,7 +111,7 @@ class SyncWithOwnerNodeStep:
     def __call__(self) -> float:
         """Report once. If the owner is unreachable, the reports stay queued for a later call."""
         calls_left = self._calls_until_exchange - 1
-        self._calls_until_exchange = 0  # after an error, such as this node's outage, do it at once
+        self._calls_until_exchange = 0  # if this call fails, the next one exchanges holds
         with self._db.borrow() as conn:
             nodes = fleet.read_fleet(conn)
             if not nodes:

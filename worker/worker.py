@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
+from psycopg import Connection
 from psycopg.errors import ReadOnlySqlTransaction
 
 from fencepost import __version__
@@ -33,7 +34,12 @@ from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
-from fencepost.worker.fleet import RecoverTenantMovesStep, SyncWithOwnerNodeStep
+from fencepost.worker.fleet import (
+    RecoverTenantMovesStep,
+    SendingDbConnection,
+    SyncWithOwnerNodeStep,
+    fetch_holds,
+)
 from fencepost.worker.heartbeat import (
     ExpiredLeaseReaper,
     HeartbeatStep,
@@ -103,7 +109,7 @@ class Worker:
         lease = timedelta(seconds=settings.lease_seconds)
         rng = self._rng = random.SystemRandom()
         self._connections: list[ReconnectingDbConnection] = []
-        self._claim_db = self._make_step_connection("claim", prefers_indexes=True)
+        self._claim_db = self._make_step_connection("claim", prefers_indexes=True, sends=True)
         self._upkeep_db = self._make_step_connection("upkeep", patience=0.1)
         self._outcome_db = self._make_step_connection("settle", prefers_indexes=True)
         self._idle_detector = IdleDetector(
@@ -414,7 +420,7 @@ class Worker:
     def _make_fan_out_loop(
         self, keyring: Keyring, *, on_unchecked: Callable[[], None]
     ) -> StepLoopThread:
-        db = self._make_step_connection("fanout", prefers_indexes=True)
+        db = self._make_step_connection("fanout", prefers_indexes=True, sends=True)
         listener: NotifyListener
         idle_wait = OutboxPollScheduler(
             is_listening=lambda: listener.is_notify_working,
@@ -587,10 +593,14 @@ class Worker:
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
+        sends: bool = False,
     ) -> ReconnectingDbConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
-        db = ReconnectingDbConnection(
+        make: Callable[..., ReconnectingDbConnection] = ReconnectingDbConnection
+        if sends:
+            make = partial(SendingDbConnection, on_connect=self._fetch_holds)
+        db = make(
             self._settings.database_url,
             schema=self._settings.schema,
             name=f"fencepost worker {name}",
@@ -600,6 +610,10 @@ class Worker:
         )
         self._connections.append(db)
         return db
+
+    def _fetch_holds(self, conn: Connection[Any]) -> None:
+        if not self._jobs.hold:  # a copy from another environment must not contact that fleet
+            fetch_holds(conn, url=self._settings.database_url or "", schema=self._settings.schema)
 
     def _close_idle_db_connections(self) -> None:
         # Keep no idle connection for writing outcomes: an outcome is written after its request, so

@@ -4,11 +4,15 @@ from contextlib import closing
 from unittest.mock import patch
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, holds
 from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api
+from support.receiver import Receiver
+from support.waiting import eventually
+from support.workers import WorkerThread
 
 DISCARD = ("dlq", "discard", "--unsent", "--event-type", "a.*", "--from", "-1h", "--yes")
 
@@ -45,6 +49,36 @@ def test_a_node_that_was_away_learns_of_holds_and_releases(fleet, new_app, envir
     b.start()
     sync(b)
     assert held(a, b) == [["%"]] * 2
+
+
+def test_a_worker_fetches_holds_after_a_start_and_after_an_outage(fleet, settings, monkeypatch):
+    a, b = fleet
+    monkeypatch.setattr("fencepost.worker.fleet.HOLD_FETCH_SECONDS", 30)
+
+    def hold_on_b(type_):
+        with b.records.conn.transaction():
+            holds.add_hold(b.records.conn, [type_], "x", actor="test")
+
+    def count_deferred():
+        assert not receiver.requests
+        return a.value("SELECT count(*) FROM webhook_deliveries WHERE deferred_for = 'hold'")
+
+    with Receiver() as receiver:
+        a.records.subscription(url=receiver.url)
+        hold_on_b("a.b")
+        a.publish("a.b")
+        with WorkerThread(Worker(settings(a.url))):
+            eventually(lambda: count_deferred() == 1)
+            a.crash()
+            hold_on_b("c.d")
+            a.start()
+            a.publish("c.d")
+            eventually(lambda: count_deferred() == 2)
+
+        monkeypatch.setattr("fencepost.worker.fleet.HOLD_FETCH_SECONDS", 0.05)
+        a.publish("not.held")
+        with b.frozen(), WorkerThread(Worker(settings(a.url))):
+            eventually(lambda: receiver.requests)
 
 
 def test_holds_and_discards_cover_new_nodes_and_moved_tenants(servers, environ):
