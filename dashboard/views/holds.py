@@ -102,7 +102,7 @@ def release(hold_id: str) -> BaseResponse:
     force = request.form.get("force") == "1"
     released = ops.holds.release_hold(ctx, parse_path_id(hold_id, "hold"), force=force)
     for name in released.unreachable_nodes:
-        _warn(f"Node {name} keeps the hold until it reaches the owner.")
+        _warn(f"Node {name} did not answer. It keeps the hold until it is back.")
     return redirect_after_post(url_for(".index"))
 
 

@@ -37,10 +37,10 @@ class DiscardGap(NamedTuple):
 
 
 def find_gaps(discards: Sequence[Discard]) -> Iterator[DiscardGap]:
-    """Yield the gaps that no other discard fills. Whoever cancels a discard wants its gaps."""
+    """Yield the gaps that no other discard fills. A cancelled discard has none."""
     for discard in discards:
         states = _states_by_node(discard)
-        # A start begins on the first node, so only that one may know of it.
+        # A discard starts on its first node. If that one does not answer, it may have started.
         may_have_started = discard.started_at or next(iter(states.values())) == "UNKNOWN"
         if not may_have_started or "CANCELLED" in states.values():
             continue

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import fnmatch
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from difflib import get_close_matches
 from typing import Final
 from uuid import UUID
 
@@ -87,7 +85,7 @@ UNCONFIRMED_WARNING: Final = (
 class HeldCount:
     """What waits for one hold and no other.
 
-    ``events`` await fan-out. ``behind`` are deliveries of other types that keep their order.
+    ``events`` await fan-out. ``behind`` are deliveries that wait in order behind a held one.
     """
 
     deliveries: int
@@ -118,12 +116,3 @@ def check_types(types: Sequence[str], *, field: str = "event_types") -> list[str
     if any(each.startswith("fencepost.") for each in globs):
         raise InvalidInputError(field, "Alerts, notices and tests (fencepost.*) are always sent.")
     return [EVERYTHING] if EVERYTHING in globs else sorted(globs)
-
-
-def find_typos(patterns: Sequence[str], known_types: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each pattern that matches no known event type."""
-    for pattern in patterns:
-        if pattern != EVERYTHING and not fnmatch.filter(known_types, pattern):
-            nearest = get_close_matches(pattern, known_types, n=1)
-            hint = f" Did you mean {nearest[0]}?" if nearest else ""
-            yield f"{pattern} matches no known event type.{hint}"

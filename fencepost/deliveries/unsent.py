@@ -68,7 +68,7 @@ class UnsentScope(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class UnsentCounts:
-    """The events that had no deliveries yet at the draft. See ``shapes.UnsentCounts``."""
+    """The events that had no deliveries yet when counted. See ``shapes.UnsentCounts``."""
 
     awaiting_fan_out: int
     by_source: Mapping[str, int | None]

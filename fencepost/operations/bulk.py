@@ -25,7 +25,7 @@ from fencepost.deliveries.bulk_portions import (
     node_fraction_by_subscription,
 )
 from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
-from fencepost.deliveries.holds import find_typos
+from fencepost.deliveries.holds import EVERYTHING
 from fencepost.deliveries.merging import merge_node_pages
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, UnsentScope, describe_outside, is_of_unsent
@@ -34,7 +34,7 @@ from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProg
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, OperationContext
 from fencepost.operations.sources import count_unsent_rows
 from fencepost.publish import uuid7
-from fencepost.store.configuration.event_types import list_catalogue_entries
+from fencepost.store.configuration.typos import find_typos, list_known_types
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time, resolve_relative_times
@@ -146,21 +146,21 @@ def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> bulk.Replay
 
 
 def read_unsent_counts(ctx: OperationContext, action: BulkAction) -> UnsentCounts | None:
-    """Return the further counts of a discard of unsent events, or None for any other action."""
+    """Return the event counts of a discard of unsent events, or None for any other action."""
     counts = _add_up_unsent(ctx, action)
     if counts is None or action.state != "DRAFT":
         return counts
     scope = UnsentScope.of(action)
     outside = ctx.run_on_each_node(partial(unsent.count_outside, scope=scope))
-    warnings = list(describe_outside(outside))
-    has_match = (
-        action.eligible or counts.events or any(each.earlier or each.later for each in outside)
-    )
-    # A lone pattern that matches events is right, even if the catalogue lacks their type so far.
-    if len(scope.types) > 1 or not has_match:
-        catalogues = ctx.run_on_each_node(list_catalogue_entries)
-        warnings += find_typos(scope.types, {entry.name for each in catalogues for entry in each})
-    return replace(counts, warnings=warnings)
+    return replace(counts, warnings=[*describe_outside(outside), *list_typos(ctx, scope.types)])
+
+
+def list_typos(ctx: OperationContext, patterns: Sequence[str]) -> list[str]:
+    """Return a warning for each pattern of a hold or discard that matches no type on any node."""
+    if EVERYTHING in patterns:
+        return []
+    known = {name for names in ctx.run_on_each_node(list_known_types) for name in names}
+    return list(find_typos(patterns, sorted(known)).values())
 
 
 def _add_up_unsent(ctx: OperationContext, action: BulkAction) -> UnsentCounts | None:

@@ -10,19 +10,11 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.deliveries.discard_gaps import DiscardGap, find_gaps
-from fencepost.deliveries.holds import (
-    EVERYTHING,
-    HeldCount,
-    Hold,
-    HoldEffect,
-    check_types,
-    find_typos,
-)
+from fencepost.deliveries.holds import EVERYTHING, HeldCount, Hold, HoldEffect, check_types
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Discard
-from fencepost.operations.bulk import get_merged_actions
+from fencepost.operations.bulk import get_merged_actions, list_typos
 from fencepost.operations.context import OperationContext
-from fencepost.store.configuration.event_types import list_catalogue_entries
 from fencepost.store.fleet import Node
 from fencepost.store.history.audit import validate_action_reason
 from fencepost.store.sending import holds
@@ -40,7 +32,6 @@ class _NodeReport(NamedTuple):
     has_hold: bool
     in_flight: int
     old_workers: Sequence[str]
-    known_types: Sequence[str]
 
 
 def list_standing_holds(ctx: OperationContext) -> list[Hold]:
@@ -65,7 +56,7 @@ def start_hold(ctx: OperationContext, types: Sequence[str] | None, reason: str) 
     if checked_reason is None:
         raise InvalidInputError("reason", "reason is required: say why you hold sending")
     ctx.refresh_fleet()
-    # A hold that was released while this node was away must not pass for a repeat.
+    # Store the releases that this node missed, or add_hold could return a released hold.
     standing = [hold.id for hold in holds.list_holds(ctx.conn)]
     known = holds.merge_holds(ctx.run_on_each_node(lambda conn: holds.list_holds(conn, standing)))
     with ctx.audited_transaction("hold.start") as (conn, actor):
@@ -112,23 +103,20 @@ def read_effect(ctx: OperationContext, hold: Hold) -> HoldEffect:
     """Return what may still be sent despite a hold."""
 
     def report(conn: Connection[Any]) -> _NodeReport:
-        entries = () if hold.is_for_everything else list_catalogue_entries(conn)
         return _NodeReport(
             ctx.current_node,
             hold in holds.list_holds(conn),
             holds.count_in_flight(conn, hold),
             holds.list_old_workers(conn),
-            [*(entry.name for entry in entries), *holds.list_newest_types(conn)],
         )
 
     reports = ctx.run_on_each_node(report)
-    known_types = {name for each in reports for name in each.known_types}
     return HoldEffect(
         hold,
         in_flight=sum(each.in_flight for each in reports),
         old_workers=[name for each in reports for name in each.old_workers],
         unreachable_nodes=_other_nodes(ctx, [each.node for each in reports if each.has_hold]),
-        typos=list(find_typos(hold.event_types, known_types)),
+        typos=list_typos(ctx, hold.event_types),
     )
 
 

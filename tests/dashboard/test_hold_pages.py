@@ -1,9 +1,12 @@
 """Holding, discarding and releasing by page and by command, and who may."""
 
 import pytest
+import requests
 
 from support.commands import Commands, findings
-from support.dashboard import Api, portal_client
+from support.dashboard import Api, portal_client, start, stop
+from support.ports import free_port
+from support.programs import PREVIOUS, of_release
 
 UNSENT = {"type": "a.*", "from": "-1h"}
 
@@ -52,6 +55,7 @@ def test_a_draft_names_its_period_and_what_it_leaves_out(environ, db_url, operat
     assert "from 2020-01-01T00:00:00Z to 2020-01-02T00:00:00Z" in said.stderr
     assert "1 waiting event of these types, published after" in said.stderr
     assert "typo.* matches no known" in said.stderr
+    assert "a.* matches no known" not in said.stderr
     draft = post(operator, "/discards", unsent="1", **UNSENT | {"type": "typo.*"}).location
     assert "typo.* matches no known" in operator.get(draft).text
 
@@ -110,3 +114,31 @@ def test_after_a_failed_discard_a_release_needs_force(environ, db_url, operator,
     for since, status in (("-5m", 1), ("-2h", 0)):
         fencepost.run("dlq", "discard", "--unsent", "--event-type", "a.*", "--from", since, "--yes")
         fencepost.run("hold", "release", third, status=status)
+
+
+@pytest.mark.slow
+def test_the_release_before_lists_a_discard_but_offers_no_wider_one(
+    environ, db_url, operator, post, records, tmp_path
+):
+    draft, running = (post(operator, "/discards", unsent="1", **UNSENT).location for _ in range(2))
+    assert post(operator, f"{running}/start", reason="wrong", confirm="0").status_code == 303
+    bind = f"127.0.0.1:{free_port()}"
+    old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
+    user = {"Cookie": f"fencepost_session={operator.get_cookie('fencepost_session').value}"}
+    token = {"Authorization": f"Bearer {records.token('admin')}"}
+
+    def status(path, method="GET", json=None):
+        headers = token if path.startswith("/api") else user
+        return requests.request(
+            method, f"http://{bind}{path}", json=json, headers=headers, timeout=30
+        ).status_code
+
+    process = start(old, tmp_path / "log", f"http://{bind}")
+    try:
+        for path in ("/dlq", "/replays", "/audit", "/api/v1/discards", f"/api/v1{running}"):
+            assert status(path) == 200, path
+        for path in (draft, running, f"/_f{running}/progress"):
+            assert status(path) == 422, path
+        assert status(f"/api/v1{running}/cancel", "POST", {}) == 200
+    finally:
+        stop(process)

@@ -1,4 +1,4 @@
-"""Finds likely typos in a subscription's event types."""
+"""Finds likely typos in patterns of event types."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.store.configuration.event_types import list_catalogue_entries
+from fencepost.store.lists import fetch_column
+from fencepost.store.queries import load_named_statements
+
+_SQL: Final = load_named_statements("configuration/typos.sql")
 
 # Limit the "Did you mean" hints, because each compares a pattern with every known event type.
 _MAX_TYPOS_WITH_SUGGESTION: Final = 3
@@ -28,8 +32,18 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
     entries = list_catalogue_entries(conn) if checked_patterns else []
     if not any(entry.described for entry in entries):
         return {}
-    names = [entry.name for entry in entries]
-    unknown = [pattern for pattern in checked_patterns if not fnmatch.filter(names, pattern)]
+    return find_typos(checked_patterns, [entry.name for entry in entries])
+
+
+def list_known_types(conn: Connection[Any]) -> list[str]:
+    """List the catalogue's types and those of the newest events, which it may not have yet."""
+    names = [entry.name for entry in list_catalogue_entries(conn)]
+    return names + fetch_column(conn, _SQL.list_newest_types)
+
+
+def find_typos(patterns: Iterable[str], names: list[str]) -> dict[str, str]:
+    """Return a warning for each pattern that matches none of these event types."""
+    unknown = [pattern for pattern in patterns if not fnmatch.filter(names, pattern)]
     warnings = {pattern: f"{pattern} matches no known event type." for pattern in unknown}
     for pattern in unknown[:_MAX_TYPOS_WITH_SUGGESTION]:
         warnings[pattern] += _suggest_similar_event_type(pattern, names)

@@ -1007,9 +1007,9 @@ def _run_backfill_batch(
     }
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
-            conn.execute(_SQL.hold_retention)
-            conn.execute(_SQL.hold_discards)
-            conn.execute(_SQL.hold_subscription, params)
+            conn.execute(_SQL.lock_retention)
+            conn.execute(_SQL.lock_discard_rules)
+            conn.execute(_SQL.lock_backfill_subscription, params)
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
             params |= _backfill_sql_params(sub, replay.filter)
             is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter

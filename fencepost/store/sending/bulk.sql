@@ -502,16 +502,16 @@ part AS (
 )
 SELECT {columns} FROM drafted
 
--- name: hold_retention
+-- name: lock_retention
 -- Block the deletion of old events during a backfill's batch: it could delete an event without seeing the deliveries that the
 -- batch adds.
 SELECT FROM webhook_retention FOR SHARE
 
--- name: hold_discards
--- A discard of unsent events starts before this batch or after it. See webhook_follow_discard.
+-- name: lock_discard_rules
+-- Keeps a discard of unsent events from starting during a backfill's batch. See webhook_follow_discard.
 SELECT pg_advisory_xact_lock_shared(hashtextextended('webhook_discard_rules', 0))
 
--- name: hold_subscription
+-- name: lock_backfill_subscription
 -- NOWAIT avoids a deadlock: a backfill locks its webhook_replays row and then the subscription, and a tenant's removal locks them
 -- in the opposite order.
 SELECT FROM webhook_subscriptions WHERE id = %(subscription_id)s FOR SHARE NOWAIT

@@ -55,7 +55,7 @@ def release_hold(conn: Connection[Any], hold: Hold, *, actor: str) -> Hold:
 
 
 def save_hold(conn: Connection[Any], hold: Hold) -> bool:
-    """Store a hold or its release. Return whether that was news to this database."""
+    """Store a hold or its release. Return whether this database lacked it."""
     return bool(conn.execute(_SQL.save_hold, asdict(hold)).rowcount)
 
 
@@ -64,7 +64,9 @@ def exchange_holds(one: Connection[Any], other: Connection[Any]) -> None:
     on_one = {hold.id for hold in list_holds(one)}
     on_other = {hold.id for hold in list_holds(other)}
     if differing := on_one ^ on_other:
-        for hold in merge_holds([list_holds(one, differing), list_holds(other, differing)]):
+        merged = merge_holds([list_holds(one, differing), list_holds(other, differing)])
+        # Releases come last, or a node could send before it has the hold that replaced one.
+        for hold in sorted(merged, key=lambda hold: hold.released_at is not None):
             save_hold(one, hold)
             save_hold(other, hold)
 
@@ -92,11 +94,6 @@ def confirm_holds(conn: Connection[Any]) -> bool:
 def count_in_flight(conn: Connection[Any], hold: Hold) -> int:
     """Count the attempts of a hold's types that have no outcome yet."""
     return fetch_value(conn, _SQL.count_in_flight, {"event_types": hold.event_types}) or 0
-
-
-def list_newest_types(conn: Connection[Any]) -> list[str]:
-    """Return the types of the newest events, which the catalogue may not have yet."""
-    return fetch_column(conn, _SQL.list_newest_types)
 
 
 def list_old_workers(conn: Connection[Any]) -> list[str]:

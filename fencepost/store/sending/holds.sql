@@ -37,8 +37,8 @@ SELECT id FROM webhook_discard_rules
  LIMIT 200
 
 -- name: count_held
--- Deliveries that are deferred for a hold are read apart, so that no other backlog uses up their limit.
--- What a discard has yet to reach is left out.
+-- Deliveries that are deferred for a hold are read separately, so that no other backlog uses up their limit.
+-- Events that are about to be discarded are not counted.
 WITH
 p AS MATERIALIZED (
     SELECT fencepost_patterns(%(event_types)s) AS own, fencepost_patterns(%(other_types)s::text[]) AS others,
@@ -77,6 +77,3 @@ SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS delive
        (SELECT count(*) FROM in_order WHERE is_behind) AS behind,
        bool_or(is_capped) IS TRUE AS is_capped
   FROM counted
-
--- name: list_newest_types
-SELECT DISTINCT e.event_type FROM (SELECT event_type FROM webhook_events ORDER BY id DESC LIMIT 1000) e
