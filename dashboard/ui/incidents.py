@@ -222,9 +222,7 @@ class NextStepAdvice:
 def suggest_next_step(report: IncidentReport) -> NextStepAdvice | None:
     """Return what to do now, or None if nothing is left to do."""
     step = _choose_next_step(report)
-    if step and report.account.stranded:
-        return replace(step, discard=label_discard_button(report))
-    return step
+    return replace(step, discard=label_discard_button(report)) if step else None
 
 
 def waiting_filter(report: IncidentReport) -> DeliveryFilter | None:
@@ -273,12 +271,11 @@ def _next_step_while_stopped(report: IncidentReport) -> NextStepAdvice:
 
 def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextStepAdvice | None:
     account = report.account
-    discard = label_discard_button(report)
     if send and (account.dead or account.to_fetch or not account.missing):
         what = (
             "What has failed is not sent again" if account.dead else "What passed it by is not sent"
         )
-        return NextStepAdvice(f"{what} until you ask for it.", "warn", send, discard=discard)
+        return NextStepAdvice(f"{what} until you ask for it.", "warn", send)
     if account.has_missing:
         needs_click = account.dead or account.to_fetch
         is_on_hold = account.on_hold or (needs_click and not account.has_sendable)
@@ -287,10 +284,10 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
             if is_on_hold
             else "The rest is on its way."
         )
-        return NextStepAdvice(advice, "busy", send, discard=discard)
+        return NextStepAdvice(advice, "busy", send)
     if account.to_close:
         advice = "What was erased cannot be sent. Discard it to close the incident."
-        return NextStepAdvice(advice, "warn", discard=discard)
+        return NextStepAdvice(advice, "warn")
     if report.incident.is_open:
         seconds = RECOVERED_AFTER_NO_FAILURE_FOR.seconds
         return NextStepAdvice(f"The incident ends after {seconds} s without a failure.", "busy")
@@ -300,7 +297,7 @@ def _next_step_after_recovery(report: IncidentReport, send: str | None) -> NextS
 def label_discard_button(report: IncidentReport) -> str | None:
     """Return the label of the button that gives up on what is stranded, if anything is."""
     account = report.account
-    if report.subscription.off_at or not (account.stranded or account.is_lower_bound):
+    if report.subscription.off_at or not (account.stranded or account.may_have_more_to_fetch):
         return None
     return f"Discard {account.in_words(account.stranded)}"
 

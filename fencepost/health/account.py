@@ -162,7 +162,12 @@ class Account:
     @property
     def has_sendable(self) -> bool:
         """Whether any event is sendable, or may be."""
-        return bool(self.sendable) or any(each.is_cut and each.is_open for each in self.off_periods)
+        return bool(self.sendable) or self.may_have_more_to_fetch
+
+    @property
+    def may_have_more_to_fetch(self) -> bool:
+        """Whether too many events have passed it by to count all that a backfill would bring."""
+        return any(each.is_cut and each.is_open for each in self.off_periods)
 
     @property
     def on_hold_in_words(self) -> str:
@@ -178,8 +183,7 @@ class Account:
     @property
     def is_lower_bound(self) -> bool:
         """Whether more events may be missing than were counted."""
-        is_cut = any(period.is_cut and period.is_open for period in self.off_periods)
-        return is_cut or max(self.waiting, self.held, self.dead) > MAX_COUNTED
+        return self.may_have_more_to_fetch or max(self.waiting, self.held, self.dead) > MAX_COUNTED
 
     @property
     def is_capped(self) -> bool:
