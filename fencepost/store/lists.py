@@ -95,6 +95,21 @@ def read_database_time(conn: Connection[Any]) -> datetime:
     return cast("datetime", fetch_value(conn, _SQL.read_clock))
 
 
+def is_bound_to_tenant(conn: Connection[Any]) -> bool:
+    """Return whether this transaction sees only one tenant's views."""
+    return bool(fetch_value(conn, _SQL.is_bound_to_tenant))
+
+
+def force_index_order(conn: Connection[Any]) -> None:
+    """Have this transaction read indexes in order, for queues that outgrow their statistics."""
+    conn.execute(_SQL.force_index_order)
+
+
+def is_brought_forward_sql(row: str) -> sql.Composed:
+    """Return the condition that the trail row with this alias is a retry brought forward."""
+    return sql.SQL(_SQL.is_brought_forward).format(row=sql.Identifier(row))
+
+
 def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Return a filter's conditions on ``webhook_deliveries d``, and their ``f_*`` parameters.
 
@@ -243,7 +258,10 @@ def _counted_in_rollup_conditions(
 
 def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
-        return sql.SQL(getattr(_SQL, f"counted_{statistic}"))
+        return sql.SQL(getattr(_SQL, f"counted_{statistic}")).format(
+            a_is_brought_forward=is_brought_forward_sql("a"),
+            e_is_brought_forward=is_brought_forward_sql("e"),
+        )
     is_held = statistic == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
     rules = [rule for rule in SEGMENT_KIND_RULES if rule.kind is kind]

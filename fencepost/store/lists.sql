@@ -4,6 +4,12 @@
 -- name: read_clock
 SELECT fencepost_now();
 
+-- name: is_bound_to_tenant
+SELECT current_user = 'fencepost_tenant'
+
+-- name: force_index_order
+SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
+
 -- name: everything
 true
 
@@ -143,16 +149,19 @@ a.state = 'RETRIED' AND b.state = 'FAILED' AND b.detail ->> 'class' IS DISTINCT 
 -- name: counted_dead
 a.state = 'DLQ' AND b.state <> 'DISCARDED'
 
+-- name: is_brought_forward
+-- TrailRow.is_brought_forward, in SQL. Tenants' views call the worker "an operator".
+{row}.state = 'REPLAYED' AND {row}.detail ->> 'reason' = 'the endpoint is back'
+AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
+
 -- name: counted_replayed
--- A retry that a worker has brought forward is nobody's replay. The next row says so to tenants too.
-a.state = 'RETRIED' AND b.state = 'REPLAYED' AND a.detail ->> 'reason' IS DISTINCT FROM 'endpoint_back'
+a.state = 'REPLAYED' AND ({a_is_brought_forward}) IS NOT TRUE
 
 -- name: counted_total
 a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
 AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
        FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
-     HAVING count(*) FILTER (WHERE e.state = 'REPLAYED')
-            = count(*) FILTER (WHERE e.state = 'RETRIED' AND e.detail ->> 'reason' = 'endpoint_back'))
+     HAVING NOT bool_or(e.state = 'REPLAYED' AND ({e_is_brought_forward}) IS NOT TRUE))
     >= %(f_min_ms)s * interval '1 millisecond'
 
 -- name: counted_segment

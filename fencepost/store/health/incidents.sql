@@ -36,6 +36,7 @@ AND (SELECT true FROM webhook_incidents n
       WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1) IS NULL
 
 -- name: count_open
+-- Not from webhook_open_incidents: a tenant's view of that would read every tenant's open incidents.
 SELECT count(*)
   FROM (SELECT FROM webhook_incidents i
          WHERE i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.closed_at IS NULL

@@ -17,7 +17,7 @@ from fencepost.errors import NotFoundError
 from fencepost.health import messages
 from fencepost.health.messages import MailItem, MailSendingStatus
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
-from fencepost.store.lists import fetch_all, fetch_one, fetch_value
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value, force_index_order
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/mail.sql")
@@ -201,7 +201,7 @@ def _params_of(mail: QueuedMessage | MailSendingStatus) -> dict[str, Any]:
 @contextmanager
 def _transaction_on_indexes(conn: Connection[Any]) -> Iterator[None]:
     with conn.transaction():
-        conn.execute(_SQL.pin_plan)
+        force_index_order(conn)
         yield
 
 

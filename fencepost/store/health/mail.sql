@@ -40,10 +40,6 @@ SELECT %(tenant)s, %(recipient)s, %(items)s, p.at, p.at FROM planned p
 -- name: add_test
 INSERT INTO webhook_mail (recipient, items, next_attempt_at, is_test) VALUES (%(recipient)s, %(items)s, fencepost_now(), true) RETURNING id
 
--- name: pin_plan
--- The queue fills faster than its statistics follow. Without sorts, each ORDER BY below can use only its own index.
-SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
-
 -- name: lock_due_for_operators
 SELECT {status} FROM webhook_mail m
  WHERE m.tenant IS NULL AND m.next_attempt_at <= (SELECT fencepost_now()) AND {is_our_environment}

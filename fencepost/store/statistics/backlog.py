@@ -530,7 +530,7 @@ def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, s
 
 def read_routes(conn: Connection[Any]) -> Sequence[Route]:
     """Return what this node knows of its routes. A request bound to a tenant gets nothing."""
-    if fetch_value(conn, _SQL.is_confined):
+    if lists.is_bound_to_tenant(conn):
         return []
     return list_routes(conn)
 
