@@ -194,14 +194,6 @@ def find_blocked_delivery_breaches(unhealthy: UnhealthySubscriptions) -> Sequenc
     return measurements
 
 
-def drop_symptoms_of_our_outage(
-    breaches: Sequence[ThresholdBreach], open_alerts: Sequence[Alert]
-) -> list[ThresholdBreach]:
-    """Open no alert for retries or an old queue while requests cannot leave, which has its own."""
-    symptoms = {AlertKind.RETRIES_HIGH, AlertKind.QUEUE_OLD} - {each.kind for each in open_alerts}
-    return [each for each in breaches if each.kind not in symptoms]
-
-
 def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each hold that has stood for too long."""
     for hold in standing:

@@ -21,7 +21,7 @@ from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe
-from support.moves import roll, settle, track
+from support.moves import alerted, roll, settle, track
 from support.postgres import rows_read
 from support.receiver import Receiver
 from support.waiting import eventually
@@ -36,13 +36,6 @@ def seen(records, sub):
     is_listed = sub in diagnoses.survey_subscription_health(records.conn).found
     assert is_listed == (found.health not in {HealthStatus.HEALTHY, HealthStatus.PAUSED})
     return found.health, *(each.reason.code for each in found.problems)
-
-
-def alerted(records):
-    track(records.conn)
-    return [
-        each.kind for each in alerts.read_threshold_breaches(records.conn) if each.subscription_id
-    ]
 
 
 @pytest.fixture
@@ -76,11 +69,11 @@ def test_a_quiet_endpoint_fails_until_a_success_and_then_recovers(records, at):
     send(records, sub, 503, first)
     for minute, alert in ((1, []), (120, [AlertKind.SUBSCRIPTION_FAILING])):
         at(minute)
-        assert (seen(records, sub), alerted(records)) == (("failing", "http_5xx"), alert)
+        assert (seen(records, sub), alerted(records.conn)) == (("failing", "http_5xx"), alert)
     send(records, sub, 200, first)
     for minute, health in ((120, "recovering"), (134, "recovering"), (136, "healthy")):
         at(minute)
-        assert (seen(records, sub)[0], alerted(records)) == (health, [])
+        assert (seen(records, sub)[0], alerted(records.conn)) == (health, [])
 
 
 def test_a_success_ends_failing_only_once_the_failures_have_stopped(records, at):
@@ -98,11 +91,11 @@ def test_one_rejection_degrades_and_a_second_opens_an_incident(records, at):
     sub = records.subscription().id
     send(records, sub, 404)
     at(8)
-    assert (seen(records, sub), alerted(records)) == (("degraded", "http_4xx"), [])
+    assert (seen(records, sub), alerted(records.conn)) == (("degraded", "http_4xx"), [])
     send(records, sub, 404)
     at(30)
     assert seen(records, sub) == ("failing", "http_4xx")
-    assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
+    assert alerted(records.conn) == [AlertKind.SUBSCRIPTION_FAILING]
 
 
 @pytest.mark.slow
@@ -118,7 +111,7 @@ def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_rol
     for minute in (1, 7, 60):
         at(minute)
         assert seen(records, sub) == ("failing", "filter_failed")
-    assert alerted(records) == [AlertKind.SUBSCRIPTION_FAILING]
+    assert alerted(records.conn) == [AlertKind.SUBSCRIPTION_FAILING]
     for page in (
         as_role("viewer").get("/subscriptions"),
         portal_client(app, records).get("/portal/subscriptions"),

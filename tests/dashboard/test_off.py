@@ -8,12 +8,12 @@ import pytest
 from fencepost import operations
 from fencepost.events import glob_to_sql_like
 from fencepost.operations import pauses
-from fencepost.store.health import alerts, diagnoses, notices
+from fencepost.store.health import diagnoses, notices
 from fencepost.store.sending import bulk, fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, portal_client
-from support.moves import make_failing, track
+from support.moves import alerted, make_failing, track
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -119,9 +119,7 @@ def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
     track(records.conn)
     ended = api.get(f"/incidents/{incident}")
     assert (ended["stage"], ended["ended_by"]) == ("paused", "off")
-    assert [
-        one.kind for one in alerts.read_threshold_breaches(records.conn) if one.subscription_id
-    ] == []
+    assert alerted(records.conn) == []
     with records.conn.transaction():
         assert [(one.kind, one.reason) for one in notices.claim_due_notices(records.conn)] == [
             ("paused", "off")

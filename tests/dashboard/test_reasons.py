@@ -262,7 +262,6 @@ def watch(app, records, db_url, environ, keyring):
         with records.conn.transaction():
             WAITS[code](records, subs[code])
     failing = {code: sub for code, sub in subs.items() if code not in WAITS}
-    del failing["local_error"]
     clock = iter(range(0, 10**6, 100)).__next__
     in_flight = HeldLeaseRegistry(concurrency=1000, share=1000, backlog=1000, clock=time.monotonic)
     with closing(ReconnectingDbConnection(db_url, name="test reasons")) as link:
@@ -277,8 +276,6 @@ def watch(app, records, db_url, environ, keyring):
         for minute in range(60, 73):
             stop_time(records.conn, start + minute * MINUTE)
             records.beat()
-            if minute == 67:  # no alert for an old queue opens during an outage of ours
-                failing["local_error"] = subs["local_error"]
             fail_once(records, settle, in_flight, failing)
             roll(records.conn)
             evaluate()

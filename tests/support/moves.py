@@ -30,6 +30,7 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.statistics.rollups import (
+    ALL_SUBSCRIPTIONS_ID,
     RollupBatchResult,
     roll_up_new_trail_rows,
     try_lock_rollups,
@@ -269,6 +270,15 @@ def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupB
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert try_lock_rollups(conn)
         return roll_up_new_trail_rows(conn, transactions=transactions)
+
+
+def alerted(conn: Connection[Any]) -> list[str]:
+    """Return the kinds of problem that an evaluation finds with subscriptions, and store none."""
+    track(conn)
+    with conn.transaction(force_rollback=True):
+        alerts.open_and_close_alerts(conn, alerts.read_threshold_breaches(conn))
+        query = "SELECT kind FROM webhook_alerts WHERE subscription_id <> %s"
+        return [kind for (kind,) in conn.execute(query, (ALL_SUBSCRIPTIONS_ID,))]
 
 
 def follow_alerts(conn: Connection[Any], seconds: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -13,7 +14,7 @@ from uuid import UUID
 from psycopg import Connection, OperationalError, sql
 from psycopg.rows import kwargs_row
 
-from fencepost.deliveries.reasons import reason_for_code
+from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.health import alerts
 from fencepost.health.alerts import (
     DLQ_GROWTH_WINDOW,
@@ -22,13 +23,15 @@ from fencepost.health.alerts import (
     AlertKind,
     ThresholdBreach,
 )
+from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, ErrorClass
+from fencepost.health.routes import MIN_CUSTOMERS
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
-from fencepost.store.health.diagnoses import survey_subscription_health
+from fencepost.store.health.diagnoses import is_head_on_hold_sql, survey_blocked
 from fencepost.store.installation import checks
-from fencepost.store.lists import fetch_value, read_database_time
+from fencepost.store.lists import fetch_value, is_bound_to_tenant, read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending import holds, workers
@@ -40,6 +43,10 @@ _SQL = load_named_statements("health/alerts.sql")
 EVALUATION_INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations of the alert rules, across all workers."""
 
+MAX_NEW_FAILING_ALERTS: Final = 200
+"""Per evaluation. Announcing thousands at once would delay the worker's requests."""
+
+_CAUSE_DETAILS: Final = json.dumps({code: each.detail for code, each in REASON_BY_CODE.items()})
 _RULE_QUERIES: Final = {
     AlertKind.DLQ_GROWING: _SQL.dlq_growing,
     AlertKind.RETRIES_HIGH: _SQL.retries_high,
@@ -61,17 +68,13 @@ def is_evaluation_due(conn: Connection[Any]) -> bool:
 
 
 def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
-    """Return every measurement that is at or above its threshold right now."""
+    """Return the measurements that have reached their thresholds, except failing subscriptions."""
     readings = [
         ThresholdBreach(kind, *row)
         for kind in _RULE_QUERIES
         for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
-    unhealthy = survey_subscription_health(conn, maximum=None)
-    if unhealthy.counts_by_health_and_reason()[ErrorClass.LOCAL_ERROR]:
-        readings = alerts.drop_symptoms_of_our_outage(readings, read_open_alerts(conn))
-    readings += _read_failing_subscriptions(conn)
-    readings += alerts.find_blocked_delivery_breaches(unhealthy)
+    readings += alerts.find_blocked_delivery_breaches(survey_blocked(conn))
     for source in list_sources(conn):
         readings += alerts.find_source_breaches(source)
     if fetch_value(conn, _SQL.read_this_node) is None:  # in a fleet, see read_node_problems
@@ -87,19 +90,6 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
 
 def _read_forgotten_holds(conn: Connection[Any]) -> list[ThresholdBreach]:
     return list(alerts.find_forgotten_holds(holds.list_holds(conn), read_database_time(conn)))
-
-
-def _read_failing_subscriptions(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
-    query = sql.SQL(_SQL.subscription_failing).format(
-        is_lasting=sql.SQL(_SQL.is_lasting), is_still_failing=sql.SQL(_SQL.is_still_failing)
-    )
-    rows = conn.execute(query, {"tell_after": NOTIFY_AFTER_FAILING_FOR}).fetchall()
-    return [
-        ThresholdBreach(
-            AlertKind.SUBSCRIPTION_FAILING, id_, share, reason_for_code(cause).detail, since
-        )
-        for id_, share, cause, since in rows
-    ]
 
 
 def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdBreach]:
@@ -154,7 +144,7 @@ def _wal_bytes_or_lag_seconds(health: NodeHealth, problem: NodeProblemKind) -> f
 def open_and_close_alerts(
     conn: Connection[Any], breaches: Sequence[ThresholdBreach]
 ) -> Sequence[Alert]:
-    """Update the alerts from all current readings, and return those that opened or closed.
+    """Update the alerts from the readings and incidents, and return those that opened or closed.
 
     Call this in the transaction of ``try_lock_for_evaluation``. A period without workers can only
     be detected afterwards, so its alert opens and closes in the same call.
@@ -173,6 +163,9 @@ def open_and_close_alerts(
         "values": [float(reading.value) for reading in breaches],
         "notes": [reading.note for reading in breaches],
         "beginnings": [reading.since for reading in breaches],
+        "tell_after": NOTIFY_AFTER_FAILING_FOR,
+        "cause_details": _CAUSE_DETAILS,
+        "max_new": MAX_NEW_FAILING_ALERTS,
     }
     told_offs = causes_told_to(Audience.OPERATOR, SubscriptionState.OFF)
     changed = _fetch_alerts_by_query(conn, _SQL.note_turned_off, {"told_offs": told_offs})
@@ -202,6 +195,9 @@ def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
 
 def _rule_query_params(kind: AlertKind) -> dict[str, object]:
     return {
+        "kind": kind,
+        "late": WAIT_PROBLEM_THRESHOLD,
+        "many": MIN_CUSTOMERS,
         "least": RULE_BY_ALERT_KIND[kind].least,
         "among": RULE_BY_ALERT_KIND[kind].among,
         "figures_window": alerts.RATE_MEASUREMENT_WINDOW,
@@ -214,7 +210,13 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
 
 @cache
 def _compose_rule_query(kind: AlertKind) -> sql.Composed:
+    locally_failing = sql.SQL(_SQL.locally_failing)
     return sql.SQL(_RULE_QUERIES[kind]).format(
+        locally_failing=locally_failing,
+        is_nothing_leaving=sql.SQL(_SQL.is_nothing_leaving).format(
+            locally_failing=locally_failing, everything=ALL_SUBSCRIPTIONS_ID
+        ),
+        is_head_on_hold=is_head_on_hold_sql("s.id"),
         ours=FIRST_INTERNAL_EVENT_COUNTER_ID,
         everything=ALL_SUBSCRIPTIONS_ID,
         is_ours=sql.SQL(_SQL.is_ours),
@@ -227,13 +229,19 @@ def _fetch_alerts_by_query(
 ) -> list[Alert]:
     all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
     columns = sql.SQL(_SQL.columns).format(everything=all_subscriptions)
+    failing = sql.SQL(_SQL.subscription_failing).format(
+        is_lasting=sql.SQL(_SQL.is_lasting), is_still_failing=sql.SQL(_SQL.is_still_failing)
+    )
     composed = sql.SQL(query).format(
-        columns=columns, everything=all_subscriptions, is_ours=sql.SQL(_SQL.is_ours)
+        columns=columns,
+        everything=all_subscriptions,
+        is_ours=sql.SQL(_SQL.is_ours),
+        subscription_failing=failing,
     )
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
-        rows = cur.execute(composed, params).fetchall()
+        rows = cur.execute(composed, params, prepare=False).fetchall()
     # Add no node names for a request that is bound to a tenant: tenants must not see them.
-    if not rows or fetch_value(conn, _SQL.is_confined):
+    if not rows or is_bound_to_tenant(conn):
         return rows
     this_node = fetch_value(conn, _SQL.read_this_node)
     return [_with_fleet_node_name(alert, this_node) for alert in rows]

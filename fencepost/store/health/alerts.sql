@@ -19,6 +19,21 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
          LIMIT %(maximum)s) d
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
+-- name: locally_failing
+-- The subscriptions whose requests cannot leave a worker. They have the alert deliveries.blocked, so they open no other.
+-- The list is empty while this rule's alert is open, or that would be announced as resolved.
+SELECT r.subscription_id FROM webhook_releases r
+ WHERE r.reason = 'local_error' AND r.due_at > (SELECT fencepost_now() - %(late)s)
+   AND NOT EXISTS (SELECT FROM webhook_alerts a WHERE a.kind = %(kind)s AND a.closed_at IS NULL AND a.opened_at IS NOT NULL)
+
+-- name: is_nothing_leaving
+-- Whether many subscriptions fail on our side, and no attempt has ended otherwise for a minute. That also explains the
+-- retries from before the outage was recognised, and the deliveries that wait while its requests hang.
+(SELECT count(*) FROM ({locally_failing}) f) >= %(many)s
+AND NOT EXISTS (SELECT FROM webhook_rollups r
+                 WHERE r.subscription_id = {everything} AND r.minutes = 1 AND r.ended > 0
+                   AND r.starts_at > (SELECT fencepost_now() - interval '2 minutes'))
+
 -- name: retries_high
 -- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups). Those written by version 0.2
 -- also count Fencepost's own events, and repeat these counts at the end of the arrays cells and counts, so they are subtracted.
@@ -31,7 +46,7 @@ SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL
                 WHERE u.cell >= {ours}) o
          WHERE r.subscription_id = {everything} AND r.minutes = 1
            AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') FROM webhook_rollup_progress p)) a
- WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended
+ WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended AND NOT ({is_nothing_leaving})
 
 -- name: queue_old
 -- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane. Replays, paused subscriptions and paused
@@ -68,10 +83,10 @@ oldest AS (
                                    LIMIT 1) END)
               FROM first f
               JOIN webhook_subscriptions s ON s.id = f.subscription_id AND s.state = 'active'
-             WHERE f.lane = 0 AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
-               AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types())) FROM webhook_deliveries d
-                     WHERE s.ordered AND d.subscription_id = s.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
-                     ORDER BY d.position, d.id LIMIT 1) IS NOT TRUE),
+             WHERE f.lane = 0 AND f.at < (SELECT now FROM t)
+               AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
+               AND (s.ordered AND ({is_head_on_hold})) IS NOT TRUE
+               AND s.id NOT IN ({locally_failing}) AND NOT ({is_nothing_leaving})),
            (SELECT o.created_at
               FROM webhook_outboxes o
               JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'
@@ -90,14 +105,22 @@ coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.te
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
 -- name: subscription_failing
--- List the subscriptions whose incident has lasted long enough to report.
-SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1), i.cause, i.began_at
-  FROM webhook_incidents i
-  JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE {is_lasting} AND i.recovered_at IS NULL
-   -- A resume opens no alert, and closes none.
-   AND ({is_still_failing}
-        OR (SELECT true FROM webhook_alerts a WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing' AND a.subscription_id = s.id))
+-- List the subscriptions whose incident has lasted long enough to report. There may be thousands, so this is part of
+-- "follow", and no worker reads them. A resume opens no alert, and closes none.
+WITH failing AS MATERIALIZED (
+    SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1) AS share, i.began_at,
+           coalesce(%(cause_details)s::jsonb ->> i.cause, i.cause) AS note, a.is_new
+      FROM webhook_incidents i
+      JOIN webhook_subscriptions s ON s.id = i.subscription_id
+     CROSS JOIN LATERAL (
+           SELECT s.id NOT IN (SELECT a.subscription_id FROM webhook_alerts a
+                                WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing') AS is_new) a
+     WHERE {is_lasting} AND i.recovered_at IS NULL AND (NOT a.is_new OR {is_still_failing})
+)
+SELECT 'subscription.failing', f.subscription_id, f.share, f.note, f.began_at
+  FROM (SELECT * FROM failing WHERE NOT is_new
+        UNION ALL
+        (SELECT * FROM failing WHERE is_new ORDER BY began_at LIMIT %(max_new)s)) f
 
 -- name: is_still_failing
 -- A subscription that was resumed, or whose failing expression was removed, counts as failing only once it has failed again. So does
@@ -106,7 +129,7 @@ i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinit
 AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r
       WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
--- A relapse is old enough to be told at once. While others are silent too, wait to see whether the outage is ours.
+-- A relapse would be reported at once. If other endpoints give no answer either, first wait to see whether the outage is ours.
 AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
          THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
               OR NOT EXISTS (SELECT FROM webhook_incidents o
@@ -184,46 +207,39 @@ wrong AS MATERIALIZED (
     SELECT * FROM unnest(%(wrong_kinds)s::text[], %(subscription_ids)s::uuid[], %(values)s::float8[], %(notes)s::text[],
                          %(beginnings)s::timestamptz[])
                   AS w(kind, subscription_id, value, note, since)
+    UNION ALL
+    ({subscription_failing})
 ),
-lasting AS (
-    UPDATE webhook_alerts a
-       SET value = w.value, note = w.note, seen_at = t.now,
-           opened_at = coalesce(a.opened_at, CASE WHEN t.now - least(a.since, w.since) >= r.opens_after THEN t.now END)
-      FROM wrong w
-      JOIN rule r ON r.kind = w.kind
-     CROSS JOIN t
-     WHERE a.closed_at IS NULL AND a.kind = w.kind AND a.subscription_id = w.subscription_id
-    RETURNING a.*
-),
-begun AS (
-    INSERT INTO webhook_alerts (id, kind, subscription_id, value, note, since, seen_at, opened_at)
+-- An upsert, because a join would compare every pair of rows while the statistics say that there are no alerts.
+seen AS (
+    INSERT INTO webhook_alerts AS a (id, kind, subscription_id, value, note, since, seen_at, opened_at)
     SELECT fencepost_uuid7(t.now), w.kind, w.subscription_id, w.value, w.note, least(w.since, t.now), t.now,
            CASE WHEN t.now - least(w.since, t.now) >= r.opens_after THEN t.now END
       FROM wrong w
       JOIN rule r ON r.kind = w.kind
      CROSS JOIN t
-     WHERE NOT EXISTS (SELECT FROM webhook_alerts a
-                        WHERE a.closed_at IS NULL AND a.kind = w.kind AND a.subscription_id = w.subscription_id)
+    ON CONFLICT (kind, subscription_id) WHERE closed_at IS NULL DO UPDATE
+       SET value = excluded.value, note = excluded.note, seen_at = excluded.seen_at,
+           opened_at = coalesce(a.opened_at, excluded.opened_at,
+                                (SELECT t.now FROM rule r CROSS JOIN t WHERE r.kind = a.kind AND t.now - a.since >= r.opens_after))
     RETURNING *
 ),
 passed AS (
     DELETE FROM webhook_alerts a
      WHERE a.closed_at IS NULL AND a.opened_at IS NULL
-       AND NOT EXISTS (SELECT FROM wrong w WHERE w.kind = a.kind AND w.subscription_id = a.subscription_id)
+       AND (a.kind, a.subscription_id) NOT IN (SELECT w.kind, w.subscription_id FROM wrong w)
 ),
 over AS (
     UPDATE webhook_alerts a
        SET closed_at = t.now
       FROM rule r CROSS JOIN t
      WHERE a.closed_at IS NULL AND a.opened_at IS NOT NULL AND r.kind = a.kind AND t.now - a.seen_at >= r.closes_after
-       AND NOT EXISTS (SELECT FROM wrong w WHERE w.kind = a.kind AND w.subscription_id = a.subscription_id)
+       AND (a.kind, a.subscription_id) NOT IN (SELECT w.kind, w.subscription_id FROM wrong w)
     RETURNING a.*
 ),
 noted AS (UPDATE webhook_alerts_evaluated SET at = t.now FROM t)
 SELECT {columns}
-  FROM (SELECT l.* FROM lasting l CROSS JOIN t WHERE l.opened_at = t.now
-        UNION ALL
-        SELECT b.* FROM begun b WHERE b.opened_at IS NOT NULL
+  FROM (SELECT n.* FROM seen n WHERE n.opened_at = n.seen_at
         UNION ALL
         SELECT o.* FROM over o) a
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
@@ -280,9 +296,6 @@ SELECT {columns}
 
 -- name: read_this_node
 SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)
-
--- name: is_confined
-SELECT current_user = 'fencepost_tenant'
 
 -- name: list_about_nodes
 SELECT kind, subscription_id FROM webhook_alerts

@@ -19,6 +19,7 @@ from fencepost.deliveries.reasons import (
     reason_for_code,
 )
 from fencepost.health import diagnosis
+from fencepost.health.alerts import AlertKind
 from fencepost.health.diagnosis import (
     HealthDiagnosis,
     IncidentSummary,
@@ -29,7 +30,13 @@ from fencepost.health.diagnosis import (
 from fencepost.health.incidents import FAILURE_RATE_WINDOW, RELAPSE_WINDOW, HealthStatus
 from fencepost.store.each_node import merge_node_mappings
 from fencepost.store.health.account_conditions import IS_ON_HOLD_SQL
-from fencepost.store.lists import fetch_column, fetch_one, fetch_value
+from fencepost.store.lists import (
+    fetch_column,
+    fetch_one,
+    fetch_value,
+    is_bound_to_tenant,
+    read_database_time,
+)
 from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
 from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.sending.refused_rows import write_batch_bisecting
@@ -152,6 +159,24 @@ def survey_subscription_health(
     return UnhealthySubscriptions(diagnoses, estimates)
 
 
+def survey_blocked(conn: Connection[Any]) -> UnhealthySubscriptions:
+    """Diagnose only the subscriptions that the alert ``deliveries.blocked`` may be about.
+
+    Workers call this while they send, so it skips those that only have an incident or a long queue.
+    """
+    other_reasons = [
+        code for code, each in REASON_BY_CODE.items() if each.alert != AlertKind.DELIVERIES_BLOCKED
+    ]
+    params = _COMMON_QUERY_PARAMS | {"other_reasons": other_reasons}
+    suspects = fetch_column(conn, _expand_sql_fragments(_SQL.list_suspects), params)
+    query = sql.SQL(_SQL.drop_unblocked).format(waits=_expand_sql_fragments(_SQL.read_waits))
+    ids: list[UUID] = []
+    for first in range(0, len(suspects), _SUBSCRIPTIONS_PER_BATCH):
+        batch = suspects[first : first + _SUBSCRIPTIONS_PER_BATCH]
+        ids += fetch_column(conn, query, params | {"subs": encode_uuid_array(batch)})
+    return UnhealthySubscriptions(_only_unhealthy_diagnoses(diagnose_subscriptions(conn, ids)))
+
+
 def _only_unhealthy_diagnoses(
     diagnoses: Mapping[UUID, HealthDiagnosis],
 ) -> dict[UUID, HealthDiagnosis]:
@@ -255,7 +280,7 @@ def _diagnose_subscription_batch(
 ) -> dict[UUID, HealthDiagnosis]:
     params = _COMMON_QUERY_PARAMS | {"subs": encode_uuid_array(ids)}
     waits = _read_delivery_delay_reasons(conn, params) if may_wait else {}
-    ((now, is_confined),) = conn.execute(_SQL.read_context)
+    now = read_database_time(conn)
     facts_by_id = {}
     rows = conn.execute(
         _expand_sql_fragments(_SQL.read_signs), params | {"waiting": encode_uuid_array(waits)}
@@ -276,9 +301,16 @@ def _diagnose_subscription_batch(
             behind = Problem(reason_for_code("node_behind"), since)
             facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
     diagnoses = {id_: diagnosis.diagnose_subscription(each) for id_, each in facts_by_id.items()}
-    if is_confined:
+    if is_bound_to_tenant(conn):
         return {id_: each.for_customer() for id_, each in diagnoses.items()}
     return diagnoses
+
+
+def is_head_on_hold_sql(sub: LiteralString) -> sql.Composed:
+    """Return the subquery ``is_head_on_hold`` for the subscription id in the column ``sub``."""
+    return sql.SQL(_SQL.is_head_on_hold).format(
+        sub=sql.SQL(sub), is_on_hold=sql.SQL(IS_ON_HOLD_SQL)
+    )
 
 
 @cache
@@ -291,6 +323,6 @@ def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
         trouble=sql.SQL(_SQL.trouble),
         is_troubled=is_troubled,
         is_deferred=is_deferred,
-        is_on_hold=sql.SQL(IS_ON_HOLD_SQL),
+        is_head_on_hold=is_head_on_hold_sql("h.id"),
         first_on_hold=sql.SQL(_SQL.first_on_hold).format(is_deferred=is_deferred),
     )

@@ -54,9 +54,6 @@ CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END
 -- name: is_troubled
 (i.closed_at IS NULL OR i.settled_at IS NULL) AND i.health <> 'healthy'
 
--- name: read_context
-SELECT fencepost_now(), current_user = 'fencepost_tenant'
-
 -- name: stuck
 -- CTEs that find work stuck outside the subscriptions' queues: in the outbox, set aside after a database error, or under an expired
 -- lease. They are all empty while nothing is wrong.
@@ -93,6 +90,12 @@ SELECT d.id FROM webhook_deliveries d
  WHERE {is_deferred} AND d.deferred_for = 'hold' AND d.subscription_id = s.id
  ORDER BY d.event_type COLLATE "C" LIMIT 1
 
+-- name: is_head_on_hold
+-- Whether the first delivery of an ordered subscription is on hold, so that the others wait behind it.
+SELECT {is_on_hold} FROM webhook_deliveries d
+ WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
+ ORDER BY d.position, d.id LIMIT 1
+
 -- name: read_waits
 WITH
 {stuck},
@@ -123,10 +126,7 @@ behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
-                WHEN h.ordered AND (
-                     SELECT {is_on_hold} FROM webhook_deliveries d
-                      WHERE d.subscription_id = h.id AND d.is_ordered AND d.next_attempt_at IS NOT NULL
-                      ORDER BY d.position, d.id LIMIT 1) THEN 'on_hold'
+                WHEN h.ordered AND ({is_head_on_hold}) THEN 'on_hold'
                 WHEN h.ordered THEN 'order'
                 WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
@@ -173,6 +173,11 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
   LEFT JOIN obstacles o ON o.tenant IS NULL
   LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
                       WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
+
+-- name: drop_unblocked
+-- The given subscriptions, without those that wait only for reasons that have another alert than deliveries.blocked.
+SELECT o.id FROM unnest(%(subs)s::uuid[]) AS o(id)
+ WHERE o.id NOT IN (SELECT w.id FROM ({waits}) w GROUP BY w.id HAVING bool_and(w.reason = ANY (%(other_reasons)s::text[])))
 
 -- name: has_absent
 SELECT EXISTS (SELECT FROM webhook_absent_subscriptions)

@@ -23,6 +23,7 @@ due AS MATERIALIZED (
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
      WHERE {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
+       AND (i.told_at IS NULL OR s.resumed_at IS NOT NULL)      -- implied below, but cheap enough to be tested first
        AND (i.told_at IS NULL
             OR (i.tenant IS NOT NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
                 AND s.resumed_at <= (SELECT fencepost_now() - %(tell_after)s)

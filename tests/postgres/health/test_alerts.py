@@ -429,3 +429,55 @@ def test_c52_one_that_pauses_itself_is_told_once_to_who_asked(
     assert (told["state"], told["subscription_id"]) == ("open", str(sub))
     assert told["summary"] == "shop is paused: the endpoint answered 410 Gone"
     assert len(pager.requests) == 1
+
+
+def fail_locally(conn, subs):
+    """Note that a request of each subscription could not leave its worker."""
+    ids = [make_deliveries(conn, sub)[0] for sub in subs]
+    record_release_reasons(conn, [ReleasedDelivery(id_, "local_error", "no proxy") for id_ in ids])
+
+
+def breached(conn):
+    roll(conn)
+    return {each.kind for each in alerts.read_threshold_breaches(conn)}
+
+
+def test_a_local_error_explains_only_its_own_subscriptions_queue(watch):
+    blocked = make_subscription(watch.conn)
+    make_deliveries(watch.conn, blocked)
+    watch.wait(120)
+    fail_locally(watch.conn, [blocked])
+    assert breached(watch.conn) == {"deliveries.blocked"}
+    make_deliveries(watch.conn, make_subscription(watch.conn))
+    watch.wait(120)
+    fail_locally(watch.conn, [blocked])
+    assert breached(watch.conn) == {"deliveries.blocked", "queue.old"}
+
+
+def test_a_wide_outage_explains_the_rest_only_while_no_request_leaves(watch):
+    late, retried, *blocked = (make_subscription(watch.conn) for _ in range(7))
+    next(failures(watch.conn, retried, "a.b"))
+    make_deliveries(watch.conn, late, due="fencepost_now() - interval '2 minutes'")
+    fail_locally(watch.conn, blocked)
+    assert breached(watch.conn) == {"deliveries.blocked", "queue.old", "retries.high"}
+    watch.wait(150)
+    fail_locally(watch.conn, blocked)
+    assert breached(watch.conn) == {"deliveries.blocked"}
+
+
+def test_our_outage_does_not_resolve_an_old_queue(watch):
+    subs = [make_subscription(watch.conn) for _ in range(5)]
+    make_deliveries(watch.conn, subs[0])
+    watch.look(7)
+    fail_locally(watch.conn, subs)
+    assert "queue.old" in breached(watch.conn)
+
+
+def test_many_failing_subscriptions_alert_in_batches_without_diagnoses(watch, monkeypatch):
+    monkeypatch.setattr(alerts, "MAX_NEW_FAILING_ALERTS", 2)
+    monkeypatch.delattr("fencepost.health.diagnosis.diagnose_subscription")
+    for _ in range(3):
+        fail(watch.conn, make_deliveries(watch.conn, make_subscription(watch.conn), 10), delay=60)
+    watch.wait(601)
+    for count in (2, 1, 0):
+        assert [each["kind"] for each in watch.look(1)] == ["subscription.failing"] * count
