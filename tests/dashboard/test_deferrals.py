@@ -9,6 +9,7 @@ from fencepost.deliveries.states import Phase
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import delivery_json
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
+from fencepost.store.health.alerts import read_threshold_breaches
 from fencepost.store.health.diagnoses import survey_subscription_health
 from fencepost.store.health.notices import _describe_last_failures
 from fencepost.store.history.deliveries import discard_delivery, list_deliveries, replay_delivery
@@ -92,7 +93,7 @@ def read(request, shop, make_app, endpoint_keyring):
     return get
 
 
-def test_waiting_for_the_endpoint_is_no_queueing_sleep_or_replay(shop):
+def test_waiting_for_the_endpoint_is_not_counted_as_queueing_backoff_or_a_replay(shop):
     sleeper, *_ = shop.go_down()
     _, event, _ = shop.publish(3)
     shop.run(20)
@@ -145,17 +146,18 @@ def test_our_failures_leave_the_success_figures_alone(shop):
     assert shop.listed(counted="failed") == set()
 
 
-def test_pages_promise_nothing_that_stays_deferred(shop, read):
+def test_pages_offer_to_send_only_what_would_leave(shop, read):
     event, *_ = shop.go_down()
     shop.publish(3)
     shop.simulation.workers[0].fan_out_without_room()
     delivery_path = f"/deliveries/{shop.details(event).delivery.id}"
     assert 'data-testid="down"' in read(f"/subscriptions/{shop.sub}")
-    assert "aiting for the endpoint" in read("/deliveries")
+    assert "waiting for the endpoint" in read("/deliveries").lower()
     assert "Send now" in read(delivery_path)
     page = read(shop.incident_path)
     assert "follow by themselves" in page
     assert "Send 5 events now" in page
+    assert 'data-testid="send-missing"' in page
 
     shop.hold()
     page = read(shop.incident_path)
@@ -163,7 +165,7 @@ def test_pages_promise_nothing_that_stays_deferred(shop, read):
     assert 'data-testid="send-missing"' not in page
     assert "Send now" not in read(delivery_path)
     shop.run(240, every=120)
-    assert "aiting for the endpoint" not in read("/deliveries")
+    assert "waiting for the endpoint" not in read("/deliveries").lower()
     with shop.conn.transaction():
         discard_delivery(shop.conn, shop.details(event).delivery.id, actor="INSIDE", reason=None)
     assert "On hold" in read(delivery_path)
@@ -175,13 +177,14 @@ def test_the_failing_mail_says_that_events_follow_by_themselves(shop):
     assert "follow by themselves" in _describe_last_failures(shop.conn, ids)[ids[0]]
 
 
-def test_a_hold_is_the_only_problem_even_behind_it_in_order(shop):
+def test_ordered_events_behind_a_held_one_are_on_hold_and_not_late(shop):
     ordered = shop.add("ordered.example", tenant="acme", ordered=True)
     shop.hold()
     shop.publish()
     shop.publish(1, "c.d")
     shop.run(120, every=60)
     found = survey_subscription_health(shop.conn).found
+    assert read_threshold_breaches(shop.conn) == []
     for sub in (shop.sub, ordered):
         assert found[sub].health == "degraded"
         assert [each.reason.code for each in found[sub].problems] == ["on_hold"]

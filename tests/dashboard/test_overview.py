@@ -88,7 +88,7 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
     assert "1 fenced out" in timeline
 
 
-def test_what_a_paused_subscription_holds_is_said_to_be_held(
+def test_what_a_paused_subscription_holds_is_said_to_be_paused(
     viewer: FlaskClient, records: Records
 ) -> None:
     records.beat()

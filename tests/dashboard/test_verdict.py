@@ -91,9 +91,9 @@ def test_each_worse_problem_takes_the_lead_and_hides_no_other(app, viewer, recor
     publish(records.conn, "a.b")
     tick(records, 70)
     records.beat()
-    expected = ["unhealthy"]
+    assert headline(viewer.get("/overview").text) == "Events are waiting for fan-out"
+    expected = ["ours-fan-out", "unhealthy"]
     for change, kind, words in (
-        ("SELECT", "fan-out", "Events are waiting for fan-out"),
         (SOURCE, "source", "Events from source shop are not coming in"),
         (ROUTE, "route", "Our proxy is failing"),
         (HOLD, "hold", "Sending is on hold for refund.*"),
@@ -133,7 +133,7 @@ def test_many_endpoints_on_one_host_are_its_outage(viewer, records):
     assert "one host, hooks.example.test" in viewer.get("/dlq").text
 
 
-def test_silence_is_blamed_on_a_side_only_with_evidence(viewer, records):
+def test_a_timeout_is_blamed_on_a_side_only_with_evidence(viewer, records):
     def blame():
         roll(records.conn)
         is_theirs = "their side" in viewer.get("/overview").text
@@ -167,7 +167,7 @@ def test_a_type_that_always_fails_is_named(app, viewer, records, status):
 
 
 @pytest.mark.parametrize("story", ["oRoRo", "oRRR", "oRORORo", "oRoRoRor", "rRoRoRo", "oRPRPRPo"])
-def test_chance_and_outages_name_no_type(records, story):
+def test_random_failures_and_outages_are_not_blamed_on_a_type(records, story):
     play(records, records.subscription().id, story, 503)
     assert named_types(records) == []
 
@@ -216,7 +216,7 @@ def test_a_missing_worker_makes_no_customer_failing(viewer, records):
     assert re.findall(r"<h3>(well|silent)<", page) == ["silent"]
 
 
-def test_deliveries_that_wait_are_something_to_deliver(viewer, records):
+def test_the_headline_says_when_deliveries_wait_or_are_paused(viewer, records):
     sub = records.subscription().id
     records.deliveries(sub, due="fencepost_now() + interval '1 hour'")
     assert headline(viewer.get("/overview").text) == "Deliveries are waiting"
@@ -252,10 +252,8 @@ def test_the_backlog_tells_deferrals_and_events_from_retries(app, viewer, record
     for page in (*pages, *(as_tenant(app, records, path) for path in paths)):
         assert {name: tiles(page)[name][0] for name in expected} == expected
     assert tiles(pages[0])["backlog"][0] == "11"
-    assert [matches(viewer, tiles(pages[0])[name][1]) for name in ("sleeping", "down")] == [
-        "2",
-        "3",
-    ]
+    for name in ("sleeping", "down", "on-hold"):
+        assert matches(viewer, tiles(pages[0])[name][1]) == expected[name]
     assert "3 for the endpoint" in viewer.get("/subscriptions").text
     assert "4 on hold" in viewer.get("/overview/waiting").text
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 2)

@@ -20,7 +20,7 @@ CASE WHEN d.dead_reason = 'filtered' THEN NULL
      WHEN {is_awaited} OR d.last_error IS NOT NULL OR d.created_at < (SELECT fencepost_now() - interval '1 minute') THEN 'waiting' END
 
 -- name: is_on_hold
--- Also true before a worker has deferred it, as of a retry that is not due.
+-- Also true before a worker has deferred the delivery, such as a retry that is not due yet.
 d.worker_id IS NULL AND fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
 
 -- name: is_stopped

@@ -61,8 +61,11 @@ SELECT r.event_type, r.subscription_id, count(*), min(r.created_at), r.arrived_a
   FROM runs r
  WHERE NOT r.has_arrived AND (r.arrived_at IS NULL OR r.created_at > r.arrived_at)
  GROUP BY r.event_type, r.subscription_id, r.arrived_at
--- An outage is one run of all types. The last run may be the start of one, unless it rejects types that never arrived.
--- Several types in a run are no outage if none has arrived since, and they were rejected or it happened twice.
+-- An outage fails all types in a single run, so a type counts only with other evidence. In the order of the conditions:
+--   it failed in several runs;
+--   it failed in two finished runs whose types have not arrived since;
+--   it was the only type of a finished run, or was rejected in a finished run whose types have not arrived since;
+--   it was rejected in a run whose types have no success in the sample.
 HAVING (count(DISTINCT r.run) >= %(least)s
         OR count(DISTINCT r.run) FILTER (WHERE r.has_none_recovered AND r.run < r.last_run) > 1
         OR bool_or(r.run < r.last_run AND (r.is_alone OR r.has_none_recovered AND r.last_error = 'http_4xx'))

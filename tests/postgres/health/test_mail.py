@@ -503,7 +503,7 @@ def test_a_wholly_outdated_message_is_given_up(db, at, inbox):
     assert [each.state for each in mail.list_unsent_messages(db, 9)] == ["failed"]
 
 
-def test_a_refusal_is_the_servers_at_whichever_step_it_comes(inbox):
+def test_a_refusal_concerns_the_server_the_recipient_or_the_message(inbox):
     for step, reply, scope in (
         ("RCPT", "454 4.7.0 quota exceeded", "server"),
         ("DATA", "451 4.3.0 cannot write the queue", "server"),
