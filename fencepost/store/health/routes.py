@@ -75,6 +75,7 @@ def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
             route.failing_since = min(each.at for each in failing)
     if route.failing_since and failing:
         subs = encode_uuid_array(each.subscription_id for each in failing)
+        conn.execute(_SQL.refund_attempts, {"subs": subs})
         conn.execute(_SQL.withdraw_blame, {"subs": subs})
 
 

@@ -54,6 +54,29 @@ SELECT s.id, coalesce(nullif(s.tenant, '*'), s.id::text), s.endpoint_origin, o.a
          GROUP BY 1) o
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
 
+-- name: refund_attempts
+-- Gives these endpoints' unfinished deliveries back the attempts and the time that they have used since the failures began.
+WITH used AS MATERIALIZED (
+    SELECT d.place, a.attempts, a.since
+      FROM webhook_incidents i
+     CROSS JOIN LATERAL (
+           SELECT d.ctid AS place, d.id FROM webhook_deliveries d
+            WHERE d.subscription_id = i.subscription_id AND d.id >= i.oldest_delivery_id AND d.last_error IS NOT NULL
+              AND d.current_state NOT IN ('DELIVERED', 'DLQ') AND d.updated_at >= i.failing_since
+              FOR NO KEY UPDATE OF d SKIP LOCKED) d
+     CROSS JOIN LATERAL (
+           SELECT count(*) AS attempts, min(a.created_at) AS since FROM webhook_delivery_attempts a
+            WHERE a.delivery_id = d.id AND a.state = 'FAILED' AND a.detail ->> 'class' <> 'local_error'
+              AND a.created_at BETWEEN i.failing_since AND i.last_failure_at) a
+     WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND a.attempts > 0
+)
+UPDATE webhook_deliveries d
+   SET budget_start = greatest(d.budget_start,
+                               least(d.budget_start + u.attempts, d.attempt_count - (d.current_state = 'ATTEMPTED')::int)),
+       first_attempt_at = d.first_attempt_at + (d.updated_at - u.since)
+  FROM used u
+ WHERE d.ctid = u.place
+
 -- name: withdraw_blame
 -- Deletes these endpoints' records. An incident that was told, or had opened before, stays without the failures.
 WITH deleted AS (

@@ -176,3 +176,14 @@ def test_our_outage_is_no_relapse_of_a_customer_who_has_just_recovered(receivers
         receivers.run(21, every=21)
     assert failing_routes(receivers) == ["proxy"]
     assert receivers.column(incidents) == before
+
+
+def test_attempts_that_were_used_before_the_verdict_are_given_back(receivers):
+    add_customers(receivers, 5, **THREE_ATTEMPTS)
+    receivers.answer(PROXY_503)
+    events = publish_to(receivers, range(5))
+    receivers.run(40)
+    receivers.requests.clear()
+    receivers.answer(replace(UNAVAILABLE, detail={"proxy": True}))
+    receivers.run(400, every=100)
+    assert receivers.requests_by_event == dict.fromkeys(events, 3)
