@@ -131,7 +131,8 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
             is_restored=load_named_statements("statistics/rollups.sql").is_restored
         )
     )
-    ((upto, pending, stop, now),) = conn.execute(_SQL.read_batch, {"rows": TRAIL_ROWS_PER_BATCH})
+    batch = conn.execute(_SQL.read_batch, {"rows": TRAIL_ROWS_PER_BATCH})
+    ((upto, pending, stop, now, has_news),) = batch
     is_caught_up = stop is None
     params = {
         "upto": upto,
@@ -139,7 +140,7 @@ def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdate
         "stop": stop or _MAX_XID,
         "causes": _RECEIVER_FAULT_CODES,
     }
-    outcomes, discards, resent = _read_trail(conn, params)
+    outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
     conn.execute(_SQL.unpin_plan)
     _reopen_after_off(conn, outcomes, now)
     if is_caught_up:

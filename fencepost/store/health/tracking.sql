@@ -17,7 +17,10 @@ SELECT p.upto, p.pending,
        (SELECT a.written_in + 1 FROM webhook_delivery_attempts a
          WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
          ORDER BY a.written_in OFFSET %(rows)s LIMIT 1) AS stop,
-       fencepost_now() AS now
+       fencepost_now() AS now,
+       -- Without news, read_outcomes would do nothing, and planning it takes milliseconds.
+       pg_snapshot_xmax(pg_current_snapshot())::text::bigint > p.upto + 100 OR p.pending <> '{}'
+       OR (SELECT true FROM webhook_delivery_attempts a WHERE a.written_in >= p.upto ORDER BY a.written_in LIMIT 1) IS TRUE AS has_news
   FROM webhook_incident_progress p
 
 -- name: read_outcomes
