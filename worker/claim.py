@@ -31,9 +31,9 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
     find_first_live_positions,
 )
-from fencepost.worker.due_tenants import DueTenants
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.shortlist import Shortlist
 from fencepost.worker.start import DeliveryStarter
 
 BACKOFF_PER_EMPTY_CLAIM_SECONDS = 0.4
@@ -56,7 +56,6 @@ CLAIM_LOCK_TIMEOUT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
 MIN_SUBSCRIPTIONS_PER_CLAIM = 16
-LISTED_TENANTS_PER_CLAIM = 24
 SUBSCRIPTIONS_PER_CLAIM = 200
 SUBSCRIPTIONS_PER_IDLE_CLAIM = 1000
 """Subscriptions that one claim visits: more when idle, fewer when the first few fill all slots."""
@@ -184,7 +183,7 @@ class ClaimStep:
         self._clock = clock
         self._rng = rng
         self._backlogs = SubscriptionBacklogTracker(clock)
-        self._due_tenants = DueTenants(clock)
+        self._shortlist = Shortlist(clock)
         self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
@@ -215,7 +214,9 @@ class ClaimStep:
             with self._db.borrow() as conn:
                 live = self._backlogs.find_live_delivery_starts(conn)
                 if self._is_new_pass:
-                    self._due_tenants.begin_pass(conn)
+                    self._shortlist.begin_pass(conn)
+                    if self._shortlist.parties == set():
+                        return self._skip_pass()
                 with self._acquire_claim_lock_fairly():
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
@@ -223,6 +224,14 @@ class ClaimStep:
                 if self._may_be_held and self._defer_held_deliveries(conn):
                     return 0
             return wait
+
+    def _skip_pass(self) -> float:
+        """Record a pass that has nobody to visit, and return the seconds until the next."""
+        self._backlogs.record_worker_can_claim()
+        self._in_flight.note_subscriptions_at_limit(is_new_pass=True)
+        self._reset_subscription_scan(is_stuck=False)
+        self._has_claimed_everything = True
+        return min(MAX_CLAIM_INTERVAL_SECONDS, self._seconds_until_due())
 
     def _defer_held_deliveries(self, conn: Connection[Any]) -> bool:
         """Move deliveries that are on hold out of the way of the others."""
@@ -325,9 +334,9 @@ class ClaimStep:
             live=backlog_ends,
             has_tenants=self._has_tenants,
             environment=self._environment,
-            due_tenants=self._due_tenants.tenants,
+            shortlist=self._shortlist.parties,
         )
-        self._due_tenants.record_claim(claims)
+        self._shortlist.record_claim(claims)
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
@@ -356,14 +365,12 @@ class ClaimStep:
     def _count_visits(self, *, is_among_tenants: bool) -> int:
         if self._claims_in_pass > 0 and self._pass_is_idle:
             return SUBSCRIPTIONS_PER_IDLE_CLAIM
-        limit = self._visit_limits[is_among_tenants]
-        # Each listed tenant has work, and the fan-out waits while a claim runs.
-        return min(limit, LISTED_TENANTS_PER_CLAIM) if self._due_tenants.tenants else limit
+        return self._visit_limits[is_among_tenants]
 
     def _reset_subscription_scan(self, *, is_stuck: bool) -> None:
         """Reset the state that describes one pass over all subscriptions and tenants."""
         self._claims_in_pass = 0
-        self._due_at = self._due_tenants.due_at
+        self._due_at = self._shortlist.changes_at
         self._pass_hit_limit = False
         self._is_rate_limited = False
         self._pass_is_idle = self._cursor == INITIAL_CLAIM_CURSOR or is_stuck
@@ -376,8 +383,9 @@ class ClaimStep:
         self._pass_hit_limit |= bool(claims.kept_back) or _is_any_capacity_exhausted(capacity)
         self._has_claimed_everything = was_pass_empty and not self._pass_hit_limit
         self._in_flight.register_claim_and_limit_hits(claims, until=0)
-        effort = self._claims_in_pass + self._due_tenants.skipped // SUBSCRIPTIONS_PER_IDLE_CLAIM
-        idle = min(MAX_CLAIM_INTERVAL_SECONDS, effort * BACKOFF_PER_EMPTY_CLAIM_SECONDS)
+        idle = min(
+            MAX_CLAIM_INTERVAL_SECONDS, self._claims_in_pass * BACKOFF_PER_EMPTY_CLAIM_SECONDS
+        )
         default_wait = idle if was_pass_empty else 0
         return self._seconds_to_next_claim(claims, default_wait)
 
@@ -396,8 +404,11 @@ class ClaimStep:
         if claims.ready_in is not None and self._is_new_pass:
             wait = min(MAX_CLAIM_INTERVAL_SECONDS, max(MIN_CLAIM_INTERVAL_SECONDS, claims.ready_in))
         if wait > 0:
-            wait = min(wait, max(MIN_CLAIM_INTERVAL_SECONDS, self._due_at - self._clock()))
+            wait = min(wait, self._seconds_until_due())
         return wait
+
+    def _seconds_until_due(self) -> float:
+        return max(MIN_CLAIM_INTERVAL_SECONDS, self._due_at - self._clock())
 
     def drain_for_shutdown(self) -> float:
         """Finish the current batches without claiming more, then set ``is_finished``."""

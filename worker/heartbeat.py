@@ -34,6 +34,7 @@ from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnec
 log = logging.getLogger(__name__)
 
 LEASE_RENEWAL_BATCH_SIZE = 200
+SLOWDOWNS_REPORTED_PER_SECOND = 100
 SLOWDOWN_REPORT_INTERVAL_SECONDS = 2.0
 
 _RESTART_GRACE_PERIOD_SENTINEL = -1
@@ -152,7 +153,7 @@ class RecordSlowedSubscriptionsStep:
                     conn, changed, current=current, worker_id=self._worker_id, now=self._clock()
                 )
             self._stored_slowdowns = current
-        return SLOWDOWN_REPORT_INTERVAL_SECONDS
+        return max(SLOWDOWN_REPORT_INTERVAL_SECONDS, len(current) / SLOWDOWNS_REPORTED_PER_SECOND)
 
 
 class ExpiredLeaseReaper:

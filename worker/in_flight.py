@@ -329,20 +329,20 @@ class HeldLeaseRegistry:
         with self._lock:
             self._deferred_outcomes = min(count, MAX_DEFERRED_OUTCOMES)
 
-    def may_outcome_wait_for_batch(self, lease: Lease, *, is_delivered: bool = False) -> bool:
+    def may_outcome_wait_for_batch(self, lease: Lease, *, is_urgent: bool = True) -> bool:
         """Return whether an outcome can wait to be batched with others.
 
         It cannot if other deliveries wait for it because of a global limit or ordering. With few
-        open requests only successes wait, because a retry's delay starts when it is written.
+        open requests an urgent one cannot either, since a retry's delay starts when it is written.
         """
         unwritten_outcomes = len(self._leases) - self._open_requests - self._deferred_outcomes
         if 2 * unwritten_outcomes > self._max_unwritten_outcomes:
             # Write it now: claims stop when too many outcomes are unwritten, and that is near.
             return False
-        if is_delivered and not self._limit_hit_until:
+        if not (is_urgent or self._limit_hit_until):
             return True
         with self._lock:
-            if self._open_requests < MIN_IN_FLIGHT_TO_BATCH_FAILURES and not is_delivered:
+            if self._open_requests < MIN_IN_FLIGHT_TO_BATCH_FAILURES and is_urgent:
                 return False
             if (held := self._leases.get(lease)) is None:
                 return False
@@ -536,8 +536,6 @@ def _decrement_and_drop_if_zero(counts: Counter[_KeyT], key: _KeyT) -> None:
 @dataclass(slots=True)
 class _AdaptiveConcurrencyLimit:
     share: int
-    is_slow: bool = False
-    tenant: str | None = None
 
 
 class AdaptiveConcurrencyLimits:
@@ -554,6 +552,8 @@ class AdaptiveConcurrencyLimits:
         self._limits: OrderedDict[UUID, _AdaptiveConcurrencyLimit] = OrderedDict()
         # The subscriptions whose last attempt failed.
         self._failing: OrderedDict[UUID, _AdaptiveConcurrencyLimit] = OrderedDict()
+        # Those of them that timed out, each with its tenant.
+        self._timed_out: dict[UUID, str | None] = {}
         # The recently used shares that have grown above the initial share, oldest first.
         self._grown_shares: dict[UUID, int] = {}
         self.first = min(INITIAL_SUBSCRIPTION_SHARE, maximum)
@@ -565,8 +565,8 @@ class AdaptiveConcurrencyLimits:
             limit.share += 1
         if ceiling:
             limit.share = min(limit.share, ceiling)
-        limit.is_slow = False
-        self._failing.pop(subscription_id, None)
+        if self._failing.pop(subscription_id, None):
+            self._timed_out.pop(subscription_id, None)
         self._cache_limit_if_raised(subscription_id, limit.share)
         return limit.share
 
@@ -576,8 +576,9 @@ class AdaptiveConcurrencyLimits:
         """Halve a subscription's share after a failure, to a minimum of one slot."""
         limit = self._get_or_create_limit(subscription_id)
         limit.share = max(1, limit.share // 2)
-        limit.is_slow = timed_out
-        limit.tenant = tenant
+        self._timed_out.pop(subscription_id, None)
+        if timed_out:
+            self._timed_out[subscription_id] = tenant
         self._failing[subscription_id] = limit
         self._failing.move_to_end(subscription_id)
         self._cache_limit_if_raised(subscription_id, limit.share)
@@ -633,9 +634,8 @@ class AdaptiveConcurrencyLimits:
 
     def _timed_out_ids_in_fair_order(self) -> list[UUID]:
         by_party: dict[SubscriptionOrTenantId, list[UUID]] = {}
-        for id_, limit in self._failing.items():
-            if limit.is_slow:
-                by_party.setdefault(limit.tenant or id_, []).append(id_)
+        for id_, tenant in self._timed_out.items():
+            by_party.setdefault(tenant or id_, []).append(id_)
         places = {id_: place for ids in by_party.values() for place, id_ in enumerate(ids)}
         return sorted(places, key=places.__getitem__)
 
@@ -646,6 +646,7 @@ class AdaptiveConcurrencyLimits:
             if len(self._limits) > MAX_TRACKED_SUBSCRIPTIONS:
                 oldest, _ = self._limits.popitem(last=False)
                 self._failing.pop(oldest, None)
+                self._timed_out.pop(oldest, None)
                 self._grown_shares.pop(oldest, None)
         self._limits.move_to_end(subscription_id)
         return limit

@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
@@ -53,6 +54,9 @@ TARGET_BATCH_SIZE = 200
 BATCH_LINGER_SECONDS = 0.04
 """The longest that an outcome waits for more outcomes to fill its batch."""
 
+LONG_DELAY = timedelta(seconds=5)
+"""A retry this far ahead needs no hurry: the regular polls of claims find it in time."""
+
 _ItemT = TypeVar("_ItemT")
 
 
@@ -68,7 +72,7 @@ class OutcomeWriter:
     """Accepts settlements from any thread and writes them.
 
     ``on_taken`` is called before each batch is written, and ``on_settled`` after it, with True if
-    the batch scheduled a delivery for another try.
+    the batch scheduled a delivery for another try soon.
     """
 
     def __init__(
@@ -99,10 +103,8 @@ class OutcomeWriter:
 
     def queue_outcome(self, settlement: LeaseOutcome) -> None:
         """Queue a settlement without blocking. ``HeldLeaseRegistry`` bounds the queue's length."""
-        is_delivered = settlement.cause is Cause.SUCCEED
-        can_wait = self._in_flight.may_outcome_wait_for_batch(
-            settlement.lease, is_delivered=is_delivered
-        )
+        is_urgent = not (settlement.cause is Cause.SUCCEED or _has_long_delay(settlement))
+        can_wait = self._in_flight.may_outcome_wait_for_batch(settlement.lease, is_urgent=is_urgent)
         self._queue.put(settlement, can_wait=can_wait)
 
     def __call__(self) -> float:
@@ -142,7 +144,9 @@ class OutcomeWriter:
                 self._defer_unwritten_outcomes(batch, waits) if waits or self._deferred else batch
             )
             subscription_ids = self._in_flight.remove_leases(outcome.lease for outcome in written)
-            self._on_settled(any(outcome.delay is not None for outcome in written))
+            self._on_settled(
+                any(each.delay is not None and not _has_long_delay(each) for each in written)
+            )
             self._throughput.record_latencies(
                 ms for outcome in written if (ms := outcome.latency_ms) is not None
             )
@@ -241,6 +245,10 @@ class OutcomeWriter:
                 log.warning("delivery.fenced_out delivery=%s", row.id)
             if row.paused:
                 log.warning("subscription.paused reason=410 delivery=%s", row.id)
+
+
+def _has_long_delay(outcome: LeaseOutcome) -> bool:
+    return outcome.delay is not None and outcome.delay >= LONG_DELAY
 
 
 def _outcome_without_response(outcome: LeaseOutcome) -> LeaseOutcome:

@@ -204,7 +204,7 @@ def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it(
         replace(claims(free, ordered), kept_back=kept_back), until=9
     )
     board.free_slot_of_lease(free.lease)
-    assert board.may_outcome_wait_for_batch(free.lease, is_delivered=True)
-    assert not board.may_outcome_wait_for_batch(ordered.lease, is_delivered=True)
+    assert board.may_outcome_wait_for_batch(free.lease, is_urgent=False)
+    assert not board.may_outcome_wait_for_batch(ordered.lease, is_urgent=False)
     board.free_slot_of_lease(ordered.lease)
-    assert not board.may_outcome_wait_for_batch(free.lease, is_delivered=True)
+    assert not board.may_outcome_wait_for_batch(free.lease, is_urgent=False)

@@ -7,7 +7,6 @@ are not frozen, because frozen ones are slow to build.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
@@ -48,8 +47,14 @@ from fencepost.subscriptions.options import SendingOptions
 
 _SQL = load_named_statements("sending/leases.sql")
 _IS_VISITABLE_SQL = _SQL.is_open.format(has_test=_SQL.visitable_has_test)
+_LISTED_IDS = "%(listed_subscriptions)s::uuid[]"
+_SHORTLIST_SQL = {
+    "first_subscription": _SQL.next_listed.format(listed=_LISTED_IDS, after="%(cursor)s::uuid"),
+    "next_subscription": _SQL.next_listed.format(listed=_LISTED_IDS, after="v.subscription_id"),
+    "next_tenant": _SQL.next_listed.format(listed="%(listed_tenants)s::text[]", after="v.tenant"),
+}
 _CLAIM_SQL = _SQL.claim_due.format(
-    visited=_SQL.visited_without_tenants,
+    visited=_SQL.visited_without_tenants.format(**_SHORTLIST_SQL),
     able=_SQL.able_without_tenants,
     summary=_SQL.summary_without_tenants,
     by_key="",
@@ -61,6 +66,7 @@ _CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
         waits_with_tenant=_SQL.waits_with_tenant,
         by_due_time=_SQL.by_due_time,
         is_open=_SQL.is_open.format(has_test=_SQL.circled_has_test),
+        **_SHORTLIST_SQL,
     ),
     able=_SQL.able_with_tenants,
     summary=_SQL.summary_with_tenants,
@@ -216,7 +222,7 @@ def claim_due_deliveries(
     live: Mapping[UUID, FirstLiveDeliveryPosition] | None = None,
     has_tenants: bool = False,
     environment: str | None = None,
-    due_tenants: Sequence[str] | None = None,
+    shortlist: Collection[SubscriptionOrTenantId] | None = None,
 ) -> ClaimResult:
     """Lease due deliveries of up to ``visits`` subscriptions and tenants after ``cursor``.
 
@@ -224,14 +230,10 @@ def claim_due_deliveries(
     decides whether that fifth is rounded up or down. It must be random: a counter could fall in
     step with the cursor and starve some subscriptions. ``live`` comes from
     ``find_first_live_positions`` and marks the deliveries that overtake their subscription's
-    backlog. Nothing is leased if ``environment`` is not the database's. ``due_tenants`` comes from
-    ``find_due_tenants``, and has the claim skip other tenants.
+    backlog. Nothing is leased if ``environment`` is not the database's. With a ``shortlist``, the
+    claim serves only those on it.
     """
-    if due_tenants:
-        first = bisect_right(due_tenants, _unpack_claim_cursor(cursor)[1] or "")
-        due_tenants = due_tenants[first : first + 2 * visits]
     params = {
-        "due_tenants": None if due_tenants is None else encode_text_array(due_tenants),
         "worker_id": worker_id,
         "lease": lease,
         "late": _DELIVERY_OVERDUE_AFTER,
@@ -241,6 +243,7 @@ def claim_due_deliveries(
         "environment": environment,
         "turn": turn,
         **_cursor_parameters(cursor, is_tenantless_full=has_tenants and room.common_room == 0),
+        **_shortlist_parameters(shortlist),
         **_capacity_parameters(room),
         **_per_sub_and_tenant_params(room, live or {}),
     }
@@ -308,6 +311,17 @@ def _cursor_parameters(cursor: ClaimCursor, *, is_tenantless_full: bool) -> dict
     return {"cursor": after, "tenant_cursor": after_tenant or ""}
 
 
+def _shortlist_parameters(parties: Collection[SubscriptionOrTenantId] | None) -> dict[str, object]:
+    if parties is None:
+        return {"listed_subscriptions": None, "listed_tenants": None}
+    subscriptions = sorted(party for party in parties if isinstance(party, UUID))
+    tenants = sorted(party for party in parties if isinstance(party, str))
+    return {
+        "listed_subscriptions": encode_uuid_array(subscriptions),
+        "listed_tenants": encode_text_array(tenants),
+    }
+
+
 def _capacity_parameters(capacity: FreeWorkerCapacity) -> dict[str, object]:
     has_little_room = capacity.tenant_room and capacity.tenant_room <= _MAX_SUBS_PER_TENANT_TURN
     return {
@@ -366,12 +380,6 @@ def _per_tenant_claim_params(
         "tenant_waited_for": encode_text_array(reason for reason, _ in waits),
         "tenant_waited_at": encode_timestamp_array(at for _, at in waits),
     }
-
-
-def find_due_tenants(conn: Connection[Any]) -> tuple[list[str], int, float]:
-    """Return the tenants with something due, how many others wait, and the least of their waits."""
-    ((tenants, sleeping, due_in),) = conn.execute(_SQL.find_due_tenants, binary=True)
-    return tenants, sleeping, due_in
 
 
 def find_first_live_positions(

@@ -243,6 +243,8 @@ visitable AS MATERIALIZED (
                     ORDER BY d.next_attempt_at, d.id LIMIT 4) d) tests
      WHERE (({is_open}) OR s.removed_at IS NOT NULL)
        AND {is_our_environment}
+       AND (%(listed_tenants)s::text[] IS NULL
+            OR v.tenant = ANY (%(listed_tenants)s::text[]) OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
        AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- skip those whose latest edit has not reached this node
 ),
 -- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room"). An ordered
@@ -500,6 +502,10 @@ num_nonnulls(tests.ids, tests.due_at) > 0
   WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
   ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
 
+-- name: next_listed
+-- The entry of a sorted shortlist that follows a subscription or tenant. Without a list, nobody is skipped.
+CASE WHEN {listed} IS NULL THEN {after} ELSE ({listed})[width_bucket({after}, {listed}) + 1] END
+
 -- name: visited_without_tenants
 -- Finds the subscriptions with waiting deliveries. If any tenant exists it returns no rows, and leases.py runs the variant with
 -- tenants.
@@ -507,6 +513,7 @@ visited AS (
     (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
        FROM webhook_deliveries d
       WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > %(cursor)s
+        AND d.subscription_id >= {first_subscription}
         AND NOT EXISTS (SELECT FROM webhook_tenants)
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at
       LIMIT 1)
@@ -517,6 +524,7 @@ visited AS (
            SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+              AND d.subscription_id >= {next_subscription}
             ORDER BY d.subscription_id, d.lane, d.next_attempt_at
             LIMIT 1) following
      WHERE v.n < %(visits)s
@@ -554,6 +562,7 @@ walked AS (
            SELECT d.subscription_id, d.lane, d.next_attempt_at AS due_at
              FROM webhook_deliveries d
             WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id > v.subscription_id
+              AND d.subscription_id >= {next_subscription}
               AND d.subscription_id >= CASE WHEN NOT v.is_owned THEN v.subscription_id ELSE (
                   SELECT s.id FROM webhook_subscriptions s
                    WHERE (coalesce(s.tenant, '*') = '*' OR s.tenant_since IS NOT NULL) AND s.id > v.subscription_id
@@ -577,10 +586,7 @@ walked_tenants AS (
       FROM walked_tenants v
      CROSS JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at FROM webhook_deliveries d
-            WHERE {waits_with_tenant} AND d.tenant > v.tenant
-              -- With a sorted list from find_due_tenants, jump to its next tenant.
-              AND d.tenant >= CASE WHEN %(due_tenants)s::text[] IS NULL THEN v.tenant
-                                   ELSE (%(due_tenants)s::text[])[width_bucket(v.tenant, %(due_tenants)s::text[]) + 1] END
+            WHERE {waits_with_tenant} AND d.tenant > v.tenant AND d.tenant >= {next_tenant}
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f
      WHERE v.n < %(visits)s
@@ -763,27 +769,6 @@ summary AS MATERIALIZED (
            ARRAY(SELECT tenant FROM turns WHERE found >= %(depth)s OR wanted > 0) AS may_have_more, true AS has_tenants
       FROM tenants_left WHERE allowance <= 0
 )
-
--- name: find_due_tenants
--- Reads each tenant's earliest due time. The index lacks deliveries from before a subscription was its tenant's.
-WITH RECURSIVE
-t AS MATERIALIZED (SELECT fencepost_now() AS now),
-earliest AS (
-    SELECT '' COLLATE "C" AS tenant, NULL::timestamptz AS due_at
-    UNION ALL
-    SELECT following.*
-      FROM earliest e
-     CROSS JOIN LATERAL (
-           SELECT coalesce(d.tenant, ''), d.next_attempt_at FROM webhook_deliveries d
-            WHERE coalesce(d.tenant, '') > e.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
-              AND isfinite(d.next_attempt_at)::int <> 0
-            ORDER BY 1, 2 LIMIT 1) following
-)
-SELECT coalesce(array_agg(e.tenant ORDER BY e.tenant) FILTER (
-           WHERE e.due_at <= t.now OR e.tenant IN (SELECT s.tenant FROM webhook_subscriptions s WHERE s.tenant_since IS NOT NULL)), '{}'),
-       count(*) FILTER (WHERE e.due_at > t.now),
-       coalesce(date_part('epoch', min(e.due_at - t.now) FILTER (WHERE e.due_at > t.now)), 'infinity')
-  FROM earliest e CROSS JOIN t;
 
 -- name: find_live
 -- For each subscription with overdue deliveries, returns the first delivery that may overtake them ("live"), or else where to

@@ -212,26 +212,6 @@ def test_workers_of_the_release_before_get_the_backlog_once_they_are_alone(recei
         assert len(receivers.column(deferred)) == left
 
 
-def test_claims_that_skip_sleeping_tenants_miss_nothing(receivers, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.due_tenants.MIN_SLEEPING_TENANTS", 3)
-    monkeypatch.setattr("fencepost.worker.claim.LISTED_TENANTS_PER_CLAIM", 2)
-    tenants = ["A", "b", "C", "d", "E", "f", "G", "h"]
-    ids = [receivers.add(tenant=each, ordered=True) for each in tenants]
-    receivers.answer(AttemptResult(503, headers=(("Retry-After", str(HOUR)),)))
-    sleeping = [id_ for each in tenants[:4] for id_ in receivers.publish(tenant=each)]
-    receivers.run()
-    for worker in receivers.simulation.workers * 3:
-        worker.steps["claim"]()
-    receivers.answer(OK)
-    events = [id_ for each in tenants[4:] for id_ in receivers.publish(2, tenant=each)]
-    receivers.run()
-    assert receivers.arrivals.keys() == set(events)
-    with (people := receivers.simulation.people).transaction():
-        subscriptions.remove_subscription(people, ids[0], actor="dana")
-    receivers.run(61, every=61)
-    assert receivers.dead == sleeping[:1]
-
-
 def test_a_server_that_falls_over_after_one_success_is_down_again(receivers):
     receivers.add()
     receivers.go_down()

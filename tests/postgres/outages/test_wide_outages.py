@@ -1,0 +1,85 @@
+"""While many endpoints fail, claims visit only those with something due, and healthy ones first."""
+
+import pytest
+
+from fencepost.models import AttemptResult
+from fencepost.publish import Producer
+from fencepost.store.configuration import subscriptions
+from fencepost.store.publishing.publish import publish_test_event
+from support.outages import HOUR, OK
+
+pytestmark = pytest.mark.slow
+
+NAMES = "AbCdEfGhIj"  # in mixed case, since Python and PostgreSQL must sort tenants alike
+
+
+class Crowd:
+    """Ten endpoints with a retry in an hour, and two healthy ordered ones, which need claims."""
+
+    def __init__(self, receivers, with_tenant):
+        self.receivers = receivers
+        self.tenants = {name: name for name in with_tenant}
+        self.ids = {
+            name: receivers.add(
+                tenant=self.tenants.get(name),
+                event_type_patterns=[f"to.{name}"],
+                ordered=name in "yz",
+            )
+            for name in NAMES + "yz"
+        }
+        receivers.answer(AttemptResult(503, headers=(("Retry-After", str(HOUR)),)))
+        self.failed = self.publish(NAMES)
+        receivers.run(20)
+        receivers.answer(OK)
+        for worker in receivers.simulation.workers * 3:
+            worker.steps["claim"]()
+
+    def publish(self, names):
+        publish = self.receivers.publish
+        return [publish(1, f"to.{name}", self.tenants.get(name))[0] for name in names]
+
+
+@pytest.fixture(params=[NAMES + "yz", "", "AbCdEz"], ids=["tenants", "no tenants", "both"])
+def crowd(request, receivers, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.shortlist.MIN_UNLISTED", 3)
+    monkeypatch.setattr("fencepost.worker.shortlist.MIN_GROUP_SIZE", 1)
+    monkeypatch.setattr("fencepost.worker.shortlist.MAX_GROUP_SIZE", 1)
+    return Crowd(receivers, request.param)
+
+
+def test_healthy_endpoints_do_not_wait_for_a_round_of_failing_ones(crowd, receivers):
+    simulation = receivers.simulation
+    simulation.wait(HOUR)
+    simulation.beat()
+    worker = simulation.workers[0]
+    worker.steps["claim"]()
+    healthy = crowd.publish("yz")
+    for step in ("fanout", "claim", "claim"):
+        worker.steps[step]()
+    sent = {dict(request.headers)["webhook-id"] for request, _ in worker.desk.open.values()}
+    assert sent > set(map(str, healthy))
+    assert len(sent) == 3
+    receivers.run(20)
+    assert receivers.arrivals.keys() == {*healthy, *crowd.failed}
+
+
+def test_a_removal_is_noticed_although_nothing_is_due(crowd, receivers):
+    with (people := receivers.simulation.people).transaction():
+        subscriptions.remove_subscription(people, crowd.ids["A"], actor="dana")
+    receivers.run(2, every=2)
+    assert receivers.dead == crowd.failed[:1]
+
+
+def test_a_paused_endpoint_gets_its_test_and_after_a_resume_its_events(crowd, receivers):
+    with (people := receivers.simulation.people).transaction():
+        subscriptions.pause_subscription(people, crowd.ids["z"], actor="dana")
+    events = crowd.publish("zz")
+    producer = Producer(receivers.simulation.settings.keyring())
+    with people.transaction():
+        test = publish_test_event(people, crowd.ids["z"], producer=producer, actor="dana")
+    receivers.run()
+    assert list(receivers.arrivals) == [test]
+    with people.transaction():
+        subscriptions.resume_subscription(people, crowd.ids["z"], actor="dana")
+    receivers.run(2, every=2)
+    assert list(receivers.arrivals) == [test, *events]

@@ -1,0 +1,101 @@
+"""Keeps claims short while hundreds of subscriptions wait for retries, as in a wide outage.
+
+Claims then visit only those with something due. Healthy ones are in every pass, and failing ones
+join a few at a time, so that a healthy one never waits for a round of thousands.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.store.sending.leases import ClaimResult, SubscriptionOrTenantId
+from fencepost.store.sending.shortlist import DueSubscription, NewDeliveries, list_due
+
+MIN_UNLISTED = 200
+"""A shortlist is used if it spares each pass this many subscriptions."""
+
+MIN_GROUP_SIZE = 8
+MAX_GROUP_SIZE = 48
+_GROUP_INTERVAL_SECONDS: Final = 0.05
+"""How many failing ones join a pass, and how often."""
+
+_MAX_LISTED: Final = 1000
+_SECONDS_PER_SUBSCRIPTION: Final = 400e-6  # between searches, which take a fiftieth of that
+_MAX_SEARCH_INTERVAL_SECONDS: Final = 2.0
+_SECONDS_AFTER_USELESS_SEARCH: Final = 5.0
+
+
+class Shortlist:
+    """Chooses the subscriptions and tenants that each pass of claims visits."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.parties: set[SubscriptionOrTenantId] | None = None
+        """Whom this pass visits, or None for all."""
+        self.changes_at = math.inf
+        """When a new pass may have others to visit."""
+        self._is_wanted = False
+        self._new_deliveries = NewDeliveries()
+        self._healthy: set[DueSubscription] = set()
+        self._failing: dict[DueSubscription, None] = {}  # in the order of their turns
+        self._group: list[DueSubscription] = []
+        self._group_size = MIN_GROUP_SIZE
+        self._group_at = -math.inf
+        self._search_at = -math.inf
+
+    def record_claim(self, claims: ClaimResult) -> None:
+        """Note that the group has had its turn, and whether a search may be worth its cost."""
+        self._group = []
+        self._is_wanted |= claims.visited >= MIN_UNLISTED and self._clock() >= self._search_at
+
+    def begin_pass(self, conn: Connection[Any]) -> None:
+        """Set ``parties`` and ``changes_at``."""
+        now = self._clock()
+        self.changes_at = self._search_at
+        if self._is_wanted and now >= self._search_at:
+            self._search(conn, now)
+        if not self._is_wanted:
+            self.parties = None
+            self.changes_at = math.inf
+            return
+        self._add(self._new_deliveries.list_due(conn))
+        if self._failing and not self._group and now >= self._group_at:
+            self._group = list(islice(self._failing, self._group_size))
+            self._group_at = now + _GROUP_INTERVAL_SECONDS
+            for each in self._group:
+                del self._failing[each]
+        if self._failing:
+            self.changes_at = min(self.changes_at, self._group_at)
+        self.parties = {party for each in (*self._healthy, *self._group) for party in each.parties}
+
+    def _search(self, conn: Connection[Any], now: float) -> None:
+        due, waiting, due_in = list_due(conn, within=_MAX_SEARCH_INTERVAL_SECONDS)
+        still_due = set(due)
+        self._healthy = set()
+        self._failing = {each: None for each in self._failing if each in still_due}
+        self._add(due)
+        if len(self._failing) <= MIN_GROUP_SIZE:  # too few to delay anybody
+            self._healthy.update(self._failing)
+            self._failing = {}
+        listed = len(self._healthy)
+        self._is_wanted = listed <= _MAX_LISTED and waiting - listed >= MIN_UNLISTED
+        if not self._is_wanted:
+            self._search_at = now + _SECONDS_AFTER_USELESS_SEARCH
+            return
+        interval = min(_MAX_SEARCH_INTERVAL_SECONDS, waiting * _SECONDS_PER_SUBSCRIPTION)
+        self._search_at = now + interval
+        self.changes_at = now + max(interval, due_in)
+        even_size = math.ceil(len(self._failing) * _GROUP_INTERVAL_SECONDS / interval)
+        self._group_size = min(MAX_GROUP_SIZE, max(MIN_GROUP_SIZE, even_size))
+
+    def _add(self, due: Iterable[DueSubscription]) -> None:
+        for each in due:
+            if each.is_failing:
+                self._failing[each] = None
+            else:
+                self._healthy.add(each)
