@@ -7,7 +7,7 @@ refuses deliveries for a new reason needs a line here, and nothing else.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
@@ -422,6 +422,11 @@ GENERIC_SENDER_FAULT_REASON: Final = _sender_fault_reason(
     "sender", WhereDetected.QUEUE, "there is a problem on our side", "you need not change anything"
 )
 """The reason that a tenant sees in place of any reason that only the operator can fix."""
+
+CUSTOMER_HOLD_REASON: Final = replace(
+    GENERIC_SENDER_FAULT_REASON, code="on_hold", detail="we are holding back some events"
+)
+"""What a tenant sees of a hold."""
 
 
 def reason_for_code(code: str) -> Reason:

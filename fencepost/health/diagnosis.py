@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from uuid import UUID
 
 from fencepost.deliveries.reasons import (
+    CUSTOMER_HOLD_REASON,
     GENERIC_SENDER_FAULT_REASON,
     REASON_BY_CODE,
     EffectOnDelivery,
@@ -148,7 +149,9 @@ class HealthDiagnosis:
         """Return the diagnosis without workers' messages or details of problems on our side."""
         problems = []
         for problem in self.problems:
-            if problem.reason.whose is ResponsibleParty.SENDER:
+            if problem.reason.code == CUSTOMER_HOLD_REASON.code:
+                problems.append(Problem(CUSTOMER_HOLD_REASON))
+            elif problem.reason.whose is ResponsibleParty.SENDER:
                 problems.append(Problem(GENERIC_SENDER_FAULT_REASON, problem.since))
             else:
                 problems.append(replace(problem, message=None))

@@ -348,10 +348,10 @@ def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
     reason, seen = case
     is_theirs = reason.whose is ResponsibleParty.RECEIVER and reason.source is WhereDetected.FAILURE
     assert len(seen.notices) == (is_theirs or reason.code == "paused")
-    assert codes(seen.bound)[0] == (
-        "sender" if reason.whose is ResponsibleParty.SENDER else reason.code
-    )
+    is_masked = reason.whose is ResponsibleParty.SENDER and reason.code != "on_hold"
+    code = "sender" if is_masked else reason.code
+    assert codes(seen.bound)[0] == code
     assert re.search(r'<p class="note ', seen.portal)
     assert_nothing_internal(seen.portal, "a trigger says no", "KMS", "ALLOW_NETWORKS")
     if reason.whose is ResponsibleParty.SENDER:
-        assert 'data-testid="problem-sender"' in seen.portal
+        assert f'data-testid="problem-{code}"' in seen.portal

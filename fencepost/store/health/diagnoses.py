@@ -227,7 +227,7 @@ def refresh_survey_from_owner(
 
 
 def has_embargo(conn: Connection[Any]) -> bool:
-    """Return whether this node is holding deliveries until an edit is replicated to it."""
+    """Return whether deliveries on this node wait until an edit is replicated to it."""
     return bool(fetch_value(conn, _SQL.lacks_edits))
 
 

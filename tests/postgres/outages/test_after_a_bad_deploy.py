@@ -113,7 +113,10 @@ def test_an_ordered_endpoint_behind_a_long_hold(shop):
     shop.publish(1, "a.b", "acme")
     shop.publish(5, "c.d", "acme")
     shop.run(HOUR / 2, every=HOUR / 4)
-    assert "Send a test" not in shop.read("acme", "/")
+    page = shop.read("acme", "/")
+    assert "Send a test" not in page
+    assert "problem on our side" not in page
+    assert "we are holding back some events" in page
     page = shop.read(None, "/holds")
     assert "1 delivery (and 5 more behind, in order)" in page
     form = shop.read(None, re.search(r'href="(/holds/discard[^"]*)', page)[1])
