@@ -9,6 +9,7 @@ from psycopg import Connection
 
 from fencepost.store.connections import set_short_lock_timeout
 from fencepost.store.health import tracking
+from fencepost.store.lists import force_index_order
 from fencepost.store.sending import deferrals
 from fencepost.worker.loop import ReconnectingDbConnection
 
@@ -38,7 +39,7 @@ class ReviewDeferralsStep:
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
                 return DEFERRAL_POLL_SECONDS
-            deferrals.pin_plans(conn)
+            force_index_order(conn)
             down = deferrals.count_down(conn)
             ended = self._review_if_due(conn, down)
             endpoints = deferrals.list_to_probe(conn) if down else []

@@ -54,11 +54,12 @@ from fencepost.store.lists import (
     fetch_page,
     fetch_value,
     filter_to_sql,
+    force_index_order,
     read_database_time,
     resolve_relative_times,
 )
 from fencepost.store.queries import load_named_statements
-from fencepost.store.sending import deferrals, refused_rows, unsent
+from fencepost.store.sending import refused_rows, unsent
 
 _SQL = load_named_statements("sending/bulk.sql")
 _DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
@@ -1090,7 +1091,7 @@ def run_discard_batch(
     ``run_batch_skipping_refused`` set some aside.
     """
     if is_of_unsent(discard):
-        deferrals.pin_plans(conn)  # or each batch may sort the whole backlog
+        force_index_order(conn)  # or each batch may sort the whole backlog
         statement = unsent.BATCH_SQL
         conditions: sql.Composable = sql.SQL(unsent.MATCHES_SQL)
         params = UnsentScope.of(discard).sql_params

@@ -38,11 +38,6 @@ class DownEndpoint(NamedTuple):
     history: Sequence[Sequence[Any]]
 
 
-def pin_plans(conn: Connection[Any]) -> None:
-    """Have this transaction read indexes in order. Statistics usually say that nothing waits."""
-    conn.execute(_SQL.pin_plans)
-
-
 def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID, UUID]) -> None:
     """Defer those of these retries whose endpoint is down."""
     params = {

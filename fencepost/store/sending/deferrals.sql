@@ -5,9 +5,6 @@
 -- The predicate of the index webhook_deliveries_deferred.
 d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
 
--- name: pin_plans
-SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
-
 -- name: review
 -- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require. Probes ignore their
 -- endpoint's state. "due_at" is a delivery's due time without a deferral, "start_at" the start of its three days, and

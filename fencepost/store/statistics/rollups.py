@@ -48,7 +48,7 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
-from fencepost.store.lists import fetch_one, fetch_value
+from fencepost.store.lists import fetch_one, fetch_value, is_brought_forward_sql
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("statistics/rollups.sql")
@@ -220,7 +220,7 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
         "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),
         "add": sql.SQL(_SQL.add),
         "is_our_failure": sql.SQL(_SQL.is_our_failure),
-        "is_brought_forward": sql.SQL(_SQL.is_brought_forward),
+        "is_brought_forward": is_brought_forward_sql("a"),
     }
     return sql.SQL(dict(_SQL)[name]).format(**parts)
 

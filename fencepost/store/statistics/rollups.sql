@@ -267,9 +267,6 @@ SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(
 -- name: is_our_failure
 a.state = 'FAILED' AND a.detail ->> 'class' = 'local_error'
 
--- name: is_brought_forward
-a.state = 'REPLAYED' AND a.detail @> '{"operator": "a worker", "reason": "the endpoint is back"}'
-
 -- name: cell
 g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
