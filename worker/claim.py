@@ -33,7 +33,7 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.shortlist import Shortlist
+from fencepost.worker.shortlist import MAX_GROUP_SIZE, Shortlist
 from fencepost.worker.start import DeliveryStarter
 
 BACKOFF_PER_EMPTY_CLAIM_SECONDS = 0.4
@@ -198,6 +198,7 @@ class ClaimStep:
         self._fairness_lock = threading.Lock()
         self._step_lock = threading.Lock()
         self._fan_out_lock = threading.Lock()
+        self._reserved_slots = 0  # by a claim that has let go of the lock
         self._has_claimed_everything = False
         self._pass_hit_limit = False
         self._is_rate_limited = False
@@ -224,6 +225,10 @@ class ClaimStep:
                 if self._may_be_held and self._defer_held_deliveries(conn):
                     return 0
             return wait
+
+    def expect_new_deliveries(self) -> None:
+        """Have the next pass look beyond its shortlist."""
+        self._shortlist.expects_new_deliveries = True
 
     def _skip_pass(self) -> float:
         """Record a pass that has nobody to visit, and return the seconds until the next."""
@@ -275,6 +280,21 @@ class ClaimStep:
             if has_lock:
                 self._claim_lock.release()
 
+    @contextmanager
+    def _beside_fan_out(self, capacity: FreeWorkerCapacity) -> Iterator[FreeWorkerCapacity]:
+        """Yield a claim's capacity. One for failing endpoints reserves it, and frees the lock."""
+        if not self._shortlist.has_only_failing:
+            yield capacity
+            return
+        self._reserved_slots = min(MAX_GROUP_SIZE, math.ceil(capacity.slots / 4))
+        self._claim_lock.release()
+        try:
+            yield replace(capacity, slots=self._reserved_slots)
+        finally:
+            with self._fairness_lock:
+                self._claim_lock.acquire()
+            self._reserved_slots = 0
+
     def _capacity_for_fan_out(self) -> FreeWorkerCapacity:
         if (
             self._starter.has_interrupted_batch
@@ -290,6 +310,9 @@ class ClaimStep:
         # of subscriptions without a tenant. So cap its total at what those subscriptions may start.
         if self._has_tenants:
             slots = min(slots, self._in_flight.tenantless_free_slot_count)
+        if self._reserved_slots:
+            slots = max(0, slots - self._reserved_slots)
+            capacity = capacity.without(self._shortlist.parties or ())
         return replace(capacity, slots=slots)
 
     @property
@@ -323,19 +346,20 @@ class ClaimStep:
             self._reset_subscription_scan(is_stuck=is_stuck)
         self._pass_hit_limit |= is_stuck
         is_among_tenants = not isinstance(self._cursor, UUID)
-        claims = claim_due_deliveries(
-            conn,
-            worker_id=self._worker_id,
-            lease=self._lease,
-            room=capacity,
-            cursor=self._cursor,
-            visits=self._count_visits(is_among_tenants=is_among_tenants),
-            turn=self._rng.randrange(5),
-            live=backlog_ends,
-            has_tenants=self._has_tenants,
-            environment=self._environment,
-            shortlist=self._shortlist.parties,
-        )
+        with self._beside_fan_out(capacity) as room:
+            claims = claim_due_deliveries(
+                conn,
+                worker_id=self._worker_id,
+                lease=self._lease,
+                room=room,
+                cursor=self._cursor,
+                visits=self._count_visits(is_among_tenants=is_among_tenants),
+                turn=self._rng.randrange(5),
+                live=backlog_ends,
+                has_tenants=self._has_tenants,
+                environment=self._environment,
+                shortlist=self._shortlist.parties,
+            )
         self._shortlist.record_claim(claims)
         self._backlogs.record_claim_result(claims)
         self._cursor = claims.cursor
@@ -395,7 +419,7 @@ class ClaimStep:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
         capacity = self._in_flight.available_capacity(max_slots, takes_replays=takes_replays)
         if waiting := self._starter.subscriptions_awaiting_memory():
-            capacity = replace(capacity, shares={**capacity.shares, **dict.fromkeys(waiting, 0)})
+            capacity = capacity.without(waiting)
         return capacity
 
     def _seconds_to_next_claim(self, claims: ClaimResult, default_wait: float) -> float:

@@ -39,6 +39,8 @@ class Shortlist:
         """Whom this pass visits, or None for all."""
         self.changes_at = math.inf
         """When a new pass may have others to visit."""
+        self.expects_new_deliveries = False
+        """Any thread sets this when it may have left new deliveries to claims."""
         self._is_wanted = False
         self._new_deliveries = NewDeliveries()
         self._healthy: set[DueSubscription] = set()
@@ -47,6 +49,11 @@ class Shortlist:
         self._group_size = MIN_GROUP_SIZE
         self._group_at = -math.inf
         self._search_at = -math.inf
+
+    @property
+    def has_only_failing(self) -> bool:
+        """Whether this pass visits nobody but a group of failing ones."""
+        return self.parties is not None and not self._healthy
 
     def record_claim(self, claims: ClaimResult) -> None:
         """Note that the group has had its turn, and whether a search may be worth its cost."""
@@ -63,7 +70,9 @@ class Shortlist:
             self.parties = None
             self.changes_at = math.inf
             return
-        self._add(self._new_deliveries.list_due(conn))
+        if self.expects_new_deliveries:
+            self.expects_new_deliveries = False
+            self._add(self._new_deliveries.list_due(conn))
         if self._failing and not self._group and now >= self._group_at:
             self._group = list(islice(self._failing, self._group_size))
             self._group_at = now + _GROUP_INTERVAL_SECONDS

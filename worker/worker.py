@@ -654,6 +654,7 @@ class Worker:
 
     def _wake_claim_loop(self) -> None:
         self._idle_detector.mark_active()
+        self._claim_step.expect_new_deliveries()
         self._claim_loop.wake()
 
 

@@ -7,7 +7,6 @@ attempt, or whether it crashed afterwards. Call ``update_incidents`` in the tran
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -255,12 +254,13 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
     ]:
         conn.execute(_SQL.delete_records, {"ids": encode_uuid_array(never_opened_ids)})
     if to_save := [record for record in records if record.opened_at or not record.closed_at]:
+        import msgspec  # noqa: PLC0415 - uses 2 MB; json would hold the GIL far longer
+
         rows = [
             {name: getattr(record, name) for name in INCIDENT_COLUMN_NAMES} for record in to_save
         ]
-        conn.execute(
-            _expand_sql_fragments(_SQL.write_records), {"records": json.dumps(rows, default=str)}
-        )
+        params = {"records": msgspec.json.encode(rows).decode()}
+        conn.execute(_expand_sql_fragments(_SQL.write_records), params)
         append_incident_history(conn, [step for record in to_save for step in record.steps])
 
 

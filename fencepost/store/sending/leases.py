@@ -179,6 +179,12 @@ class FreeWorkerCapacity:
     tenant_rooms: Mapping[str, int] = field(default_factory=dict)
     common_room: int | None = None
 
+    def without(self, parties: Collection[SubscriptionOrTenantId]) -> FreeWorkerCapacity:
+        """Return this capacity with no room for these subscriptions and tenants."""
+        shares = {**self.shares, **{each: 0 for each in parties if isinstance(each, UUID)}}
+        rooms = {**self.tenant_rooms, **{each: 0 for each in parties if isinstance(each, str)}}
+        return replace(self, shares=shares, tenant_rooms=rooms)
+
 
 @dataclass(frozen=True, slots=True)
 class ClaimResult:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
 from fencepost.publish import Producer
 from fencepost.store.configuration import subscriptions
@@ -74,7 +75,7 @@ def test_a_paused_endpoint_gets_its_test_and_after_a_resume_its_events(crowd, re
     with (people := receivers.simulation.people).transaction():
         subscriptions.pause_subscription(people, crowd.ids["z"], actor="dana")
     events = crowd.publish("zz")
-    producer = Producer(receivers.simulation.settings.keyring())
+    producer = Producer(Keyring.parse(receivers.simulation.keys[0]))
     with people.transaction():
         test = publish_test_event(people, crowd.ids["z"], producer=producer, actor="dana")
     receivers.run()
