@@ -96,7 +96,7 @@ class Shortlist:
         if not self._is_wanted:
             self._search_at = now + _SECONDS_AFTER_USELESS_SEARCH
             return
-        interval = min(_MAX_SEARCH_INTERVAL_SECONDS, waiting * _SECONDS_PER_SUBSCRIPTION)
+        interval = min(_MAX_SEARCH_INTERVAL_SECONDS, max(1, waiting) * _SECONDS_PER_SUBSCRIPTION)
         self._search_at = now + interval
         self.changes_at = now + max(interval, due_in)
         even_size = math.ceil(len(self._failing) * _GROUP_INTERVAL_SECONDS / interval)

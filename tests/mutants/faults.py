@@ -675,6 +675,55 @@ FAULTS: Final = [
         "pass",
         ("tests/postgres/outages/test_our_outages.py",),
     ),
+    Fault(
+        "our outage keeps the attempts from before its verdict",
+        "fencepost/store/health/routes.sql",
+        "d.budget_start + u.attempts",
+        "d.budget_start",
+        ("tests/postgres/outages/test_our_outages.py",),
+    ),
+    Fault(
+        "failing endpoints are claimed with the healthy ones",
+        "worker/shortlist.py",
+        "if each.is_failing:",
+        "if False:",
+        ("tests/postgres/outages/test_wide_outages.py",),
+    ),
+    Fault(
+        "a shortlist leaves out removals and tests",
+        "fencepost/store/sending/shortlist.sql",
+        "WHERE s.is_urgent OR",
+        "WHERE",
+        ("tests/postgres/outages/test_wide_outages.py",),
+    ),
+    Fault(
+        "the fan-out leases for an endpoint that is being claimed",
+        "worker/claim.py",
+        "self._shortlist.parties or ()",
+        "()",
+        ("tests/postgres/outages/test_wide_outages.py",),
+    ),
+    Fault(
+        "a listener gets a discarded event",
+        "fencepost/store/history/listen.sql",
+        "SELECT p.is_discarded",
+        "SELECT false",
+        ("tests/postgres/relay/test_unsent_rows.py",),
+    ),
+    Fault(
+        "a node that returns sends before it knows of a hold",
+        "worker/fleet.py",
+        "if hold not in standing:",
+        "if False:",
+        ("tests/fleet/test_sending_holds.py",),
+    ),
+    Fault(
+        "one local error silences the alerts of all",
+        "fencepost/store/health/alerts.sql",
+        ">= %(many)s",
+        ">= 1",
+        ("tests/postgres/health/test_alerts.py",),
+    ),
 ]
 
 

@@ -114,3 +114,10 @@ class Receivers:
         if reply.status == 200:
             self.arrivals.setdefault(request.event, request.at)
         return reply
+
+
+def use_shortlists(monkeypatch):
+    """Have workers claim as they do in a wide outage, however few endpoints there are."""
+    monkeypatch.setattr("fencepost.worker.shortlist.MIN_UNLISTED", 0)
+    monkeypatch.setattr("fencepost.worker.shortlist.MIN_GROUP_SIZE", 1)
+    monkeypatch.setattr("fencepost.worker.shortlist.MAX_GROUP_SIZE", 1)

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
-from support.outages import HOUR, OK, UNAVAILABLE
+from support.outages import HOUR, OK, UNAVAILABLE, use_shortlists
 
 pytestmark = pytest.mark.slow
 
@@ -129,7 +129,9 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_after_each_outage_every_event_arrives_in_time(receivers, seed):
+def test_after_each_outage_every_event_arrives_in_time(receivers, seed, monkeypatch):
+    if seed % 2:
+        use_shortlists(monkeypatch)
     rng = random.Random(seed)
     story = Story(receivers, rng)
     for trouble in rng.choices([story.their_outage, story.our_outage, story.hold], [3, 2, 1], k=3):

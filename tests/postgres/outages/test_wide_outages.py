@@ -1,5 +1,7 @@
 """While many endpoints fail, claims visit only those with something due, and healthy ones first."""
 
+from uuid import UUID
+
 import pytest
 
 from fencepost.encryption.keyring import Keyring
@@ -7,7 +9,8 @@ from fencepost.models import AttemptResult
 from fencepost.publish import Producer
 from fencepost.store.configuration import subscriptions
 from fencepost.store.publishing.publish import publish_test_event
-from support.outages import HOUR, OK
+from fencepost.store.sending.leases import claim_due_deliveries
+from support.outages import HOUR, OK, use_shortlists
 
 pytestmark = pytest.mark.slow
 
@@ -42,10 +45,12 @@ class Crowd:
 
 @pytest.fixture(params=[NAMES + "yz", "", "AbCdEz"], ids=["tenants", "no tenants", "both"])
 def crowd(request, receivers, monkeypatch):
-    monkeypatch.setattr("fencepost.worker.shortlist.MIN_UNLISTED", 3)
-    monkeypatch.setattr("fencepost.worker.shortlist.MIN_GROUP_SIZE", 1)
-    monkeypatch.setattr("fencepost.worker.shortlist.MAX_GROUP_SIZE", 1)
+    use_shortlists(monkeypatch)
     return Crowd(receivers, request.param)
+
+
+def in_flight(worker):
+    return {UUID(dict(request.headers)["webhook-id"]) for request, _ in worker.desk.open.values()}
 
 
 def test_healthy_endpoints_do_not_wait_for_a_round_of_failing_ones(crowd, receivers):
@@ -57,11 +62,32 @@ def test_healthy_endpoints_do_not_wait_for_a_round_of_failing_ones(crowd, receiv
     healthy = crowd.publish("yz")
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
-    sent = {dict(request.headers)["webhook-id"] for request, _ in worker.desk.open.values()}
-    assert sent > set(map(str, healthy))
-    assert len(sent) == 3
+    assert in_flight(worker) > set(healthy)
+    assert len(in_flight(worker)) == 3
     receivers.run(20)
     assert receivers.arrivals.keys() == {*healthy, *crowd.failed}
+
+
+def test_during_a_claim_for_failing_endpoints_the_fan_out_sends_to_others_only(
+    crowd, receivers, monkeypatch
+):
+    receivers.add(event_type_patterns=["to.x"])
+    simulation = receivers.simulation
+    worker = simulation.workers[0]
+    events = []
+
+    def claim_and_fan_out(*args, **options):
+        claims = claim_due_deliveries(*args, **options)
+        assert claims.claimed
+        events.extend(crowd.publish("x" + NAMES))
+        worker.steps["fanout"]()
+        return claims
+
+    monkeypatch.setattr("fencepost.worker.claim.claim_due_deliveries", claim_and_fan_out)
+    simulation.wait(HOUR)
+    simulation.beat()
+    worker.steps["claim"]()
+    assert in_flight(worker) & set(events) == {events[0]}
 
 
 def test_a_removal_is_noticed_although_nothing_is_due(crowd, receivers):
