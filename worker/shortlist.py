@@ -44,6 +44,7 @@ class Shortlist:
         self._is_wanted = False
         self._new_deliveries = NewDeliveries()
         self._healthy: set[DueSubscription] = set()
+        self._served: set[SubscriptionOrTenantId] = set()  # since the last search
         self._failing: dict[DueSubscription, None] = {}  # in the order of their turns
         self._group: list[DueSubscription] = []
         self._group_size = MIN_GROUP_SIZE
@@ -58,6 +59,8 @@ class Shortlist:
     def record_claim(self, claims: ClaimResult) -> None:
         """Note that the group has had its turn, and whether a search may be worth its cost."""
         self._group = []
+        if self.parties:
+            self._served.update(each.tenant or each.subscription_id for each in claims.claimed)
         self._is_wanted |= claims.visited >= MIN_UNLISTED and self._clock() >= self._search_at
 
     def begin_pass(self, conn: Connection[Any]) -> None:
@@ -85,7 +88,8 @@ class Shortlist:
     def _search(self, conn: Connection[Any], now: float) -> None:
         due, waiting, due_in = list_due(conn, within=_MAX_SEARCH_INTERVAL_SECONDS)
         still_due = set(due)
-        self._healthy = set()
+        self._healthy = self._list_busy(still_due)
+        self._served = set()
         self._failing = {each: None for each in self._failing if each in still_due}
         self._add(due)
         if len(self._failing) <= MIN_GROUP_SIZE:  # too few to delay anybody
@@ -101,6 +105,11 @@ class Shortlist:
         self.changes_at = now + max(interval, due_in)
         even_size = math.ceil(len(self._failing) * _GROUP_INTERVAL_SECONDS / interval)
         self._group_size = min(MAX_GROUP_SIZE, max(MIN_GROUP_SIZE, even_size))
+
+    def _list_busy(self, due: set[DueSubscription]) -> set[DueSubscription]:
+        """Return the healthy ones to keep listed, so that a paced replay is not sent in bursts."""
+        busy = (each for each in self._healthy if self._served.intersection(each.parties))
+        return {each for each in busy if each._replace(is_failing=True) not in due}
 
     def _add(self, due: Iterable[DueSubscription]) -> None:
         for each in due:

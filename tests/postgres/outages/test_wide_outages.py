@@ -8,6 +8,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
 from fencepost.publish import Producer
 from fencepost.store.configuration import subscriptions
+from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.leases import claim_due_deliveries
 from support.outages import HOUR, OK, use_shortlists
@@ -88,6 +89,23 @@ def test_during_a_claim_for_failing_endpoints_the_fan_out_sends_to_others_only(
     simulation.beat()
     worker.steps["claim"]()
     assert in_flight(worker) & set(events) == {events[0]}
+
+
+def test_an_endpoint_that_is_being_served_does_not_wait_for_the_next_search(crowd, receivers):
+    simulation = receivers.simulation
+    worker = simulation.workers[0]
+    events = crowd.publish("z")
+    worker.steps["fanout"]()
+    worker.steps["claim"]()
+    (lease,) = worker.desk.open
+    worker.desk.answer(lease, AttemptResult(400))
+    worker.steps["settle"]()
+    simulation.wait(2)
+    worker.steps["claim"]()
+    with simulation.people.transaction():
+        replay_delivery(simulation.people, lease.delivery_id, actor="dana")
+    worker.steps["claim"]()
+    assert in_flight(worker) == set(events)
 
 
 def test_a_removal_is_noticed_although_nothing_is_due(crowd, receivers):
