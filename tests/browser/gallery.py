@@ -16,6 +16,12 @@ from support.tour import FOR_STRANGERS, Tour, beginnings
 FOLDER = Path(os.environ.get("SCREENSHOTS", "screenshots"))
 
 
+def save(page, path):
+    """Playwright would write the file in threads that outlive the test."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(page.screenshot(full_page=True))
+
+
 @pytest.mark.parametrize("width", [1280, 320])
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_take_pictures(
@@ -27,20 +33,17 @@ def test_take_pictures(
     width: int,
 ) -> None:
     folder = FOLDER / f"{scheme}-{width}"
-    folder.mkdir(parents=True, exist_ok=True)
     look = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
     full, door = new_page("admin", **look), new_page(None, **look)
     for name, paths in places.items():
         for number, path in enumerate(paths, 1):
             page = door if name in FOR_STRANGERS else full
             page.goto(path)
-            page.screenshot(path=folder / f"{name}-{number}.png", full_page=True)
+            save(page, folder / f"{name}-{number}.png")
     beginning = new_page("admin", at=empty_site, **look)
     for path in beginnings(app):
         beginning.goto(path)
-        beginning.screenshot(
-            path=folder / f"empty-{path.strip('/').replace('/', '-')}.png", full_page=True
-        )
+        save(beginning, folder / f"empty-{path.strip('/').replace('/', '-')}.png")
 
 
 @pytest.mark.parametrize("width", [1280, 320])
@@ -49,4 +52,4 @@ def test_take_pictures_of_the_portal(portal_pages, scheme, width):
     look = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
     for name, page, path in portal_pages(**look):
         page.goto(path)
-        page.screenshot(path=FOLDER / f"{scheme}-{width}" / f"portal-{name}.png", full_page=True)
+        save(page, FOLDER / f"{scheme}-{width}" / f"portal-{name}.png")
