@@ -139,8 +139,10 @@ def dead_reasons() -> str:
 _ALERTS: Final = {
     AlertKind.DLQ_GROWING: "{least:g} dead letters from the last hour remain",
     AlertKind.RETRIES_HIGH: "{least:.0%} of all attempts, and of at least {among}, are retries",
-    AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays and paused subscriptions",
-    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)",
+    AlertKind.QUEUE_OLD: "Work is {time} overdue, apart from replays, pauses, holds and what"
+    " [our own outage](health.md#our-own-outages) delays",
+    AlertKind.SUBSCRIPTION_FAILING: "Its endpoint or settings [keep failing](health.md#incidents)."
+    " At most 200 of these open every 20 seconds, the oldest first",
     AlertKind.SUBSCRIPTION_PAUSED: "It answered 410, failed for five days or was paused by hand",
     AlertKind.SUBSCRIPTION_OFF: "A 410 [turned it off](subscriptions.md#states); one event, already closed",
     AlertKind.SENDING_HELD: "A hold has stood for {time}",
