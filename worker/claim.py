@@ -183,7 +183,7 @@ class ClaimStep:
         self._clock = clock
         self._rng = rng
         self._backlogs = SubscriptionBacklogTracker(clock)
-        self._shortlist = Shortlist(clock)
+        self._shortlist = Shortlist(in_flight, clock)
         self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False

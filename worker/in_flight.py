@@ -122,7 +122,7 @@ class HeldLeaseRegistry:
     def __init__(
         self, *, concurrency: int, share: int | None, backlog: int, clock: Callable[[], float]
     ) -> None:
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         # One subscription gets at most 3/4 of the worker's concurrent requests, so that a hanging
         # receiver cannot block all other subscriptions.
         maximum = min(share or MAX_UNBOOSTED_CONCURRENCY, concurrency - concurrency // 4)
@@ -164,7 +164,7 @@ class HeldLeaseRegistry:
             is_behind = (
                 len(self._leases) - running - self._deferred_outcomes > self._max_unwritten_outcomes
             )
-            free = self._concurrency - running
+            free = self.concurrency - running
             boosted = self._boosts.boosted_shares(self._requests_by_subscription)
             shares = self._shares.non_default_shares(self._requests_by_subscription) | boosted
             now = self._clock()
@@ -245,7 +245,7 @@ class HeldLeaseRegistry:
         with self._lock:
             leased = [claimed for claimed in claims.claimed if claimed.lease not in self._leases]
             self._register_leases(leased, claims.behind, until)
-            if self._open_requests >= self._concurrency:
+            if self._open_requests >= self.concurrency:
                 self._slots_full_at = claims.now
             return leased
 
@@ -490,7 +490,7 @@ class HeldLeaseRegistry:
         A tenant uses at most twice as many slots as remain free. All subscriptions without a tenant
         count as one tenant.
         """
-        free_slots = self._concurrency - self._open_requests
+        free_slots = self.concurrency - self._open_requests
         minimum = 0 if open_requests else 1
         return max(minimum, (2 * free_slots - open_requests) // 3)
 

@@ -13,8 +13,10 @@ from typing import Any, Final
 
 from psycopg import Connection
 
+from fencepost.models import Lease
 from fencepost.store.sending.leases import ClaimResult, SubscriptionOrTenantId
 from fencepost.store.sending.shortlist import DueSubscription, NewDeliveries, list_due
+from fencepost.worker.in_flight import HeldLeaseRegistry
 
 MIN_UNLISTED = 200
 """A shortlist is used if it spares each pass this many subscriptions."""
@@ -33,7 +35,8 @@ _SECONDS_AFTER_USELESS_SEARCH: Final = 5.0
 class Shortlist:
     """Chooses the subscriptions and tenants that each pass of claims visits."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, in_flight: HeldLeaseRegistry, clock: Callable[[], float]) -> None:
+        self._in_flight = in_flight
         self._clock = clock
         self.parties: set[SubscriptionOrTenantId] | None = None
         """Whom this pass visits, or None for all."""
@@ -46,7 +49,9 @@ class Shortlist:
         self._healthy: set[DueSubscription] = set()
         self._served: set[SubscriptionOrTenantId] = set()  # since the last search
         self._failing: dict[DueSubscription, None] = {}  # in the order of their turns
-        self._group: list[DueSubscription] = []
+        self._group: set[SubscriptionOrTenantId] = set()
+        self._has_had_turn = True
+        self._leases_of_groups: set[Lease] = set()
         self._group_size = MIN_GROUP_SIZE
         self._group_at = -math.inf
         self._search_at = -math.inf
@@ -57,10 +62,13 @@ class Shortlist:
         return self.parties is not None and not self._healthy
 
     def record_claim(self, claims: ClaimResult) -> None:
-        """Note that the group has had its turn, and whether a search may be worth its cost."""
-        self._group = []
-        if self.parties:
-            self._served.update(each.tenant or each.subscription_id for each in claims.claimed)
+        """Note whom a claim served, and whether a search may be worth its cost."""
+        self._has_had_turn = True
+        for each in claims.claimed if self.parties else ():
+            party = each.tenant or each.subscription_id
+            self._served.add(party)
+            if party in self._group:
+                self._leases_of_groups.add(each.lease)
         self._is_wanted |= claims.visited >= MIN_UNLISTED and self._clock() >= self._search_at
 
     def begin_pass(self, conn: Connection[Any]) -> None:
@@ -76,14 +84,25 @@ class Shortlist:
         if self.expects_new_deliveries:
             self.expects_new_deliveries = False
             self._add(self._new_deliveries.list_due(conn))
-        if self._failing and not self._group and now >= self._group_at:
-            self._group = list(islice(self._failing, self._group_size))
-            self._group_at = now + _GROUP_INTERVAL_SECONDS
-            for each in self._group:
-                del self._failing[each]
+        if self._has_had_turn:
+            self._group = self._take_group(now)
+            self._has_had_turn = not self._group
         if self._failing:
             self.changes_at = min(self.changes_at, self._group_at)
-        self.parties = {party for each in (*self._healthy, *self._group) for party in each.parties}
+        self.parties = self._group.union(*(each.parties for each in self._healthy))
+
+    def _take_group(self, now: float) -> set[SubscriptionOrTenantId]:
+        """Return the next failing ones. They may all hang, so they get about half of the slots."""
+        if not self._failing or now < self._group_at:
+            return set()
+        self._group_at = now + _GROUP_INTERVAL_SECONDS
+        leases = self._leases_of_groups
+        leases.difference_update(self._in_flight.leases_finished_or_not_held(leases))
+        room = max(0, math.ceil(self._in_flight.concurrency / 2) - len(leases))
+        group = list(islice(self._failing, min(room, self._group_size)))
+        for each in group:
+            del self._failing[each]
+        return {party for each in group for party in each.parties}
 
     def _search(self, conn: Connection[Any], now: float) -> None:
         due, waiting, due_in = list_due(conn, within=_MAX_SEARCH_INTERVAL_SECONDS)

@@ -108,6 +108,18 @@ def test_an_endpoint_that_is_being_served_does_not_wait_for_the_next_search(crow
     assert in_flight(worker) == set(events)
 
 
+def test_retries_that_hang_leave_half_of_the_slots_free(crowd, receivers):
+    simulation = receivers.simulation
+    worker = simulation.workers[0]
+    worker.in_flight.concurrency = 8
+    simulation.wait(HOUR)
+    simulation.beat()
+    for _ in crowd.failed:
+        simulation.wait(0.1)
+        worker.steps["claim"]()
+    assert len(in_flight(worker)) == 4
+
+
 def test_a_removal_is_noticed_although_nothing_is_due(crowd, receivers):
     with (people := receivers.simulation.people).transaction():
         subscriptions.remove_subscription(people, crowd.ids["A"], actor="dana")
