@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, Final
+from uuid import UUID
 
 from psycopg import Connection
 
@@ -47,7 +48,7 @@ class Shortlist:
         self._is_wanted = False
         self._new_deliveries = NewDeliveries()
         self._healthy: set[DueSubscription] = set()
-        self._served: set[SubscriptionOrTenantId] = set()  # since the last search
+        self._served: set[UUID] = set()  # since the last search
         self._failing: dict[DueSubscription, None] = {}  # in the order of their turns
         self._group: set[SubscriptionOrTenantId] = set()
         self._has_had_turn = True
@@ -65,9 +66,8 @@ class Shortlist:
         """Note whom a claim served, and whether a search may be worth its cost."""
         self._has_had_turn = True
         for each in claims.claimed if self.parties else ():
-            party = each.tenant or each.subscription_id
-            self._served.add(party)
-            if party in self._group:
+            self._served.add(each.subscription_id)
+            if (each.tenant or each.subscription_id) in self._group:
                 self._leases_of_groups.add(each.lease)
         self._is_wanted |= claims.visited >= MIN_UNLISTED and self._clock() >= self._search_at
 
@@ -127,7 +127,7 @@ class Shortlist:
 
     def _list_busy(self, due: set[DueSubscription]) -> set[DueSubscription]:
         """Return the healthy ones to keep listed, so that a paced replay is not sent in bursts."""
-        busy = (each for each in self._healthy if self._served.intersection(each.parties))
+        busy = (each for each in self._healthy if each.id in self._served)
         return {each for each in busy if each._replace(is_failing=True) not in due}
 
     def _add(self, due: Iterable[DueSubscription]) -> None:

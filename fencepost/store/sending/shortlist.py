@@ -18,16 +18,16 @@ _LIST_NEWLY_DUE: Final = _SQL.list_newly_due.format(describe=_SQL.describe)
 
 
 class DueSubscription(NamedTuple):
-    """A subscription as claims reach it: by its id, by its tenant, or both after a handover."""
+    """A subscription with a due delivery."""
 
-    id: UUID | None
+    id: UUID
     tenant: str | None
     is_failing: bool
 
     @property
     def parties(self) -> list[SubscriptionOrTenantId]:
-        """Whom a claim must visit."""
-        return [party for party in (self.id, self.tenant) if party]
+        """Whom a claim must visit. Deliveries from before a handover are not found by tenant."""
+        return [self.id, self.tenant] if self.tenant else [self.id]
 
 
 def list_due(conn: Connection[Any], *, within: float) -> tuple[list[DueSubscription], int, float]:

@@ -46,11 +46,10 @@ SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({describe}) s ON t
 
 -- name: describe
 -- Leaves out the paused subscriptions of "due". A test or a removal is never kept waiting.
-SELECT CASE WHEN coalesce(s.tenant, '*') = '*' OR s.tenant_since IS NOT NULL THEN s.id END, nullif(s.tenant, '*'),
-       s.is_failing AND NOT s.is_urgent
+SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent
   FROM due l
  CROSS JOIN LATERAL (
-       SELECT s.id, s.tenant, s.tenant_since, s.state,
+       SELECT s.id, s.tenant, s.state,
               s.removed_at IS NOT NULL OR (
                   SELECT true FROM webhook_deliveries d
                    WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id

@@ -15,6 +15,7 @@ from support.outages import HOUR, OK, use_shortlists
 
 pytestmark = pytest.mark.slow
 
+RETRY_IN_AN_HOUR = AttemptResult(503, headers=(("Retry-After", str(HOUR)),))
 NAMES = "AbCdEfGhIj"  # in mixed case, since Python and PostgreSQL must sort tenants alike
 
 
@@ -32,7 +33,7 @@ class Crowd:
             )
             for name in NAMES + "yz"
         }
-        receivers.answer(AttemptResult(503, headers=(("Retry-After", str(HOUR)),)))
+        receivers.answer(RETRY_IN_AN_HOUR)
         self.failed = self.publish(NAMES)
         receivers.run(20)
         receivers.answer(OK)
@@ -140,3 +141,22 @@ def test_a_paused_endpoint_gets_its_test_and_after_a_resume_its_events(crowd, re
         subscriptions.resume_subscription(people, crowd.ids["z"], actor="dana")
     receivers.run(2, every=2)
     assert list(receivers.arrivals) == [test, *events]
+
+
+def test_a_tenant_gets_a_turn_for_each_of_its_failing_endpoints(receivers, monkeypatch):
+    use_shortlists(monkeypatch)
+    monkeypatch.setattr("fencepost.worker.shortlist._SECONDS_PER_SUBSCRIPTION", 1)
+    for tenant in "ab" * 20:
+        receivers.add(tenant=tenant)
+    receivers.answer(RETRY_IN_AN_HOUR)
+    for tenant in "ab":
+        receivers.publish(tenant=tenant)
+    receivers.run(20)
+    simulation = receivers.simulation
+    simulation.wait(HOUR)
+    simulation.beat()
+    worker = simulation.workers[0]
+    for _ in range(30):
+        simulation.wait(0.06)
+        worker.steps["claim"]()
+    assert len(worker.desk.open) == 40
