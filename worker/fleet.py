@@ -5,10 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from typing import Any, Final
-from weakref import WeakSet
 
 import psycopg
 from psycopg import Connection
@@ -33,30 +31,6 @@ POLL_WITHOUT_FLEET_SECONDS: Final = 15.0
 """How often a database that is not in a fleet checks whether it has joined one."""
 UNFINISHED_MOVE_POLL_SECONDS: Final = 5.0
 """How often to check for tenant moves that were interrupted."""
-
-
-class SendingDbConnection(ReconnectingDbConnection):
-    """A connection for steps that send. Each new session goes to ``on_connect`` before any step."""
-
-    def __init__(
-        self,
-        url: str,
-        *,
-        on_connect: Callable[[Connection[Any]], None],
-        **options: Any,  # noqa: ANN401
-    ) -> None:
-        super().__init__(url, **options)
-        self._on_connect = on_connect
-        self._seen: WeakSet[Connection[Any]] = WeakSet()
-
-    @contextmanager
-    def borrow(self) -> Iterator[Connection[Any]]:
-        """Yield the connection."""
-        with super().borrow() as conn:
-            if conn not in self._seen:
-                self._seen.add(conn)
-                self._on_connect(conn)
-            yield conn
 
 
 def fetch_holds(conn: Connection[Any], *, url: str, schema: str) -> None:

@@ -173,6 +173,7 @@ class ReconnectingDbConnection:
     """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
 
     Threads may share it. A thread that has waited too long for it opens an extra connection.
+    ``on_connect`` is called with each new connection before a step gets it.
     """
 
     def __init__(
@@ -185,10 +186,12 @@ class ReconnectingDbConnection:
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
+        on_connect: Callable[[Connection[Any]], None] | None = None,
     ) -> None:
         self._open_connection: Callable[[], Connection[Any]] = lambda: connect(
             url, role=role, schema=schema, name=name, statement_limit=statement_limit
         )
+        self._on_connect = on_connect
         self._max_wait_seconds = patience
         self._connection_returned = threading.Condition()
         self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
@@ -211,6 +214,8 @@ class ReconnectingDbConnection:
         try:
             if idle_conn is None and self._prefers_indexes:
                 force_index_scans(conn)
+            if idle_conn is None and self._on_connect:
+                self._on_connect(conn)
             yield conn
         except psycopg.Error as error:
             if conn.closed or conn.broken or is_database_outage(error):

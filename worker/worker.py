@@ -34,12 +34,7 @@ from fencepost.worker.claim import ClaimStep, ReplayThrottle
 from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.expressions import ExpressionQueue
 from fencepost.worker.fanout import FanOutStep, NotifyListener, OutboxPollScheduler
-from fencepost.worker.fleet import (
-    RecoverTenantMovesStep,
-    SendingDbConnection,
-    SyncWithOwnerNodeStep,
-    fetch_holds,
-)
+from fencepost.worker.fleet import RecoverTenantMovesStep, SyncWithOwnerNodeStep, fetch_holds
 from fencepost.worker.heartbeat import (
     ExpiredLeaseReaper,
     HeartbeatStep,
@@ -597,16 +592,14 @@ class Worker:
     ) -> ReconnectingDbConnection:
         if self._settings.database_url is None:
             raise ValueError("a worker needs a database URL")
-        make: Callable[..., ReconnectingDbConnection] = ReconnectingDbConnection
-        if sends:
-            make = partial(SendingDbConnection, on_connect=self._fetch_holds)
-        db = make(
+        db = ReconnectingDbConnection(
             self._settings.database_url,
             schema=self._settings.schema,
             name=f"fencepost worker {name}",
             statement_limit=statement_limit,
             prefers_indexes=prefers_indexes,
             patience=patience,
+            on_connect=self._fetch_holds if sends else None,
         )
         self._connections.append(db)
         return db
