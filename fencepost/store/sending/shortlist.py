@@ -13,8 +13,10 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.leases import SubscriptionOrTenantId
 
 _SQL: Final = load_named_statements("sending/shortlist.sql")
-_LIST_DUE: Final = _SQL.list_due.format(describe=_SQL.describe)
-_LIST_NEWLY_DUE: Final = _SQL.list_newly_due.format(describe=_SQL.describe)
+_HAS_TEST: Final = load_named_statements("sending/leases.sql").circled_has_test
+_DESCRIBE: Final = _SQL.describe.format(has_test=_HAS_TEST)
+_LIST_DUE: Final = _SQL.list_due.format(describe=_DESCRIBE)
+_LIST_NEWLY_DUE: Final = _SQL.list_newly_due.format(describe=_DESCRIBE)
 
 
 class DueSubscription(NamedTuple):

@@ -49,11 +49,7 @@ SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({describe}) s ON t
 SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent
   FROM due l
  CROSS JOIN LATERAL (
-       SELECT s.id, s.tenant, s.state,
-              s.removed_at IS NOT NULL OR (
-                  SELECT true FROM webhook_deliveries d
-                   WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
-                   ORDER BY d.next_attempt_at LIMIT 1) IS TRUE AS is_urgent,
+       SELECT s.id, s.tenant, s.state, s.removed_at IS NOT NULL OR {has_test} AS is_urgent,
               (SELECT i.streak > 0 AND (i.last_success_at > (SELECT now - interval '10 seconds' FROM t)) IS NOT TRUE
                  FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL) IS TRUE AS is_failing
          FROM webhook_subscriptions s WHERE s.id = l.subscription_id OFFSET 0) s
