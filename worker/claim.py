@@ -152,7 +152,8 @@ class ClaimStep:
     """Leases a batch of due deliveries and starts it.
 
     The fan-out's thread also leases deliveries through this class. A lock lets only one thread
-    lease at a time, so that no slot is given out twice. Deliveries are started outside that lock.
+    lease at a time, so that no slot is given out twice. A claim for failing endpoints reserves
+    slots instead. Deliveries are started outside that lock.
 
     Args:
         may_claim: returns False while leases might not be renewed or outcomes not be written.

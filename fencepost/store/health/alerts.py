@@ -44,7 +44,7 @@ EVALUATION_INTERVAL: Final = timedelta(seconds=20)
 """The time between evaluations of the alert rules, across all workers."""
 
 MAX_NEW_FAILING_ALERTS: Final = 200
-"""Per evaluation. Announcing thousands at once would delay the worker's requests."""
+"""Per evaluation. Announcing thousands in one batch would delay the worker's requests."""
 
 _CAUSE_DETAILS: Final = json.dumps({code: each.detail for code, each in REASON_BY_CODE.items()})
 _RULE_QUERIES: Final = {
