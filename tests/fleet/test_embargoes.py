@@ -13,7 +13,7 @@ from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet as store_fleet
 from fencepost.store.configuration import subscriptions
 from fencepost.store.connections import connect, force_index_scans
-from fencepost.store.fleet import missed, nodes
+from fencepost.store.fleet import edits, missed, nodes
 from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
@@ -253,9 +253,10 @@ def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
             events = [str(shared.b.publish(tenant=tenant)) for _ in range(5)]
             shared.b.publish("other.type", tenant=tenant)
             with monkeypatch.context() as patch:
-                patch.setattr(store_fleet, "is_report_to_owner_due", lambda _: False)
+                patch.setattr(edits, "embargo_missing_edits", lambda *_: None)
                 with WorkerThread(Worker(settings(shared.b.url))):
                     eventually(lambda: not shared.b.rows("SELECT FROM webhook_outboxes"))
+            assert not shared.b.rows("SELECT FROM webhook_edits WHERE subject = %s", id_.json["id"])
             age = "SELECT now() - created_at > '1 s' FROM webhook_subscriptions WHERE id = %s"
             eventually(lambda: shared.a.value(age, id_.json["id"]))
 
