@@ -152,7 +152,9 @@ def read_unsent_counts(ctx: OperationContext, action: BulkAction) -> UnsentCount
         return counts
     scope = UnsentScope.of(action)
     outside = ctx.run_on_each_node(partial(unsent.count_outside, scope=scope))
-    return replace(counts, warnings=[*describe_outside(outside), *list_typos(ctx, scope.types)])
+    is_known_to_source = len(scope.types) == 1 and any(counts.by_source.values())
+    typos = [] if is_known_to_source else list_typos(ctx, scope.types)
+    return replace(counts, warnings=[*describe_outside(outside), *typos])
 
 
 def list_typos(ctx: OperationContext, patterns: Sequence[str]) -> list[str]:

@@ -20,6 +20,7 @@ def test_rows_are_discarded_when_they_arrive(app, ours, records, environ, is_rea
     counts = fencepost.json(*DISCARD, "--dry-run")["unsent"]
     expected = (1, []) if is_readable else (0, ["billing"])
     assert (counts["in_sources"], counts["uncounted_sources"]) == expected
+    assert bool(counts["warnings"]) != is_readable
     assert fencepost.json(*DISCARD, "--yes")["state"] == "DONE"
     app.conn.execute("ALTER TABLE IF EXISTS away RENAME TO fencepost_outbox")
     app.insert()
