@@ -215,6 +215,9 @@ class ClaimStep:
                 return NO_FREE_SLOT_WAIT_SECONDS
             with self._db.borrow() as conn:
                 live = self._backlogs.find_live_delivery_starts(conn)
+                if self._shortlist.notice_congestion():
+                    self._cursor = INITIAL_CLAIM_CURSOR
+                    self._is_new_pass = True
                 if self._is_new_pass:
                     self._shortlist.begin_pass(conn)
                     if self._shortlist.parties == set():
@@ -284,7 +287,7 @@ class ClaimStep:
     @contextmanager
     def _beside_fan_out(self, capacity: FreeWorkerCapacity) -> Iterator[FreeWorkerCapacity]:
         """Yield a claim's capacity. One for failing endpoints reserves it, and frees the lock."""
-        if not self._shortlist.has_only_failing:
+        if not self._shortlist.has_only_group:
             yield capacity
             return
         self._reserved_slots = min(MAX_GROUP_SIZE, math.ceil(capacity.slots / 4))
@@ -303,7 +306,9 @@ class ClaimStep:
             or not self._may_claim()
         ):
             return _NO_CAPACITY
-        capacity = self._available_capacity(MAX_DELIVERIES_PER_CLAIM)
+        capacity = self._available_capacity(
+            MAX_DELIVERIES_PER_CLAIM, only_answering=self._shortlist.is_rationing
+        )
         # The fan-out leases only new deliveries. If older ones may be waiting, leave half of the
         # requests that the worker can still start to the next claim.
         slots = capacity.slots if self._has_claimed_everything else capacity.slots // 2
@@ -415,10 +420,15 @@ class ClaimStep:
         return self._seconds_to_next_claim(claims, default_wait)
 
     def _available_capacity(
-        self, max_slots: int, *, takes_replays: bool = True
+        self, max_slots: int, *, takes_replays: bool = True, only_answering: bool = False
     ) -> FreeWorkerCapacity:
         """Return the free capacity. A subscription whose payloads wait for memory has none."""
-        capacity = self._in_flight.available_capacity(max_slots, takes_replays=takes_replays)
+        capacity = self._in_flight.available_capacity(
+            max_slots,
+            takes_replays=takes_replays,
+            is_rationed=self._shortlist.is_rationing,
+            only_answering=only_answering,
+        )
         if waiting := self._starter.subscriptions_awaiting_memory():
             capacity = capacity.without(waiting)
         return capacity

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
@@ -80,6 +80,13 @@ MAX_CACHED_RAISED_LIMITS = 256
 MAX_CACHED_LOWERED_LIMITS = 64
 """How many recently used subscriptions keep their own share while they have no open request."""
 
+MIN_SUBSCRIPTIONS_TO_CONGEST = 16
+CONGESTED_AFTER_SECONDS: Final = 2.0
+"""A worker is congested if a quarter of its slots have waited this long, for as many endpoints."""
+
+_SLOTS_PER_SPARE_SLOT: Final = 32
+"""A burst can fill the slots before it is known to hang, so a few are kept for that case."""
+
 SLOWDOWN_EXPIRY_SECONDS = 300.0
 """A subscription counts as slowed down for at most this long after its last failed request."""
 
@@ -100,6 +107,7 @@ class HeldLease:
     is_lost: bool = False
     is_settling: bool = False
     """The outcome is known. The slot is free, but the lease is renewed until it is written."""
+    since: float = math.inf
 
 
 @dataclass(slots=True)
@@ -156,17 +164,34 @@ class HeldLeaseRegistry:
         self._lease_removed = threading.Condition(self._lock)
 
     def available_capacity(
-        self, max_slots: int, *, takes_replays: bool = True
+        self,
+        max_slots: int,
+        *,
+        takes_replays: bool = True,
+        is_rationed: bool = False,
+        only_answering: bool = False,
     ) -> FreeWorkerCapacity:
-        """Return the free capacity, which is zero while too many outcomes are unwritten."""
+        """Return the free capacity, which is zero while too many outcomes are unwritten.
+
+        With ``is_rationed``, the caller itself limits the slots of endpoints that may hang.
+        """
         with self._lock:
             running = self._open_requests
             is_behind = (
                 len(self._leases) - running - self._deferred_outcomes > self._max_unwritten_outcomes
             )
             free = self.concurrency - running
-            boosted = self._boosts.boosted_shares(self._requests_by_subscription)
-            shares = self._shares.non_default_shares(self._requests_by_subscription) | boosted
+            if not is_rationed:
+                max_slots = min(max_slots, max(0, free - self._spare_slots))
+            held = dict(self._requests_by_subscription)
+            boosted = self._boosts.boosted_shares(held)
+            if only_answering:
+                default_share = 0
+                shares = self._shares.shares_of_answering() | boosted
+                held = {id_: held[id_] for id_ in shares.keys() & held.keys()}
+            else:
+                default_share = 1 if is_rationed else self._shares.first
+                shares = self._shares.non_default_shares(held, is_rationed=is_rationed) | boosted
             now = self._clock()
             if self._claims_paused_until:
                 self._claims_paused_until = {
@@ -175,9 +200,9 @@ class HeldLeaseRegistry:
                 shares |= dict.fromkeys(self._claims_paused_until, 0)
             return FreeWorkerCapacity(
                 slots=0 if is_behind else min(max_slots, free),
-                share=self._shares.first,
+                share=default_share,
                 shares=shares,
-                held=dict(self._requests_by_subscription),
+                held=held,
                 waited=dict(self._wait_reasons),
                 slots_full_at=self._slots_full_at,
                 takes_replays=takes_replays,
@@ -190,6 +215,22 @@ class HeldLeaseRegistry:
                     self._tenantless_claim_limit(boosted),
                 ),
             )
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether so many endpoints keep their requests waiting that they could take every slot."""
+        with self._lock:
+            if not self._is_crowded:
+                return False
+            held = next(islice(self._leases.values(), self.concurrency // 4 - 1, None))
+            return self._clock() - held.since >= CONGESTED_AFTER_SECONDS
+
+    def list_answering(self) -> tuple[Collection[UUID], int]:
+        """Return the subscriptions that succeeded most recently, and the slots that others use."""
+        with self._lock:
+            answering = self._shares.shares_of_answering()
+            theirs = sum(self._requests_by_subscription.get(id_, 0) for id_ in answering)
+            return answering, self._open_requests - theirs
 
     def note_subscriptions_at_limit(self, *, is_new_pass: bool) -> None:
         """Record the subscriptions at their concurrency limit. Each full scan starts afresh."""
@@ -245,7 +286,7 @@ class HeldLeaseRegistry:
         with self._lock:
             leased = [claimed for claimed in claims.claimed if claimed.lease not in self._leases]
             self._register_leases(leased, claims.behind, until)
-            if self._open_requests >= self.concurrency:
+            if self._open_requests >= self.concurrency - self._spare_slots:
                 self._slots_full_at = claims.now
             return leased
 
@@ -441,7 +482,7 @@ class HeldLeaseRegistry:
     ) -> None:
         now = self._clock()
         for claimed in leased:
-            self._leases[claimed.lease] = HeldLease(claimed, until)
+            self._leases[claimed.lease] = HeldLease(claimed, until, since=now)
             if claimed.is_suspect:
                 is_alone = claimed.expiries >= EXPIRIES_UNTIL_CLAIMED_ALONE
                 self._suspects[claimed.lease] = (
@@ -463,6 +504,18 @@ class HeldLeaseRegistry:
                 id_, self._requests_by_subscription[id_], now, is_behind=id_ in behind
             )
         self._open_requests += len(leased)
+
+    @property
+    def _is_crowded(self) -> bool:
+        threshold = max(MIN_SUBSCRIPTIONS_TO_CONGEST, self.concurrency // 4)
+        return len(self._requests_by_subscription) >= threshold
+
+    @property
+    def _spare_slots(self) -> int:
+        """The last few slots. They are given out only once few endpoints hold all the others."""
+        spare = self.concurrency // _SLOTS_PER_SPARE_SLOT if self._shares.has_grown_shares else 0
+        has_others = self._open_requests < self.concurrency - spare
+        return spare if has_others or self._is_crowded else 0
 
     @property
     def _tenantless_request_count(self) -> int:
@@ -588,7 +641,18 @@ class AdaptiveConcurrencyLimits:
         limit = self._limits.get(subscription_id)
         return self.first if limit is None else min(self._max_share, limit.share)
 
-    def non_default_shares(self, open_requests: Mapping[UUID, int]) -> dict[UUID, int]:
+    @property
+    def has_grown_shares(self) -> bool:
+        """Whether successes have raised some subscription's share."""
+        return bool(self._grown_shares)
+
+    def shares_of_answering(self) -> dict[UUID, int]:
+        """Return the shares of the subscriptions that succeeded last, and have not failed since."""
+        return {id_: share for id_, share in self._grown_shares.items() if id_ not in self._failing}
+
+    def non_default_shares(
+        self, open_requests: Mapping[UUID, int], *, is_rationed: bool = False
+    ) -> dict[UUID, int]:
         """Return the shares that differ from the initial share, given the open requests.
 
         Every claim sends these shares to the database, so a share that was not used recently is
@@ -602,6 +666,8 @@ class AdaptiveConcurrencyLimits:
             if (share := self.share_of_subscription(id_)) != self.first
         }
         shares |= self._grown_shares
+        if is_rationed:
+            return shares
         timed_out_ids = self._timed_out_ids_in_fair_order()
         slots_left = self._slots_for_timed_out - sum(
             open_requests.get(id_, 0) for id_ in timed_out_ids

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from psycopg import Connection
@@ -26,6 +27,12 @@ from fencepost.store.queries import load_named_statements
 
 EVENTS: Final = 20_000
 WINDOW_SECONDS: Final = 60.0
+_CROWD_LABELS: Final = {
+    "alone_ms": "the others' p99 alone, ms",
+    "outage_ms": "their p99 in the whole outage, ms",
+    "last_quarter_ms": "their p99 in its last quarter, ms",
+    "requests_per_event": "requests per failing event",
+}
 FIGURE_LABELS: Final = {
     "dead": {
         "requests_per_event": "requests per event",
@@ -41,12 +48,8 @@ FIGURE_LABELS: Final = {
         "p99_seconds": "until 99% have arrived, s",
         "last_seconds": "until all have arrived, s",
     },
-    "crowd": {
-        "alone_ms": "the others' p99 alone, ms",
-        "outage_ms": "their p99 in the whole outage, ms",
-        "last_quarter_ms": "their p99 in its last quarter, ms",
-        "requests_per_event": "requests per failing event",
-    },
+    "crowd": _CROWD_LABELS,
+    "hanging": _CROWD_LABELS,
 }
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -64,10 +67,15 @@ def measure_outage(
     scenario: str, plan: BenchmarkPlan, *, say: Callable[[str], None], python: str = sys.executable
 ) -> Figures:
     """Run a scenario on a database of its own, and verify the data."""
-    measure = {"dead": _measure_dead, "back": _measure_back, "crowd": _measure_crowd}[scenario]
+    measures: dict[str, Callable[[BenchmarkDatabase, BenchmarkPlan], Figures]] = {
+        "dead": _measure_dead,
+        "back": _measure_back,
+        "crowd": _measure_crowd,
+        "hanging": partial(_measure_crowd, hangs=True),
+    }
     say(f"Measuring the outage scenario `{scenario}`.")
     with temporary_database(plan, say=say, python=python) as db:
-        figures = measure(db, plan)
+        figures = measures[scenario](db, plan)
         db.run_fencepost_cli("verify", "--all")
     return figures
 
@@ -176,7 +184,7 @@ def _one_endpoint_down(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Iterator[_
             yield _Outage(plan, conn, clock, receiver, [])
 
 
-def _measure_crowd(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
+def _measure_crowd(db: BenchmarkDatabase, plan: BenchmarkPlan, *, hangs: bool = False) -> Figures:
     """Time healthy tenants' events alone, and while many others are down. The clock is real."""
     healthy = [f"well-{n}" for n in range(plan.subscriptions)]
     failing = [f"down-{n}" for n in range(plan.tenants or _DOWN_ENDPOINTS)]
@@ -194,6 +202,7 @@ def _measure_crowd(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
                 _publish(conn, plan, tenants[n % len(tenants)], [n])
 
     with recording_receiver(is_down=False) as well, recording_receiver(is_down=True) as down:
+        down.hangs = hangs
         _subscribe(db, dict.fromkeys(healthy, well.url) | dict.fromkeys(failing, down.url))
         with running_workers(db, plan.workers) as workers, ThreadPoolExecutor() as threads:
             began_at = time.monotonic()

@@ -145,6 +145,7 @@ class RecordingReceiver:
     requests: Counter[int] = field(default_factory=Counter)
     last_at: dict[int, float] = field(default_factory=dict)
     arrived_at: dict[int, float] = field(default_factory=dict)  # the first accepted request
+    hangs: bool = False  # instead of answering 503
 
     def answer(self, request: bytes) -> bytes:
         """Record a request and return its response."""
@@ -155,6 +156,8 @@ class RecordingReceiver:
             self.last_at[number] = self.clock()
             if not is_down:
                 self.arrived_at.setdefault(number, self.last_at[number])
+        if is_down and self.hangs:
+            return b""
         if is_down:
             return responder.build_response(responder.FAILURE_RESPONSE_HEAD)
         return responder.build_response()

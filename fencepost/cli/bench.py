@@ -183,7 +183,7 @@ def bench_command(
 
     `outage` runs alone, for several minutes a scenario. In `dead` an endpoint is down for three
     days of a moved clock, and in `back` it returns after eight hours. `crowd` times healthy
-    endpoints while thousands are down.
+    endpoints while thousands answer 503, and `hanging` while thousands do not answer.
 
     Exits with 1 if the run violates an invariant.
     """

@@ -306,8 +306,9 @@ class FanOutLeaseLimits:
     def sql_params(self) -> dict[str, object]:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         capacity = self.room
+        # A raised share may be left out only if the default gives its subscription some room.
         slots_by_subscription = {
-            id_: share for id_, share in capacity.shares.items() if share < capacity.share
+            id_: share for id_, share in capacity.shares.items() if not 0 < capacity.share <= share
         }
         slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SHARES_PER_FAN_OUT:])
         slots_by_subscription |= {

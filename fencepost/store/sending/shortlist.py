@@ -25,6 +25,7 @@ class DueSubscription(NamedTuple):
     id: UUID
     tenant: str | None
     is_failing: bool
+    is_urgent: bool
 
     @property
     def parties(self) -> list[SubscriptionOrTenantId]:
@@ -56,4 +57,4 @@ class NewDeliveries:
 
 
 def _parse(rows: list[Any]) -> list[DueSubscription]:
-    return [DueSubscription(*row[-3:]) for row in rows if row[-1] is not None]
+    return [DueSubscription(*row[-4:]) for row in rows if row[-1] is not None]

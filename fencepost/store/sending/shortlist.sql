@@ -46,7 +46,7 @@ SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({describe}) s ON t
 
 -- name: describe
 -- Leaves out the paused subscriptions of "due". A test or a removal is never kept waiting.
-SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent
+SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent, s.is_urgent IS TRUE
   FROM due l
  CROSS JOIN LATERAL (
        SELECT s.id, s.tenant, s.state, s.removed_at IS NOT NULL OR {has_test} AS is_urgent,

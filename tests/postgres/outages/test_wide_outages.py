@@ -160,3 +160,55 @@ def test_a_tenant_gets_a_turn_for_each_of_its_failing_endpoints(receivers, monke
         simulation.wait(0.06)
         worker.steps["claim"]()
     assert len(worker.desk.open) == 40
+
+
+@pytest.fixture
+def worker_beside_hanging(receivers):
+    """A worker with 64 slots, an endpoint that has answered it, and 80 that it has not tried."""
+    worker = receivers.simulation.workers[0]
+    worker.in_flight.concurrency = 64
+    for name in ("well", "quiet"):
+        receivers.add(event_type_patterns=[f"to.{name}"])
+    for number in range(80):
+        receivers.add(event_type_patterns=["to.all", f"to.group{number // 10}"])
+    receivers.publish(1, "to.well")
+    send_for(receivers, worker, 0.1)
+    answer_all(worker)
+    return worker
+
+
+def send_for(receivers, worker, seconds):
+    for _ in range(5):
+        receivers.simulation.wait(seconds / 5)
+        receivers.simulation.beat()
+        worker.steps["fanout"]()
+        worker.steps["claim"]()
+
+
+def answer_all(worker):
+    for lease in list(worker.desk.open):
+        worker.desk.answer(lease, OK)
+    worker.steps["settle"]()
+
+
+@pytest.mark.parametrize(
+    ("types", "slots"),
+    [(["to.all"], 62), ([f"to.group{number}" for number in range(8)], 48)],
+    ids=["together", "gradually"],
+)
+def test_endpoints_that_begin_to_hang_leave_slots_for_one_that_answers(
+    receivers, worker_beside_hanging, types, slots
+):
+    worker = worker_beside_hanging
+    for type_ in types:
+        receivers.publish(1, type_)
+        send_for(receivers, worker, max(1, 4 / len(types)))
+    assert len(worker.desk.open) == slots
+    (well,) = receivers.publish(1, "to.well")
+    worker.steps["fanout"]()
+    assert well in in_flight(worker)
+
+    (quiet,) = receivers.publish(1, "to.quiet")
+    answer_all(worker)
+    send_for(receivers, worker, 1)
+    assert quiet in in_flight(worker)
