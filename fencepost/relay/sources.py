@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
@@ -64,6 +65,7 @@ class Source:
         unread_seconds: the time since ``read_at``, or since the source was added.
         clock_ahead: how many seconds the source's clock is ahead of ours.
         refused: the number of refused rows that wait for a retry or a discard.
+        warnings: what the last inspection of the table found that does not stop the relay.
     """
 
     id: UUID
@@ -80,6 +82,7 @@ class Source:
     unread_seconds: float
     clock_ahead: float | None
     refused: int
+    warnings: Sequence[str] = ()
 
     @property
     def state(self) -> SourceState:

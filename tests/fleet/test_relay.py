@@ -8,7 +8,8 @@ import psycopg
 import pytest
 
 from fencepost.store.fleet.moves import TenantMover
-from fencepost.store.relay.outbox import MAX_BATCH_ROWS, SourceOutboxTable
+from fencepost.store.relay import finished
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS
 from support.relay import Application, Relaying
 from support.waiting import eventually
 
@@ -94,7 +95,7 @@ def test_during_a_move_each_row_is_one_event_in_its_order(
     ids, others = [app.insert(tenant="acme")], []
     with monkeypatch.context() as patch:
         if not is_deleted:
-            patch.setattr(SourceOutboxTable, "delete_rows", lambda *_: None)
+            patch.setattr(finished, "delete_rows", lambda *_: None)
         eventually(lambda: ours.drain(relay) or waiting(fleet.b, "acme"))
         with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
             for _ in mover.move_tenant("acme", "a"):

@@ -7,7 +7,6 @@ import random
 
 import pytest
 
-from fencepost.relay import cursor as module
 from fencepost.relay.cursor import OutboxCursor
 
 LIMIT = 5
@@ -48,12 +47,9 @@ class Source:
             self.rows -= set(ids)
             self._deleted += ids
             self.end(self.begin())
-        cursor.advance(ids, listed, is_full=len(ids) == LIMIT, began=now, ended=now)
-
-
-@pytest.fixture(autouse=True)
-def _without_sweeps(monkeypatch):
-    monkeypatch.setattr(module, "FULL_SWEEP_INTERVAL_SECONDS", float("inf"))
+        stopped_at = ids[-1] if len(ids) == LIMIT else None
+        newest = max(self.rows, default=None)
+        cursor.advance(ids, listed, stopped_at=stopped_at, newest_id=newest, began=now, ended=now)
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 import psycopg
 
+from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect_to_source
 from fencepost.store.relay.outbox import (
     STATEMENT_TIMEOUT_SECONDS,
@@ -15,6 +17,8 @@ from fencepost.store.relay.outbox import (
     SourceOutboxTable,
     to_source_error,
 )
+from fencepost.store.relay.sources import SourceLease, decrypt_url
+from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.link import AbortableConnection
 
 _MAX_STATEMENT_TIMEOUT_SECONDS: Final = 160.0
@@ -27,21 +31,23 @@ class SourceConnection:
 
     Attributes:
         link: the open connection, if any.
+        warnings: what the last inspection found that does not stop the relay.
     """
 
     def __init__(
         self,
-        read_url: Callable[[], str],
-        schema: str,
+        context: SharedRelayResources,
+        lease: SourceLease,
+        endpoint_keyring: Keyring,
         *,
         on_connect: Callable[[], None],
-        clock: Callable[[], float],
     ) -> None:
         self.link: AbortableConnection | None = None
-        self._read_url = read_url
-        self._schema = schema
+        self.warnings: Sequence[str] | None = None
+        self._read_url = partial(decrypt_url, endpoint_keyring, lease.source_id, lease.url_sealed)
+        self._schema = lease.schema
         self._on_connect = on_connect
-        self._clock = clock
+        self._clock = context.clock
         self._outbox: SourceOutboxTable | None = None
         self._timeout = STATEMENT_TIMEOUT_SECONDS
 
@@ -67,6 +73,11 @@ class SourceConnection:
             raise
         except psycopg.Error as error:
             raise self._disconnect_and_convert_error(error) from error
+
+    def check(self) -> None:
+        """Inspect the table again, since a change to it could hide rows without any error."""
+        with self.borrow_outbox() as outbox:
+            self.warnings = outbox.check_usable()
 
     def reset_statement_timeout(self) -> None:
         """Restore the default statement timeout, which earlier timeouts may have doubled."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, LiteralString
 from uuid import UUID
@@ -16,7 +16,7 @@ from fencepost.deliveries.unsent import UnsentScope
 from fencepost.errors import FencepostError
 from fencepost.publish import uuid7
 from fencepost.relay import times
-from fencepost.relay.cursor import OutboxCursor
+from fencepost.relay.cursor import OutboxCursor, TableVersion
 from fencepost.relay.rows import Row
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
 from fencepost.relay.times import LocalAndSourceTime
@@ -28,8 +28,9 @@ _SQL: Final = load_named_statements("relay/outbox.sql")
 
 MAX_BATCH_ROWS: Final = 400
 MAX_RELAY_BATCH_BYTES: Final = 2 * 1024**2
+MIN_SCANNED_ROWS: Final = 50_000
+MAX_SCANNED_ROWS: Final = 2_000_000
 STATEMENT_TIMEOUT_SECONDS: Final = 10.0
-_REQUEUE_BATCH_ROWS: Final = 10_000
 _MIN_POSTGRES_VERSION: Final = 130000
 _EVENT_ID_UUID_VERSION: Final = 7
 _MAX_UUID7_MILLISECONDS: Final = 2**48 - 1
@@ -58,6 +59,17 @@ class OutboxReadResult:
     is_full: bool
     began: float
     ended: LocalAndSourceTime
+    newest_id: int | None = None  # of the table, if it is news to the cursor
+    scanned_to: int | None = None  # where the read gave up looking for more rows
+
+    @property
+    def stopped_at(self) -> int | None:
+        """The id after which more rows may wait, or None if the read reached the table's end."""
+        return self.rows[-1].id if self.is_full else self.scanned_to
+
+    def cut(self, at: int | None) -> OutboxReadResult:
+        """Return this read without the rows from index ``at`` on, so that no cursor passes them."""
+        return self if at is None else replace(self, rows=self.rows[:at], is_full=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +96,15 @@ class SourceOutboxTable:
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
         self._clock = clock
+        self._max_scanned = MIN_SCANNED_ROWS
         self._encoding = conn.info.parameter_status("server_encoding") or "UTF8"
         self._codec = python_codec_for(self._encoding)
 
-    def check_usable(self) -> None:
-        """Raise SourceError unless the outbox table is usable and this login has the rights."""
+    def check_usable(self) -> Sequence[str]:
+        """Raise SourceError unless this login can relay the table. Return any warnings."""
         if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
-        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self._run_statement(
+        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self.run_statement(
             _SQL.inspect, schema=self._schema
         )
         table = f"{self._schema}.fencepost_outbox"
@@ -117,30 +130,43 @@ class SourceOutboxTable:
                 f"{table} lacks the columns {', '.join(missing_columns)}; see `fencepost source"
                 " sql`"
             )
+        return ()
 
     def read_waiting_rows(
-        self, cursor: OutboxCursor, read_params: OutboxReadParams
+        self,
+        cursor: OutboxCursor,
+        read_params: OutboxReadParams,
+        *,
+        tenants: Collection[str],
+        are_included: bool,
     ) -> OutboxReadResult:
-        """Read the oldest rows that have not been relayed."""
-        return self._read_batch(
-            _SQL.waiting,
+        """Read the oldest waiting rows of these tenants, or of all others, for about a second."""
+        read = self.read_batch(
+            _SQL.waiting.replace("{start}", _SQL.start),
             read_params,
+            _SQL.extent.replace("{start}", _SQL.start),
+            tenants=list(tenants),
+            are_included=are_included,
+            max_scanned=self._max_scanned,
+            newest=cursor.newest_id,
             start=cursor.next_read_lower_bound,
-            transactions=_postgres_array_literal(cursor.floors),
-            floors=_postgres_array_literal(cursor.floors.values()),
+            transactions=array_literal(cursor.floors),
+            floors=array_literal(cursor.floors.values()),
         )
+        if read.scanned_to is not None:
+            per_second = int(self._max_scanned / max(read.ended.ours - read.began, 0.01))
+            self._max_scanned = min(MAX_SCANNED_ROWS, max(MIN_SCANNED_ROWS, per_second))
+        return read
 
-    def read_rows_relayed_before(
-        self, read_params: OutboxReadParams, *, after: int, before: datetime
-    ) -> OutboxReadResult:
-        """Read the oldest rows that were relayed before ``before`` and are still kept."""
-        return self._read_batch(_SQL.expired, read_params, after=after, before=before)
+    def read_version(self) -> TableVersion:
+        """Return what shows whether the table has changed, without scanning it."""
+        return TableVersion(*self.run_statement(_SQL.read_version)[0])
 
     def measure_backlog(
         self, first_id: int, caught_up: LocalAndSourceTime | None
     ) -> tuple[int, float]:
         """Return how many rows wait from the given id on, and the oldest one's age in seconds."""
-        ((count, id_span, oldest, now),) = self._run_statement(
+        ((count, id_span, oldest, now),) = self.run_statement(
             _SQL.measure, first=first_id, limit=MAX_EXACT_BACKLOG_COUNT + 1
         )
         if not count:
@@ -154,7 +180,7 @@ class SourceOutboxTable:
 
     def count_unsent(self, scope: UnsentScope, now: datetime) -> int:
         """Count the waiting rows in a scope. ``now`` is the time of Fencepost's database."""
-        ((count,),) = self._run_statement(
+        ((count,),) = self.run_statement(
             _SQL.count_unsent,
             patterns=scope.sql_params["patterns"],
             oldest=(now - scope.since).total_seconds(),
@@ -162,47 +188,18 @@ class SourceOutboxTable:
         )
         return int(count)
 
-    def delete_rows(self, rows: Sequence[Row]) -> None:
-        """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
-        if rows:
-            self._run_statement(_SQL.delete, **_row_id_params(rows))
-
-    def mark_relayed(self, rows: Sequence[Row], at: datetime | None) -> None:
-        """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
-        if rows:
-            self._run_statement(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
-
-    def requeue_relayed_since(
-        self, since: datetime | None, *, after: int
-    ) -> tuple[int | None, int]:
-        """Requeue a batch of the kept rows that were relayed after ``since``.
-
-        Return the last id that was scanned (None at the table's end) and the number requeued.
-        """
-        ((last_id, count),) = self._run_statement(
-            _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
-        )
-        return last_id, count
-
-    def delete_relayed_before(self, *, after: int, cutoff: datetime) -> int:
-        """Delete a batch of the rows relayed before the given time, and return their number."""
-        params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
-        return len(self._run_statement(_SQL.delete_forgotten, **params))
-
-    def read_oversized_row(self, reading: OutboxReadParams, id_: int) -> OutboxReadResult:
-        """Read a row that was left in the source because it was too large to copy."""
-        return self._read_batch(_SQL.oversized, reading, id=id_)
-
-    def delete_oversized_rows(self, ids: Collection[int]) -> None:
-        """Delete rows that were too large to copy."""
-        self._run_statement(_SQL.delete_left, ids=_postgres_array_literal(ids))
-
-    def _read_batch(
-        self, rows_sql: LiteralString, read_params: OutboxReadParams, **params: object
+    def read_batch(
+        self,
+        rows_sql: LiteralString,
+        read_params: OutboxReadParams,
+        extent_sql: LiteralString = "NULL",
+        /,
+        **params: object,
     ) -> OutboxReadResult:
+        """Read as many of the rows that a statement selects as fit in a batch."""
         began = self._clock()
-        results = self._run_statement(
-            _SQL.read.replace("{rows}", rows_sql),
+        results = self.run_statement(
+            _SQL.read.replace("{rows}", rows_sql).replace("{extent}", extent_sql),
             held=list(read_params.held),
             limit=MAX_BATCH_ROWS,
             max_bytes=MAX_RELAY_BATCH_BYTES,
@@ -211,25 +208,23 @@ class SourceOutboxTable:
             **params,
         )
         ended = LocalAndSourceTime(self._clock(), results[0][1])
-        snapshot = next(columns[0] for columns in results if columns[0])
+        snapshot, _, extent = next(columns[:3] for columns in results if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
         batch = [
-            self._parse_row(columns, ended, read_params)
+            self._parse_row(columns[3:], ended, read_params)
             for columns in results
-            if columns[2] is not None
+            if columns[3] is not None
         ]
         batch.sort(key=lambda row: row.id)
         is_full = (
             len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_RELAY_BATCH_BYTES
         )
-        return OutboxReadResult(batch, open_transactions, is_full, began, ended)
+        return OutboxReadResult(batch, open_transactions, is_full, began, ended, *extent or ())
 
     def _parse_row(
         self, columns: Sequence[Any], clocks: LocalAndSourceTime, read_params: OutboxReadParams
     ) -> Row:
-        _, _, id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = (
-            columns
-        )
+        id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = columns
         event_type, tenant, content_type, key, refs, traceparent = (
             None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
         )
@@ -259,7 +254,8 @@ class SourceOutboxTable:
             is_left=size > read_params.max_row_bytes,
         )
 
-    def _run_statement(self, statement: str, **params: object) -> list[Any]:
+    def run_statement(self, statement: str, **params: object) -> list[Any]:
+        """Run a statement, in which ``{table}`` stands for the outbox table."""
         query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
         with ClientCursor(self._conn) as cur:
             cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
@@ -276,14 +272,8 @@ def _event_id_for_row(stored_id: UUID, row_id: int, published_at: float) -> UUID
     return uuid7(int(min(max(published_at * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])
 
 
-def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
-    return {
-        "ids": _postgres_array_literal([row.id for row in rows]),
-        "stored_ids": _postgres_array_literal([row.stored_id for row in rows]),
-    }
-
-
-def _postgres_array_literal(values: Collection[object]) -> str:
+def array_literal(values: Collection[object]) -> str:
+    """Return an array of numbers or UUIDs as text."""
     return "{" + ",".join(map(str, values)) + "}"
 
 

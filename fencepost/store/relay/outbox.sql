@@ -41,9 +41,10 @@ SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
 
 -- name: read
 -- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row also
--- carries the statement's snapshot. Text is returned as bytes in the server's encoding, because one value that cannot be
+-- carries the statement's snapshot and extent. Text is returned as bytes in the server's encoding, because one value that cannot be
 -- converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
+       CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END,
        r.id, r.event_id, date_part('epoch', r.published_at), r.size, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,
        CASE WHEN r.fits THEN convert_to(r.payload, %(encoding)s) END,
@@ -55,7 +56,8 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        CASE WHEN r.fits THEN convert_to(r.traceparent, %(encoding)s) END
   FROM (SELECT) one
   LEFT JOIN (
-       SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before
+       SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before,
+              count(*) OVER () AS count
          FROM (SELECT o.*, coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
                            + coalesce(octet_length(o.encrypted), 0) + octet_length(o.event_type) + coalesce(octet_length(o.tenant), 0)
                            + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
@@ -65,65 +67,37 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
 
 -- name: waiting
--- The oldest outbox rows that have not been relayed. fencepost/relay/cursor.py explains how the starting id is chosen.
-SELECT * FROM {table} o
- WHERE o.id > (SELECT least(%(start)s::bigint, min(t.floor))
-                 FROM unnest(%(transactions)s::text[]::xid8[], %(floors)s::bigint[]) AS t(xid, floor)
-                WHERE pg_visible_in_snapshot(t.xid, pg_current_snapshot()))
-   AND o.relayed_at IS NULL
+-- The oldest outbox rows of some tenants that have not been relayed, among the next max_scanned rows.
+SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT %(max_scanned)s) o
+ WHERE o.relayed_at IS NULL
+   AND (coalesce(o.tenant, '') = ANY (%(tenants)s::text[])) = %(are_included)s -- guard: another track has the tenant's older rows
    AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE         -- guard: rows that wait for their node would fill the batches
  ORDER BY o.id LIMIT %(limit)s
 
--- name: expired
--- The relayed rows whose time to be kept in the outbox is over. Only the oldest are scanned, so the query is quick while none has
--- expired. Run delete_forgotten first.
-SELECT * FROM (SELECT * FROM {table} o WHERE o.id > %(after)s::bigint AND isfinite(o.relayed_at) ORDER BY o.id LIMIT %(limit)s) o
- WHERE (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
-   AND o.relayed_at <= %(before)s::timestamptz                 -- guard: a failover of our database could still lose its event
+-- name: start
+-- fencepost/relay/cursor.py explains how the starting id is chosen.
+(SELECT least(%(start)s::bigint, min(t.floor))
+   FROM unnest(%(transactions)s::text[]::xid8[], %(floors)s::bigint[]) AS t(xid, floor)
+  WHERE pg_visible_in_snapshot(t.xid, pg_current_snapshot()))
+
+-- name: extent
+-- The table's newest id, and the last id that "waiting" has scanned if max_scanned stopped it.
+(SELECT ARRAY[n.id, CASE WHEN coalesce(r.count, 0) < %(limit)s AND coalesce(n.id, %(newest)s) - %(max_scanned)s::numeric >= n.start
+                         THEN (SELECT id FROM {table} WHERE id > n.start ORDER BY id OFFSET %(max_scanned)s - 1 LIMIT 1) END]
+   FROM (SELECT (SELECT id FROM {table} WHERE id > %(newest)s::bigint ORDER BY id DESC LIMIT 1), {start} AS start OFFSET 0) n)
+
+-- name: read_version
+-- Statistics can be seconds late, so a small table's are not used. Partitioned tables and views have none.
+SELECT concat_ws(' ', date_part('epoch', pg_postmaster_start_time()), c.oid, pg_relation_filepath(c.oid)),
+       CASE WHEN current_setting('track_counts')::boolean AND c.relkind = 'r' AND NOT c.relhassubclass
+                 AND (SELECT true FROM {table} ORDER BY id OFFSET 1000 LIMIT 1)
+            THEN pg_stat_get_tuples_inserted(c.oid) + pg_stat_get_tuples_updated(c.oid) END
+  FROM pg_class c WHERE c.oid = '{table}'::regclass
 
 -- name: measure
 -- Counts waiting rows up to the limit. For a larger backlog, the caller uses the range of ids as an estimate.
 SELECT count(*), (SELECT max(id) FROM {table}) - min(o.id) + 1, date_part('epoch', min(o.published_at)), date_part('epoch', clock_timestamp())
   FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND relayed_at IS NULL ORDER BY id LIMIT %(limit)s) o
-
--- name: delete
-DELETE FROM {table}
- WHERE id = ANY (%(ids)s::bigint[])
-   AND event_id = ANY (%(stored_ids)s::uuid[])                 -- guard: ids repeat after the source is restored
-
--- name: mark
-UPDATE {table} SET relayed_at = %(at)s::timestamptz
- WHERE id = ANY (%(ids)s::bigint[])
-   AND event_id = ANY (%(stored_ids)s::uuid[])                 -- guard: ids repeat after the source is restored
-
--- name: unmark
--- Requeues relayed rows whose events a node may have lost. Returns the last id that was scanned, and how many rows were requeued.
-WITH
-kept AS MATERIALIZED (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s),
-unmarked AS (
-    UPDATE {table} SET relayed_at = NULL
-     WHERE id = ANY (ARRAY(SELECT id FROM kept WHERE isfinite(relayed_at) AND (relayed_at <= %(since)s::timestamptz) IS NOT TRUE))
-    RETURNING id
-)
-SELECT (SELECT max(id) FROM kept), (SELECT count(*) FROM unmarked)
-
--- name: delete_forgotten
--- Deletes rows that were relayed so long ago that retention may have deleted their events. If relayed again, such rows would not be
--- recognised as duplicates.
-DELETE FROM {table}
- WHERE id = ANY (ARRAY(SELECT o.id
-                         FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint AND isfinite(relayed_at)
-                                ORDER BY id LIMIT %(limit)s) o
-                        WHERE o.relayed_at < %(forgotten)s::timestamptz))
-RETURNING true
-
--- name: oversized
-SELECT * FROM {table} o WHERE o.id = %(id)s::bigint AND o.relayed_at = 'infinity'
-
--- name: delete_left
-DELETE FROM {table}
- WHERE id = ANY (%(ids)s::bigint[])
-   AND relayed_at = 'infinity'                                 -- guard: another row has this id after the source is restored
 
 -- name: count_unsent
 -- The bounds are ages, since the source's clock may differ from ours.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -13,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
+from fencepost.relay.cursor import Checkpoint
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.installation import environment
@@ -175,6 +177,7 @@ class SourceLease:
     problem: str | None
     caught_up_ago: float | None
     caught_up_by_source: float | None
+    checkpoint: Sequence[Any] | None
 
     @property
     def fencing_sql_params(self) -> dict[str, object]:
@@ -192,6 +195,8 @@ class RelayStatus:
     read_ago: float | None = None
     caught_up_ago: float | None = None
     caught_up_by_source: float | None = None
+    checkpoint: Checkpoint | None = None
+    warnings: Sequence[str] | None = None
 
 
 def has_unpaused_source(conn: Connection[Any]) -> bool:
@@ -229,5 +234,8 @@ def renew_source_lease(
         "read_ago": status.read_ago,
         "caught_up_ago": status.caught_up_ago,
         "caught_up_by_source": status.caught_up_by_source,
+        "checkpoint": json.dumps(status.checkpoint),
+        "warnings": encode_text_array(map(escape_to_one_line, status.warnings or ())),
+        "is_inspected": status.warnings is not None,
     }
     return bool(conn.execute(_SQL.renew, source_lease.fencing_sql_params | params).rowcount)

@@ -3,7 +3,7 @@
 -- name: list_sources
 SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
        CASE WHEN s.lease_expires_at > t.now THEN s.worker_id END AS worker_id,
-       s.problem, s.backlog, s.lag_seconds AS reported_lag, s.read_at,
+       s.problem, s.warnings, s.backlog, s.lag_seconds AS reported_lag, s.read_at,
        greatest(date_part('epoch', t.now - coalesce(s.read_at, s.created_at)), 0) AS unread_seconds, s.clock_ahead,
        (SELECT count(*) FROM webhook_source_refusals r WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
   FROM webhook_sources s CROSS JOIN (SELECT fencepost_now() AS now) t
@@ -58,13 +58,14 @@ UPDATE webhook_sources s
   FROM free WHERE s.id = free.id
 RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema, s.keep_seconds, s.problem,
           date_part('epoch', fencepost_now() - s.caught_up_at) AS caught_up_ago,
-          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source
+          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint
 
 -- name: renew
 -- Renews the lease and stores the relay's status, whose times are given as seconds ago. If the relay has not read the source under this
 -- lease, the stored status values are kept.
 UPDATE webhook_sources s
-   SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1],
+   SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1], checkpoint = %(checkpoint)s::jsonb,
+       warnings = CASE WHEN %(is_inspected)s THEN %(warnings)s::text[] ELSE s.warnings END,
        backlog = coalesce(%(backlog)s, s.backlog), lag_seconds = coalesce(%(lag)s, s.lag_seconds),
        read_at = coalesce(t.now - make_interval(secs => %(read_ago)s), s.read_at),
        caught_up_at = coalesce(t.now - make_interval(secs => %(caught_up_ago)s), s.caught_up_at),

@@ -121,7 +121,7 @@ def rows_within_delivery_limit(
     if len(rows) <= 1:
         return list(rows)
     delivery_counts = _count_matches_per_row(conn, rows)
-    if any(row.tenant for row in rows) and not _has_ordered_global_subscription(conn):
+    if any(row.tenant for row in rows) and not has_ordered_global_subscription(conn):
         rows = _interleave_rows_by_tenant(rows, delivery_counts)
     totals_within_limit = takewhile(
         lambda total: total <= max_deliveries, accumulate(delivery_counts[row.id] for row in rows)
@@ -194,7 +194,7 @@ def _interleave_rows_by_tenant(
     return [rows[0], *sorted(later_rows, key=lambda row: running_totals[row.id])]
 
 
-def _has_ordered_global_subscription(conn: Connection[Any]) -> bool:
+def has_ordered_global_subscription(conn: Connection[Any]) -> bool:
     """Return whether an ordered subscription for all tenants forbids reordering their events."""
     return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
 
@@ -244,7 +244,7 @@ def add_rows_of_next_tenants(
         _SQL.waiting_tenants, {"after": after, "maximum": MAX_TENANTS_PER_BATCH}
     )
     tenants = [tenant for (tenant,) in tenant_rows]
-    if not tenants or _has_ordered_global_subscription(conn):
+    if not tenants or has_ordered_global_subscription(conn):
         return oldest, ""
     params = {
         "tenants": encode_text_array(tenants),

@@ -7,7 +7,8 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from fencepost.store.relay.outbox import MAX_BATCH_ROWS, SourceOutboxTable
+from fencepost.store.relay import finished
+from fencepost.store.relay.outbox import MAX_BATCH_ROWS
 from support.factories import pass_time
 
 
@@ -50,7 +51,7 @@ def test_a_worker_that_dies_before_it_deletes_causes_no_second_event(app, ours, 
     ids = [app.insert(), app.insert(tenant="acme"), app.insert(idempotency_key="k")]
     app.insert("not JSON")
     with monkeypatch.context() as patch:
-        patch.setattr(SourceOutboxTable, "delete_rows", die)
+        patch.setattr(finished, "delete_rows", die)
         with pytest.raises(KilledError):
             relay()
     assert app.count() == 4
@@ -119,7 +120,7 @@ def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
 def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
     app, ours, monkeypatch, keep_seconds, method
 ):
-    original, new = getattr(SourceOutboxTable, method), []
+    original, new = getattr(finished, method), []
 
     def after_a_restore(outbox, rows, *args):
         if rows and not new:
@@ -127,7 +128,7 @@ def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
             new.append(app.insert())
         original(outbox, rows, *args)
 
-    monkeypatch.setattr(SourceOutboxTable, method, after_a_restore)
+    monkeypatch.setattr(finished, method, after_a_restore)
     ours.add(app.url, keep_seconds=keep_seconds)
     old = app.insert()
     ours.tidy(ours.relay())

@@ -16,7 +16,7 @@ from fencepost.relay import rows as rules
 from fencepost.store.configuration import keys, tenants
 from fencepost.store.connections import connect
 from fencepost.store.relay import refusals, sources
-from fencepost.worker.relay import relay as relay_module
+from fencepost.worker.relay import reader
 from support.costly_schemas import BAD_ORDERS, GOOD_ORDER, ORDER_SCHEMA
 from support.factories import describe, pass_time
 
@@ -251,7 +251,7 @@ def test_a_source_with_refused_rows_is_not_removed(app, ours, relay):
 
 @pytest.fixture
 def huge(app, ours, relay, monkeypatch):
-    monkeypatch.setattr(relay_module, "MAX_SOURCE_ROW_READ_BYTES", 0)
+    monkeypatch.setattr(reader, "MAX_SOURCE_ROW_READ_BYTES", 0)
     id_ = app.insert(json.dumps("x" * 400_000))
     following = app.insert()
     ours.tidy(relay)

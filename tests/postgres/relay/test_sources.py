@@ -125,7 +125,7 @@ def test_backlog_and_lag_are_reported(app, ours, records):
     ours.report(relay)
     source = ours.source()
     assert (source.state, source.backlog, round(source.lag_seconds / 60)) == ("behind", 50, 10)
-    relay()
+    ours.drain(relay)
     ours.report(relay)
     source = ours.source()
     assert (source.state, source.backlog, source.lag_seconds) == ("relaying", 0, 0)

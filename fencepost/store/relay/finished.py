@@ -1,0 +1,77 @@
+"""Deletes, keeps and requeues the rows of an outbox table that the relay has finished."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime
+from typing import Final
+
+from fencepost.relay.rows import Row
+from fencepost.store.queries import load_named_statements
+from fencepost.store.relay.outbox import (
+    MAX_BATCH_ROWS,
+    OutboxReadParams,
+    OutboxReadResult,
+    SourceOutboxTable,
+    array_literal,
+)
+
+_SQL: Final = load_named_statements("relay/finished.sql")
+_REQUEUE_BATCH_ROWS: Final = 10_000
+
+
+def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
+    """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
+    if rows:
+        outbox.run_statement(_SQL.delete, **_row_id_params(rows))
+
+
+def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
+    """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
+    if rows:
+        outbox.run_statement(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
+
+
+def requeue_relayed_since(
+    outbox: SourceOutboxTable, since: datetime | None, *, after: int
+) -> tuple[int | None, int]:
+    """Requeue a batch of the kept rows that were relayed after ``since``.
+
+    Return the last id that was scanned (None at the table's end) and the number requeued.
+    """
+    ((last_id, count),) = outbox.run_statement(
+        _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
+    )
+    return last_id, count
+
+
+def read_rows_relayed_before(
+    outbox: SourceOutboxTable, read_params: OutboxReadParams, *, after: int, before: datetime
+) -> OutboxReadResult:
+    """Read the oldest rows that were relayed before ``before`` and are still kept."""
+    return outbox.read_batch(_SQL.expired, read_params, after=after, before=before)
+
+
+def delete_relayed_before(outbox: SourceOutboxTable, *, after: int, cutoff: datetime) -> int:
+    """Delete a batch of the rows relayed before the given time, and return their number."""
+    params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
+    return len(outbox.run_statement(_SQL.delete_forgotten, **params))
+
+
+def read_oversized_row(
+    outbox: SourceOutboxTable, reading: OutboxReadParams, id_: int
+) -> OutboxReadResult:
+    """Read a row that was left in the source because it was too large to copy."""
+    return outbox.read_batch(_SQL.oversized, reading, id=id_)
+
+
+def delete_oversized_rows(outbox: SourceOutboxTable, ids: Collection[int]) -> None:
+    """Delete rows that were too large to copy."""
+    outbox.run_statement(_SQL.delete_left, ids=array_literal(ids))
+
+
+def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
+    return {
+        "ids": array_literal([row.id for row in rows]),
+        "stored_ids": array_literal([row.stored_id for row in rows]),
+    }

@@ -1,0 +1,122 @@
+"""A relay's work beside new rows: it retries refused rows, and deletes those that were kept."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Final
+
+from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
+from fencepost.store.relay import finished, refusals
+from fencepost.store.relay.sources import (
+    SourceLease,
+)
+from fencepost.worker.relay.intake import (
+    SharedRelayResources,
+)
+from fencepost.worker.relay.reader import SourceReader
+
+_RETENTION_RESCAN_EVERY_SECONDS: Final = 30.0
+
+
+class SourceCleanup:
+    """Runs in the relay's thread, every few seconds."""
+
+    def __init__(
+        self, context: SharedRelayResources, lease: SourceLease, reader: SourceReader
+    ) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._lease = lease
+        self._reader = reader
+        self._source = reader.source
+        self._event_writer = reader.event_writer
+        # The scan for relayed rows that are old enough to delete continues after this id. It is
+        # None once the source keeps no relayed rows.
+        self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS
+        self._expiry_began_at = context.clock()
+        self._is_first_maintenance = True
+
+    def run(self) -> bool:
+        """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
+        now = self._event_writer.check_lease_and_node_data_loss()
+        if self._is_first_maintenance:
+            with self._context.db.borrow() as conn:
+                refusals.retry_rows_that_lacked_key(conn, self._lease)
+            self._is_first_maintenance = False
+        has_retried = self._retry_refused_rows()
+        has_retried |= self._discard_or_retry_oversized()
+        return self._delete_rows_past_retention(now) or has_retried
+
+    def _retry_refused_rows(self) -> bool:
+        with self._context.db.borrow() as conn:
+            keyring = self._context.producer.keyring
+            rows = refusals.read_rows_to_retry(conn, self._lease, keyring, self._clock())
+        finished_rows = (
+            self._event_writer.write_rows_as_events(rows).relayed_or_refused_rows if rows else []
+        )
+        if finished_rows:
+            with self._context.db.borrow() as conn:
+                refusals.delete_resolved_refusals(conn, [row.event_id for row in finished_rows])
+        return bool(finished_rows)
+
+    def _discard_or_retry_oversized(self) -> bool:
+        """Apply discards and one retry to oversized rows. Return whether a row was retried."""
+        with self._context.db.borrow() as conn:
+            oversized = refusals.list_oversized_rows(conn, self._lease, self._clock())
+        if discarded := [row for row in oversized if not row.is_retrying]:
+            with self._source.borrow_outbox() as outbox:
+                finished.delete_oversized_rows(outbox, [row.row_id for row in discarded])
+            with self._context.db.borrow() as conn:
+                refusals.mark_oversized_rows_deleted(conn, [row.id for row in discarded])
+        return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
+
+    def _retry_oversized_row(self, refusal: refusals.OversizedSourceRow) -> bool:
+        """Relay a row with its first publish time. Return False if it must wait for its node."""
+        with self._source.borrow_outbox() as outbox:
+            read = finished.read_oversized_row(outbox, self._reader.read_params(), refusal.row_id)
+        # After a restore of the source, the row may be gone, or its id may be another row's.
+        if read.rows and read.rows[0].event_id == refusal.id:
+            outcome = self._event_writer.write_rows_as_events(
+                [replace(read.rows[0], published=refusal.published)]
+            )
+            if not outcome.relayed_or_refused_rows:
+                return False
+            self._reader.remove_relayed_rows(outcome, is_kept=self._lease.keep_seconds > 0)
+        with self._context.db.borrow() as conn:
+            refusals.delete_resolved_refusals(conn, [refusal.id])
+        return True
+
+    def _delete_rows_past_retention(self, now: datetime) -> bool:
+        """Delete a batch of relayed rows that are past retention. Return whether more may remain.
+
+        The rows are relayed once more first, in case a node has lost their events.
+        """
+        after = self._expiry_scan_cursor
+        if after is None:
+            return False
+        keep = timedelta(seconds=self._lease.keep_seconds)
+        retention_cutoff = now - self._context.retention
+        with self._source.borrow_outbox() as outbox:
+            if finished.delete_relayed_before(outbox, after=after, cutoff=retention_cutoff):
+                return True
+        with self._source.borrow_outbox() as outbox:
+            read = finished.read_rows_relayed_before(
+                outbox, self._reader.read_params(), after=after, before=now - keep
+            )
+        if read.rows:
+            outcome = self._event_writer.write_rows_as_events(read.rows)
+            read = read.cut(outcome.cut_at)
+            self._reader.remove_relayed_rows(outcome, is_kept=False)
+            self._expiry_scan_cursor = read.rows[-1].id
+        elif not keep and after == ID_BELOW_ALL_ROWS and not self._event_writer.held:
+            self._expiry_scan_cursor = None
+        if self._expiry_scan_cursor is not None and not read.is_full:
+            self._restart_retention_scan_if_due()
+        return read.is_full
+
+    def _restart_retention_scan_if_due(self) -> None:
+        """Periodically restart the scan for expired rows, to find rows relayed out of id order."""
+        if self._clock() >= self._expiry_began_at + _RETENTION_RESCAN_EVERY_SECONDS:
+            self._expiry_scan_cursor = ID_BELOW_ALL_ROWS
+            self._expiry_began_at = self._clock()
