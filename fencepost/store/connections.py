@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 import psycopg
 from psycopg import Connection, sql
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps
 from psycopg.types.numeric import Int8Dumper
@@ -111,7 +111,14 @@ def connect(
 
 
 def connect_to_source(url: str) -> Connection[Any]:
-    """Open an autocommit connection to an application's database, and set nothing on it."""
+    """Open an autocommit connection to an application's database, and set nothing on it.
+
+    Of several hosts, the first that accepts writes is chosen, unless the URL says otherwise.
+    """
+    options = conninfo_to_dict(url)
+    has_several_hosts = any("," in str(options.get(key)) for key in ("host", "hostaddr"))
+    if has_several_hosts and "target_session_attrs" not in options:
+        url = make_conninfo(url, target_session_attrs="read-write")
     conn = _open_autocommit_connection(url, "fencepost relay")
     conn.prepare_threshold = None
     return conn

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -24,6 +25,15 @@ from fencepost.worker.relay.link import AbortableConnection
 _MAX_STATEMENT_TIMEOUT_SECONDS: Final = 160.0
 # How much longer than the statement timeout to wait, so that PostgreSQL can report that timeout.
 _CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
+# libpq gives no SQLSTATE for a failed connection. These are PostgreSQL's and PgBouncer's words.
+_REFUSED_LOGIN_PATTERN: Final = re.compile(
+    r"authentication failed|no password supplied|pg_hba\.conf|not permitted to log in"
+    r'|role ".*" does not exist|permission denied for database|no such user|login rejected'
+)
+
+
+class LoginRefusedError(SourceError):
+    """A source refuses the login. Trying again soon would fill its log, or lock the account."""
 
 
 class SourceConnection:
@@ -91,6 +101,8 @@ class SourceConnection:
         self._outbox = None
 
     def _disconnect_and_convert_error(self, error: psycopg.Error) -> SourceError:
+        if self.link is None and _REFUSED_LOGIN_PATTERN.search(str(error)):
+            return LoginRefusedError(str(to_source_error(error)))
         was_cut = self.link is not None and self.link.was_cut
         self.close()
         timeout = self._timeout
