@@ -19,6 +19,7 @@ from fencepost.store.relay.outbox import (
     to_source_error,
 )
 from fencepost.store.relay.sources import SourceLease, decrypt_url
+from fencepost.worker.relay.claim import ClaimPendingError, TableClaim
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.link import AbortableConnection
 
@@ -40,6 +41,7 @@ class SourceConnection:
     """Connects on demand. A statement that times out doubles the time limit, for a slow source.
 
     Attributes:
+        claim: no statement gets the table until this is granted.
         link: the open connection, if any.
         warnings: what the last inspection found that does not stop the relay.
     """
@@ -52,6 +54,7 @@ class SourceConnection:
         *,
         on_connect: Callable[[], None],
     ) -> None:
+        self.claim = TableClaim(context, lease)
         self.link: AbortableConnection | None = None
         self.warnings: Sequence[str] | None = None
         self._read_url = partial(decrypt_url, endpoint_keyring, lease.source_id, lease.url_sealed)
@@ -75,9 +78,14 @@ class SourceConnection:
                 if self._outbox is None:
                     self._outbox = SourceOutboxTable(conn, self._schema, clock=self._clock)
                     self._outbox.check_usable()
+                    self.claim.start_on(conn)
                     self._on_connect()
                 self._outbox.timeout = self._timeout
+                if not self.claim.is_granted:
+                    self.claim.renew(self._outbox)
                 yield self._outbox
+        except ClaimPendingError:
+            raise
         except SourceError:
             self.close()
             raise
@@ -85,9 +93,11 @@ class SourceConnection:
             raise self._disconnect_and_convert_error(error) from error
 
     def check(self) -> None:
-        """Inspect the table again, since a change to it could hide rows without any error."""
+        """Inspect the table and its readers again, since either can hide rows without any error."""
         with self.borrow_outbox() as outbox:
             self.warnings = outbox.check_usable()
+        with self.borrow_outbox() as outbox:
+            self.claim.renew(outbox)
 
     def reset_statement_timeout(self) -> None:
         """Restore the default statement timeout, which earlier timeouts may have doubled."""

@@ -17,7 +17,7 @@ from support.waiting import eventually
 
 SESSIONS = (
     "SELECT array_agg(state) FROM pg_stat_activity"
-    " WHERE application_name = 'fencepost relay' AND datname = current_database()"
+    " WHERE application_name ^@ 'fencepost relay' AND datname = current_database()"
 )
 
 

@@ -1,0 +1,76 @@
+"""How the readers of one outbox table recognise each other.
+
+A relay wears a badge as its ``application_name``, which every login can see and which PgBouncer
+restores for each statement. Every few seconds it reads the source's clock, then checks its lease,
+and only then puts that time on its badge. So a badge with a time after our own lease began proves
+a second lease: no predecessor can make one, wherever it was frozen. The later reader gives way.
+
+A reader without a visible badge shows in the table's statistics.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import deque
+from typing import Final, NamedTuple
+
+BADGE_SECONDS: Final = 10.0
+"""A badge that is not renewed for this long is taken for a dead reader's."""
+_BADGE_PATTERN: Final = re.compile("fencepost relay" + " ([0-9a-f]+)" * 4)
+# An idle backend reports its statistics after ten seconds.
+_STATISTICS_DELAY_SECONDS: Final = 12.0
+
+
+class Badge(NamedTuple):
+    """Sorts by seniority. Times are milliseconds on the source's clock.
+
+    Attributes:
+        since: when the reader began on this table.
+        reader: stands for one source in one run of one Fencepost database. A copy's differs.
+        table: the table's OID.
+        alive_at: a time after which the reader still had its lease.
+    """
+
+    since: int
+    reader: int
+    table: int
+    alive_at: int
+
+    def __str__(self) -> str:
+        """Return the ``application_name``, which fits in PostgreSQL's 63 bytes."""
+        return "fencepost relay " + " ".join(f"{part:x}" for part in self)
+
+    def seconds_left(self, now: int) -> float:
+        """Return how much longer the badge is valid."""
+        return BADGE_SECONDS - (now - self.alive_at) / 1000
+
+
+def parse_badge(name: str) -> Badge | None:
+    """Return the badge that an ``application_name`` is, if any."""
+    match = _BADGE_PATTERN.fullmatch(name)
+    return Badge(*(int(part, 16) for part in match.groups())) if match else None
+
+
+class ChangeTally:
+    """Compares a table's count of deleted and updated rows with one connection's own count.
+
+    The table's count is late. So the others' share is at least that count less ours of now, and at
+    most that count less ours of a while ago. It has grown once it exceeds an earlier maximum.
+    """
+
+    def __init__(self, *, excused: int = 0) -> None:
+        self._excused = excused
+        self._recent: deque[tuple[float, int]] = deque()
+        self._ceiling = math.inf
+
+    def shows_others(self, *, total: int, ours: int, now: float) -> bool:
+        """Note both counts, and return whether others have changed more rows."""
+        has_grown = total - ours > self._ceiling
+        if has_grown:
+            self._ceiling = math.inf
+            self._excused -= 1
+        self._recent.append((now, ours))
+        while self._recent[0][0] <= now - _STATISTICS_DELAY_SECONDS:
+            self._ceiling = min(self._ceiling, total - self._recent.popleft()[1])
+        return has_grown and self._excused < 0

@@ -1,0 +1,48 @@
+-- Keeps an outbox table to one reader; see fencepost/relay/readers.py. The first three statements run on the source.
+
+-- name: list_names
+-- Looks every 10 ms. The argument is always NULL, for all backends; it depends on n so that each look calls anew.
+SELECT DISTINCT a.application_name
+  FROM (SELECT n, pg_sleep(least(n - 1, 0.01)), pg_stat_clear_snapshot() FROM generate_series(1, %(looks)s) n OFFSET 0) t
+ CROSS JOIN LATERAL pg_stat_get_activity(nullif(t.n, t.n)) a
+ WHERE starts_with(a.application_name, 'fencepost relay ')
+   AND a.datid = (SELECT oid FROM pg_database WHERE datname = current_database())
+   AND has_table_privilege(a.usesysid, '{table}'::regclass, 'DELETE')   -- guard: any login can choose its name
+
+-- name: read_table
+SELECT t.oid::bigint, floor(date_part('epoch', clock_timestamp()) * 1000)::bigint,
+       (SELECT sum(pg_stat_get_tuples_deleted(p.oid) + pg_stat_get_tuples_updated(p.oid))::bigint
+          FROM (SELECT t.oid UNION SELECT relid::oid FROM pg_partition_tree(t.oid)) p)
+  FROM (SELECT '{table}'::regclass::oid AS oid) t
+
+-- name: wear
+SELECT set_config('application_name', %(name)s, false)
+
+-- name: reader
+-- A copy on another server has another start time, and one on the same server has other OIDs.
+('x' || left(encode(sha256(convert_to(concat_ws(' ',
+    s.id, date_part('epoch', pg_postmaster_start_time()), s.tableoid,
+    (SELECT oid FROM pg_database WHERE datname = current_database())), 'UTF8')), 'hex'), 12))::bit(48)::bigint
+
+-- name: list_readers
+SELECT {reader} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
+
+-- name: read_standing
+-- Seniority outlasts a deploy. It lapses, so that an abandoned installation cannot oust the one that replaced it.
+SELECT {reader} AS reader,
+       CASE WHEN s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
+                 AND (s.read_at < fencepost_now() - interval '10 minutes') IS NOT TRUE
+            THEN s.reader_since END AS since
+  FROM webhook_sources s
+ WHERE s.id = %(source_id)s
+   AND s.fencing_token = %(fencing_token)s                              -- guard: a predecessor would pass for a rival
+
+-- name: store_standing
+UPDATE webhook_sources SET reader = concat_ws(' ', %(reader)s::bigint, %(table)s::bigint, address), reader_since = %(since)s
+ WHERE id = %(source_id)s AND fencing_token = %(fencing_token)s
+
+-- name: give_way
+UPDATE webhook_sources
+   SET paused_at = fencepost_now(), problem = %(problem)s, reader = NULL, reader_since = NULL,
+       fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL
+ WHERE id = %(source_id)s AND fencing_token = %(fencing_token)s

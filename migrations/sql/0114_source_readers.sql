@@ -1,0 +1,1 @@
+ALTER TABLE webhook_sources ADD COLUMN reader text, ADD COLUMN reader_since bigint;

@@ -1,0 +1,120 @@
+"""A relay's claim to be its table's only reader. ``fencepost.relay.readers`` explains how."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.relay.readers import Badge, ChangeTally
+from fencepost.store.connections import is_through_pooler
+from fencepost.store.relay import readers
+from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
+from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
+from fencepost.worker.relay.intake import SharedRelayResources
+
+log = logging.getLogger(__name__)
+
+_REPORT_FOR_SECONDS: Final = 600.0
+_LINGER_EVERY_SECONDS: Final = 15.0
+# In older versions, an idle backend can report its last changes at any later time.
+_PUNCTUAL_STATISTICS_VERSION: Final = 150000
+
+
+class ClaimPendingError(SourceError):
+    """An earlier reader was here a moment ago. A few seconds will show whether it still is."""
+
+
+class TableClaim:
+    """One lease's claim.
+
+    Attributes:
+        is_granted: whether the current connection may touch the table's rows.
+    """
+
+    def __init__(self, context: SharedRelayResources, lease: SourceLease) -> None:
+        self.is_granted = False
+        self._db = context.db
+        self._clock = context.clock
+        self._lease = lease
+        self._is_pooled = False
+        self._tally = ChangeTally()
+        self._since: int | None = None
+        self._first_look: int | None = None
+        self._our_readers: set[int] = set()  # each restart of our database adds one
+        self._awaited: dict[Badge, float] = {}  # when each earlier reader's badge lapses
+        self._shared_at = -math.inf
+        self._lingered_at = -math.inf
+
+    @property
+    def problem(self) -> str | None:
+        """What the operator must hear although the relay goes on."""
+        if self._clock() >= self._shared_at + _REPORT_FOR_SECONDS:
+            return None
+        return (
+            "something else has relayed its table or changed its rows in the last ten minutes, so"
+            " events may be missing here; look for another installation or a cleanup job"
+        )
+
+    def start_on(self, conn: Connection[Any]) -> None:
+        """Begin on a new connection, which may lead to another server."""
+        self.is_granted = False
+        self._first_look = None
+        self._is_pooled = is_through_pooler(conn)
+        is_punctual = conn.info.server_version >= _PUNCTUAL_STATISTICS_VERSION
+        self._tally = ChangeTally(excused=0 if is_punctual else 1)
+
+    def renew(self, outbox: SourceOutboxTable) -> None:
+        """Look for other readers, and renew our badge unless one was here first.
+
+        Raises:
+            ClaimPendingError: try again shortly.
+            SourceLeaseLostError: also if the source has now been paused, as the second reader.
+        """
+        seen = self._look(outbox)
+        first_look = self._first_look = self._first_look or seen.now
+        with self._db.borrow() as conn:
+            reader, stored_since = readers.read_standing(conn, self._lease, seen.table)
+        self._our_readers.add(reader)
+        ours = Badge(self._since or stored_since or seen.now, reader, seen.table, seen.now)
+        others = [badge for badge in seen.badges if badge.reader not in self._our_readers]
+        rivals = [badge for badge in others if badge.alive_at > first_look]
+        if any(badge < ours for badge in rivals):
+            self._give_way()
+        self._wait_out([badge for badge in others if badge < ours], seen.now)
+        readers.wear(outbox, ours)
+        if ours.since != stored_since:
+            with self._db.borrow() as conn:
+                readers.store_standing(conn, self._lease, ours)
+        # A reader that began after us is no predecessor: it got in while we were away.
+        if any(badge.since > ours.since for badge in others):
+            self._shared_at = self._clock()
+        self._since = ours.since
+        self.is_granted = True
+
+    def _look(self, outbox: SourceOutboxTable) -> readers.Sighting:
+        # Lingering delays rows, so a relay that is under way needs a reason.
+        has_reason = self._shared_at > self._lingered_at + _LINGER_EVERY_SECONDS
+        lingers = self._is_pooled and (self._since is None or has_reason)
+        if lingers:
+            self._lingered_at = self._clock()
+        return readers.look(outbox, lingers=lingers)
+
+    def _give_way(self) -> None:
+        self.is_granted = False
+        with self._db.borrow() as conn:
+            readers.give_way(conn, self._lease)
+        log.warning("source.second_reader source=%s", self._lease.name)
+        raise SourceLeaseLostError
+
+    def _wait_out(self, badges: Sequence[Badge], source_time: int) -> None:
+        """Remember the badges, since one in a pool is not visible at every look."""
+        now = self._clock()
+        for badge in badges:
+            self._awaited.setdefault(badge, now + badge.seconds_left(source_time))
+        if any(now < lapses_at for lapses_at in self._awaited.values()):
+            self.is_granted = False
+            raise ClaimPendingError("it waits to see whether its table's last reader has stopped")
