@@ -57,6 +57,8 @@ class Row:
         id: the row's id in the outbox table.
         event_id: the id for the row's event, which is the same each time the row is read.
         stored_id: the column ``event_id``, which equals ``event_id`` unless it is not a UUIDv7.
+        original_id: the event id that it came with, if other content had that already.
+        relayed_at: the column of that name in Unix seconds, if the row was read as a kept one.
         published: when it was published, on this process's monotonic clock.
         inserted: when it was inserted, if known. That is earlier if it was committed late.
         size: the bytes of all its columns.
@@ -79,6 +81,8 @@ class Row:
     inserted: float | None = None
     id: int = 0
     stored_id: UUID | None = None
+    original_id: UUID | None = None
+    relayed_at: float | None = None
     size: int = 0
     is_left: bool = False
     was_encrypted: bool = False
@@ -172,7 +176,7 @@ def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
     events.check_payload(row.plaintext_payload, content_type, max_bytes=rules.max_payload_bytes)
     trace = events.trim_traceparent_if_valid(row.traceparent)
     return ValidatedRow(
-        row.plaintext_payload, content_type, idempotency_key, _parse_refs(row.refs), trace
+        row.plaintext_payload, content_type, idempotency_key, parse_refs(row.refs), trace
     )
 
 
@@ -184,7 +188,8 @@ def _check_storable_tenant_id(tenant: str, codec: str) -> None:
         raise InvalidInputError("tenant", reason) from None
 
 
-def _parse_refs(text: str | None) -> Mapping[str, str] | None:
+def parse_refs(text: str | None) -> Mapping[str, str] | None:
+    """Return the references in a row's ``refs``, or raise InvalidInputError."""
     try:
         refs = None if text is None else json.loads(text)
     except (ValueError, RecursionError):
@@ -253,7 +258,7 @@ def decrypt_payload_and_refs(row: Row, keyring: Keyring) -> Row:
 
 def _encryption_context(row: Row) -> tuple[str, ...]:
     texts = (row.event_type, row.content_type or "", row.tenant or "")
-    return "outbox", str(row.event_id), json.dumps(texts)
+    return "outbox", str(row.original_id or row.event_id), json.dumps(texts)
 
 
 # Rows that the relay refused to turn into events. They are stored encrypted in Fencepost's

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final
+from uuid import UUID
 
 import psycopg
 from psycopg import Connection
@@ -25,6 +27,7 @@ from fencepost.store.relay.intake import OwnerFactsForBatch, ValidatedOutboxRow
 from fencepost.store.relay.sources import SourceLease
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.relay.identity import BatchIdentifier, Identity
 from fencepost.worker.relay.link import NodeConnections
 
 log = logging.getLogger(__name__)
@@ -33,6 +36,15 @@ NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
 MAX_BATCH_CHECK_SECONDS: Final = 1.0
 """A batch ends with the row by which its schema checks have taken this long."""
 _CLIENT_TIMEOUT_MARGIN_SECONDS: Final = 2.0
+_MAX_ROUNDS: Final = 4
+_DOUBTFUL_REASON: Final = (
+    "its event_id was used before, for content that can no longer be compared; a retry sends it"
+)
+_REUSED_REASON: Final = "its idempotency key was used before, and its event_id with other content"
+_FOREIGN_MARK_REASON: Final = (
+    "its relayed_at was not set by this source's relay, so it may have been sent from elsewhere;"
+    " a retry sends it"
+)
 _INVALID_ROW_ERRORS: Final = (
     psycopg.DataError,
     psycopg.IntegrityError,
@@ -74,7 +86,6 @@ class BatchWriteResult:
     """
 
     done: dict[datetime, list[Row]] = field(default_factory=lambda: defaultdict(list))
-    refused: list[tuple[Row, RowRefusedError]] = field(default_factory=list)
     cut_at: int | None = None
     slowest_tenant: str | None = None
 
@@ -82,6 +93,23 @@ class BatchWriteResult:
     def relayed_or_refused_rows(self) -> list[Row]:
         """All rows whose event or refusal is committed."""
         return [row for group in self.done.values() for row in group]
+
+
+@dataclass(slots=True)
+class _Writes:
+    """What the writes of a batch have come to, by event id.
+
+    Attributes:
+        committed: when each event or refusal was stored.
+        refused: the refusals that are yet to be stored.
+        skipped: when a node made no event of a row, and its objection. None means a repeat.
+    """
+
+    committed: dict[UUID, datetime] = field(default_factory=dict)
+    refused: list[tuple[Row, RowRefusedError]] = field(default_factory=list)
+    skipped: dict[UUID, tuple[datetime | None, RowRefusedError | None]] = field(
+        default_factory=dict
+    )
 
 
 class SourceEventWriter:
@@ -111,6 +139,8 @@ class SourceEventWriter:
         self._lease = lease
         self._requeue_relayed_rows = unmark
         self._fleet = Fleet()
+        self._visited_nodes: set[str | None] = set()
+        self._is_new_source = False
 
     def check_lease_and_node_data_loss(self) -> datetime:
         """Check the lease, and whether a node has lost events. Return our database's time.
@@ -146,41 +176,85 @@ class SourceEventWriter:
 
         Raises SourceLeaseLostError and NodeLostEventsError.
         """
-        prepared = self._read_facts_from_owner_node(rows)
         outcome = BatchWriteResult()
-        by_node: dict[str | None, list[ValidatedOutboxRow]] = defaultdict(list)
-        seen_event_ids = set(prepared.done)
-        # Rows that have the same event id as an earlier row of the batch.
-        duplicates: list[Row] = []
-        check_seconds: dict[str | None, float] = defaultdict(float)  # by tenant
-        for index, row in enumerate(rows):
-            if sum(check_seconds.values()) >= MAX_BATCH_CHECK_SECONDS:
-                outcome.cut_at = index
-                outcome.slowest_tenant = max(check_seconds, key=check_seconds.__getitem__)
-                break
-            if row.event_id in seen_event_ids:
-                if row.event_id in prepared.done:
-                    outcome.done[prepared.now].append(row)
-                else:
-                    duplicates.append(row)
-                continue
-            seen_event_ids.add(row.event_id)
-            began = self._context.clock()
-            if accepted := self._validate_and_seal_row(row, prepared, outcome):
-                by_node[prepared.homes.get(row.tenant or "")].append(accepted)
-            if row.event_type in prepared.rules.schemas:
-                tenant = rules.tenant_if_valid(row, prepared.rules.codec)
-                check_seconds[tenant] += self._context.clock() - began
-        for name, batch in by_node.items():
-            self._publish_to_node(name, batch, outcome)
-        self._store_refused_rows(prepared, outcome)
-        finished = {row.event_id for row in outcome.relayed_or_refused_rows}
-        outcome.done[prepared.now] += [row for row in duplicates if row.event_id in finished]
+        writes = _Writes()
+        rest = self._write_round(rows, writes, outcome, max_seconds=MAX_BATCH_CHECK_SECONDS)
+        for _ in range(_MAX_ROUNDS - 1):
+            if rest:
+                rest = self._write_round(rest, writes, outcome, max_seconds=math.inf)
         return outcome
 
     def close(self) -> None:
         """Close the connections to other nodes."""
         self.nodes.close()
+
+    def _write_round(
+        self, rows: Sequence[Row], writes: _Writes, outcome: BatchWriteResult, *, max_seconds: float
+    ) -> list[Row]:
+        """Write rows, and return those to identify again: another source may have taken an id."""
+        prepared = self._read_facts_from_owner_node(rows)
+        by_node: dict[str | None, list[ValidatedOutboxRow]] = defaultdict(list)
+        by_id: dict[UUID, list[Row]] = {}
+        check_seconds: dict[str | None, float] = defaultdict(float)  # by tenant
+        for index, identity in enumerate(self._identify(rows, prepared)):
+            row = rows[index]
+            if sum(check_seconds.values()) >= max_seconds:
+                outcome.cut_at = index
+                outcome.slowest_tenant = max(check_seconds, key=check_seconds.__getitem__)
+                break
+            if identity.is_stored or self._is_forgotten(row, prepared):
+                outcome.done[prepared.now].append(
+                    replace(row, is_left=True) if identity.is_left else row
+                )
+                continue
+            if row.tenant in self.held:
+                continue
+            repeats = by_id.setdefault(identity.id, [])
+            repeats.append(row)
+            if len(repeats) > 1:
+                continue
+            began = self._context.clock()
+            if accepted := self._validate_and_seal_row(row, identity, prepared, writes):
+                by_node[prepared.homes.get(row.tenant or "")].append(accepted)
+            if row.event_type in prepared.rules.schemas:
+                tenant = rules.tenant_if_valid(row, prepared.rules.codec)
+                check_seconds[tenant] += self._context.clock() - began
+        for name, batch in by_node.items():
+            self._publish_to_node(name, batch, writes)
+        self._store_refused_rows(prepared, writes)
+        return self._finish_round(by_id, writes, outcome)
+
+    def _finish_round(
+        self, by_id: dict[UUID, list[Row]], writes: _Writes, outcome: BatchWriteResult
+    ) -> list[Row]:
+        """Count the committed rows as done, and return the others unless their tenant is held."""
+        rest = []
+        for id_, repeats in by_id.items():
+            if at := writes.committed.pop(id_, None):
+                outcome.done[at] += repeats
+            elif repeats[0].tenant not in self.held:
+                rest += repeats
+        return rest
+
+    def _identify(self, rows: Sequence[Row], prepared: OwnerFactsForBatch) -> list[Identity]:
+        identifier = BatchIdentifier(
+            self._lease.source_id,
+            [node.name for node in self._fleet if not node.is_here],
+            self._use_node_connection,
+            keyring=self._context.producer.keyring,
+            clock=self._context.clock,
+        )
+        identities = identifier.identify(rows, prepared.taken)
+        for tenant, node in prepared.homes.items():
+            if node in identifier.unasked:
+                self.held[tenant] = node
+        return identities
+
+    def _is_forgotten(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+        """Return whether we relayed a row so long ago that retention may have deleted its event."""
+        if row.relayed_at is None or row.is_left or _has_foreign_mark(row, prepared):
+            return False
+        return row.relayed_at < (prepared.now - self._context.retention).timestamp()
 
     def _read_facts_from_owner_node(self, rows: Sequence[Row]) -> OwnerFactsForBatch:
         with self._context.db.borrow() as conn:
@@ -202,16 +276,24 @@ class SourceEventWriter:
                 self._fleet = read_fleet(conn)
 
     def _validate_and_seal_row(
-        self, row: Row, prepared: OwnerFactsForBatch, outcome: BatchWriteResult
+        self, row: Row, identity: Identity, prepared: OwnerFactsForBatch, writes: _Writes
     ) -> ValidatedOutboxRow | None:
-        """Validate and encrypt a row. If it is invalid, add it to ``outcome.refused`` instead."""
+        """Validate and encrypt a row. If it is to make no event, note that in ``writes``."""
         producer = self._context.producer
+        if identity.id != row.event_id:
+            row = replace(row, event_id=identity.id, original_id=row.original_id or row.event_id)
         try:
             self._check_tenant_not_removed(row, prepared)
             row = rules.decrypt_payload_and_refs(row, producer.keyring)
+            _check_not_in_doubt(row, identity, prepared)
+            if writes.skipped and row.event_id in writes.skipped:
+                at, objection = writes.skipped.pop(row.event_id)
+                _check_repeat(row, objection)
+                writes.committed[row.event_id] = at or prepared.now
+                return None
             content = rules.validate_row(row, prepared.rules)
         except RowRefusedError as error:
-            outcome.refused.append((row, error))
+            writes.refused.append((row, error))
             return None
         event = NewEvent(
             row.event_type,
@@ -231,11 +313,12 @@ class SourceEventWriter:
         """
         if row.tenant is not None and row.tenant in prepared.removals:
             created_at = prepared.removals[row.tenant]
-            if created_at is None or row.published < created_at:
+            published = row.inserted if row.relayed_at and row.inserted else row.published
+            if created_at is None or published < created_at:
                 raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
     def _publish_to_node(
-        self, name: str | None, batch: Sequence[ValidatedOutboxRow], outcome: BatchWriteResult
+        self, name: str | None, batch: Sequence[ValidatedOutboxRow], writes: _Writes
     ) -> None:
         """Write a batch to one node. A rejected batch is halved until the faulty row is found."""
         batch = [accepted for accepted in batch if accepted.row.tenant not in self.held]
@@ -248,29 +331,28 @@ class SourceEventWriter:
         except psycopg.Error as error:
             if as_wrong_node_error(error) is None and not isinstance(error, _INVALID_ROW_ERRORS):
                 raise
-            self._bisect_rejected_batch(name, batch, error, outcome)
+            self._bisect_rejected_batch(name, batch, error, writes)
         else:
-            refused = {row.event_id for row, _ in written.refused}
-            outcome.refused += written.refused
-            outcome.done[written.at] += [e.row for e in batch if e.row.event_id not in refused]
+            writes.committed |= {accepted.row.event_id: written.at for accepted in batch}
+            for id_, objection in written.skipped.items():
+                writes.skipped[id_] = writes.committed.pop(id_), objection
 
     def _bisect_rejected_batch(
         self,
         name: str | None,
         batch: Sequence[ValidatedOutboxRow],
         error: psycopg.Error,
-        outcome: BatchWriteResult,
+        writes: _Writes,
     ) -> None:
         """Retry each half of a rejected batch. Refuse a single row, unless its tenant has moved."""
         if len(batch) > 1:
-            self._publish_to_node(name, batch[: len(batch) // 2], outcome)
-            self._publish_to_node(name, batch[len(batch) // 2 :], outcome)
+            self._publish_to_node(name, batch[: len(batch) // 2], writes)
+            self._publish_to_node(name, batch[len(batch) // 2 :], writes)
         elif as_wrong_node_error(error) is not None:
             self.held[batch[0].row.tenant or ""] = name
         else:
-            outcome.refused.append(
-                (batch[0].row, RowRefusedError(RefusalCode.INVALID, first_line_of_error(error)))
-            )
+            objection = RowRefusedError(RefusalCode.INVALID, first_line_of_error(error))
+            writes.skipped[batch[0].row.event_id] = None, objection
 
     def _write_batch(
         self, name: str | None, batch: Sequence[ValidatedOutboxRow]
@@ -295,33 +377,41 @@ class SourceEventWriter:
         """
         with self._use_node_connection(name) as conn:
             mark = intake.store_fencing_token_on_node(conn, self._lease)
+        is_first_visit = name not in self._visited_nodes
+        self._visited_nodes.add(name)
         if mark.is_intact:
             return
-        has_requeued = self._requeue_relayed_rows(mark.relayed_at)
+        if name is None and is_first_visit:
+            self._is_new_source = mark.is_new
+        has_nothing_to_lose = self._is_new_source and is_first_visit and mark.is_new
+        # Rows that were kept before the source was added are not ours to have lost.
+        since = mark.relayed_at or self._read_facts_from_owner_node(()).added_at
+        has_requeued = not has_nothing_to_lose and self._requeue_relayed_rows(since)
         with self._use_node_connection(name) as conn:
             intake.let_node_accept_events(conn, self._lease, mark)
         if has_requeued:
-            log.warning("source.rewound source=%s since=%s", self._lease.name, mark.relayed_at)
+            log.warning("source.rewound source=%s since=%s", self._lease.name, since)
             raise NodeLostEventsError
 
-    def _store_refused_rows(self, prepared: OwnerFactsForBatch, outcome: BatchWriteResult) -> None:
-        if not outcome.refused:
+    def _store_refused_rows(self, prepared: OwnerFactsForBatch, writes: _Writes) -> None:
+        if not writes.refused:
             return
         with self._context.db.borrow() as conn:
-            refusals.store_refused_rows(
+            stored = refusals.store_refused_rows(
                 conn,
                 self._lease,
-                outcome.refused,
+                writes.refused,
                 keyring=self._context.producer.keyring,
                 codec=prepared.rules.codec,
                 now=self._context.clock(),
             )
-        outcome.done[prepared.now] += [row for row, _ in outcome.refused]
-        row, error = outcome.refused[0]
+        writes.committed |= dict.fromkeys(stored, prepared.now)
+        row, error = writes.refused[0]
         log.warning(
             "source.refused source=%s count=%d first=%s code=%s",
-            self._lease.name, len(outcome.refused), row.event_id, error.code,
+            self._lease.name, len(writes.refused), row.event_id, error.code,
         )  # fmt: skip
+        writes.refused.clear()
 
     @contextmanager
     def _use_node_connection(self, name: str | None) -> Iterator[Connection[Any]]:
@@ -355,3 +445,26 @@ class SourceEventWriter:
             name="fencepost worker relay",
             statement_limit=NODE_STATEMENT_TIMEOUT,
         )
+
+
+def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:
+    """Return whether a row's ``relayed_at`` is a time at which this source was not relayed."""
+    if row.relayed_at is None:
+        return False
+    return not prepared.added_at.timestamp() <= row.relayed_at <= prepared.now.timestamp()
+
+
+def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBatch) -> None:
+    """Refuse a row that may have been sent, so that an operator decides."""
+    if identity.is_doubtful:
+        raise RowRefusedError(RefusalCode.KEY_REUSED, _DOUBTFUL_REASON)
+    if _has_foreign_mark(row, prepared):
+        raise RowRefusedError(RefusalCode.INVALID, _FOREIGN_MARK_REASON)
+
+
+def _check_repeat(row: Row, objection: RowRefusedError | None) -> None:
+    """Refuse a row that its node has skipped, unless it merely repeats an idempotency key."""
+    if objection is not None:
+        raise objection
+    if row.original_id is not None and row.idempotency_key is not None:
+        raise RowRefusedError(RefusalCode.KEY_REUSED, _REUSED_REASON)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
-from typing import Final
+from typing import Final, LiteralString
 
 from fencepost.relay.rows import Row
 from fencepost.store.queries import load_named_statements
@@ -23,13 +23,13 @@ _REQUEUE_BATCH_ROWS: Final = 10_000
 def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
     """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
     if rows:
-        outbox.run_statement(_SQL.delete, **_row_id_params(rows))
+        outbox.run_statement(_expand(_SQL.delete), **_row_id_params(rows))
 
 
 def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
     """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
     if rows:
-        outbox.run_statement(_SQL.mark, at=at or "infinity", **_row_id_params(rows))
+        outbox.run_statement(_expand(_SQL.mark), at=at or "infinity", **_row_id_params(rows))
 
 
 def requeue_relayed_since(
@@ -40,7 +40,7 @@ def requeue_relayed_since(
     Return the last id that was scanned (None at the table's end) and the number requeued.
     """
     ((last_id, count),) = outbox.run_statement(
-        _SQL.unmark, since=since, after=after, limit=_REQUEUE_BATCH_ROWS
+        _expand(_SQL.unmark), since=since, after=after, limit=_REQUEUE_BATCH_ROWS
     )
     return last_id, count
 
@@ -49,13 +49,13 @@ def read_rows_relayed_before(
     outbox: SourceOutboxTable, read_params: OutboxReadParams, *, after: int, before: datetime
 ) -> OutboxReadResult:
     """Read the oldest rows that were relayed before ``before`` and are still kept."""
-    return outbox.read_batch(_SQL.expired, read_params, after=after, before=before)
+    return outbox.read_batch(_expand(_SQL.expired), read_params, after=after, before=before)
 
 
 def delete_relayed_before(outbox: SourceOutboxTable, *, after: int, cutoff: datetime) -> int:
     """Delete a batch of the rows relayed before the given time, and return their number."""
     params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
-    return len(outbox.run_statement(_SQL.delete_forgotten, **params))
+    return len(outbox.run_statement(_expand(_SQL.delete_forgotten), **params))
 
 
 def read_oversized_row(
@@ -68,6 +68,10 @@ def read_oversized_row(
 def delete_oversized_rows(outbox: SourceOutboxTable, ids: Collection[int]) -> None:
     """Delete rows that were too large to copy."""
     outbox.run_statement(_SQL.delete_left, ids=array_literal(ids))
+
+
+def _expand(statement: LiteralString) -> LiteralString:
+    return statement.replace("{is_kept}", _SQL.is_kept).replace("{is_unchanged}", _SQL.is_unchanged)
 
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:

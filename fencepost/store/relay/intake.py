@@ -9,11 +9,12 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import TupleRow, tuple_row
+from psycopg.rows import TupleRow, class_row, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
 from fencepost.publish import NewEvent, Producer, SealedEvent
+from fencepost.relay.identity import StoredEvent, StoredRefusal
 from fencepost.relay.rows import (
     EventValidationRules,
     RefusalCode,
@@ -37,7 +38,7 @@ from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 
 _SQL: Final = load_named_statements("relay/intake.sql")
 _OWNER_NODE_FACTS_SQL: Final = _SQL.prepare.format(
-    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL
+    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL, taken=_SQL.taken
 )
 _PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
 _MAX_EVENT_TYPE_LENGTH: Final = 128
@@ -48,7 +49,8 @@ class OwnerFactsForBatch:
     """What the owner node knows about a batch of a source's outbox rows.
 
     Attributes:
-        done: the ids of rows that are already an event on the owner, or are recorded as refused.
+        added_at: when the source was added.
+        taken: the event ids under which a row may be stored on the owner.
         homes: the node of each tenant that does not live on the owner.
         removals: for each tenant that was ever removed, when it was created again, on our
             monotonic clock, or None if it is still removed.
@@ -56,7 +58,8 @@ class OwnerFactsForBatch:
 
     now: datetime
     rules: EventValidationRules
-    done: Collection[UUID]
+    added_at: datetime
+    taken: Collection[UUID]
     homes: Mapping[str, str]
     removals: Mapping[str, float | None]
     is_fleet: bool
@@ -84,11 +87,12 @@ def read_facts_from_owner_node(
     results = fetch_all_with_raw_cursor(conn, _OWNER_NODE_FACTS_SQL, params, tuple_row)
     if not results:
         raise SourceLeaseLostError
-    now, max_bytes, require_sealed, done_ids, homes, removals, schemas, is_fleet = results[0]
+    now, max_bytes, require_sealed, added_at, taken, homes, removals, schemas, is_fleet = results[0]
     return OwnerFactsForBatch(
         now=now,
         rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
-        done=set(done_ids),
+        added_at=added_at,
+        taken=taken,
         homes=homes or {},
         removals={
             tenant: None if age is None else asked_at - age
@@ -98,11 +102,36 @@ def read_facts_from_owner_node(
     )
 
 
+def find_taken_ids(conn: Connection[Any], ids: Collection[UUID]) -> list[UUID]:
+    """Return the event ids under which a row may be stored on this node."""
+    return [id_ for (id_,) in conn.execute(_SQL.taken, {"ids": encode_uuid_array(ids)})]
+
+
+def list_stored(
+    conn: Connection[Any], source_id: UUID, ids: Collection[UUID], now: float
+) -> Iterator[StoredEvent | StoredRefusal]:
+    """Yield the events and refusals with these ids. ``now`` is on the clock of the rows."""
+    params = {"ids": encode_uuid_array(ids), "source_id": source_id, "now": now}
+    # A prepared plan could be one that scans tables which were small when it was made.
+    with conn.cursor(row_factory=class_row(StoredEvent), binary=True) as events:
+        yield from events.execute(_SQL.list_events, params, prepare=False).fetchall()
+    with conn.cursor(row_factory=class_row(StoredRefusal), binary=True) as refusals:
+        yield from refusals.execute(_SQL.list_refusals, params, prepare=False).fetchall()
+
+
+def read_sealed(conn: Connection[Any], stored: StoredEvent | StoredRefusal) -> bytes | None:
+    """Return the encrypted content of an event or a refused row, unless it is gone."""
+    statement = _SQL.read_payload if isinstance(stored, StoredEvent) else _SQL.read_refusal
+    sealed: bytes | None = fetch_value(conn, statement, {"id": stored.id})
+    return sealed
+
+
 class NodeRecordOfSource(NamedTuple):
     """A node's record of a source. Unless ``is_intact``, the node may have lost recent events."""
 
     server: str
     is_intact: bool
+    is_new: bool
     relayed_at: datetime | None
 
 
@@ -145,10 +174,10 @@ class ValidatedOutboxRow(NamedTuple):
 
 
 class NodeCommitResult(NamedTuple):
-    """A committed batch: its time on the node's clock, and the rows that the node refused."""
+    """A committed batch: its time on the node's clock, and the rows that made no event."""
 
     at: datetime
-    refused: Sequence[tuple[Row, RowRefusedError]]
+    skipped: Mapping[UUID, RowRefusedError | None]  # None: its id or its key is a repeat
 
 
 def publish_rows(
@@ -179,7 +208,7 @@ def publish_rows(
     results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:
         return None
-    return NodeCommitResult(results[0][0], list(_rows_refused_on_publish(batch, results, producer)))
+    return NodeCommitResult(results[0][0], dict(_skipped_rows(batch, results, producer)))
 
 
 def _event_params(events: Sequence[NewEvent]) -> dict[str, object]:
@@ -195,18 +224,20 @@ def _event_params(events: Sequence[NewEvent]) -> dict[str, object]:
     }
 
 
-def _rows_refused_on_publish(
+def _skipped_rows(
     batch: Sequence[ValidatedOutboxRow], results: Sequence[TupleRow], producer: Producer
-) -> Iterator[tuple[Row, RowRefusedError]]:
-    """Yield the rows that the database refused, or whose idempotency key is another event's."""
+) -> Iterator[tuple[UUID, RowRefusedError | None]]:
+    """Yield the rows that the database refused, or whose id or idempotency key it has."""
     for _, position, is_alike, first_mac, refusal in results:
         if position is None:
             continue
         row, sealed, _ = batch[position - 1]
         if refusal is not None:
-            yield row, RowRefusedError(RefusalCode.INVALID, refusal)
+            yield row.event_id, RowRefusedError(RefusalCode.INVALID, refusal)
             continue
         try:
             producer.check_same_event(sealed.event, first_mac, is_alike=is_alike)
         except IdempotencyConflictError as error:
-            yield row, RowRefusedError(RefusalCode.KEY_REUSED, str(error))
+            yield row.event_id, RowRefusedError(RefusalCode.KEY_REUSED, str(error))
+        else:
+            yield row.event_id, None

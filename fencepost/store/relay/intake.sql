@@ -1,12 +1,10 @@
 -- Turns a source's outbox rows into events. Each statement commits by itself and is idempotent.
 
 -- name: prepare
--- Runs on the owner node. Returns which of a batch's rows are already relayed or refused, which node each tenant lives on, and the
+-- Runs on the owner node. Returns which of a batch's event ids are taken, which node each tenant lives on, and the
 -- rules for publishing: the size limit, whether encryption is required, and the event types' schemas.
 SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
-       ARRAY(SELECT i.id FROM unnest((SELECT %(ids)s)) AS i(id)
-              WHERE (SELECT true FROM webhook_events e WHERE e.id = i.id)
-                 OR (SELECT r.state <> 'retrying' FROM webhook_source_refusals r WHERE r.id = i.id)),
+       s.created_at, ARRAY({taken}),
        (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
        (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL THEN date_part('epoch', fencepost_now() - t.created_at) END)
           FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant WHERE r.tenant = ANY (%(tenants)s)),
@@ -17,6 +15,38 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                     -- guard: the lease was lost
    AND {is_our_environment}                                    -- guard: a restore has put a copy under the worker
+
+-- name: taken
+-- The ids that an event or a refused row has, or from which its id may be derived: see fencepost/relay/identity.py.
+SELECT i.id
+  FROM (SELECT id, (left(id::text, 24) || '000000000000')::uuid, (left(id::text, 24) || 'ffffffffffff')::uuid
+          FROM unnest((SELECT %(ids)s)) id OFFSET 0) AS i(id, lowest, highest)
+ WHERE (SELECT true FROM webhook_events e WHERE e.id BETWEEN i.lowest AND i.highest ORDER BY e.id LIMIT 1)
+    OR (SELECT true FROM webhook_source_refusals r WHERE r.id BETWEEN i.lowest AND i.highest ORDER BY r.id LIMIT 1)
+
+-- name: list_events
+SELECT e.id, e.tenant, e.event_type, e.content_type, e.only_subscription_id AS subscription, e.idempotency_key,
+       e.payload_bytes AS size, e.erased_at IS NOT NULL AS is_erased,
+       CASE WHEN e.tenant IS NULL
+            THEN (SELECT k.mac FROM webhook_idempotency_keys k WHERE k.key = e.idempotency_key AND k.event_id = e.id)
+            ELSE (SELECT k.mac FROM webhook_tenant_idempotency_keys k
+                   WHERE k.key = e.idempotency_key AND k.tenant = e.tenant AND k.event_id = e.id) END AS mac,
+       r.sealed AS sealed_refs, r.clear AS clear_refs,
+       %(now)s - date_part('epoch', (SELECT fencepost_now()) - e.created_at) AS published
+  FROM webhook_events e
+  LEFT JOIN LATERAL (SELECT r.sealed, r.clear FROM webhook_references r WHERE r.event_id = e.id LIMIT 1) r ON true
+ WHERE e.id = ANY (%(ids)s)
+
+-- name: list_refusals
+SELECT id, tenant, event_type, state, source_id = %(source_id)s AS is_ours, left_row_id, mac,
+       %(now)s - date_part('epoch', (SELECT fencepost_now()) - published_at) AS published
+  FROM webhook_source_refusals WHERE id = ANY (%(ids)s)
+
+-- name: read_payload
+SELECT (SELECT sealed FROM webhook_payloads WHERE event_id = %(id)s)
+
+-- name: read_refusal
+SELECT (SELECT sealed FROM webhook_source_refusals WHERE id = %(id)s)
 
 -- name: server
 -- Identifies the PostgreSQL server's current run. The value changes with every restart, failover and restore, any of which may lose
@@ -33,14 +63,14 @@ INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(sourc
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
    AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
-RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.relayed_at
+RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.server IS NULL AS is_new, m.relayed_at
 
 -- name: confirm_server
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
 
 -- name: publish
 -- Writes a batch of events. Returns no row if the node refuses the worker's lease on the source. Otherwise returns at least one
--- row: one for each refused event and each idempotency key that was already used.
+-- row: one for each refused event and each id or idempotency key that was already used.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -14,7 +14,7 @@ from psycopg.rows import class_row
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
-from fencepost.relay import rows
+from fencepost.relay import identity, rows
 from fencepost.relay.rows import RefusalCode, RefusedRowSummary, Row, RowRefusedError
 from fencepost.relay.sources import Source
 from fencepost.store.history.audit import require_transaction
@@ -47,28 +47,32 @@ def store_refused_rows(
     keyring: Keyring,
     codec: str,
     now: float,
-) -> None:
-    """Store refused rows, or raise SourceLeaseLostError.
+) -> list[UUID]:
+    """Store the refused rows whose ids are free, and return those. Raises SourceLeaseLostError.
 
     ``now`` is on the clock of ``Row.published``.
     """
-
-    def seal_copy_to_store(row: Row, code: RefusalCode) -> bytes | None:
-        is_kept = not row.is_left and code is not RefusalCode.TENANT_REMOVED
-        return rows.seal_refused_row(row, keyring) if is_kept else None
-
+    copies = [
+        None if row.is_left or error.code is RefusalCode.TENANT_REMOVED else row
+        for row, error in refused
+    ]
+    original_ids = (str(row.original_id) if row.original_id else None for row, _ in refused)
     params = lease.fencing_sql_params | {
         "ids": encode_uuid_array(row.event_id for row, _ in refused),
         "tenants": encode_text_array(rows.tenant_if_valid(row, codec) for row, _ in refused),
         "event_types": encode_text_array(rows.event_type_if_valid(row) for row, _ in refused),
         "codes": encode_text_array(error.code for _, error in refused),
         "reasons": encode_text_array(escape_to_one_line(str(error)) for _, error in refused),
-        "sealed": encode_bytea_array(seal_copy_to_store(row, error.code) for row, error in refused),
+        "sealed": encode_bytea_array(row and rows.seal_refused_row(row, keyring) for row in copies),
+        "macs": encode_bytea_array(row and identity.compute_mac(row, keyring) for row in copies),
+        "original_ids": encode_text_array(original_ids),
         "left_row_ids": encode_bigint_array(row.id if row.is_left else None for row, _ in refused),
         "ages": encode_float_array(max(0.0, now - row.published) for row, _ in refused),
     }
-    if not fetch_value(conn, _SQL.record, params):
+    stored = fetch_value(conn, _SQL.record, params)
+    if stored is None:
         raise SourceLeaseLostError
+    return list(stored)
 
 
 def read_rows_to_retry(
@@ -80,11 +84,11 @@ def read_rows_to_retry(
         "max_bytes": MAX_RELAY_BATCH_BYTES,
     }
     decrypted_rows = []
-    for id_, sealed, age in conn.execute(_SQL.list_retrying, params, binary=True).fetchall():
+    retrying = conn.execute(_SQL.list_retrying, params, binary=True).fetchall()
+    for id_, original_id, sealed, age in retrying:
         try:
-            decrypted_rows.append(
-                rows.unseal_refused_row(sealed, keyring, event_id=id_, published=now - age)
-            )
+            row = rows.unseal_refused_row(sealed, keyring, event_id=id_, published=now - age)
+            decrypted_rows.append(replace(row, original_id=original_id))
         except (KeyUnavailableError, UndecryptableError) as error:
             is_key_missing = isinstance(error, KeyUnavailableError)
             code = RefusalCode.KEY_MISSING if is_key_missing else RefusalCode.UNDECRYPTABLE
@@ -96,6 +100,7 @@ class OversizedSourceRow(NamedTuple):
     """An oversized row that was left in its source, and is now to be retried or deleted there."""
 
     id: UUID
+    original_id: UUID | None
     row_id: int
     is_retrying: bool
     published: float  # when it was published, on this process's monotonic clock
@@ -105,9 +110,10 @@ def list_oversized_rows(
     conn: Connection[Any], lease: SourceLease, now: float
 ) -> list[OversizedSourceRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
+    left = conn.execute(_SQL.list_left, lease.fencing_sql_params)
     return [
-        OversizedSourceRow(id_, row_id, is_retrying, published=now - age)
-        for id_, row_id, is_retrying, age in conn.execute(_SQL.list_left, lease.fencing_sql_params)
+        OversizedSourceRow(id_, original_id, row_id, is_retrying, published=now - age)
+        for id_, original_id, row_id, is_retrying, age in left
     ]
 
 
@@ -216,9 +222,9 @@ def reveal_refused_row(
     refusal = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
     if refusal is None:
         raise NotFoundError(f"Source {source.name} has no refused row {id_}.")
-    sealed, reason = refusal
+    sealed, reason, original_id = refusal
     if sealed is None:
         raise ConflictError(reason)
     row = rows.unseal_refused_row(sealed, keyring, event_id=id_)
     audit_source_action(conn, actor, "reveal", source, params={"rows": [str(id_)]})
-    return row
+    return replace(row, original_id=original_id)

@@ -146,7 +146,7 @@ def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
 
     def late(*args, **options):
         ours.decide(refusals.discard_refused_source_rows)
-        record(*args, **options)
+        return record(*args, **options)
 
     monkeypatch.setattr(refusals, "store_refused_rows", late)
     ours.tidy(relay)
