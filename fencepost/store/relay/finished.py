@@ -77,5 +77,5 @@ def _expand(statement: LiteralString) -> LiteralString:
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
     return {
         "ids": array_literal([row.id for row in rows]),
-        "stored_ids": array_literal([row.stored_id for row in rows]),
+        "pairs": array_literal([f"{row.id}/{row.stored_id or ''}" for row in rows]),
     }

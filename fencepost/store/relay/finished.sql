@@ -5,7 +5,7 @@
 relayed_at >= '2000-01-01' AND relayed_at < 'infinity'
 
 -- name: is_unchanged
-coalesce(event_id::uuid::text, 'None') = (%(stored_ids)s::text[])[array_position(%(ids)s::bigint[], id::bigint)]
+concat(id::bigint, '/', event_id::uuid) = ANY (%(pairs)s::text[])
 
 -- name: expired
 -- The relayed rows whose time to be kept in the outbox is over. Only the oldest are scanned, so the query is quick while none has
