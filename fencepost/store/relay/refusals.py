@@ -63,8 +63,12 @@ def store_refused_rows(
         "event_types": encode_text_array(rows.event_type_if_valid(row) for row, _ in refused),
         "codes": encode_text_array(error.code for _, error in refused),
         "reasons": encode_text_array(escape_to_one_line(str(error)) for _, error in refused),
-        "sealed": encode_bytea_array(row and rows.seal_refused_row(row, keyring) for row in copies),
-        "macs": encode_bytea_array(row and identity.compute_mac(row, keyring) for row in copies),
+        "sealed": encode_bytea_array(
+            rows.seal_refused_row(row, keyring) if row else None for row in copies
+        ),
+        "macs": encode_bytea_array(
+            identity.compute_mac(row, keyring) if row else None for row in copies
+        ),
         "original_ids": encode_text_array(original_ids),
         "left_row_ids": encode_bigint_array(row.id if row.is_left else None for row, _ in refused),
         "ages": encode_float_array(max(0.0, now - row.published) for row, _ in refused),
