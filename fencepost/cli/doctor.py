@@ -213,7 +213,7 @@ def _check_single_database(
     yield from check_workers_and_queue(conn)
     yield from check_holds(conn)
     yield from check_background_jobs(conn)
-    yield from check_sources(conn)
+    yield from check_sources(conn, settings)
     yield from check_worker_headers_match(conn, settings)
     yield from check_rows_database_refused(conn)
     yield from check_outbound_connectivity(conn)

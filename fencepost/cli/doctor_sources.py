@@ -1,26 +1,34 @@
-"""``fencepost doctor``'s checks of sources. They read workers' reports, not the sources."""
+"""``fencepost doctor``'s checks of sources: workers' reports, and an inspection from here."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from psycopg import Connection
 
 from fencepost.cli.findings import DoctorFinding
 from fencepost.deliveries.explanation import format_duration
+from fencepost.errors import FencepostError
+from fencepost.operations.sources import Inspection, inspect_sources
 from fencepost.relay.sources import Source, SourceState
-from fencepost.store.relay.sources import list_sources
+from fencepost.settings import Settings
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.relay.sources import list_sources, read_source_settings
 
 _MAX_SOURCE_CLOCK_SKEW_SECONDS: Final = 60.0
 
 
-def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_sources(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Report each source's state, refused rows and clock skew, and sources that share a table."""
     first_source_by_table: dict[tuple[str, str], str] = {}
-    for source in list_sources(conn):
+    sources = list_sources(conn)
+    inspections = _inspect(conn, settings, sources) if sources else {}
+    for source in sources:
         subject = f"source {source.name}"
         yield _source_state_finding(subject, source)
+        yield from _table_findings(source, inspections.get(source.name, Inspection()))
         first = first_source_by_table.setdefault((source.address, source.schema), source.name)
         if first != source.name:
             yield DoctorFinding(
@@ -45,6 +53,31 @@ def check_sources(conn: Connection[Any]) -> Iterator[DoctorFinding]:
                 " of events sort and filter by the time in their ids",
                 "sync it with NTP",
             )
+
+
+def _inspect(
+    conn: Connection[Any], settings: Settings, sources: Sequence[Source]
+) -> dict[str, Inspection]:
+    specs = []
+    with suppress(FencepostError):  # another check reports missing keys
+        ring = settings.endpoint_keyring(DatabaseKeyStore(settings, "dashboard", is_read_only=True))
+        for source in sources:
+            with suppress(FencepostError):
+                specs.append(read_source_settings(conn, ring, source))
+    return inspect_sources(specs, sources)
+
+
+def _table_findings(source: Source, found: Inspection) -> Iterator[DoctorFinding]:
+    subject = f"outbox {source.name}"
+    if found.access:
+        yield DoctorFinding("ok", subject, found.access)
+    if found.problem and found.problem != source.problem:
+        if found.was_reached:
+            yield DoctorFinding("problem", subject, found.problem)
+        elif source.is_being_read:
+            yield DoctorFinding("ok", subject, f"a worker inspects it; from here {found.problem}")
+    for warning in dict.fromkeys([*found.warnings, *source.warnings]):
+        yield DoctorFinding("warning", subject, warning)
 
 
 def _source_state_finding(subject: str, source: Source) -> DoctorFinding:

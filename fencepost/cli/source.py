@@ -27,13 +27,15 @@ from fencepost.cli.terminal import (
 )
 from fencepost.deliveries.explanation import format_duration
 from fencepost.operations.configuration.reading import read_referenced_file
+from fencepost.operations.context import OperationContext
 from fencepost.relay.rows import RefusalCode
 from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, SourceState
 from fencepost.settings import values
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
-from fencepost.store.relay.outbox import SourceError, outbox_table_ddl
+from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.refusals import RefusedRowSelection
+from fencepost.text import escape_to_one_line
 
 _SOURCE_NAME_ARGUMENT = click.argument("name")
 _REFUSAL_CODE_OPTION_TYPE = click.Choice([*map(str, RefusalCode)])
@@ -53,7 +55,7 @@ _source_settings_options = combine_options(
         help="Keep relayed rows this long, so that a failover of Fencepost's database loses"
         " no event. A new source has 0.",
     ),
-    click.option("--no-check", is_flag=True, help="Do not try the connection from this machine."),
+    click.option("--no-check", is_flag=True, help="Do not inspect the table from this machine."),
 )
 _refused_row_options = combine_options(
     _SOURCE_NAME_ARGUMENT,
@@ -106,8 +108,10 @@ def add(
         raise click.UsageError("give the URL, or --url-file")
     spec = ops.sources.parse_source_spec({"name": name, "url": url, **fields})
     with open_session(require=("endpoint_keys",)) as db:
-        _check_source_reachable(spec, is_wanted=not no_check)
+        notes = [] if no_check else _inspect(db, spec)
         source = ops.sources.register_source(db, spec)
+    for note in notes:
+        print_to_stderr(note)
     click.echo(f"Added source {source.name}. Workers relay its rows from {source.address}.")
 
 
@@ -131,8 +135,10 @@ def edit(
     with open_session(require=("endpoint_keys",)) as db:
         spec = ops.sources.settings_with_changes(db, name, changes)
         affects_connection = changes.keys() != {"keep_seconds"}
-        _check_source_reachable(spec, is_wanted=affects_connection and not no_check)
+        notes = _inspect(db, spec) if affects_connection and not no_check else []
         ops.sources.replace_source_settings(db, spec)
+    for note in notes:
+        print_to_stderr(note)
     click.echo(f"Changed source {name}.")
 
 
@@ -147,14 +153,24 @@ def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
         raise click.BadParameter(str(error), param_hint="--url-file") from None
 
 
-def _check_source_reachable(spec: SourceSettings, *, is_wanted: bool) -> None:
-    try:
-        if is_wanted:
-            ops.sources.check_source_connection(spec)
-    except SourceError as error:
+def _inspect(db: OperationContext, spec: SourceSettings) -> list[str]:
+    found = ops.sources.inspect_source(spec, ops.sources.list_all_sources(db))
+    if found.problem:
         raise click.ClickException(
-            f"source {spec.name}: {error}. Nothing was saved; to save it anyway, add --no-check"
-        ) from None
+            f"source {spec.name}: {escape_to_one_line(found.problem)}. Nothing was saved; to save"
+            " it anyway, add --no-check"
+        )
+    return describe_inspection(spec.name, found)
+
+
+def describe_inspection(name: str, found: ops.sources.Inspection) -> list[str]:
+    """Return the lines that report an inspection."""
+    lines = [f"Source {name}: {found.access}."] if found.access else []
+    if found.problem:
+        verdict = "cannot be relayed" if found.was_reached else "was not inspected"
+        lines.append(f"Warning: source {name} {verdict}: {found.problem}")
+    lines += [f"Warning: source {name}: {warning}" for warning in found.warnings]
+    return [escape_to_one_line(line) for line in lines]
 
 
 @source_command.command("list", examples=("fencepost source list",))
@@ -177,6 +193,8 @@ def list_(*, as_json: bool) -> None:
     for source in sources:
         if source.state is SourceState.FAILING:
             print_to_stderr(f"Source {source.name}: {source.status_in_words}")
+        for warning in source.warnings:
+            print_to_stderr(f"Warning: source {source.name}: {warning}")
 
 
 @source_command.command("pause", examples=("fencepost source pause billing",))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
 import psycopg
@@ -17,6 +18,7 @@ from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.unsent import UnsentScope
 from fencepost.errors import FencepostError, InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import OperationContext
+from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
@@ -26,6 +28,16 @@ from fencepost.store.relay import outbox, refusals, sources
 from fencepost.store.relay.refusals import RefusedRowSelection
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0
+_PARALLEL_INSPECTIONS: Final = 8
+
+
+class Inspection(NamedTuple):
+    """What this process found in a source. ``access`` says who else can insert and read."""
+
+    problem: str | None = None
+    warnings: Sequence[str] = ()
+    access: str | None = None
+    was_reached: bool = True
 
 
 def parse_source_spec(fields: Mapping[str, Any]) -> SourceSettings:
@@ -47,9 +59,29 @@ def _parse_source_field(name: str, read: Callable[[str], str], text: str) -> str
         raise InvalidInputError(name, f"{name} {error}") from None
 
 
-def check_source_connection(spec: SourceSettings) -> None:
-    """Connect to a source from this process, and raise SourceError if it cannot be relayed."""
-    outbox.check_source_usable(spec.url, spec.schema, clock=time.monotonic)
+def inspect_source(spec: SourceSettings, known: Sequence[Source]) -> Inspection:
+    """Connect to a source and inspect its table. ``known`` are the installation's sources."""
+    address = sources.host_port_and_database(spec.url)
+    relayed = [one.schema for one in known if one.address == address and one.name != spec.name]
+    try:
+        with connect_to_source(spec.url) as conn:
+            table = outbox.SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
+            access = describe_access(table.inspect(with_all_roles=True))
+            return Inspection(warnings=table.check_usable(lambda: relayed), access=access)
+    except outbox.SourceError as error:
+        return Inspection(str(error))
+    except psycopg.Error as error:
+        return Inspection(str(outbox.to_source_error(error)), was_reached=False)
+
+
+def inspect_sources(
+    specs: Sequence[SourceSettings], known: Sequence[Source]
+) -> dict[str, Inspection]:
+    """Inspect those of the sources that are not paused, and return the results by name."""
+    paused = {source.name for source in known if source.paused_at}
+    active = [spec for spec in specs if spec.name not in paused]
+    with ThreadPoolExecutor(_PARALLEL_INSPECTIONS) as threads:
+        return dict(threads.map(lambda spec: (spec.name, inspect_source(spec, known)), active))
 
 
 def list_all_sources(ctx: OperationContext) -> Sequence[Source]:

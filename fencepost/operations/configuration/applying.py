@@ -134,6 +134,7 @@ class Plan:
         self.unchanged_count = 0
         # The options of each subscription that the plan adds or updates.
         self.changed_options: list[SubscriptionOptions] = []
+        self.changed_sources: list[SourceSettings] = []
         self.generated_secret_count = 0  # the number of signing secrets to generate
         self.likely_renames: list[tuple[str, Subscription]] = []
         """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
@@ -333,6 +334,8 @@ class Plan:
         was_paused = bool(old and old.paused_at)
         if is_paused not in (None, was_paused):
             details.append(f"paused: {json.dumps(is_paused)}")
+        if details:
+            self.changed_sources.append(spec)
 
         def save_source() -> None:
             conn, actor = self._conn, self._actor

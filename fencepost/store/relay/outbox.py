@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, LiteralString
@@ -17,12 +19,15 @@ from fencepost.errors import FencepostError
 from fencepost.publish import uuid7
 from fencepost.relay import times
 from fencepost.relay.cursor import OutboxCursor, TableVersion
+from fencepost.relay.inspection.columns import explain_type
+from fencepost.relay.inspection.facts import Table
+from fencepost.relay.inspection.table import check_table, describe_other_schemas, describe_problem
 from fencepost.relay.rows import Row
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
 from fencepost.relay.times import LocalAndSourceTime
-from fencepost.store.connections import connect_to_source
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.queries import load_named_statements, read_whole_sql_file
+from fencepost.store.relay import inspection
 
 _SQL: Final = load_named_statements("relay/outbox.sql")
 
@@ -34,10 +39,7 @@ STATEMENT_TIMEOUT_SECONDS: Final = 10.0
 _MIN_POSTGRES_VERSION: Final = 130000
 _EVENT_ID_UUID_VERSION: Final = 7
 _MAX_UUID7_MILLISECONDS: Final = 2**48 - 1
-_REQUIRED_COLUMNS: Final = (
-    "id", "event_type", "tenant", "payload", "binary_payload", "content_type", "idempotency_key",
-    "refs", "traceparent", "subscription", "event_id", "published_at", "encrypted", "relayed_at",
-)  # fmt: skip
+_INSPECT_EVERY_SECONDS: Final = 20.0
 
 
 class SourceError(FencepostError):
@@ -95,42 +97,73 @@ class SourceOutboxTable:
         self._conn = conn
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
+        self._origin = f"{conn.info.dbname} {schema}"
         self._clock = clock
         self._max_scanned = MIN_SCANNED_ROWS
         self._encoding = conn.info.parameter_status("server_encoding") or "UTF8"
         self._codec = python_codec_for(self._encoding)
+        self._connected_at = clock()
+        self._inspected_at = -math.inf
+        self._facts: Table | None = None
+        self._warnings: list[str] = []
+        self._other_schemas: list[str] | None = None
+        self._expects_policies = True
 
-    def check_usable(self) -> Sequence[str]:
-        """Raise SourceError unless this login can relay the table. Return any warnings."""
+    def check_usable(
+        self, list_relayed: Callable[[], Collection[str]] | None = None
+    ) -> Sequence[str]:
+        """Raise SourceError unless this login can relay the table. Return any warnings.
+
+        Most calls only check that the server takes writes, and repeat the last inspection's
+        warnings. ``list_relayed`` returns the database's schemas that are sources; if it is given,
+        outbox tables in other schemas are reported.
+        """
+        table = self._facts
+        if table is None or self._clock() >= self._inspected_at + _INSPECT_EVERY_SECONDS:
+            table = self.inspect()
+        else:
+            self._check_writable()
+        if list_relayed and self._other_schemas is None:
+            others = inspection.list_other_schemas(self.run_statement, table, ())
+            if others:
+                others = inspection.list_other_schemas(self.run_statement, table, list_relayed())
+            self._other_schemas = others
+        if self._other_schemas:
+            return [describe_other_schemas(self._other_schemas), *self._warnings]
+        return self._warnings
+
+    def inspect(self, *, with_all_roles: bool = False) -> Table:
+        """Read and judge the table's catalog now. Raise SourceError if it cannot be relayed."""
         if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
-        ((is_standby, exists, has_rights, is_filtered, columns, login),) = self.run_statement(
-            _SQL.inspect, schema=self._schema
+        self._check_writable()
+        table = inspection.read_table(
+            self.run_statement, self._schema, with_all_roles=with_all_roles
         )
-        table = f"{self._schema}.fencepost_outbox"
+        if table is None:
+            raise SourceError(
+                f"it has no table {self._schema}.fencepost_outbox; create it with the SQL of"
+                " `fencepost source sql`, or name its schema with `--schema`"
+            )
+        findings = list(check_table(table))
+        if problem := describe_problem(findings):
+            raise SourceError(problem)
+        self._facts = table
+        self._inspected_at = self._clock()
+        self._warnings = [str(finding) for finding in findings]
+        self._other_schemas = None
+        self._expects_policies = table.has_row_security or not table.holds_rows
+        return table
+
+    def _check_writable(self) -> None:
+        is_standby, is_read_only = inspection.read_write_mode(self.run_statement)
         if is_standby:
             raise SourceError("it is a read-only standby; the URL must lead to the primary")
-        if not exists:
+        if is_read_only:
             raise SourceError(
-                f"it has no table {table}; create it with the SQL of `fencepost source sql`, or"
-                " name its schema with `--schema`"
+                "it is read-only (default_transaction_read_only); the URL must lead to the primary,"
+                " with a login that may write"
             )
-        if not has_rights:
-            raise SourceError(
-                f"the login lacks rights; run there: `GRANT USAGE ON SCHEMA {self._schema} TO"
-                f" {login}; GRANT SELECT, UPDATE, DELETE ON {table} TO {login}`"
-            )
-        if is_filtered:
-            raise SourceError(
-                "row-level security could hide rows from the login; run there:"
-                f" `ALTER TABLE {table} DISABLE ROW LEVEL SECURITY`, or give the login BYPASSRLS"
-            )
-        if missing_columns := [name for name in _REQUIRED_COLUMNS if name not in columns]:
-            raise SourceError(
-                f"{table} lacks the columns {', '.join(missing_columns)}; see `fencepost source"
-                " sql`"
-            )
-        return ()
 
     def read_waiting_rows(
         self,
@@ -172,11 +205,12 @@ class SourceOutboxTable:
         if not count:
             return 0, 0.0
         clocks = LocalAndSourceTime(self._clock(), now)
-        oldest_age = clocks.ours - times.estimate_publish_time(
-            oldest, read=clocks, caught_up=caught_up
-        )
+        if oldest is None:
+            since = caught_up.ours if caught_up else self._connected_at
+        else:
+            since = times.estimate_publish_time(oldest, read=clocks, caught_up=caught_up)
         backlog = count if count <= MAX_EXACT_BACKLOG_COUNT else id_span
-        return backlog, oldest_age
+        return backlog, clocks.ours - since
 
     def count_unsent(self, scope: UnsentScope, now: datetime) -> int:
         """Count the waiting rows in a scope. ``now`` is the time of Fencepost's database."""
@@ -205,6 +239,7 @@ class SourceOutboxTable:
             max_bytes=MAX_RELAY_BATCH_BYTES,
             max_row_bytes=read_params.max_row_bytes,
             encoding=self._encoding,
+            row_security="on" if self._expects_policies else "off",
             **params,
         )
         ended = LocalAndSourceTime(self._clock(), results[0][1])
@@ -215,6 +250,8 @@ class SourceOutboxTable:
             for columns in results
             if columns[3] is not None
         ]
+        if len({(row.id, row.stored_id) for row in batch}) < len(batch):
+            raise SourceError("two rows have the same id and event_id; give each row its own id")
         batch.sort(key=lambda row: row.id)
         is_full = (
             len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_RELAY_BATCH_BYTES
@@ -224,7 +261,21 @@ class SourceOutboxTable:
     def _parse_row(
         self, columns: Sequence[Any], clocks: LocalAndSourceTime, read_params: OutboxReadParams
     ) -> Row:
-        id_, stored_id, published_at, size, subscription, binary, encrypted, text, *texts = columns
+        id_, stored_id, stored_time, has_time, size = columns[:5]
+        subscription, binary, encrypted, text, *texts = columns[5:]
+        if isinstance(subscription, str):
+            with suppress(ValueError):
+                subscription = UUID(subscription)
+        for name, value, type_ in (
+            ("event_id", stored_id, UUID),
+            ("subscription", subscription, UUID),
+            ("binary_payload", binary, bytes),
+            ("encrypted", encrypted, bytes),
+        ):
+            if value is not None and not isinstance(value, type_):
+                raise SourceError(f"row {id_} cannot be read: {explain_type(self.inspect(), name)}")
+        # A time that is too early could make an endpoint miss the event.
+        published_at = stored_time if has_time else clocks.theirs
         event_type, tenant, content_type, key, refs, traceparent = (
             None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
         )
@@ -233,7 +284,7 @@ class SourceOutboxTable:
         return Row(
             id=id_,
             stored_id=stored_id,
-            event_id=_event_id_for_row(stored_id, id_, published_at),
+            event_id=_event_id_for_row(stored_id, id_, stored_time or 0, self._origin),
             published=times.estimate_publish_time(
                 published_at, read=clocks, caught_up=read_params.caught_up
             ),
@@ -257,6 +308,9 @@ class SourceOutboxTable:
     def run_statement(self, statement: str, **params: object) -> list[Any]:
         """Run a statement, in which ``{table}`` stands for the outbox table."""
         query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
+        query = query.replace("{is_waiting}", _SQL.is_waiting).replace("{has_time}", _SQL.has_time)
+        # Only reads are strict: a DELETE may fire a trigger that uses a table with policies.
+        params.setdefault("row_security", "on")
         with ClientCursor(self._conn) as cur:
             cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
             while cur.nextset():
@@ -264,11 +318,15 @@ class SourceOutboxTable:
             return cur.fetchall() if cur.description else []
 
 
-def _event_id_for_row(stored_id: UUID, row_id: int, published_at: float) -> UUID:
+def _event_id_for_row(
+    stored_id: UUID | None, row_id: int, published_at: float, origin: str
+) -> UUID:
     """Return the row's id if it is a UUIDv7, as events need. Otherwise derive a stable UUIDv7."""
-    if stored_id.version == _EVENT_ID_UUID_VERSION:
+    if stored_id and stored_id.version == _EVENT_ID_UUID_VERSION:
         return stored_id
-    digest = hashlib.sha256(f"{stored_id} {row_id}".encode()).digest()
+    # Row ids repeat among sources, so a row without a UUID needs something else to set it apart.
+    fallback = published_at if published_at > 0 else origin
+    digest = hashlib.sha256(f"{stored_id or fallback} {row_id}".encode()).digest()
     return uuid7(int(min(max(published_at * 1000, 0), _MAX_UUID7_MILLISECONDS)), digest[:10])
 
 
@@ -285,12 +343,3 @@ def to_source_error(error: psycopg.Error) -> SourceError:
     if isinstance(error, psycopg.OperationalError):
         return SourceError(f"it cannot be reached: {text}")
     return SourceError(f"it refuses the relay: {text}")
-
-
-def check_source_usable(url: str, schema: str, *, clock: Callable[[], float]) -> None:
-    """Connect once, and raise SourceError unless the source can be relayed from here."""
-    try:
-        with connect_to_source(url) as conn:
-            SourceOutboxTable(conn, schema, clock=clock).check_usable()
-    except psycopg.Error as error:
-        raise to_source_error(error) from None

@@ -21,23 +21,13 @@ SELECT event_id::text, event_type, tenant, content_type, refs::text, subscriptio
 -- Sent in the same protocol message as each of the relay's statements, so that the two share one transaction: a frozen worker
 -- cannot leave it open, and no setting leaks through a pooler. The planner settings force use of the primary key, because the
 -- statistics usually say that the table is empty. Asynchronous commit is safe: if deleting a row or marking it as relayed is
--- lost, the row is read again and recognised as a duplicate.
+-- lost, the row is read again and recognised as a duplicate. With row_security off, a policy that the last inspection did not
+-- see raises an error instead of hiding rows.
 SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchronous_commit', 'off', true),
        set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
        set_config('enable_sort', 'off', true), set_config('jit', 'off', true),
-       set_config('max_parallel_workers_per_gather', '0', true);
-
--- name: inspect
-SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
-       has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'DELETE')
-       AND has_any_column_privilege(c.oid, 'UPDATE'),
-       row_security_active(c.oid),
-       ARRAY(SELECT a.attname::text FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0),
-       quote_ident(current_user)
-  FROM (SELECT) one
-  LEFT JOIN pg_namespace n ON n.nspname = %(schema)s
-  LEFT JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = 'fencepost_outbox'
+       set_config('max_parallel_workers_per_gather', '0', true), set_config('row_security', %(row_security)s, true);
 
 -- name: read
 -- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row also
@@ -45,7 +35,7 @@ SELECT pg_is_in_recovery(), c.oid IS NOT NULL,
 -- converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
        CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END,
-       r.id, r.event_id, date_part('epoch', r.published_at), r.size, r.subscription,
+       r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_time}, r.size, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,
        CASE WHEN r.fits THEN convert_to(r.payload, %(encoding)s) END,
        convert_to(CASE WHEN r.fits THEN r.event_type ELSE left(r.event_type, 200) END, %(encoding)s),
@@ -59,17 +49,26 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before,
               count(*) OVER () AS count
          FROM (SELECT o.*, coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
-                           + coalesce(octet_length(o.encrypted), 0) + octet_length(o.event_type) + coalesce(octet_length(o.tenant), 0)
+                           + coalesce(octet_length(o.encrypted), 0) + coalesce(octet_length(o.event_type), 0)
+                           + coalesce(octet_length(o.tenant), 0)
                            + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
                            + coalesce(octet_length(o.refs::text), 0) + coalesce(octet_length(o.traceparent), 0) AS size
                  FROM ({rows}
                       ) o) o
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
 
+-- name: is_waiting
+-- Some models write a zero time instead of NULL, such as Go's year 1.
+(relayed_at IS NULL OR relayed_at < '2000-01-01')
+
+-- name: has_time
+-- Whether published_at is a known moment: not NULL, a zero time, or without a zone. COALESCE resolves a domain.
+(pg_typeof(coalesce(published_at, NULL)) = 'timestamptz'::regtype AND published_at > '1970-01-02') IS TRUE
+
 -- name: waiting
 -- The oldest outbox rows of some tenants that have not been relayed, among the next max_scanned rows.
 SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT %(max_scanned)s) o
- WHERE o.relayed_at IS NULL
+ WHERE {is_waiting}
    AND (coalesce(o.tenant, '') = ANY (%(tenants)s::text[])) = %(are_included)s -- guard: another track has the tenant's older rows
    AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE         -- guard: rows that wait for their node would fill the batches
  ORDER BY o.id LIMIT %(limit)s
@@ -83,24 +82,27 @@ SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT 
 -- name: extent
 -- The table's newest id, and the last id that "waiting" has scanned if max_scanned stopped it.
 (SELECT ARRAY[n.id, CASE WHEN coalesce(r.count, 0) < %(limit)s AND coalesce(n.id, %(newest)s) - %(max_scanned)s::numeric >= n.start
-                         THEN (SELECT id FROM {table} WHERE id > n.start ORDER BY id OFFSET %(max_scanned)s - 1 LIMIT 1) END]
+                         THEN (SELECT id FROM {table} WHERE id > n.start ORDER BY id OFFSET %(max_scanned)s - 1 LIMIT 1) END]::bigint[]
    FROM (SELECT (SELECT id FROM {table} WHERE id > %(newest)s::bigint ORDER BY id DESC LIMIT 1), {start} AS start OFFSET 0) n)
 
 -- name: read_version
 -- Statistics can be seconds late, so a small table's are not used. Partitioned tables and views have none.
 SELECT concat_ws(' ', date_part('epoch', pg_postmaster_start_time()), c.oid, pg_relation_filepath(c.oid)),
        CASE WHEN current_setting('track_counts')::boolean AND c.relkind = 'r' AND NOT c.relhassubclass
+                 AND NOT row_security_active(c.oid)            -- guard: a policy may have hidden rows for a while
                  AND (SELECT true FROM {table} ORDER BY id OFFSET 1000 LIMIT 1)
             THEN pg_stat_get_tuples_inserted(c.oid) + pg_stat_get_tuples_updated(c.oid) END
   FROM pg_class c WHERE c.oid = '{table}'::regclass
 
 -- name: measure
 -- Counts waiting rows up to the limit. For a larger backlog, the caller uses the range of ids as an estimate.
-SELECT count(*), (SELECT max(id) FROM {table}) - min(o.id) + 1, date_part('epoch', min(o.published_at)), date_part('epoch', clock_timestamp())
-  FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND relayed_at IS NULL ORDER BY id LIMIT %(limit)s) o
+SELECT count(*), ((SELECT max(id) FROM {table}) - min(o.id) + 1)::bigint,
+       CASE WHEN bool_and({has_time}) THEN date_part('epoch', min(o.published_at)) END, date_part('epoch', clock_timestamp())
+  FROM (SELECT id, published_at FROM {table} WHERE id >= %(first)s::bigint AND {is_waiting} ORDER BY id LIMIT %(limit)s) o
 
 -- name: count_unsent
 -- The bounds are ages, since the source's clock may differ from ours.
 SELECT count(*) FROM {table}
- WHERE relayed_at IS NULL AND event_type LIKE ANY (%(patterns)s::text[]) AND event_type NOT LIKE 'fencepost.%%'
-   AND published_at >= now() - make_interval(secs => %(oldest)s) AND published_at < now() - make_interval(secs => %(newest)s)
+ WHERE {is_waiting} AND event_type LIKE ANY (%(patterns)s::text[]) AND event_type NOT LIKE 'fencepost.%%'
+   AND CASE WHEN {has_time} THEN published_at ELSE now() END >= now() - make_interval(secs => %(oldest)s)
+   AND CASE WHEN {has_time} THEN published_at ELSE now() END < now() - make_interval(secs => %(newest)s)

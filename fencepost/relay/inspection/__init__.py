@@ -1,0 +1,1 @@
+"""Judges an outbox table by its catalog: what stops the relay, and what deserves a warning."""

@@ -1,0 +1,238 @@
+"""A table either works, or the relay names the SQL after which it does."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from datetime import UTC, datetime, timedelta
+from urllib.parse import quote
+
+import psycopg
+import pytest
+
+from fencepost.operations.sources import inspect_source
+from fencepost.relay.inspection import access
+from fencepost.relay.inspection.facts import quote_name
+from fencepost.relay.sources import SourceSettings
+from fencepost.store.relay import inspection
+from fencepost.store.relay.outbox import outbox_table_ddl
+
+pytestmark = [pytest.mark.slow, pytest.mark.versions]
+
+T = "fencepost_outbox"
+ALTER = f"ALTER TABLE {T}"
+SECURE = f"{ALTER} ENABLE ROW LEVEL SECURITY;"
+OPEN = f"{SECURE} CREATE POLICY everything ON {T} USING (true);"
+NO_KEY = f"{ALTER} DROP CONSTRAINT {T}_pkey;"
+
+
+class Shop:
+    """A source with a login of its own, whose name needs quoting, and a role for visitors."""
+
+    def __init__(self, app, ours, admin):
+        self.app = app
+        self.ours = ours
+        self.run = admin.execute
+        name = f"Re'l\"a`y {uuid.uuid4().hex}"
+        self.login = quote_name(name)
+        self.anon = f"anon_{uuid.uuid4().hex}"
+        self.url = app.url.replace("//fencepost@", f"//{quote(name)}@")
+        self.run(f"CREATE ROLE {self.login} LOGIN; CREATE ROLE {self.anon}")
+        self.run(f"GRANT SELECT, UPDATE, DELETE ON {T} TO {self.login}")
+
+    def inspect(self, *known):
+        return inspect_source(SourceSettings(name="billing", url=self.url), known)
+
+    def findings(self):
+        found = self.inspect()
+        return [found.problem] if found.problem else found.warnings
+
+    def follow_advice(self):
+        for _ in ("problems", "warnings"):
+            for finding in self.findings():
+                self.run(re.fullmatch(r"[^`]*run there: `([^`]*)`", finding)[1])
+        assert self.findings() == []
+
+    def start(self, **settings):
+        self.ours.add(self.url, **settings)
+        relay = self.ours.relay()
+        self.ours.drain(relay)
+        return relay
+
+    def payloads(self):
+        return [self.ours.payload(id_) for id_ in self.ours.event_ids()]
+
+
+@pytest.fixture
+def shop(server, app, ours, monkeypatch):
+    with psycopg.connect(server.superuser_url(app.conn.info.dbname), autocommit=True) as admin:
+        shop = Shop(app, ours, admin)
+        for module in (access, inspection):  # roles are shared by all tests on the server
+            monkeypatch.setattr(module, "ANONYMOUS_ROLES", ("public", shop.anon))
+        yield shop
+        for role in (shop.login, shop.anon):
+            admin.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+# Each change, by words of its finding.
+PROBLEMS = {
+    "payload is jsonb": f"{ALTER} ALTER payload TYPE jsonb USING payload::jsonb",
+    "payload is bytea": f"{ALTER} ALTER payload TYPE bytea USING payload::bytea",
+    "payload is oid": f"{ALTER} ALTER payload TYPE oid USING lo_from_bytea(0, payload::bytea)",
+    "event_id is text": f"{ALTER} ALTER event_id TYPE varchar USING 'cuid' || id",
+    "id is uuid": f"{ALTER} ALTER id DROP DEFAULT, ALTER id TYPE uuid USING event_id",
+    "tenant is bigint": f"{ALTER} ALTER tenant TYPE bigint USING 7",
+    "published_at is bigint": f"{ALTER} DROP published_at, ADD published_at int8 DEFAULT 1.7e12",
+    "lacks the columns": f"{ALTER} DROP refs, DROP event_id",
+    "look relayed": f"{ALTER} DROP relayed_at, ADD relayed_at timestamptz DEFAULT now()",
+    "one UUIDv7": f"{ALTER} DROP event_id, ADD event_id uuid DEFAULT '{'01907000' + '7' * 24}'",
+    "does not number": f"{ALTER} DROP id, DROP event_id, ADD id int DEFAULT 0, ADD event_id uuid",
+    "replica identity": f"{NO_KEY} CREATE PUBLICATION p FOR TABLE {T}",
+    "FOR SELECT": SECURE,
+    "FOR DELETE": f"{SECURE} CREATE POLICY fencepost_delete ON {T} FOR SELECT USING (true)",
+    "FOR UPDATE": f"{SECURE} CREATE POLICY p ON {T} USING (true) WITH CHECK (relayed_at IS NULL)",
+    "ALTER POLICY": f"""{OPEN} CREATE POLICY "a`\n""b" ON {T} AS RESTRICTIVE
+        USING (tenant IN (SELECT 'x\n`''' FROM pg_am) OR id < 0)""",
+}
+WARNINGS = {
+    "no time zone": f"{ALTER} ALTER published_at TYPE timestamp(3)",
+    "subscription is text": f"{ALTER} ALTER subscription TYPE varchar(255)",
+    "encrypted is text": f"{ALTER} ALTER encrypted TYPE text",
+    "same for every row": f"{ALTER} ALTER published_at SET DEFAULT 'now'",
+    "id can be NULL": f"{NO_KEY} {ALTER} ALTER id DROP NOT NULL",
+    "no index": NO_KEY,
+    "unlogged": f"{ALTER} SET UNLOGGED",
+    "FROM PUBLIC": f"GRANT INSERT (event_type, payload) ON {T} TO PUBLIC",
+    "the trigger": f"""
+        CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER "Keep" BEFORE DELETE ON {T} FOR EACH ROW WHEN (OLD.id > 0)
+        EXECUTE FUNCTION keep()""",
+}
+
+
+@pytest.mark.parametrize("said", PROBLEMS | WARNINGS)
+def test_a_change_between_inspections_loses_nothing_and_its_advice_works(shop, app, ours, said):
+    relay = shop.start()
+    app.insert_many(2)
+    shop.run((PROBLEMS | WARNINGS)[said])
+    assert said in shop.findings()[0]
+    assert bool(shop.inspect().problem) == (said in PROBLEMS)
+    relay()
+    ours.tidy(relay)
+    if said in WARNINGS:
+        assert shop.payloads() == [b"1", b"2"]
+        assert relay.current_status().warnings == shop.findings()
+    shop.follow_advice()
+    ours.tidy(ours.take_over(relay))
+    assert sorted(shop.payloads()) == [b"1", b"2"]
+    assert (app.count(), ours.refused()) == (0, [])
+
+
+# The types that each tool gives an id, a string, JSON, a UUID and a time.
+MODELS = {
+    "django": (
+        "bigint GENERATED BY DEFAULT AS IDENTITY",
+        "varchar(255)",
+        "jsonb",
+        "uuid",
+        "timestamptz",
+    ),
+    "rails": ("bigserial", "varchar", "jsonb", "uuid", "timestamp(6)"),
+    "prisma": ("serial", "text", "jsonb", "text", "timestamp(3)"),
+    "drizzle": ("serial", "text", "jsonb", "uuid", "timestamp"),
+    "gorm": ("bigserial", "text", "bytea", "text", "timestamptz"),
+    "hibernate": ("bigint", "varchar(255)", "jsonb", "uuid", "timestamp(6)"),
+    "alembic": ("serial", "varchar", "json", "uuid", "timestamp"),
+}
+
+
+@pytest.mark.parametrize("tool", MODELS)
+def test_a_table_made_from_a_model_is_relayed_after_the_advice(shop, app, tool):
+    id_, text, json, uuid_, time = MODELS[tool]
+    app.conn.execute(f"""DROP TABLE {T}; CREATE TABLE {T} (
+        id {id_} PRIMARY KEY, event_type {text}, tenant {text}, payload {json}, refs {json},
+        binary_payload bytea, content_type {text}, idempotency_key {text}, traceparent {text},
+        subscription {uuid_}, event_id {uuid_}, published_at {time}, encrypted bytea,
+        relayed_at {time})""")
+    app.insert("7", id=1, event_id=str(uuid.uuid4()), published_at="now")
+    shop.follow_advice()
+    shop.start(keep_seconds=60)
+    assert (shop.payloads(), app.count("relayed_at IS NULL")) == ([b"7"], 0)
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (f"CREATE RULE r AS ON DELETE TO {T} DO INSTEAD NOTHING", 'the rule "r"'),
+        (f"{ALTER} RENAME TO t; CREATE VIEW {T} AS SELECT DISTINCT * FROM t", "allows no DELETE"),
+        ("ALTER ROLE {0} SET default_transaction_read_only = on", "read-only"),
+        (f"{SECURE} {ALTER} FORCE ROW LEVEL SECURITY, OWNER TO {{0}}", "does not own"),
+    ],
+    ids=["rule", "view", "read-only", "forced"],
+)
+def test_what_no_statement_can_safely_mend_is_explained(shop, change, said):
+    shop.run(change.format(shop.login))
+    assert said in shop.inspect().problem
+
+
+def test_partitions_views_and_column_grants_work(shop):
+    shop.run(f"""{ALTER} RENAME TO old; CREATE SCHEMA part;
+        CREATE TABLE {T} (LIKE old INCLUDING DEFAULTS, PRIMARY KEY (id, published_at))
+        PARTITION BY RANGE (published_at);
+        CREATE UNLOGGED TABLE part.{T} PARTITION OF {T} DEFAULT;
+        GRANT SELECT, DELETE, UPDATE (tenant) ON {T} TO {shop.login};
+        INSERT INTO {T} (event_type, payload) VALUES ('a.b', '1')""")
+    assert len(shop.inspect().warnings) == 2
+    shop.follow_advice()
+    shop.run(f"{ALTER} RENAME TO t; CREATE VIEW {T} AS TABLE t; GRANT ALL ON {T} TO {shop.login}")
+    assert "is a view" in shop.inspect().warnings[-1]
+    shop.start()
+    assert shop.payloads() == [b"1"]
+
+
+def test_visitors_are_reported_only_if_policies_let_them_in(shop):
+    shop.run(f"{SECURE} GRANT ALL ON {T} TO {shop.anon}")
+    shop.follow_advice()
+    assert shop.anon not in shop.inspect().access
+    with pytest.raises(psycopg.Error, match="row-level security"):
+        shop.run(f"SET LOCAL ROLE {shop.anon}; INSERT INTO {T} (id, event_type) VALUES (1, 'a')")
+    shop.run(f"CREATE POLICY p ON {T} FOR INSERT WITH CHECK (tenant = current_user)")
+    assert f'"{shop.anon}" (as policies allow)' in shop.inspect().access
+    assert shop.findings() == []
+    shop.run(f"ALTER POLICY p ON {T} WITH CHECK (true)")
+    (warning,) = shop.findings()
+    assert warning.startswith(f'"{shop.anon}" can insert')
+    shop.follow_advice()
+
+
+def test_a_new_policy_fails_the_next_read(shop):
+    relay = shop.start()
+    shop.run(SECURE)
+    relay()
+    assert "row-level security" in relay.current_status().problem
+
+
+def test_tables_in_other_schemas_are_named_unless_they_are_sources(shop, ours):
+    shop.run(f"CREATE SCHEMA acme; {outbox_table_ddl('acme')}")
+    assert '"acme"' in shop.findings()[0]
+    assert shop.inspect(ours.add(shop.url, "acme", schema="acme")).warnings == []
+
+
+def test_rows_with_nulls_and_zero_times_are_relayed_or_refused(shop, app, ours):
+    for column in ("event_id", "published_at", "event_type"):
+        shop.run(f"{ALTER} ALTER {column} DROP NOT NULL")
+    app.insert("1", event_id=None)
+    app.insert("2", event_id=None, published_at=None)
+    app.insert("3", relayed_at="0001-01-01Z", published_at="0001-01-01Z")
+    app.insert("4", event_type=None)
+    ours.tidy(shop.start())
+    assert shop.payloads() == [b"1", b"2", b"3"]
+    assert ([row.code for row in ours.refused()], app.count()) == (["invalid"], 0)
+
+
+def test_a_time_without_a_zone_does_not_make_an_event_older(shop, app, ours):
+    shop.run(WARNINGS["no time zone"])
+    app.conn.execute("SET timezone = 'America/Los_Angeles'")
+    id_ = app.insert()
+    shop.start()
+    assert ours.event(id_).created_at > datetime.now(UTC) - timedelta(hours=1)
