@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import random
+import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final
 
@@ -26,6 +29,7 @@ from fencepost.store.connections import (
     force_index_scans,
     is_database_outage,
 )
+from fencepost.worker.slots import ConnectionSlots
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +41,9 @@ MAX_BACKOFF_SECONDS = 10.0
 
 FAILED_STEP_RETRY_SECONDS: Final = 5.0
 """How long ``RoundRobinSteps`` skips a step that failed."""
+
+_MAX_SLOT_WAIT_SECONDS: Final = 30.0
+_WAIT_AFTER_REFUSAL_SECONDS: Final = 1.0
 
 ERRORS_NEEDING_RECONNECT = (
     # "cached plan must not change result type": a migration broke a prepared statement.
@@ -172,7 +179,8 @@ class RoundRobinSteps:
 class ReconnectingDbConnection:
     """An autocommit connection, reopened on demand. Arguments are as for ``connect``.
 
-    Threads may share it. A thread that has waited too long for it opens an extra connection.
+    Threads may share it. A thread that has waited too long for it opens an extra connection, up
+    to ``max_connections``. Beyond that threads take turns, so none may borrow twice at a time.
     ``on_connect`` is called with each new connection before a step gets it.
     """
 
@@ -186,6 +194,7 @@ class ReconnectingDbConnection:
         statement_limit: timedelta = STATEMENT_TIMEOUT,
         prefers_indexes: bool = False,
         patience: float = 0,
+        max_connections: int = sys.maxsize,
         on_connect: Callable[[Connection[Any]], None] | None = None,
     ) -> None:
         self._open_connection: Callable[[], Connection[Any]] = lambda: connect(
@@ -195,6 +204,8 @@ class ReconnectingDbConnection:
         self._max_wait_seconds = patience
         self._connection_returned = threading.Condition()
         self._idle: list[Connection[Any]] = []  # a stack: the most recently used is taken first
+        self._slots = ConnectionSlots(max_connections)
+        self._borrowers: dict[Connection[Any], threading.Thread] = {}
         self._is_connected = False
         self._prefers_indexes = prefers_indexes
         """Set for steps that write deliveries by id; see ``force_index_scans``."""
@@ -209,24 +220,33 @@ class ReconnectingDbConnection:
             DatabaseUnavailableError: connecting failed or the connection broke. A commit in
                 progress may have succeeded.
         """
-        idle_conn = self._take_idle_connection()
-        conn = idle_conn or self._connect()
-        try:
-            if idle_conn is None and self._prefers_indexes:
-                force_index_scans(conn)
-            if idle_conn is None and self._on_connect:
-                self._on_connect(conn)
-            yield conn
-        except psycopg.Error as error:
-            if conn.closed or conn.broken or is_database_outage(error):
-                conn.close()
-                text = " ".join(str(error).split())
-                raise DatabaseUnavailableError(f"The database went away: {text}") from error
-            if isinstance(error, ERRORS_NEEDING_RECONNECT):
-                conn.close()
-            raise
-        finally:
-            self._put_back_connection(conn)
+        with self._slots.hold(_MAX_SLOT_WAIT_SECONDS):
+            conn, is_new = self._take_or_connect()
+            self._borrowers[conn] = threading.current_thread()
+            try:
+                if is_new and self._prefers_indexes:
+                    force_index_scans(conn)
+                if is_new and self._on_connect:
+                    self._on_connect(conn)
+                yield conn
+            except psycopg.Error as error:
+                if conn.closed or conn.broken or is_database_outage(error):
+                    conn.close()
+                    text = " ".join(str(error).split())
+                    raise DatabaseUnavailableError(f"The database went away: {text}") from error
+                if isinstance(error, ERRORS_NEEDING_RECONNECT):
+                    conn.close()
+                raise
+            finally:
+                self._put_back_connection(conn)
+
+    def abort_use_by(self, thread: threading.Thread) -> None:
+        """Shut down the connection on which a thread is stuck, so that its slot becomes free."""
+        with self._connection_returned, suppress(OSError, psycopg.Error):
+            for conn, borrower in self._borrowers.copy().items():
+                if borrower is thread:
+                    with socket.socket(fileno=os.dup(conn.fileno())) as duplicate:
+                        duplicate.shutdown(socket.SHUT_RDWR)
 
     def close(self, *, keep: int = 0) -> None:
         """Close all but ``keep`` idle connections. A later use reconnects."""
@@ -235,10 +255,22 @@ class ReconnectingDbConnection:
             while len(self._idle) > keep:
                 self._idle.pop(0).close()
 
-    def _take_idle_connection(self) -> Connection[Any] | None:
+    def _take_or_connect(self) -> tuple[Connection[Any], bool]:
+        """Return a connection, and whether it is new."""
+        if conn := self._take_idle_connection(self._max_wait_seconds):
+            return conn, False
+        try:
+            return self._connect(), True
+        except DatabaseUnavailableError:
+            # At the server's connection limit, the connections that are open still work.
+            if conn := self._take_idle_connection(_WAIT_AFTER_REFUSAL_SECONDS):
+                return conn, False
+            raise
+
+    def _take_idle_connection(self, timeout: float) -> Connection[Any] | None:
         with self._connection_returned:
             if self._is_connected:
-                self._connection_returned.wait_for(lambda: self._idle, self._max_wait_seconds)
+                self._connection_returned.wait_for(lambda: self._idle, timeout)
             return self._idle.pop() if self._idle else None
 
     def _connect(self) -> Connection[Any]:
@@ -251,6 +283,7 @@ class ReconnectingDbConnection:
 
     def _put_back_connection(self, conn: Connection[Any]) -> None:
         with self._connection_returned:
+            del self._borrowers[conn]
             self._idle.append(conn)
             if conn.closed or not self._is_connected:
                 self.close()  # whatever broke one connection has probably broken the others

@@ -77,6 +77,16 @@ IDLE_ROLLUP_INTERVAL_SECONDS: Final = 25.0
 Monitoring watches the age of the statistics, and this keeps it under half a minute.
 """
 
+MAX_CONNECTIONS: Final = {
+    "claim": 2,
+    "fanout": 1,
+    "settle": 1,
+    "heartbeat": 1,
+    "upkeep": 3,  # two threads run long jobs, which leaves one for leases and mail
+    "relay": 3,
+}
+"""The connections for each purpose. A twelfth is opened briefly, to load keys or to sign off."""
+
 # Prefer Linux's CLOCK_BOOTTIME: it keeps counting while the machine is suspended, as leases do.
 _MONOTONIC_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -354,7 +364,7 @@ class Worker:
     ) -> StepLoopThread:
         settings = self._settings
         context = SharedRelayResources(
-            db=self._make_step_connection("relay"),
+            db=self._make_step_connection("relay", patience=0.01),
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
             environment=settings.environment,
@@ -599,6 +609,7 @@ class Worker:
             statement_limit=statement_limit,
             prefers_indexes=prefers_indexes,
             patience=patience,
+            max_connections=MAX_CONNECTIONS.get(name, 1),
             on_connect=self._fetch_holds if sends else None,
         )
         self._connections.append(db)

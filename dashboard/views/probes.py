@@ -29,7 +29,7 @@ from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.health.routes import RouteName
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
-from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, SourceState
+from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.health import diagnoses, notices
@@ -75,12 +75,14 @@ NODE_GAUGE_HELP_TEXTS: Final = {
 
 
 SOURCE_GAUGE_HELP_TEXTS: Final = {
-    "source_up": "1 if a worker reads the source or it is paused, otherwise 0.",
+    "source_up": f"1 if a worker reads the source, last within {MAX_READ_AGE_SECONDS} seconds,"
+    " or it is paused, otherwise 0.",
     "source_paused": "1 if the source is paused, otherwise 0.",
     "source_backlog": "Rows that waited at the last read, estimated above"
     f" {MAX_EXACT_BACKLOG_COUNT:,}.",
     "source_lag_seconds": "The longest that a row may have waited in the source's outbox.",
     "source_refused_rows": "Refused rows that wait for a retry or a discard.",
+    "source_warnings": "Warnings about the source's table, which its page shows.",
 }
 """Help texts of the gauges that each source has."""
 
@@ -238,11 +240,12 @@ def _source_gauges() -> Iterator[Metric]:
     }
     for source in list_sources(current_request_connection()):
         values = {
-            "source_up": source.state not in {SourceState.FAILING, SourceState.UNREAD},
+            "source_up": source.is_up,
             "source_paused": source.state is SourceState.PAUSED,
             "source_backlog": source.backlog or 0,
             "source_lag_seconds": source.lag_seconds,
             "source_refused_rows": source.refused,
+            "source_warnings": len(source.warnings),
         }
         for name, value in values.items():
             families[name].add_metric([source.name], value)

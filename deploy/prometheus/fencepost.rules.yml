@@ -99,11 +99,11 @@ groups:
         annotations:
           summary: Source {{ $labels.source }} is not being relayed. Its rows wait in the outbox.
       - alert: FencepostSourceBehind
-        expr: max by (source) (fencepost_source_lag_seconds) > 60 + 3540 * max by (source) (fencepost_source_paused)
+        expr: max by (source) (fencepost_source_lag_seconds) >= 60 + 3540 * max by (source) (fencepost_source_paused)
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: Rows of source {{ $labels.source }} have waited for {{ $value | humanizeDuration }}.
+          summary: Rows of source {{ $labels.source }} have waited for up to {{ $value | humanizeDuration }}.
       - alert: FencepostSourceRefusedRows
         expr: max by (source) (fencepost_source_refused_rows) > 0
         for: 5m

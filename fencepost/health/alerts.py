@@ -207,10 +207,10 @@ def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[Th
 def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.status_in_words}"
-    if source.state is SourceState.FAILING:
-        yield ThresholdBreach(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
-    elif source.is_lagging:
-        yield ThresholdBreach(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
+    if source.needs_attention:
+        is_failing = source.state is SourceState.FAILING
+        kind = AlertKind.SOURCE_FAILING if is_failing else AlertKind.SOURCE_BEHIND
+        yield ThresholdBreach(kind, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"
         note = f"{source.name}: {rows} refused"

@@ -23,7 +23,7 @@ from fencepost.health.failing_types import FailingType
 from fencepost.health.incidents import HealthStatus
 from fencepost.health.routes import UNANSWERED_ERRORS, Route, RouteName
 from fencepost.models import ErrorClass
-from fencepost.relay.sources import Source, SourceState
+from fencepost.relay.sources import Source
 
 _MAX_NAMED: Final = 3
 _HOST_ERRORS: Final = UNANSWERED_ERRORS | {ErrorClass.HTTP_5XX}
@@ -191,9 +191,8 @@ class Verdict:
             yield Obstacle("route", title, detail, known.since, known.example_id)
 
     def _stuck_sources(self) -> Iterator[Obstacle]:
-        failing = [each for each in self.sources if each.state is SourceState.FAILING]
-        lagging = [each for each in self.sources if each.is_lagging and each not in failing]
-        if stuck := failing + lagging:
+        if stuck := [each for each in self.sources if each.needs_attention]:
+            stuck.sort(key=lambda each: each.severity != "problem")
             names = _name_some(f"source {each.name}" for each in stuck)
             verb = "are late" if any(each.is_being_read for each in stuck) else "are not coming in"
             detail = " ".join(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
 
 from fencepost.deliveries.explanation import format_duration
@@ -27,6 +27,9 @@ PAUSED_LAG_WARNING_SECONDS: Final = 3600
 MAX_EXACT_BACKLOG_COUNT: Final = 10_000
 """A backlog is counted exactly up to this many rows, and estimated above."""
 
+MAX_READ_AGE_SECONDS: Final = 10
+"""A source counts as being read for this long after its last good read."""
+
 # The age at which a worker's report on a source is outdated. Workers report every 2 seconds.
 _MAX_WORKER_REPORT_AGE_SECONDS: Final = 5
 
@@ -39,7 +42,7 @@ class SourceState(StrEnum):
     RELAYING = "relaying"
     BEHIND = "behind"
     FAILING = "failing"
-    UNREAD = "unread"  # no worker holds the source's lease, or none has read it yet
+    UNREAD = "unread"  # no worker holds the source's lease, or none has read it lately
     PAUSED = "paused"
 
 
@@ -86,32 +89,53 @@ class Source:
 
     @property
     def state(self) -> SourceState:
-        """The status, derived from the last report."""
+        """The status, from the last report and its age. A lease alone proves nothing."""
         if self.paused_at:
             return SourceState.PAUSED
         if self.problem:
             return SourceState.FAILING
-        if self.worker_id is None or self.read_at is None:
+        if not self.is_being_read:
             return SourceState.UNREAD
-        if self.reported_lag >= LAG_WARNING_SECONDS:
+        if self.is_lagging:
             return SourceState.BEHIND
         return SourceState.RELAYING
 
     @property
     def is_being_read(self) -> bool:
-        """Whether a worker is reading the source successfully."""
-        return self.state in {SourceState.RELAYING, SourceState.BEHIND}
+        """Whether a worker read the source a moment ago, and goes on doing so."""
+        if self.paused_at or self.problem or self.worker_id is None or self.read_at is None:
+            return False
+        return self.unread_seconds < MAX_READ_AGE_SECONDS
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the source is being read, or is paused on purpose."""
+        return self.is_being_read or self.paused_at is not None
 
     @property
     def lag_seconds(self) -> float:
-        """The longest that a row may have waited. This grows while no worker reads the source."""
-        return self.reported_lag if self.is_being_read else self.reported_lag + self.unread_seconds
+        """The longest that a row may have waited, which includes the time since the last read."""
+        if self.is_being_read and not self.backlog:
+            return self.reported_lag
+        return self.reported_lag + self.unread_seconds
 
     @property
     def is_lagging(self) -> bool:
         """Whether the source's lag needs attention."""
         threshold = PAUSED_LAG_WARNING_SECONDS if self.paused_at else LAG_WARNING_SECONDS
         return self.lag_seconds >= threshold
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the overview and the alerts report the source."""
+        return self.state is SourceState.FAILING or self.is_lagging
+
+    @property
+    def severity(self) -> Literal["ok", "warning", "problem"]:
+        """How serious the status is. Refused rows and ``warnings`` are reported beside it."""
+        if self.state is SourceState.RELAYING:
+            return "ok"
+        return "problem" if self.needs_attention and not self.is_up else "warning"
 
     @property
     def status_in_words(self) -> str:
@@ -132,6 +156,8 @@ class Source:
     @property
     def advice(self) -> str | None:
         """What the operator should do about the status, formatted like ``status_in_words``."""
+        if self.state is SourceState.UNREAD and self.worker_id:
+            return f"if this lasts, check the log and the load of worker {self.worker_id}"
         return _ADVICE_BY_STATE.get(self.state, "").format(name=self.name) or None
 
     @property

@@ -28,7 +28,7 @@ class Source(TypedDict):
     name: str
     state: Annotated[
         Literal["relaying", "behind", "failing", "unread", "paused"],
-        Meta(description="`unread` if no worker has its lease"),
+        Meta(description="`unread` if no worker has its lease, or has read it in the last 10 s"),
     ]
     address: Annotated[str, Meta(description="its host, port and database")]
     schema: Annotated[str, Meta(description="the schema of its outbox table")]
@@ -40,6 +40,9 @@ class Source(TypedDict):
     refused: Annotated[int, Meta(description="the rows that wait for a retry or a discard")]
     problem: Annotated[str | None, Meta(description="why it cannot be relayed")]
     worker_id: Annotated[str | None, Meta(description="the worker that has its lease")]
+    warnings: Annotated[
+        list[str], Meta(description="what is wrong with its table, but does not stop the relay")
+    ]
 
 
 class Sources(TypedDict):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Final
 from uuid import UUID
@@ -19,11 +19,12 @@ from fencepost.worker.relay.relay import Relay
 log = logging.getLogger(__name__)
 
 RENEW_INTERVAL_SECONDS: Final = 2.0
-RELEASE_FAILING_AFTER_SECONDS: Final = 60.0
-"""After failing for this long, a relay gives up its lease: another worker may reach the source."""
 
-# The pause after taking a source's lease, so that other workers get some of the sources.
-_PAUSE_AFTER_NEW_LEASE_SECONDS: Final = 0.2
+# For how long a relay that cannot work is still renewed. After an outage of our database or a
+# freeze of the worker, it needs that time to recover.
+_GRACE_SECONDS: Final = 5.0
+# The pause after taking leases, so that other workers get some, and after finding a source locked.
+_SHORT_PAUSE_SECONDS: Final = 0.2
 _RELAY_STOP_TIMEOUT_SECONDS: Final = 2.0
 
 
@@ -57,19 +58,25 @@ class SourceLeasesStep:
         self._interval = min(RENEW_INTERVAL_SECONDS, lease.total_seconds() / 3)
         self._running_relays: dict[Relay, StepLoopThread] = {}
         self._stopping_relays: dict[Relay, StepLoopThread] = {}
-        self._given_up_at: dict[UUID, float] = {}  # when this worker gave up each source's lease
+        self._unable_since: dict[Relay, float] = {}
+        self._left_to_others_until: dict[UUID, float] = {}
         self._lock = threading.Lock()
 
     def __call__(self) -> float:
-        """Renew each lease and store its relay's report, then take another lease if one is free."""
+        """Renew the leases and store the relays' reports, then take leases that are free."""
         with self._lock:
             self._close_stopped_relays()
-            for relay in list(self._running_relays):
-                self._renew_lease(relay)
+            for relay in (*self._running_relays, *self._stopping_relays):
+                for link in relay.list_open_connections():
+                    link.abort_if_past_deadline()
+            are_renewed = self._renew_leases()
+            self._give_up_leases()
             with self._db.borrow() as conn:
                 self.has_sources = sources.has_unpaused_source(conn)
-            is_taken = self.has_sources and self._take_next_lease()
-        return min(_PAUSE_AFTER_NEW_LEASE_SECONDS, self._interval) if is_taken else self._interval
+            is_taken = self.has_sources and self._take_leases()
+        if is_taken or not are_renewed:
+            return min(_SHORT_PAUSE_SECONDS, self._interval)
+        return self._interval
 
     def stop(self) -> None:
         """End the relays, and release their leases so that another worker can take over at once.
@@ -80,51 +87,69 @@ class SourceLeasesStep:
             relays = list(self._running_relays)
             for relay in relays:
                 self._stop_relay(relay)
-            for relay, loop in self._stopping_relays.items():
-                if not loop.join(_RELAY_STOP_TIMEOUT_SECONDS):
-                    for link in relay.list_open_connections():
-                        link.abort()
-                    loop.join(_RELAY_STOP_TIMEOUT_SECONDS)
-            self._close_stopped_relays()
-            for relay in relays:
-                self._release_lease(relay)
+            self._wait_for_stopping_relays()
+            for relay in self._stopping_relays:
+                relay.abort()
+            self._wait_for_stopping_relays()
+            self._report(relays, lease=timedelta())
 
-    def _renew_lease(self, relay: Relay) -> None:
-        for link in relay.list_open_connections():
-            link.abort_if_past_deadline()
-        began = self._context.clock()
-        failing_since = relay.failing_since
-        if failing_since is not None and began - failing_since >= RELEASE_FAILING_AFTER_SECONDS:
-            self._stop_relay(relay)
-            self._given_up_at[relay.lease.source_id] = began
-            self._release_lease(relay)
-            return
-        if not relay.is_lost:
-            with self._db.borrow() as conn:
-                if sources.renew_source_lease(
-                    conn, relay.lease, relay.current_status(), lease=self._lease
-                ):
-                    relay.valid_until = began + self._lease.total_seconds()
-                    return
-        log.info("source.lease_ended source=%s", relay.lease.name)
-        self._stop_relay(relay)
+    def _renew_leases(self) -> bool:
+        """Renew the leases that are due or have news. Return False if a source was locked."""
+        valid_until = self._context.clock() + self._lease.total_seconds()
+        for relay in [relay for relay in self._running_relays if relay.is_lost]:
+            self._end_lost_relay(relay)
+        due = [
+            relay
+            for relay in self._running_relays
+            if relay.has_news or valid_until - relay.valid_until >= self._interval / 2
+        ]
+        renewed = self._report(due, lease=self._lease)
+        for relay in due:
+            if relay.lease.source_id not in renewed:
+                self._end_lost_relay(relay)
+            elif renewed[relay.lease.source_id]:
+                relay.valid_until = valid_until
+        return all(renewed.values())
 
-    def _take_next_lease(self) -> bool:
-        began = self._context.clock()
-        self._given_up_at = {
-            id_: at for id_, at in self._given_up_at.items() if began < at + 2 * self._interval
+    def _give_up_leases(self) -> None:
+        """Release the leases of relays that cannot work, and let other workers try first."""
+        now = self._context.clock()
+        self._unable_since = {
+            relay: self._unable_since.get(relay, now)
+            for relay in self._running_relays
+            if relay.cannot_work
         }
+        unable = [relay for relay, at in self._unable_since.items() if now >= at + _GRACE_SECONDS]
+        for relay in unable:
+            log.warning("source.given_up source=%s", relay.lease.name)
+            free_at = now + relay.current_status().backoff
+            self._left_to_others_until[relay.lease.source_id] = free_at + 2 * self._interval
+            self._stop_relay(relay)
+        try:  # report first: after the abort, a relay no longer knows that it was stuck
+            self._report(unable, lease=timedelta())
+        finally:
+            for relay in unable:
+                relay.abort()
+
+    def _take_leases(self) -> bool:
+        """Take as many free leases as this worker has, and one more. Return whether it got any."""
+        began = self._context.clock()
+        self._left_to_others_until = {
+            id_: until for id_, until in self._left_to_others_until.items() if began < until
+        }
+        running = [relay.lease.source_id for relay in self._running_relays]
         with self._db.borrow() as conn:
-            lease = sources.take_source_lease(
+            leases = sources.take_source_leases(
                 conn,
                 worker_id=self._worker_id,
                 lease=self._lease,
                 environment=self._context.environment,
-                passed_over=self._given_up_at,
+                limit=len(running) + 1,
+                passed_over=[*running, *self._left_to_others_until],
             )
-        if lease is not None:
+        for lease in leases:
             self._start_relay(lease, valid_until=began + self._lease.total_seconds())
-        return lease is not None
+        return bool(leases)
 
     def _start_relay(self, lease: SourceLease, *, valid_until: float) -> None:
         relay = Relay(self._context, lease, self._endpoint_keyring, valid_until=valid_until)
@@ -137,14 +162,29 @@ class SourceLeasesStep:
         self._stopping_relays[relay] = self._running_relays.pop(relay)
         self._stopping_relays[relay].stop()
 
-    def _release_lease(self, relay: Relay) -> None:
+    def _end_lost_relay(self, relay: Relay) -> None:
+        log.info("source.lease_ended source=%s", relay.lease.name)
+        self._stop_relay(relay)
+
+    def _report(self, relays: Sequence[Relay], *, lease: timedelta) -> dict[UUID, bool]:
+        if not relays:
+            return {}
         with self._db.borrow() as conn:
-            sources.renew_source_lease(conn, relay.lease, relay.current_status(), lease=timedelta())
+            for relay in relays:
+                relay.has_news = False
+            reports = [(relay.lease, relay.current_status()) for relay in relays]
+            return sources.renew_source_leases(conn, reports, lease=lease)
+
+    def _wait_for_stopping_relays(self) -> None:
+        deadline = self._context.clock() + _RELAY_STOP_TIMEOUT_SECONDS
+        for loop in self._stopping_relays.values():
+            loop.join(max(0.0, deadline - self._context.clock()))
+        self._close_stopped_relays()
 
     def _close_stopped_relays(self) -> None:
         for relay, loop in list(self._stopping_relays.items()):
             if loop.join(0):
                 relay.close()
                 del self._stopping_relays[relay]
-            for link in relay.list_open_connections():
-                link.abort_if_past_deadline()
+            elif relay.is_stuck:
+                relay.abort()  # it may hold a connection that other relays need

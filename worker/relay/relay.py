@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -28,6 +29,7 @@ from fencepost.worker.relay.intake import (
 )
 from fencepost.worker.relay.link import AbortableConnection
 from fencepost.worker.relay.reader import SourceReader
+from fencepost.worker.relay.source import LoginRefusedError
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +37,16 @@ BUSY_POLL_SECONDS: Final = 0.03
 IDLE_POLL_SECONDS: Final = 0.2
 # For how long after the last relayed row the source is polled every BUSY_POLL_SECONDS.
 _FAST_POLL_DURATION_SECONDS: Final = 2.0
-_RETRY_AFTER_ERROR_SECONDS: Final = 1.0
 _MAINTENANCE_INTERVAL_SECONDS: Final = 2.0
+
+# The pauses after consecutive failures, in seconds. The last one repeats.
+_RETRY_PAUSES: Final = (1.0, 1.0, 2.0, 3.0)
+_LOGIN_PAUSES: Final = (5.0, 10.0, 20.0, 30.0)
+
+# When a relay counts as unable to work. Another worker seldom helps if the source is at fault.
+_MAX_SOURCE_FAILURE_SECONDS: Final = 55.0
+_MAX_OWN_FAILURE_SECONDS: Final = 5.0
+_MAX_STUCK_SECONDS: Final = 40.0
 
 
 class Relay:
@@ -45,7 +55,7 @@ class Relay:
     Attributes:
         valid_until: the earliest time at which the lease can expire. After it, relaying stops.
         is_lost: a database has refused the lease's token.
-        failing_since: when the current run of failures began, or None if the last batch worked.
+        has_news: its status has changed since it was last stored.
     """
 
     def __init__(
@@ -59,7 +69,7 @@ class Relay:
         self.lease = lease
         self.valid_until = valid_until
         self.is_lost = False
-        self.failing_since: float | None = None
+        self.has_news = False
         self.on_change: Callable[[], None] = lambda: None
         """Called when the relay's status has changed and should be stored at once."""
         self._clock = context.clock
@@ -69,41 +79,37 @@ class Relay:
         self._event_writer = self._reader.event_writer
         self._problem = lease.problem
         self._maintained_at = -math.inf
+        self._db = context.db
+        self._thread: threading.Thread | None = None
+        self._step_due_at = self._clock()
+        self._give_up_at = math.inf
+        self._next_login_at = -math.inf
+        self._failures = 0
+        self._is_aborted = False
+        # A hand-over does not begin the backoff anew. An edit does, since it clears the problem.
+        self._refused_logins = len(_LOGIN_PAUSES) if lease.problem else 0
 
     def __call__(self) -> float:
         """Relay one batch, and return the seconds until the next."""
-        if self.is_lost or self._clock() > self.valid_until:
-            self.close()
-            return IDLE_POLL_SECONDS
+        self._thread = threading.current_thread()
+        pause = 0.0
         try:
-            pause = self._maintain_and_relay_batch()
-        except SourceLeaseLostError:
-            self.is_lost = True
-            self.on_change()
-            return 0
-        except NodeLostEventsError:
-            return 0
-        except DatabaseUnavailableError:
-            raise
-        except FencepostError as error:
-            self._record_failure(str(error))
-            return _RETRY_AFTER_ERROR_SECONDS
-        except Exception as error:
-            if isinstance(error, psycopg.Error):
-                why = first_line_of_error(error)
-            else:
-                why = type(error).__name__
-            self._record_failure(f"its events cannot be written: {why}")
-            raise
-        self.failing_since = None
-        away = [
-            f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
-        ]
-        if away and self._event_writer.held:
-            self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
-        else:
-            self._report_problem_if_changed(None)
+            pause = self._step()
+        finally:
+            self._step_due_at = self._clock() + pause
         return pause
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether its thread has long neither ended a step nor begun a statement on the source."""
+        link = self._source.link
+        active_at = max(self._step_due_at, link.used_at if link else -math.inf)
+        return self._clock() >= active_at + _MAX_STUCK_SECONDS
+
+    @property
+    def cannot_work(self) -> bool:
+        """Whether it has failed or been stuck for so long that another worker should try."""
+        return self.is_stuck or self._clock() >= self._give_up_at
 
     def current_status(self) -> RelayStatus:
         """Return the source's current status and backlog. Any thread may call this."""
@@ -111,7 +117,7 @@ class Relay:
         caught_up = self._reader.caught_up
         backlog, lag, measured_at = self._reader.backlog or (None, None, None)
         return RelayStatus(
-            problem=self._problem,
+            problem=self._problem or ("its relay is stuck" if self.is_stuck else None),
             backlog=backlog,
             lag=lag,
             read_ago=None if measured_at is None else now - measured_at,
@@ -119,6 +125,7 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
             checkpoint=self._reader.checkpoint,
             warnings=self._source.warnings,
+            backoff=max(0.0, self._next_login_at - now),
         )
 
     def list_open_connections(self) -> list[AbortableConnection]:
@@ -128,10 +135,59 @@ class Relay:
             *self._event_writer.nodes.list_open_connections(),
         ]
 
+    def abort(self) -> None:
+        """End any wait for a database. Any thread may call this."""
+        self._is_aborted = True
+        for link in self.list_open_connections():
+            link.abort()
+        if self._thread:
+            self._db.abort_use_by(self._thread)
+
     def close(self) -> None:
         """Close the connections."""
         self._source.close()
         self._event_writer.close()
+
+    def _step(self) -> float:
+        if self.is_lost or self._clock() > self.valid_until:
+            self.close()
+            return IDLE_POLL_SECONDS
+        try:
+            pause = self._maintain_and_relay_batch()
+        except SourceLeaseLostError:
+            self.is_lost = True
+            self._announce_news()
+            return 0
+        except NodeLostEventsError:
+            return 0
+        except DatabaseUnavailableError as error:
+            problem = f"its relay cannot use Fencepost's own database. {error}"
+            self._record_failure(problem, _MAX_OWN_FAILURE_SECONDS)
+            raise
+        except FencepostError as error:
+            self._record_failure(str(error), _MAX_SOURCE_FAILURE_SECONDS)
+            return self._back_off(error)
+        except Exception as error:
+            if isinstance(error, psycopg.Error):
+                why = first_line_of_error(error)
+            else:
+                why = type(error).__name__
+            self._record_failure(
+                f"its events cannot be written: {why}", _MAX_SOURCE_FAILURE_SECONDS
+            )
+            raise
+        self._give_up_at = math.inf
+        self._next_login_at = -math.inf
+        self._failures = 0
+        self._refused_logins = 0
+        away = [
+            f"node {name} is away: {why}" for name, why in self._event_writer.nodes.away.items()
+        ]
+        if away and self._event_writer.held:
+            self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
+        else:
+            self._report_problem_if_changed(None)
+        return pause
 
     def _maintain_and_relay_batch(self) -> float:
         has_more = False
@@ -142,7 +198,7 @@ class Relay:
         is_first = self._reader.backlog is None
         has_more |= self._reader.relay_next_batch()
         if is_first:
-            self.on_change()
+            self._announce_news()
         if has_more:
             return 0
         self._source.reset_statement_timeout()
@@ -152,9 +208,23 @@ class Relay:
         )
         return BUSY_POLL_SECONDS if is_busy else IDLE_POLL_SECONDS
 
-    def _record_failure(self, problem: str) -> None:
-        if self.failing_since is None:
-            self.failing_since = self._clock()
+    def _back_off(self, error: FencepostError) -> float:
+        if isinstance(error, LoginRefusedError):
+            self._refused_logins = min(self._refused_logins + 1, len(_LOGIN_PAUSES))
+            pause = _LOGIN_PAUSES[self._refused_logins - 1]
+            self._next_login_at = self._clock() + pause
+            return pause
+        self._failures = min(self._failures + 1, len(_RETRY_PAUSES))
+        return _RETRY_PAUSES[self._failures - 1]
+
+    def _announce_news(self) -> None:
+        self.has_news = True
+        self.on_change()
+
+    def _record_failure(self, problem: str, patience: float) -> None:
+        if self._is_aborted:  # the error then says nothing about the source
+            return
+        self._give_up_at = min(self._give_up_at, self._clock() + patience)
         self._report_problem_if_changed(problem)
 
     def _report_problem_if_changed(self, problem: str | None) -> None:
@@ -165,4 +235,4 @@ class Relay:
         else:
             log.info("source.recovered source=%s", self.lease.name)
         self._problem = problem
-        self.on_change()
+        self._announce_news()

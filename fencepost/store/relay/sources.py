@@ -132,7 +132,7 @@ def audit_source_action(
 
 
 def set_source_paused(conn: Connection[Any], name: str, *, is_paused: bool, actor: str) -> Source:
-    """Pause or resume a source. Doing so twice changes nothing."""
+    """Pause or resume a source. Resuming a failing source makes the workers try it again."""
     require_transaction(conn)
     source = get_source(conn, name)
     statement = _SQL.set_paused.format(end_lease=_SQL.end_lease)
@@ -197,6 +197,7 @@ class RelayStatus:
     caught_up_by_source: float | None = None
     checkpoint: Checkpoint | None = None
     warnings: Sequence[str] | None = None
+    backoff: float = 0  # for how long no worker should try the source's login
 
 
 def has_unpaused_source(conn: Connection[Any]) -> bool:
@@ -204,38 +205,75 @@ def has_unpaused_source(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.any_active))
 
 
-def take_source_lease(
+def take_source_leases(
     conn: Connection[Any],
     *,
     worker_id: str,
     lease: timedelta,
     environment: str | None,
+    limit: int,
     passed_over: Collection[UUID] = (),
-) -> SourceLease | None:
-    """Lease one source that no worker holds."""
+) -> Sequence[SourceLease]:
+    """Lease sources that no worker holds."""
     params = {
         "worker_id": worker_id,
         "lease": lease,
         "environment": environment,
         "passed_over": list(passed_over),
+        "limit": limit,
     }
-    return fetch_one(conn, SourceLease, _TAKE_LEASE_SQL, params)
+    return fetch_all(conn, SourceLease, _TAKE_LEASE_SQL, params)
+
+
+def take_source_lease(
+    conn: Connection[Any], *, worker_id: str, lease: timedelta, environment: str | None
+) -> SourceLease | None:
+    """Lease one source that no worker holds."""
+    taken = take_source_leases(
+        conn, worker_id=worker_id, lease=lease, environment=environment, limit=1
+    )
+    return taken[0] if taken else None
 
 
 def renew_source_lease(
     conn: Connection[Any], source_lease: SourceLease, status: RelayStatus, *, lease: timedelta
 ) -> bool:
-    """Store the relay's status and renew the source's lease. Return False if the lease is lost."""
+    """Store one relay's status and renew its lease. Return whether that was done."""
+    return any(renew_source_leases(conn, [(source_lease, status)], lease=lease).values())
+
+
+def renew_source_leases(
+    conn: Connection[Any], reports: Sequence[tuple[SourceLease, RelayStatus]], *, lease: timedelta
+) -> dict[UUID, bool]:
+    """Store the relays' statuses and renew their leases. A ``lease`` of zero releases them.
+
+    Return, for each source whose lease is not lost, whether it was renewed. A locked one is not.
+    """
+    figures = [
+        {
+            "place": place,
+            "id": str(held.source_id),
+            "token": held.fencing_token,
+            "backlog": status.backlog,
+            "lag": status.lag,
+            "read_ago": status.read_ago,
+            "caught_up_ago": status.caught_up_ago,
+            "caught_up_by_source": status.caught_up_by_source,
+            "checkpoint": status.checkpoint,
+            "backoff": 0 if lease else status.backoff,
+        }
+        for place, (held, status) in enumerate(reports, 1)
+    ]
+    # Texts go in arrays, where characters that the database's encoding lacks are replaced.
+    problems = [status.problem and escape_to_one_line(status.problem) for _, status in reports]
     params = {
         "lease": lease,
-        "problems": encode_text_array([status.problem and escape_to_one_line(status.problem)]),
-        "backlog": status.backlog,
-        "lag": status.lag,
-        "read_ago": status.read_ago,
-        "caught_up_ago": status.caught_up_ago,
-        "caught_up_by_source": status.caught_up_by_source,
-        "checkpoint": json.dumps(status.checkpoint),
-        "warnings": encode_text_array(map(escape_to_one_line, status.warnings or ())),
-        "is_inspected": status.warnings is not None,
+        "reports": json.dumps(figures),
+        "problems": encode_text_array(problems),
+        "warnings": encode_text_array(_as_lines(status.warnings) for _, status in reports),
     }
-    return bool(conn.execute(_SQL.renew, source_lease.fencing_sql_params | params).rowcount)
+    return dict(conn.execute(_SQL.renew, params).fetchall())
+
+
+def _as_lines(texts: Sequence[str] | None) -> str | None:
+    return None if texts is None else "\n".join(map(escape_to_one_line, texts))

@@ -24,12 +24,14 @@ fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL, pr
 
 -- name: update
 UPDATE webhook_sources
-   SET url_sealed = %(url_sealed)s, address = %(address)s, outbox_schema = %(schema)s, keep_seconds = %(keep_seconds)s, {end_lease}
+   SET url_sealed = %(url_sealed)s, address = %(address)s, outbox_schema = %(schema)s,
+       keep_seconds = %(keep_seconds)s, {end_lease}
  WHERE id = %(id)s
 
 -- name: set_paused
+-- Resuming a failing source ends its lease too, and with it the wait for the next try.
 UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, {end_lease}
- WHERE id = %(id)s AND (paused_at IS NOT NULL) <> %(is_paused)s
+ WHERE id = %(id)s AND ((paused_at IS NOT NULL) <> %(is_paused)s OR (paused_at IS NULL AND problem IS NOT NULL))
 
 -- name: lock
 -- Locks a source that is about to be removed. Taking the lock waits for any worker that is storing the source's refused rows.
@@ -42,7 +44,7 @@ DELETE FROM webhook_sources WHERE id = %(id)s
 SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 
 -- name: take
--- Leases a source that no worker is relaying. The new fencing token is at least the time in milliseconds, so that even after this
+-- Leases sources that no worker is relaying. The new fencing token is at least the time in milliseconds, so that even after this
 -- database is restored it exceeds the tokens that other nodes have stored for the source.
 WITH free AS MATERIALIZED (
     SELECT s.id FROM webhook_sources s
@@ -50,7 +52,7 @@ WITH free AS MATERIALIZED (
        AND s.paused_at IS NULL                                          -- guard: it is paused
        AND (s.lease_expires_at > fencepost_now()) IS NOT TRUE           -- guard: another worker relays it
        AND {is_our_environment}                                         -- guard: a copy would take the original's rows
-     ORDER BY s.name LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+     ORDER BY s.name LIMIT %(limit)s FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE webhook_sources s
    SET worker_id = %(worker_id)s, lease_expires_at = fencepost_now() + %(lease)s,
@@ -61,15 +63,35 @@ RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_sch
           date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint
 
 -- name: renew
--- Renews the lease and stores the relay's status, whose times are given as seconds ago. If the relay has not read the source under this
--- lease, the stored status values are kept.
-UPDATE webhook_sources s
-   SET lease_expires_at = t.now + %(lease)s, problem = (%(problems)s::text[])[1], checkpoint = %(checkpoint)s::jsonb,
-       warnings = CASE WHEN %(is_inspected)s THEN %(warnings)s::text[] ELSE s.warnings END,
-       backlog = coalesce(%(backlog)s, s.backlog), lag_seconds = coalesce(%(lag)s, s.lag_seconds),
-       read_at = coalesce(t.now - make_interval(secs => %(read_ago)s), s.read_at),
-       caught_up_at = coalesce(t.now - make_interval(secs => %(caught_up_ago)s), s.caught_up_at),
-       clock_ahead = coalesce(%(caught_up_by_source)s - date_part('epoch', t.now) + %(caught_up_ago)s, s.clock_ahead)
-  FROM (SELECT fencepost_now() AS now) t
- WHERE s.id = %(source_id)s
-   AND s.fencing_token = %(fencing_token)s                              -- guard: the lease was lost
+-- Renews leases and stores their relays' reports, whose times are given as seconds ago. What a relay does not know yet
+-- keeps its stored value. Returns the leases that are still held. A locked source is skipped, so it delays no other.
+-- A lease that is released during a backoff runs on without a worker, so that no worker of any version tries early.
+WITH reports AS MATERIALIZED (
+    SELECT r.*, (%(problems)s::text[])[r.place] AS problem, (%(warnings)s::text[])[r.place] AS warnings
+      FROM jsonb_to_recordset(%(reports)s::jsonb) AS r(
+               place integer, id uuid, token bigint, backlog bigint, lag float8, read_ago float8, caught_up_ago float8,
+               caught_up_by_source float8, checkpoint jsonb, backoff float8)
+),
+locked AS MATERIALIZED (
+    SELECT r.* FROM reports r CROSS JOIN webhook_sources s
+     WHERE s.id = r.id
+       AND s.fencing_token = r.token                                    -- guard: the lease was lost
+       FOR NO KEY UPDATE OF s SKIP LOCKED
+),
+renewed AS (
+    UPDATE webhook_sources s
+       SET lease_expires_at = t.now + %(lease)s + make_interval(secs => r.backoff),
+           worker_id = CASE WHEN r.backoff = 0 THEN s.worker_id END,
+           problem = r.problem, warnings = coalesce(string_to_array(r.warnings, chr(10)), s.warnings),
+           checkpoint = r.checkpoint,
+           backlog = coalesce(r.backlog, s.backlog), lag_seconds = coalesce(r.lag, s.lag_seconds),
+           read_at = coalesce(t.now - make_interval(secs => r.read_ago), s.read_at),
+           caught_up_at = coalesce(t.now - make_interval(secs => r.caught_up_ago), s.caught_up_at),
+           clock_ahead = coalesce(r.caught_up_by_source - date_part('epoch', t.now) + r.caught_up_ago, s.clock_ahead)
+      FROM locked r CROSS JOIN (SELECT fencepost_now() AS now) t
+     WHERE s.id = r.id
+    RETURNING s.id
+)
+SELECT r.id, renewed.id IS NOT NULL
+  FROM reports r JOIN webhook_sources s ON s.id = r.id LEFT JOIN renewed ON renewed.id = r.id
+ WHERE renewed.id IS NOT NULL OR s.fencing_token = r.token

@@ -1,0 +1,47 @@
+"""A worker's relays share a few connections to our database."""
+
+from __future__ import annotations
+
+import pytest
+
+from fencepost.errors import DatabaseUnavailableError
+from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.worker.slots import ConnectionSlots
+from fencepost.worker.worker import MAX_CONNECTIONS, Worker
+from support.receiver import Receiver
+from support.workers import WorkerThread
+
+SOURCES = 20
+ROWS = 10
+CONNECTIONS = (
+    "SELECT count(*) FROM pg_stat_activity"
+    " WHERE datname = current_database() AND starts_with(application_name, %s)"
+)
+
+
+def test_a_wait_for_a_slot_ends_and_loses_no_slot():
+    slots = ConnectionSlots(1)
+    for _ in range(2):
+        with slots.hold(0), pytest.raises(DatabaseUnavailableError), slots.hold(0):
+            pass
+
+
+def test_the_limits_leave_one_of_twelve_connections_for_keys():
+    assert sum(MAX_CONNECTIONS.values()) < 12
+
+
+@pytest.mark.slow
+def test_busy_sources_share_connections_beside_one_that_is_locked(app, ours, records, settings):
+    with Receiver() as receiver:
+        records.subscription(url=receiver.url)
+        for name in (f"s{number}" for number in range(SOURCES)):
+            app.conn.execute(f"CREATE SCHEMA {name}; SET search_path = {name}")
+            app.conn.execute(outbox_table_ddl())
+            app.insert_many(ROWS)
+            ours.add(app.url, name, schema=name)
+        app.conn.execute("BEGIN; LOCK s0.fencepost_outbox")
+        with WorkerThread(Worker(settings(ours.url))):
+            receiver.wait_for((SOURCES - 1) * ROWS)
+            app.conn.execute("COMMIT")
+            assert records.value(CONNECTIONS, "fencepost worker relay") <= 3
+            assert records.value(CONNECTIONS, "fencepost worker") <= 12
