@@ -231,6 +231,8 @@ class Tenant:
     contacts: Sequence[str] = field(default=(), hash=False)  # e-mail addresses that get its notices
     # Names that give the tenant access to the event types whose ``feature`` is one of them.
     features: Sequence[str] = field(default=(), hash=False)
+    # The sources that may still have rows of a removed tenant.
+    awaited_sources: Sequence[str] = field(default=(), hash=False)
 
     @property
     def state(self) -> Literal["active", "paused", "removing", "removed"]:

@@ -23,7 +23,7 @@ from fencepost.store.health.diagnoses import delete_old_release_reasons
 from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
-from fencepost.store.relay import refusals
+from fencepost.store.relay import erasures, refusals
 from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
@@ -63,6 +63,7 @@ class DeleteExpiredRecordsStep:
             tasks.callback(mail.delete_old_mail, conn, keep=self._retention)
             tasks.callback(delete_old_incidents, conn, keep=self._retention)
             tasks.callback(refusals.prune_discarded_refusals, conn, keep=self._retention)
+            tasks.callback(erasures.prune, conn, keep=self._retention)
             tasks.callback(refusals.erase_for_removed_tenants, conn)
             for delete in (
                 delete_stale_refusals,

@@ -22,6 +22,7 @@ from fencepost.cli.terminal import (
     print_json,
     print_name_value_lines,
     print_table,
+    print_to_stderr,
     require_typed_confirmation,
     tenant_option,
     yes_option,
@@ -34,6 +35,7 @@ from fencepost.errors import (
 )
 from fencepost.events import extract_trace_id
 from fencepost.files import FileTooLargeError, read_all_within_limit
+from fencepost.models import source_name_from_event_host
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
 from fencepost.publish import NewEvent, Published, publish_event_batch
 from fencepost.settings import Settings
@@ -149,6 +151,8 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
         print_json(event_json(event, deliveries, schema_finding=finding, filtered=filtered_out))
     else:
         click.echo(f"The payload of {event_id} is erased.")
+    if source := source_name_from_event_host(event.node):
+        print_to_stderr(f"If source {source} has kept its row, the relay deletes that next.")
 
 
 @click.command(

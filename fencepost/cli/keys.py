@@ -18,7 +18,7 @@ from fencepost.cli.terminal import json_option, print_json, print_table, show_pr
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.encryption.transfer import RecipientPublicKey
-from fencepost.errors import ConflictError, KeyUnavailableError
+from fencepost.errors import ConflictError, FencepostError, KeyUnavailableError
 from fencepost.store.configuration.keys import (
     IDEMPOTENCY_MAC_DATA_KIND,
     REWRAPPABLE_DATA_KINDS,
@@ -32,10 +32,13 @@ from fencepost.store.configuration.keys import (
 from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
 from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
 from fencepost.store.history.audit import write_audit_entry
+from fencepost.store.relay import sources
+from fencepost.store.relay.keys import count_keyless_refusals, count_source_rows
 from fencepost.store.sending.workers import find_workers_lacking_seal_key
 
 _KEYRING_SETTING_NAMES: Final = ("keys", "endpoint_keys")
 _DatabaseConnections = Sequence[Connection[Any]]
+_CountsByKind = Mapping[str, Counter[str | None]]
 
 
 @click.group(
@@ -83,21 +86,30 @@ def list_keys(*, as_json: bool) -> None:
     Scans every encrypted row. The role `seals` marks the key that encrypts, `opens` one that only
     decrypts, and `missing` one that is in use but not configured; its deliveries wait for it.
 
+    Rows in sources are counted too. They are not rotated, so they need their key until they leave.
+    A source that cannot be read is named, and may need any key.
+
     Events' idempotency keys are not rotated, and expire with their events. Without their key, a
     repeated publish is compared only by its event type, content type and length.
     """
     with _connect_to_all_nodes() as (db, conns, _):
         rings = _keyrings_by_setting(db, is_for_looking=True)
+        # Sources come first, so that a row that is relayed meanwhile is not missed.
+        relay_counts, uncounted = _count_relay_rows(db.conn, rings)
+        more_counts = {"FENCEPOST_KEYS": relay_counts}
         lines = [
             line
             for setting, ring in rings.items()
-            for line in _key_listing_rows(conns, setting, ring)
+            for line in _key_listing_rows(conns, setting, ring, more_counts.get(setting, {}))
         ]
+        for name, why in uncounted.items():
+            click.echo(f"fencepost: source {name} may need any key, since {why}", err=True)
         for setting, ring in rings.items():
             if ring.kms_load_error is not None:
                 click.echo(f"fencepost: {setting}: {ring.kms_load_error}", err=True)
     if as_json:
-        print_json({"data": [asdict(line) for line in lines]})
+        gaps = {"uncounted_sources": list(uncounted)} if uncounted else {}
+        print_json({"data": [asdict(line) for line in lines], **gaps})
         return
     print_table(
         ("setting", "key", "role", "wraps"),
@@ -243,8 +255,25 @@ def _keyrings_by_setting(db: Session, *, is_for_looking: bool = False) -> dict[s
     }
 
 
+def _count_relay_rows(
+    conn: Connection[Any], rings: Mapping[str, Keyring]
+) -> tuple[_CountsByKind, dict[str, str]]:
+    """Count the rows that need their producer's key. Also return why a source was not counted."""
+    ring = rings["FENCEPOST_KEYS"]
+    counts = {}
+    uncounted = {}
+    for source in sources.list_sources(conn):
+        try:
+            spec = sources.read_source_settings(conn, rings["FENCEPOST_ENDPOINT_KEYS"], source)
+            counts[f"rows in source {source.name}"] = count_source_rows(spec, ring)
+        except FencepostError as error:
+            uncounted[source.name] = str(error)
+    counts["refused rows"] = count_keyless_refusals(conn, ring)
+    return counts, uncounted
+
+
 def _key_listing_rows(
-    conns: _DatabaseConnections, setting: str, ring: Keyring
+    conns: _DatabaseConnections, setting: str, ring: Keyring, more_counts: _CountsByKind
 ) -> Iterator[_KeyListingRow]:
     """Yield a setting's keys in order, then the keys that are in use but not configured."""
     kinds = [
@@ -253,6 +282,8 @@ def _key_listing_rows(
         if kind.setting == setting
     ]
     counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
+    for name, of_kind in more_counts.items():
+        counts.setdefault(name, Counter()).update(of_kind)
     used = {key for of_kind in counts.values() for key in of_kind}
     sealing_id = ring.sealing_key_id if ring.can_seal else None
     used_ids = sorted(key for key in used if key is not None)
@@ -265,9 +296,7 @@ def _key_listing_rows(
         yield _KeyListingRow(setting, "?", "damaged", _row_counts_for_key(counts, None))
 
 
-def _row_counts_for_key(
-    counts: Mapping[str, Counter[str | None]], key: str | None
-) -> dict[str, int]:
+def _row_counts_for_key(counts: _CountsByKind, key: str | None) -> dict[str, int]:
     return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
 
 

@@ -125,7 +125,7 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
     with open_session() as db:
         tenants = _list_all_tenants(db.conn, with_removed=with_removed)
-        tenants = [ops.tenants.with_fleet_erasure_status(db, each) for each in tenants]
+        tenants = [ops.tenants.with_erasure_status(db, each) for each in tenants]
         healths = ops.health.read_tenant_health(db, tenants)
     if as_json:
         data = [tenant_json(each, healths.get(each.id)) for each in tenants]
@@ -258,7 +258,10 @@ def _format_tenant_fields(
     facts: Mapping[str, Any], diagnosis: HealthDiagnosis | None
 ) -> dict[str, Any]:
     lists = {name: ", ".join(facts[name]) or None for name in ("contacts", "features")}
-    return health_words.with_health_and_problems({**facts, **lists}, diagnosis)
+    fields = {**facts, **lists}
+    if awaited := fields.pop("awaited_sources", None):
+        fields["awaited_sources"] = ", ".join(awaited)
+    return health_words.with_health_and_problems(fields, diagnosis)
 
 
 def _print_tenant(tenant: Tenant, diagnosis: HealthDiagnosis | None, *, as_json: bool) -> None:

@@ -33,7 +33,11 @@ from fencepost.store.schema import (
     examples=("fencepost uninstall --dry-run", "fencepost uninstall"),
 )
 @click.option("--dry-run", is_flag=True, help="Name every object, and drop nothing.")
-@click.option("--force", is_flag=True, help="Go on although events wait or your functions publish.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Go on although events or refused rows wait, or your functions publish.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     """Remove Fencepost from the database.
@@ -96,3 +100,9 @@ def _print_objects_to_drop(
         f" {contents.waiting_deliveries:,}, dead letters: {contents.dead_letters:,}, running"
         f" workers: {contents.workers:,}."
     )
+    if contents.refused_rows:
+        click.echo(f"Refused rows: {contents.refused_rows:,}.")
+    for name, is_erasing in uninstall.list_sources(conn):
+        click.echo(f"Rows will pile up in source {name}, unless another installation relays it.")
+        if is_erasing:
+            click.echo("  It may still have rows of removed tenants or erased events.")

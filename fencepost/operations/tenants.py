@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -17,6 +17,7 @@ from fencepost.operations.statistics import QueryBatch
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest_time
 from fencepost.store.fleet import read_tenant_home_nodes
+from fencepost.store.relay import erasures
 
 
 def create_or_update_tenant(
@@ -61,12 +62,29 @@ def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1
 
 
 def read_tenant(ctx: OperationContext, id_: str) -> Tenant:
-    """Return a tenant. See ``with_fleet_erasure_status``."""
-    return with_fleet_erasure_status(ctx, tenants.get_tenant(ctx.conn, id_))
+    """Return a tenant. See ``with_erasure_status``."""
+    return with_erasure_status(ctx, tenants.get_tenant(ctx.conn, id_))
 
 
-def with_fleet_erasure_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
-    """Return the tenant, with ``erased_at`` set only if all of its nodes have erased its data."""
+def with_erasure_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
+    """Return the tenant, with ``erased_at`` set only if no node and no source has its data."""
+    if tenant.removed_at is None:
+        return tenant
+    awaited = _list_awaited_sources(ctx, tenant.id)
+    if awaited is None or awaited:
+        return replace(tenant, erased_at=None, awaited_sources=awaited or ())
+    return _with_nodes_status(ctx, tenant)
+
+
+def _list_awaited_sources(ctx: OperationContext, id_: str) -> Sequence[str] | None:
+    """Return None if the caller may not see sources, or the owner cannot be asked."""
+    if ctx.caller.tenant is None:
+        with suppress(NodeUnreachableError), ctx.using_node(ctx.fleet.owner if ctx.fleet else None):
+            return erasures.list_awaited_sources(ctx.conn, id_)
+    return None
+
+
+def _with_nodes_status(ctx: OperationContext, tenant: Tenant) -> Tenant:
     if not (tenant.erased_at and ctx.fleet):
         return tenant
 

@@ -71,6 +71,9 @@ class Tenant(OnNode):
     created_at: Annotated[Moment | None, Meta(description="null if it has only events")]
     removed_at: Moment | None
     erased_at: Moment | None
+    awaited_sources: NotRequired[
+        Annotated[list[str], Meta(description="the sources that its erasure still waits for")]
+    ]
 
 
 class DetailedTenant(Tenant):

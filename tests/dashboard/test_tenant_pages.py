@@ -133,3 +133,14 @@ def test_a_bound_user_has_own_figures_and_no_dead_links(app, records):
         assert stats["states"]["DLQ"] == sum(step["attempts"] for step in steps["data"]) == dead
     for query in ("tenant=", "tenant=a&tenant=b"):
         assert client.get(f"/api/v1/stats?{query}").status_code == 422
+
+
+def test_a_removed_tenant_names_the_source_that_its_erasure_waits_for(viewer, records):
+    records.conn.execute(
+        "INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds)"
+        " VALUES (gen_random_uuid(), 'billing', '', '', 'public', 0)"
+    )
+    records.subscription(tenant="acme")
+    records.conn.execute("UPDATE webhook_tenants SET removed_at = now(), erased_at = now()")
+    note = part(viewer.get("/tenants/acme").text, "removed")
+    assert ("billing" in note, "was erased" in note) == (True, False)

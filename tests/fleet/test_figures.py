@@ -9,11 +9,13 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
+from flask import g
 from prometheus_client.parser import text_string_to_metric_families
 
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.views.probes import NODE_GAUGE_HELP_TEXTS
 from fencepost.deliveries.states import State
+from fencepost.operations.context import Caller
 from fencepost.operations.tenants import read_tenant
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind, TimeWindow
 from fencepost.stats.histograms import bucket_of_duration
@@ -236,6 +238,7 @@ def test_a_tenant_is_erased_once_its_node_says_so(fleet, new_app):
     fleet.a.rows("UPDATE webhook_tenants SET removed_at = now(), erased_at = now()")
     fleet.catch_up()
     with new_app(fleet.a).test_request_context():
+        g.actor = SimpleNamespace(tenant=None, as_caller=Caller("test"))
         assert read_tenant(ctx, "acme").state == "removing"
         fleet.b.rows("ALTER TABLE webhook_tenants DISABLE TRIGGER ALL")
         fleet.b.rows("UPDATE webhook_tenants SET erased_at = now()")

@@ -11,6 +11,7 @@ from fencepost.store.relay import finished, refusals
 from fencepost.store.relay.sources import (
     SourceLease,
 )
+from fencepost.worker.relay.eraser import SourceEraser
 from fencepost.worker.relay.intake import (
     SharedRelayResources,
 )
@@ -31,6 +32,7 @@ class SourceCleanup:
         self._reader = reader
         self._source = reader.source
         self._event_writer = reader.event_writer
+        self._eraser = SourceEraser(context, lease.name, reader)
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None once the source keeps no relayed rows.
         self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS
@@ -38,15 +40,16 @@ class SourceCleanup:
         self._is_first_maintenance = True
 
     def run(self) -> bool:
-        """Check the nodes, retry refused rows, delete expired ones. Return whether work remains."""
+        """Check the nodes, then erase, retry and expire rows. Return whether work remains."""
         now = self._event_writer.check_lease_and_node_data_loss()
         if self._is_first_maintenance:
             with self._context.db.borrow() as conn:
                 refusals.retry_rows_that_lacked_key(conn, self._lease)
             self._is_first_maintenance = False
-        has_retried = self._retry_refused_rows()
-        has_retried |= self._discard_or_retry_oversized()
-        return self._delete_rows_past_retention(now) or has_retried
+        has_more = self._eraser.run()
+        has_more |= self._retry_refused_rows()
+        has_more |= self._discard_or_retry_oversized()
+        return self._delete_rows_past_retention(now) or has_more
 
     def _retry_refused_rows(self) -> bool:
         with self._context.db.borrow() as conn:

@@ -223,7 +223,13 @@ def require_tenant_or_its_data(conn: Connection[Any], tenant: str) -> str:
     id_ = check_tenant_id(tenant)
     if fetch_value(conn, _SQL.has_data, {"id": id_}):
         return id_
-    return get_tenant(conn, id_).id
+    try:
+        return get_tenant(conn, id_).id
+    except NotFoundError as error:
+        if not fetch_value(conn, _SQL.has_sources):
+            raise
+        advice = "If its first rows still wait in a source, create it and then remove it."
+        raise NotFoundError(f"{error} {advice}") from None
 
 
 def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:

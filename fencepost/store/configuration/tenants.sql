@@ -82,6 +82,9 @@ INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO 
 SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
     OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
 
+-- name: has_sources
+SELECT EXISTS (SELECT FROM webhook_sources)
+
 -- name: lock_tenant
 SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 

@@ -29,6 +29,7 @@ class UnsentAndWorkerCounts(NamedTuple):
     waiting_events: int
     waiting_deliveries: int
     dead_letters: int
+    refused_rows: int
     workers: int
 
 
@@ -39,12 +40,22 @@ def count_unsent_and_workers(conn: Connection[Any]) -> UnsentAndWorkerCounts:
     )[0]
 
 
+def list_sources(conn: Connection[Any]) -> list[tuple[str, bool]]:
+    """Return each source's name, and whether an erasure waits for it."""
+    return conn.execute(_SQL.list_sources).fetchall()
+
+
 def require_installation_unused(conn: Connection[Any], schema: str) -> None:
-    """Raise ConflictError if events wait, or if the application's functions publish."""
+    """Raise ConflictError if events or refused rows wait, or a function publishes."""
     activity = count_unsent_and_workers(conn)
     if activity.waiting_events or activity.waiting_deliveries:
         raise ConflictError(
             "events are waiting to be sent; let a worker finish them, or lose them with --force"
+        )
+    if activity.refused_rows:
+        raise ConflictError(
+            f"sources have refused rows ({activity.refused_rows:,}); retry or discard them, or lose"
+            " them with --force; see: fencepost source list"
         )
     if callers := fetch_column(conn, _SQL.list_callers, {"schema": schema}):
         raise ConflictError(

@@ -4,12 +4,16 @@
 SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
        count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS waiting_deliveries,
        count(*) FILTER (WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL) AS dead_letters,
+       (SELECT count(*) FROM webhook_source_refusals WHERE state <> 'discarded') AS refused_rows,
        (SELECT count(*) FROM webhook_workers w WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s) AS workers
   FROM webhook_deliveries d
  WHERE (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL) OR d.worker_id IS NOT NULL OR d.dead_at IS NOT NULL
 
 -- name: stop_publishing
-LOCK TABLE webhook_events, webhook_deliveries IN SHARE MODE
+LOCK TABLE webhook_events, webhook_deliveries, webhook_source_refusals IN SHARE MODE
+
+-- name: list_sources
+SELECT s.name, EXISTS (SELECT FROM webhook_source_erasures q WHERE q.source = s.name) FROM webhook_sources s ORDER BY s.name
 
 -- name: list_callers
 -- Find the application's functions that publish by searching their text, because PostgreSQL records no dependencies for a

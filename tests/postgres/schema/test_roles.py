@@ -34,6 +34,7 @@ WORKER = {
         "webhook_rollup_sums",
         "webhook_rollups",
         "webhook_slowdowns",
+        "webhook_source_erasures",
         "webhook_source_refusals",
         "webhook_tenant_outbox",
         "webhook_unchecked_events",

@@ -1,0 +1,113 @@
+"""Finds and deletes a source's rows of removed tenants and erased events."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.relay.rows import Row
+from fencepost.store.encodings import python_codec_for
+from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.queries import load_named_statements
+from fencepost.store.relay.outbox import (
+    MAX_BATCH_ROWS,
+    OutboxReadParams,
+    OutboxReadResult,
+    SourceOutboxTable,
+    array_literal,
+)
+
+_SQL: Final = load_named_statements("relay/erasures.sql")
+_ERASURES_PER_SCAN: Final = 1000
+ROWS_PER_STEP: Final = 20_000
+
+
+class Erasure(NamedTuple):
+    """An erased event, or a removed tenant if ``event`` is None."""
+
+    id: UUID
+    tenant: str | None
+    event: UUID | None
+    idempotency_key: str | None
+
+
+def list_queued(conn: Connection[Any], source: str) -> Sequence[Erasure]:
+    """Return as many of this node's erasures as one scan of the source looks for."""
+    params = {"source": source, "limit": _ERASURES_PER_SCAN}
+    return fetch_all(conn, Erasure, _SQL.list_queued, params)
+
+
+def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> dict[str, float]:
+    """Return those of the removed tenants that were created again, with the Unix time of that."""
+    return dict(conn.execute(_SQL.list_successors, {"tenants": list(tenants)}).fetchall())
+
+
+def confirm(conn: Connection[Any], erasures: Sequence[Erasure]) -> None:
+    """Record that their source has no rows of these erasures."""
+    conn.execute(_SQL.confirm, {"ids": [each.id for each in erasures]})
+
+
+def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:
+    """Return the sources that may still have rows of a removed tenant. Ask the owner."""
+    return fetch_column(conn, _SQL.list_awaited_sources, {"tenant": tenant})
+
+
+def prune(conn: Connection[Any], *, keep: timedelta) -> None:
+    """Delete a batch of the old erasures that no source will confirm."""
+    conn.execute(_SQL.prune, {"keep": keep})
+
+
+class Candidates(NamedTuple):
+    """The rows that one step of a scan has found. Some may belong to no erasure.
+
+    Attributes:
+        relayed_at: by row id, a Unix time, or None if the row waits.
+        stopped_at: the id after which the scan goes on, or None at the table's end.
+    """
+
+    relayed_at: Mapping[int, float | None]
+    stopped_at: int | None
+
+
+def find_rows(outbox: SourceOutboxTable, erasures: Sequence[Erasure], *, after: int) -> Candidates:
+    """Look through the next rows of the table."""
+    ((encoding,),) = outbox.run_statement(_SQL.read_encoding)
+    ((last, count),) = outbox.run_statement(_SQL.measure_step, after=after, limit=ROWS_PER_STEP)
+    codec = python_codec_for(encoding)
+    tenants = [each.tenant for each in erasures if each.tenant and not each.event]
+    keys = [each.idempotency_key for each in erasures if each.idempotency_key]
+    id_times = [each.event.bytes[:6] for each in erasures if each.event]
+    found = outbox.run_statement(
+        _SQL.find_rows,
+        after=after,
+        last=last,
+        limit=MAX_BATCH_ROWS,
+        encoding=encoding,
+        tenants=[tenant.encode(codec, "replace") for tenant in tenants],
+        keys=[key.encode(codec, "replace") for key in keys],
+        id_times=id_times,
+        milliseconds=array_literal([int.from_bytes(each) for each in id_times]),
+    )
+    if len(found) == MAX_BATCH_ROWS:
+        return Candidates(dict(found), found[-1][0])
+    return Candidates(dict(found), last if count == ROWS_PER_STEP else None)
+
+
+def read_rows(
+    outbox: SourceOutboxTable, params: OutboxReadParams, ids: Collection[int]
+) -> OutboxReadResult:
+    """Read as many of these rows as fit in a batch."""
+    return outbox.read_batch(_SQL.read_rows, params, ids=array_literal(ids))
+
+
+def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
+    """Delete rows, and wait until that is on the source's disk."""
+    outbox.run_statement(
+        _SQL.delete_rows,
+        ids=array_literal([row.id for row in rows]),
+        stored_ids=array_literal([row.stored_id or "NULL" for row in rows]),
+    )

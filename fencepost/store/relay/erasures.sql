@@ -1,0 +1,56 @@
+-- The removed tenants and erased events whose rows a source may still have. Triggers queue them: a tenant on the owner,
+-- and an event on the node that erased it.
+
+-- name: list_queued
+SELECT q.id, coalesce(q.tenant, e.tenant) AS tenant, q.event, e.idempotency_key
+  FROM (SELECT * FROM webhook_source_erasures WHERE source = %(source)s ORDER BY tenant LIMIT %(limit)s) q
+  LEFT JOIN webhook_events e ON e.id = q.event
+
+-- name: list_successors
+SELECT id, date_part('epoch', created_at) FROM webhook_tenants WHERE id = ANY (%(tenants)s) AND removed_at IS NULL
+
+-- name: confirm
+DELETE FROM webhook_source_erasures WHERE id = ANY (%(ids)s)
+
+-- name: list_awaited_sources
+SELECT s.name FROM webhook_sources s
+ WHERE EXISTS (SELECT FROM webhook_source_erasures q WHERE q.source = s.name AND q.tenant = %(tenant)s)
+    OR EXISTS (SELECT FROM webhook_source_refusals r
+                WHERE r.source_id = s.id AND r.left_row_id IS NOT NULL AND r.tenant = %(tenant)s)
+ ORDER BY s.name
+
+-- name: prune
+-- Nobody confirms the entries of a removed source. A relay deletes any row that was kept for this long.
+DELETE FROM webhook_source_erasures
+ WHERE id IN (SELECT q.id FROM webhook_source_erasures q
+               WHERE q.queued_at < fencepost_now() - %(keep)s AND q.source NOT IN (SELECT name FROM webhook_sources)
+               LIMIT 10000)
+
+-- name: read_encoding
+-- This statement and the rest run on the source.
+SELECT current_setting('server_encoding')
+
+-- name: find_rows
+-- Text is compared as bytes, since the source's encoding may lack a character. An event's id may be derived from its
+-- row, and then only its millisecond is known. An oversized row is deleted with its refusal.
+SELECT o.id, CASE WHEN o.relayed_at >= '2000-01-01' THEN date_part('epoch', o.relayed_at) END
+  FROM {table} o
+ WHERE o.id > %(after)s::bigint AND o.id <= %(last)s::bigint AND o.relayed_at IS DISTINCT FROM 'infinity'
+   AND (convert_to(o.tenant, %(encoding)s) IN (SELECT unnest(%(tenants)s::bytea[]))
+        OR convert_to(o.idempotency_key, %(encoding)s) IN (SELECT unnest(%(keys)s::bytea[]))
+        OR substring(uuid_send(o.event_id::uuid) FOR 6) IN (SELECT unnest(%(id_times)s::bytea[]))
+        OR greatest(floor(date_part('epoch', o.published_at) * 1000), 0) IN (SELECT unnest(%(milliseconds)s::float8[])))
+ ORDER BY o.id LIMIT %(limit)s
+
+-- name: measure_step
+SELECT max(id), count(*) FROM (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s) o
+
+-- name: read_rows
+SELECT * FROM {table} o WHERE o.id = ANY (%(ids)s::bigint[])
+
+-- name: delete_rows
+-- A crash of the source must not undo what is then called erased.
+SELECT set_config('synchronous_commit', 'local', true);
+DELETE FROM {table}
+ WHERE id = ANY (%(ids)s::bigint[])
+   AND array_position(%(stored_ids)s::uuid[], event_id::uuid) > 0   -- guard: ids repeat after the source is restored

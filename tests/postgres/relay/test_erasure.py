@@ -1,0 +1,155 @@
+"""Removing a tenant or erasing an event reaches the rows in the sources."""
+
+import json
+from datetime import timedelta
+from uuid import uuid4
+
+import pytest
+
+from fencepost.store.relay import erasures
+from fencepost.worker.relay import reader
+from support.commands import Commands
+from support.relay import Application
+
+
+@pytest.fixture
+def fencepost(environ, ours):
+    return Commands(environ, ours.url)
+
+
+@pytest.fixture
+def relay(app, ours):
+    ours.add(app.url, keep_seconds=600)
+    return ours.relay()
+
+
+def progress(fencepost, tenant="acme"):
+    shown = fencepost.json("tenant", "show", tenant)
+    return shown["state"], shown["awaited_sources"]
+
+
+def remove(fencepost, tenant="acme"):
+    fencepost.run("tenant", "create", tenant)
+    fencepost.run("tenant", "remove", tenant, "--yes")
+
+
+def ids_in(app):
+    return {id_ for (id_,) in app.conn.execute("SELECT event_id FROM fencepost_outbox")}
+
+
+def test_kept_waiting_and_oversized_rows_go_before_a_tenant_is_called_erased(
+    app, ours, relay, fencepost, monkeypatch
+):
+    monkeypatch.setattr(reader, "MAX_SOURCE_ROW_READ_BYTES", 0)
+    monkeypatch.setattr(erasures, "ROWS_PER_STEP", 3)
+    monkeypatch.setattr(erasures, "MAX_BATCH_ROWS", 2)
+
+    def insert():
+        for payload in ("{}", "{", "{}", json.dumps("x" * 400_000)):
+            app.insert(payload, tenant="acme")
+        return {app.insert(tenant="globex"), app.insert()}
+
+    others = insert()
+    ours.drain(relay)
+    ours.fan_out()
+    others |= insert()
+    remove(fencepost)
+    assert progress(fencepost) == ("removing", ["billing"])
+    assert "billing" in fencepost.run("tenant", "show", "acme").stdout
+    ours.clock.skipped += 3
+    relay()
+    assert progress(fencepost) == ("removing", ["billing"])
+    ours.tidy(relay)
+    assert (ids_in(app), ours.refused()) == (others, [])
+    assert progress(fencepost) == ("removed", [])
+
+
+def test_a_paused_source_is_awaited_until_it_is_removed(
+    app, ours, relay, fencepost, fresh_database, records
+):
+    def prune():
+        with ours.db.borrow() as conn:
+            erasures.prune(conn, keep=timedelta())
+
+    with fresh_database("template0") as url, Application(url):
+        ours.add(url, "shop")
+    fencepost.run("source", "pause", "shop")
+    app.insert(tenant="acme")
+    assert "create it" in fencepost.run("tenant", "remove", "acme", "--yes", status=1).stderr
+    remove(fencepost)
+    ours.drain(relay)
+    prune()
+    assert (app.count(), progress(fencepost)) == (0, ("removing", ["shop"]))
+    fencepost.run("source", "remove", "shop", "--yes")
+    assert progress(fencepost) == ("removed", [])
+    prune()
+    assert records.value("SELECT count(*) FROM webhook_source_erasures") == 0
+
+
+def test_a_tenant_that_is_created_again_keeps_its_new_rows(
+    app, ours, relay, fencepost, monkeypatch
+):
+    app.insert(tenant="acme")
+    ours.drain(relay)
+    remove(fencepost)
+    fencepost.run("tenant", "create", "acme")
+    kept = app.insert(tenant="acme")
+    with monkeypatch.context() as patch:
+        patch.setattr(erasures, "list_queued", lambda *_: [])
+        ours.drain(relay)
+    waiting = app.insert(tenant="acme")
+    ours.tidy(relay)
+    assert ids_in(app) == {kept, waiting}
+
+
+def test_a_tenant_that_the_sources_encoding_lacks_stops_nothing(ours, fencepost, records):
+    name = f"latin_{uuid4().hex}"
+    owner = ours.conn.info.user
+    records.conn.execute(
+        f"CREATE DATABASE {name} OWNER {owner} TEMPLATE template0 ENCODING LATIN1 LOCALE 'C'"
+    )
+    try:
+        with Application(ours.url.replace(f"/{ours.conn.info.dbname}", f"/{name}")) as app:
+            ours.add(app.url, keep_seconds=600)
+            app.insert(tenant="é")
+            other = app.insert(tenant="?")
+            ours.drain(relay := ours.relay())
+            remove(fencepost, "é")
+            remove(fencepost, "株")
+            ours.tidy(relay)
+            assert (ids_in(app), progress(fencepost, "株")) == ({other}, ("removed", []))
+    finally:
+        records.conn.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.mark.parametrize("kind", ["plain", "derived id", "repeated key", "not marked yet"])
+def test_an_erased_events_row_goes_and_a_restore_of_the_source_brings_no_event(
+    app, ours, relay, fencepost, records, kind
+):
+    if kind == "repeated key":
+        for _ in range(2):
+            app.insert(idempotency_key="k")
+    else:
+        app.insert(**{"event_id": uuid4()} if kind == "derived id" else {})
+    other = app.insert(tenant="globex", idempotency_key="k")
+    app.conn.execute("UPDATE fencepost_outbox SET published_at = now()")
+    app.conn.execute("CREATE TABLE backup AS SELECT * FROM fencepost_outbox WHERE tenant IS NULL")
+    ours.drain(relay)
+    (id_,) = set(ours.event_ids()) - {other}
+    ours.fan_out()
+    if kind == "not marked yet":
+        app.conn.execute("UPDATE fencepost_outbox SET relayed_at = NULL")
+    assert "billing" in fencepost.run("event", "erase", id_, "--yes").stderr
+    ours.tidy(relay)
+    assert ids_in(app) == {other}
+    app.conn.execute("INSERT INTO fencepost_outbox TABLE backup")
+    ours.tidy(relay)
+    assert (ours.event_ids(), ours.refused(), app.count("relayed_at IS NULL")) == ([], [], 0)
+    assert records.value("SELECT array_agg(event_id) FROM webhook_payloads") == [other]
+
+
+def test_the_source_is_not_scanned_once_all_is_erased(ours, relay, fencepost, monkeypatch):
+    remove(fencepost)
+    ours.drain(relay)
+    monkeypatch.setattr(erasures, "find_rows", lambda *_, **__: pytest.fail("it scans"))
+    ours.tidy(relay)

@@ -1,0 +1,106 @@
+"""Deletes a source's rows of removed tenants and erased events.
+
+The table has no index but the id, so one scan, in steps, serves all the erasures that are queued.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from psycopg import Connection
+
+from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
+from fencepost.relay.rows import Row
+from fencepost.store.relay import erasures
+from fencepost.store.relay.erasures import Erasure
+from fencepost.worker.relay.intake import SharedRelayResources
+from fencepost.worker.relay.reader import SourceReader
+
+T = TypeVar("T")
+
+_STEM_BYTES: Final = 10  # what an event keeps of its row's id, if another row had that first
+
+
+class SourceEraser:
+    """Runs in the relay's thread, and leaves the source alone while nothing is queued."""
+
+    def __init__(self, context: SharedRelayResources, name: str, reader: SourceReader) -> None:
+        self._db = context.db
+        self._name = name
+        self._reader = reader
+        self._source = reader.source
+        self._writer = reader.event_writer
+        self._erasures: list[Erasure] = []
+        self._after = ID_BELOW_ALL_ROWS
+
+    def run(self) -> bool:
+        """Take one step of a scan, if there is anything to erase. Return whether there was."""
+        if not self._erasures:
+            queues = self._run_on_nodes(lambda conn: erasures.list_queued(conn, self._name))
+            self._erasures = [each for queue in queues for each in queue]
+            self._postpone(self._writer.held)
+            self._after = ID_BELOW_ALL_ROWS
+        if not self._erasures:
+            return False
+        stopped_at = self._erase_next_rows()
+        if stopped_at is None:
+            self._run_on_nodes(lambda conn: erasures.confirm(conn, self._erasures))
+            self._erasures = []
+        else:
+            self._after = stopped_at
+        return True
+
+    def _run_on_nodes(self, work: Callable[[Connection[Any]], T]) -> list[T]:
+        with self._db.borrow() as conn:
+            return [work(conn)]
+
+    def _postpone(self, tenants: Collection[str | None]) -> None:
+        """Leave these tenants' erasures to a later scan, as when their node is away."""
+        self._erasures = [each for each in self._erasures if each.tenant not in tenants]
+
+    def _erase_next_rows(self) -> int | None:
+        """Return the id after which the scan goes on, or None at the table's end."""
+        with self._source.borrow_outbox() as outbox:
+            found = erasures.find_rows(outbox, self._erasures, after=self._after)
+        if not found.relayed_at:
+            return found.stopped_at
+        with self._source.borrow_outbox() as outbox:
+            read = erasures.read_rows(outbox, self._reader.read_params(), found.relayed_at)
+        certain, likely = self._choose_rows(read.rows, found.relayed_at)
+        if likely:
+            outcome = self._writer.write_rows_as_events(likely)
+            self._reader.remove_relayed_rows(outcome, is_kept=False)
+            done = {row.id for row in outcome.relayed_or_refused_rows}
+            self._postpone({row.tenant for row in likely if row.id not in done})
+        if certain:
+            with self._source.borrow_outbox() as outbox:
+                erasures.delete_rows(outbox, certain)
+        return read.stopped_at if read.is_full else found.stopped_at
+
+    def _choose_rows(
+        self, rows: Sequence[Row], relayed_at: Mapping[int, float | None]
+    ) -> tuple[list[Row], list[Row]]:
+        """Return the rows to delete, and those that must be stored or refused before that."""
+        tenants = {each.tenant for each in self._erasures if not each.event}
+        events = {(each.tenant, each.event) for each in self._erasures if each.event}
+        stems = {(tenant, id_.bytes[:_STEM_BYTES]) for tenant, id_ in events}
+        keys = {(e.tenant, e.idempotency_key) for e in self._erasures if e.idempotency_key}
+        with self._db.borrow() as conn:
+            successors = erasures.list_successors(conn, tenants)
+        certain = []
+        likely = []
+        for row in rows:
+            kept_at = relayed_at[row.id]
+            created_again_at = successors.get(row.tenant or "", math.inf)
+            is_removed = row.tenant in tenants and (kept_at or math.inf) <= created_again_at
+            is_named = is_removed or (row.tenant, row.event_id) in events
+            is_repeat = (row.tenant, row.idempotency_key) in keys
+            has_stem = (row.tenant, row.event_id.bytes[:_STEM_BYTES]) in stems
+            if kept_at and is_named:
+                certain.append(row)
+            elif is_named or is_repeat or (kept_at and has_stem):
+                likely.append(replace(row, relayed_at=kept_at))
+        return certain, likely
