@@ -39,6 +39,7 @@ OTHERS = {
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
     "fencepost/systemd.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
+    "worker/loop.py": "cuts the database connection of a thread that is stuck",
     "worker/metrics.py": "listens for probes",
     "worker/relay/link.py": "cuts its connection to a database that does not answer",
     "worker/smtp.py": "sends to the operator's mail server",
