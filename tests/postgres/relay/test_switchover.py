@@ -16,7 +16,7 @@ from support.waiting import eventually
 @pytest.mark.programs
 def test_the_relay_follows_a_switchover_that_leaves_the_old_primary_up(ours, tmp_path):
     with (
-        EmbeddedServer(tmp_path / "old") as old,
+        EmbeddedServer(tmp_path / "old", configuration={"fsync": "off"}) as old,
         Application(old.url()) as app,
         following(old, tmp_path / "new") as new,
     ):
