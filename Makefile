@@ -210,13 +210,15 @@ test-systemd: needs.systemd setup ## the manual's installation, on a Debian in Q
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
 	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
 
-model: model.steps model.people model.outages ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, OUTAGES=100, SEED=7
+model: model.steps model.people model.outages model.sources ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, OUTAGES=100, SOURCES=100, SEED=7
 model.steps: setup
 	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/sending/test_model.py
 model.people: setup
 	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -s tests/postgres/sending/test_histories.py
 model.outages: setup
 	TEST_OUTAGES='$(or $(OUTAGES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/postgres/outages/test_seeded_outages.py
+model.sources: setup
+	TEST_SOURCES='$(or $(SOURCES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/postgres/relay/test_seeded_sources.py
 
 mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
 	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))

@@ -94,6 +94,7 @@ class Simulation:
         settings: makes those of workers.
         endpoint_keyring: theirs.
         subscriptions: the options of each that exists from the start.
+        make_worker: called like ``SteppedWorker``.
     """
 
     def __init__(
@@ -102,7 +103,9 @@ class Simulation:
         settings: MakeSettings,
         endpoint_keyring: Keyring,
         subscriptions: Sequence[dict[str, object]] = ({"max_attempts": 2}, {"ordered": True}),
+        make_worker: Callable[..., SteppedWorker] = SteppedWorker,
     ) -> None:
+        self._make_worker = make_worker
         self.endpoint_keyring = endpoint_keyring
         self.url, self._settings = url, settings
         self._rng = random.Random(2026)
@@ -192,7 +195,7 @@ class Simulation:
             conn.execute("SET plan_cache_mode = force_generic_plan")
             conn.prepare_threshold = 0
             conn.prepared_max = None
-        worker = SteppedWorker(
+        worker = self._make_worker(
             self._settings(
                 self.url,
                 keys=",".join(self.keys),
