@@ -1,9 +1,9 @@
 """Relay two applications' rows under random faults: ``make soak-relay``.
 
-Each application has a server of its own, where Fencepost's login has rights on the outbox table
-alone. Their transactions overlap, and some roll back. Workers are killed and frozen, and every
-server drops connections and crashes. The business rows that were committed are then compared with
-the events, and with what the receiver accepted.
+Each application has a primary and a standby, where Fencepost's login has rights on the outbox table
+alone. Their transactions overlap, and some roll back. Workers are killed and frozen, every primary
+drops connections and crashes, and each application switches over to its standby. The business rows
+that were committed are then compared with the events, and with what the receiver accepted.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ from soak_fleet import (
     judge_arrivals,
     read_nodes,
 )
-from support.fleet import Servers, make_template, new_server
-from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, RandomFaults
+from support.fleet import Servers, make_template
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
 from support.relay import Application
+from support.switchover import ServerPair
 
 KEEP_SECONDS = {"billing": 0, "shipping": 5}
 """The sources, and how long each keeps its relayed rows."""
@@ -41,8 +42,8 @@ FIRST_FAULTS = {
     "a": (KILL, CRASH, FREEZE),
     "b": (CRASH,),
     "c": (CRASH,),
-    "billing": (CRASH, CUT),
-    "shipping": (CUT, ABSENCE),
+    "billing": (CRASH, SWITCHOVER, CUT),
+    "shipping": (SWITCHOVER, CUT, ABSENCE),
 }
 WRITERS = 3
 """Of each source. Each has its own tenants, whose rows thus commit one after another."""
@@ -53,6 +54,7 @@ PAUSE = 15
 """The most seconds between two faults of a server, or two moves."""
 INVALID_EVERY = 1000
 
+_INTERRUPTIONS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 _INVOICES = "CREATE TABLE invoices (number bigint PRIMARY KEY, tenant text, event_id uuid)"
 _WRITE = """
 WITH published AS (
@@ -81,11 +83,12 @@ class Arrivals:
 class Writer:
     """One connection of an application. It never learns whether an interrupted commit counts."""
 
-    def __init__(self, run, url, tenants, rng):
+    def __init__(self, run, source, tenants, rng):
         self.committed = 0
         self.rolled_back = 0
         self._run = run
-        self._url = url
+        self._url = source.url_of_both()
+        self._has_switched = source.has_switched
         self._tenants = tenants
         self._rng = rng
 
@@ -93,13 +96,14 @@ class Writer:
         """Commit ``count`` business rows, each with its row in the outbox."""
         began = time.monotonic()
         while self.committed < count and not self._run.is_over.is_set():
-            with suppress(psycopg.OperationalError), psycopg.connect(self._url) as conn:
+            with suppress(*_INTERRUPTIONS), psycopg.connect(self._url) as conn:
                 while (left := count - self.committed) > 0:
                     due = began + MIN_SECONDS * (1 - left / count)
                     if self._run.is_over.wait(due - time.monotonic()):
                         return
-                    if left < count / 4:  # even a short run writes after a move
+                    if left < count / 4:  # even a short run writes after a move and a switchover
                         self._run.has_moved.wait(PATIENCE)
+                        self._run.until(self._has_switched.is_set)
                     self._run.until(has_room)
                     self._transaction(conn, min(left, self._rng.randint(1, 20)))
             self._run.is_over.wait(0.1)
@@ -141,7 +145,7 @@ def soak(count, seed, folder, *, fleet=False, report=lambda _: None):
         run = Run(nodes, url, *keys, folder)
         homes = _add_tenants(run, min(TENANTS, max(12, count // 100)))
         sources = {
-            name: stack.enter_context(new_server(folder / "servers" / name, CONFIGURATION))
+            name: stack.enter_context(ServerPair(folder / "servers" / name, CONFIGURATION))
             for name in KEEP_SECONDS
         }
         for name, server in sources.items():
@@ -181,7 +185,8 @@ def _add_tenants(run, count):
 def _add_source(run, name, server):
     with Application(server.superuser_url()) as app:
         app.conn.execute(_INVOICES)
-        url = app.add_relay_login()
+        app.add_relay_login()
+    url = server.url_of_both("outbox_relay")
     added = run.command("source", "add", name, url, "--keep-seconds", str(KEEP_SECONDS[name]))
     assert added.returncode == 0, added.stdout
 
@@ -194,11 +199,11 @@ def _troubles(run, name, server, folder, rng):
 
 
 def _writers(run, sources, tenants, rng):
-    urls = [server.superuser_url() for server in sources.values()] * WRITERS
+    pairs = list(sources.values()) * WRITERS
     rng.shuffle(tenants)
     return [
-        Writer(run, url, tenants[n :: len(urls)], random.Random(rng.getrandbits(32)))
-        for n, url in enumerate(urls)
+        Writer(run, pair, tenants[n :: len(pairs)], random.Random(rng.getrandbits(32)))
+        for n, pair in enumerate(pairs)
     ]
 
 

@@ -8,7 +8,7 @@ from functools import partial
 import soak_relay
 from soak import run_in_folder
 from soak_fleet import Endpoint, judge_arrivals, soak
-from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
 ACKNOWLEDGED = {(1, "t"): "first", (3, "t"): "second", (5, "t"): "third"}
@@ -34,6 +34,7 @@ def test_each_row_of_two_sources_is_one_event_while_all_servers_crash():
     rows = dict(account.rows)
     assert rows["effects at the receiver"] + rows["rows refused and kept"] >= 3_000
     assert all(rows[name] for name in (CRASH, FREEZE, KILL, "tenants moved", "rows rolled back"))
+    assert rows[SWITCHOVER] >= 2
 
 
 def judge(endpoint, *answers):

@@ -16,6 +16,7 @@ import psycopg
 from fencepost.local.postgres import EmbeddedServer
 from support.postgres import halt
 from support.programs import Program, wait_for_workers
+from support.switchover import ServerPair
 
 LEASE_SECONDS: Final = 3.0
 WORKERS: Final = 2
@@ -25,6 +26,7 @@ FREEZE: Final = "workers frozen for longer than a lease"
 CUT: Final = "connections of the database cut"
 CRASH: Final = "crashes of the database"
 ABSENCE: Final = "crashes that lasted longer than a lease"
+SWITCHOVER: Final = "switchovers to a standby"
 ROOT: Final = "root.pem"  # the authority of the flaky receiver
 
 
@@ -55,7 +57,7 @@ class RandomFaults:
     def __init__(
         self,
         environ: Mapping[str, str] | None,
-        server: EmbeddedServer,
+        server: EmbeddedServer | ServerPair,
         folder: Path,
         *,
         seed: int,
@@ -79,6 +81,8 @@ class RandomFaults:
             CRASH: (2, self._crash),
             ABSENCE: (1, lambda: self._crash(self._chance.uniform(1.2, 2) * LEASE_SECONDS)),
         }
+        if isinstance(server, ServerPair):
+            self._faults[SWITCHOVER] = (2, server.switch_over)
         if environ is not None:
             self._faults = {KILL: (12, self._kill), FREEZE: (6, self._freeze), **self._faults}
 
