@@ -27,6 +27,7 @@ from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.receivers import running_receivers
+from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
     API_BENCHMARKS,
@@ -78,6 +79,15 @@ ROWS = (
             ("-latency wal_kb", "… WAL per event, kB"),
         )
     ),
+    ("relay", "insert rate", "Relayed from INSERT, committed and delivered, per s"),
+    ("relay", "python rate", "… from publish(), per s"),
+    ("relay", "insert-latency p50", "… at 100/s, from commit to request, p50 ms"),
+    ("relay", "insert-latency cpu", "… CPU seconds per 1,000"),
+    ("relay", "wal_kb", "… the source's WAL per event, kB"),
+    ("relay", "backlog", "A source's backlog, rows/s"),
+    ("relay", "quiet_ms", "… another tenant's longest wait, ms"),
+    ("relay", "kept", "Kept rows read after a restart"),
+    ("relay", "connections", "A worker's connections with 100 sources"),
     ("overload", "best", "HTTPS, best sustained deliveries/s"),
     ("overload", "twice", "… offered twice that, as a share of it"),
     ("overload", "backlog", "… from a backlog, as a share of it"),
@@ -168,10 +178,22 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
     for way, added_ms in producers.added_ms.items():
         found[f"{way} share"] = producers.per_second[way] / found["outbox"]
         found[f"{way} ms"] = added_ms
-    for run, called in runs.items():
-        prefix = run.removeprefix("transaction-")
-        found |= {f"{prefix} {name}": value for name, value in figures_of(called).items()}
-    return found
+    return found | figures_of_runs(runs, "transaction-")
+
+
+def relay(python: str, args: argparse.Namespace) -> Figures:
+    """Publish through a source, and verify the data. The baseline must be 0.5.0 or later."""
+    plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
+    with temporary_database(plan, say=log, python=python) as db:
+        runs, relayed = run_relay_benchmark(db, plan)
+        db.run_fencepost_cli("verify", "--all")
+    return figures_of_runs(runs, "relay-") | {
+        "wal_kb": relayed.wal_kb,
+        "backlog": statistics.harmonic_mean(relayed.backlog.per_second),
+        "quiet_ms": relayed.backlog.quiet_ms,
+        "kept": relayed.kept_rows_read,
+        "connections": relayed.many_sources.connections,
+    }
 
 
 def overload(python: str, args: argparse.Namespace) -> Figures:
@@ -182,6 +204,15 @@ def overload(python: str, args: argparse.Namespace) -> Figures:
         db.run_fencepost_cli("verify", "--all")
     best = found.best_sustained
     return {"best": best, "twice": found.offered_twice / best, "backlog": found.from_backlog / best}
+
+
+def figures_of_runs(runs: Mapping[str, PublishBenchmarkResults], prefix: str) -> Figures:
+    """Flatten the results of a part's runs, whose names begin with ``prefix``."""
+    return {
+        f"{run.removeprefix(prefix)} {name}": value
+        for run, called in runs.items()
+        for name, value in figures_of(called).items()
+    }
 
 
 def figures_of(called: PublishBenchmarkResults) -> Figures:
@@ -211,7 +242,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
             step=args.step,
         )
         return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
-    if run := {"transaction": commit, "overload": overload}.get(part):
+    if run := {"transaction": commit, "overload": overload, "relay": relay}.get(part):
         return run(python, args)
     if part in DRAINS:
         return drain(python, part, args)
@@ -282,7 +313,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", help="the other release's Python (default: this code alone)")
     parser.add_argument("--baseline-only", action="store_true")
-    parser.add_argument("--parts", nargs="+", choices=(*PARTS, *OUTAGES), default=PARTS)
+    parser.add_argument("--parts", nargs="+", choices=(*PARTS, "relay", *OUTAGES), default=PARTS)
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--deliveries", type=int, default=8000, help="enough for 2 s or more")

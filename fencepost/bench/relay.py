@@ -8,16 +8,15 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import Any, Final
 
 from psycopg import Connection
 
+from fencepost.bench import sources
 from fencepost.bench.customers import HTTPS_TRAFFIC_PROFILE, running_customer_servers
 from fencepost.bench.database import (
     BenchmarkDatabase,
-    RunningSubprocesses,
     preallocate_wal,
     running_workers,
 )
@@ -25,7 +24,6 @@ from fencepost.bench.results import (
     BenchmarkPlan,
     PublishBenchmarkResults,
     RelayResults,
-    SourceDrainResults,
 )
 from fencepost.bench.transaction import (
     PublishMethod,
@@ -42,9 +40,7 @@ from fencepost.store.relay.outbox import outbox_table_ddl
 _SQL: Final = load_named_statements("bench.sql")
 _EVENT_TYPE: Final = "bench.relay"
 _SOURCE_PUBLISH_METHODS: Final[tuple[PublishMethod, ...]] = ("insert", "python")
-_SMALL_PAYLOAD_BYTES: Final = 500
 _RELAY_GOES_IDLE_AFTER_SECONDS: Final = 2.5  # idle time after which the relay polls at its slowest
-_DRAIN_TIMING_INTERVAL_COUNT: Final = 4
 
 
 def run_relay_benchmark(
@@ -75,13 +71,15 @@ def run_relay_benchmark(
                 wal_kb = _measure_wal_per_event(run)
                 after_silence_ms = _max_latency_after_idle_ms(run)
                 idle = _idle_relay_writes_and_sessions(source)
-                backlog = _measure_source_backlog_drain(db, plan, url, source, programs)
+                backlog = sources.measure_backlog(db, plan, url, programs)
                 programs.wait_until(
                     "the fan-out",
                     lambda: not fetch_value(conn, _SQL.has_waiting_events),
                     timeout=60 + plan.deliveries / 100,
                 )
+            kept_rows_read = sources.count_kept_rows_read(db, plan, source)
             db.run_fencepost_cli("source", "remove", "bench", "--yes")
+            many = sources.measure_many_sources(db, plan, url)
             producers = measure_publish_methods(app, plan.seconds, _SOURCE_PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,
@@ -90,6 +88,8 @@ def run_relay_benchmark(
         idle_writes=idle[0],
         idle_sessions=idle[1],
         backlog=backlog,
+        kept_rows_read=kept_rows_read,
+        many_sources=many,
     )
 
 
@@ -112,7 +112,10 @@ def _measure_wal_per_event(run: TransactionalPublishBenchmark) -> float:
         before = run.wal_position()
         count = len(
             run.publish_and_await_webhooks(
-                way, run.plan.seconds, run.target_events_per_second, size=_SMALL_PAYLOAD_BYTES
+                way,
+                run.plan.seconds,
+                run.target_events_per_second,
+                size=sources.SMALL_PAYLOAD_BYTES,
             )
         )
         run.admin.execute(_SQL.vacuum_source)
@@ -142,44 +145,3 @@ def _idle_relay_writes_and_sessions(source: Connection[Any]) -> tuple[int, list[
     threading.Event().wait(_RELAY_GOES_IDLE_AFTER_SECONDS)
     writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
     return writes, fetch_value(source, _SQL.list_relay_sessions) or []
-
-
-def _measure_source_backlog_drain(
-    db: BenchmarkDatabase,
-    plan: BenchmarkPlan,
-    url: str,
-    source: Connection[Any],
-    programs: RunningSubprocesses,
-) -> SourceDrainResults:
-    """Relay a backlog without subscribers, while a transaction that has published stays open."""
-    rows = max(plan.deliveries, _DRAIN_TIMING_INTERVAL_COUNT)
-    db.run_fencepost_cli("source", "pause", "bench")
-    with connect_without_role(url) as open_conn, open_conn.transaction(force_rollback=True):
-        open_conn.execute(_SQL.fill_source, {"rows": 1, "size": _SMALL_PAYLOAD_BYTES})
-        first = (fetch_value(open_conn, _SQL.read_last_row) or 0) + 1
-        source.execute(_SQL.fill_source, {"rows": rows, "size": _SMALL_PAYLOAD_BYTES})
-        db.run_fencepost_cli("source", "resume", "bench")
-        moments = []
-        memory = []
-        for quarter in range(_DRAIN_TIMING_INTERVAL_COUNT + 1):
-            programs.wait_until(
-                "the backlog",
-                partial(
-                    _is_outbox_row_relayed,
-                    source,
-                    first + (rows - 1) * quarter // _DRAIN_TIMING_INTERVAL_COUNT,
-                ),
-                timeout=60 + rows / 100,
-            )
-            moments.append(time.monotonic())
-            memory.append(programs.largest_rss_mb())
-    seconds = [later - earlier for earlier, later in pairwise(moments)]
-    return SourceDrainResults(
-        rows=rows,
-        per_second=[rows / _DRAIN_TIMING_INTERVAL_COUNT / max(each, 0.001) for each in seconds],
-        worker_mb=memory[1:],
-    )
-
-
-def _is_outbox_row_relayed(source: Connection[Any], id_: int) -> bool:
-    return not fetch_value(source, _SQL.has_row, {"id": id_})

@@ -198,6 +198,16 @@ class SourceDrainResults:
     rows: int
     per_second: Sequence[float]
     worker_mb: Sequence[float | None]
+    quiet_ms: float  # the longest time from commit to webhook for another tenant
+    rate_beside_quiet: float  # as a share of the rate alone
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ManySourcesResults:
+    """The most connections to our database that one worker held for its sources and all else."""
+
+    sources: int
+    connections: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -210,6 +220,8 @@ class RelayResults:
     idle_writes: int  # write transactions at the source while nothing is published
     idle_sessions: Sequence[str]  # the state of each of the relay's connections to the source
     backlog: SourceDrainResults
+    kept_rows_read: int  # by a restarted worker, of an idle source
+    many_sources: ManySourcesResults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

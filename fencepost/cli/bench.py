@@ -350,6 +350,7 @@ def _format_producer_results(producers: PublishMethodResults) -> dict[str, str]:
 
 def _format_relay_results(results: RelayResults) -> dict[str, str]:
     backlog = results.backlog
+    many = results.many_sources
     rates = ", ".join(f"{rate:,.0f}" for rate in backlog.per_second)
     memory = ", ".join(
         _format_number_with_unit(megabytes, "MB") or "-" for megabytes in backlog.worker_mb
@@ -359,6 +360,10 @@ def _format_relay_results(results: RelayResults) -> dict[str, str]:
         "after silence": f"{results.after_silence_ms:,.0f} ms at most, from commit to request",
         "idle": f"{results.idle_writes} writes; connections: {', '.join(results.idle_sessions)}",
         f"backlog of {backlog.rows:,}": f"{rates} rows/s in its quarters; worker {memory}",
+        "another tenant": f"{backlog.quiet_ms:,.0f} ms at most, from commit to request",
+        "backlog beside it": f"{backlog.rate_beside_quiet:.2f} of its rate alone",
+        "kept rows": f"{results.kept_rows_read:,} reads of a row after a restart",
+        f"{many.sources} sources": f"{many.connections} connections to our database at most",
         **_format_producer_results(results.producers),
     }
     return {f"relay, {name}": text for name, text in facts.items()}

@@ -136,11 +136,37 @@ VACUUM fencepost_outbox, invoices;
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
 
 -- name: list_relay_sessions
-SELECT array_agg(state) FROM pg_stat_activity WHERE application_name = 'fencepost relay';
+SELECT array_agg(state) FROM pg_stat_activity WHERE starts_with(application_name, 'fencepost relay');
 
 -- name: fill_source
-INSERT INTO fencepost_outbox (event_type, payload)
-SELECT 'unsubscribed.backlog', to_json(rpad(md5(n::text), %(size)s::integer, 'x')) FROM generate_series(1, %(rows)s::integer) n;
+INSERT INTO fencepost_outbox (event_type, tenant, relayed_at, payload)
+SELECT 'unsubscribed.backlog', 'busy', CASE WHEN %(is_kept)s THEN now() END,
+       to_json(rpad(md5(n::text), %(size)s::integer, 'x'))
+  FROM generate_series(1, %(rows)s::integer) n;
+
+-- name: insert_quiet_row
+INSERT INTO fencepost_outbox (event_type, tenant, binary_payload) VALUES ('quiet.event', 'quiet', %(body)s);
+
+-- name: empty_source
+TRUNCATE fencepost_outbox;
+
+-- name: count_source_rows_read
+SELECT t.seq_tup_read + i.idx_tup_read
+  FROM pg_stat_user_tables t JOIN pg_stat_user_indexes i USING (relid)
+ WHERE relid = 'fencepost_outbox'::regclass;
+
+-- name: count_worker_sessions
+SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'fencepost worker');
+
+-- name: are_sources_read
+SELECT bool_and(read_at IS NOT NULL) FROM webhook_sources;
+
+-- name: are_bursts_relayed
+SELECT bool_and((s.caught_up_at > m.relayed_at) IS TRUE) AND NOT EXISTS (SELECT FROM webhook_outboxes)
+  FROM webhook_sources s JOIN webhook_source_marks m ON m.source_id = s.id;
+
+-- name: remove_sources
+DELETE FROM webhook_sources;
 
 -- name: read_last_row
 SELECT lastval();

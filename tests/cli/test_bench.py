@@ -105,6 +105,9 @@ def test_the_relay_part_has_its_figures(bench):
     assert 0.5 < relay["wal_kb"] < 3
     assert len(relay["idle_sessions"]) == 1
     assert len(relay["backlog"]["per_second"]) == 4
+    assert relay["backlog"]["quiet_ms"] > 0
+    assert relay["many_sources"]["sources"] == 30
+    assert 0 < relay["many_sources"]["connections"] <= 12
 
 
 def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatch):
