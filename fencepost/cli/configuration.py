@@ -17,6 +17,7 @@ from fencepost.cli.session import (
     open_snapshot_session,
     require_workers_header_prefix,
 )
+from fencepost.cli.source import describe_inspection
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
 from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
@@ -24,6 +25,8 @@ from fencepost.operations.configuration.applying import Plan, precheck_filters_a
 from fencepost.operations.configuration.exporting import export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
 from fencepost.operations.configuration.writing import iter_config_file_chunks
+from fencepost.operations.sources import inspect_sources
+from fencepost.store.relay.sources import list_sources
 from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 
@@ -96,10 +99,15 @@ def apply_command(
             plan = Plan(db, file, prune=prune, tenant=tenant)
             plan.apply_changes()
             warn_of_bad_types_or_filters(db, plan.changed_options)
+            sources = list_sources(db.conn) if plan.changed_sources else ()
             if dry_run:
                 raise DeliberateRollbackError
     print_plan = _print_plan_json if as_json else _print_planned_changes
     print_plan(plan, dry_run=dry_run)
+    # This only warns: a file may be applied before the table exists, or far from its database.
+    for source, found in inspect_sources(plan.changed_sources, sources).items():
+        for line in describe_inspection(source, found):
+            print_to_stderr(line)
     for added, twin in plan.likely_renames:
         print_to_stderr(
             escape_to_one_line(

@@ -413,11 +413,11 @@ def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
     sys.stdout.write(f"apply: {first[1]:.2f} s, and {second[1]:.2f} s without a change\n")
 
 
-def test_the_file_in_the_reference_applies(apply, monkeypatch):
+def test_the_file_in_the_reference_applies(apply, monkeypatch, tmp_path):
     manual = (Path(__file__).parents[2] / "docs/reference/configuration.md").read_text()
     monkeypatch.setenv("PAGER_URL", URL)
     monkeypatch.setenv("BILLING_KEY", "hush")
-    monkeypatch.setenv("BILLING_DATABASE_URL", "postgresql://relay@db.example.test/billing")
+    monkeypatch.setenv("BILLING_DATABASE_URL", f"postgresql://relay@/billing?host={tmp_path}")
     text = re.search(r"```yaml\n(.*?)```", manual, re.DOTALL)[1]
     assert "to add" in apply(text, "--dry-run").stdout
 

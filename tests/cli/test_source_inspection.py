@@ -26,3 +26,13 @@ def test_add_and_doctor_say_who_can_insert_and_what_stops_the_relay(fencepost, a
     assert (
         "ADD refs" in fencepost.run("source", "edit", "billing", "--url", app.url, status=1).stderr
     )
+
+
+def test_apply_warns_and_saves_also_a_source_that_it_cannot_reach(fencepost, app, tmp_path):
+    file = tmp_path / "sources.yaml"
+    away = f"postgresql:///away?host={tmp_path}"
+    file.write_text(f"sources: [{{name: a, url: '{app.url}'}}, {{name: b, url: '{away}'}}]")
+    said = fencepost.run("apply", "-f", file).stderr
+    assert "REVOKE INSERT" in said
+    assert "source b was not inspected" in said
+    assert len(fencepost.json("source", "list")["data"]) == 2

@@ -12,6 +12,7 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect_to_source
+from fencepost.store.relay.inspection import list_relayed_schemas
 from fencepost.store.relay.outbox import (
     STATEMENT_TIMEOUT_SECONDS,
     SourceError,
@@ -59,6 +60,8 @@ class SourceConnection:
         self.warnings: Sequence[str] | None = None
         self._read_url = partial(decrypt_url, endpoint_keyring, lease.source_id, lease.url_sealed)
         self._schema = lease.schema
+        self._source_id = lease.source_id
+        self._db = context.db
         self._on_connect = on_connect
         self._clock = context.clock
         self._outbox: SourceOutboxTable | None = None
@@ -95,7 +98,7 @@ class SourceConnection:
     def check(self) -> None:
         """Inspect the table and its readers again, since either can hide rows without any error."""
         with self.borrow_outbox() as outbox:
-            self.warnings = outbox.check_usable()
+            self.warnings = outbox.check_usable(self._list_relayed_schemas)
         with self.borrow_outbox() as outbox:
             self.claim.renew(outbox)
 
@@ -109,6 +112,10 @@ class SourceConnection:
             self.link.close()
         self.link = None
         self._outbox = None
+
+    def _list_relayed_schemas(self) -> list[str]:
+        with self._db.borrow() as conn:
+            return list_relayed_schemas(conn, self._source_id)
 
     def _disconnect_and_convert_error(self, error: psycopg.Error) -> SourceError:
         if self.link is None and _REFUSED_LOGIN_PATTERN.search(str(error)):

@@ -236,3 +236,14 @@ def test_a_time_without_a_zone_does_not_make_an_event_older(shop, app, ours):
     id_ = app.insert()
     shop.start()
     assert ours.event(id_).created_at > datetime.now(UTC) - timedelta(hours=1)
+
+
+def test_the_running_relay_names_a_new_table_until_it_is_a_source(shop, ours):
+    relay = shop.start()
+    shop.run(f"CREATE SCHEMA acme; {outbox_table_ddl('acme')}")
+    ours.tidy(relay)
+    ours.report(relay)
+    assert '"acme"' in ours.source().warnings[0]
+    ours.add(shop.url, "acme", schema="acme")
+    ours.tidy(relay)
+    assert relay.current_status().warnings == []
