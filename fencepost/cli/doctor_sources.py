@@ -12,7 +12,7 @@ from fencepost.cli.findings import DoctorFinding
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
 from fencepost.operations.sources import Inspection, inspect_sources
-from fencepost.relay.sources import Source, SourceState
+from fencepost.relay.sources import Source
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.relay.sources import list_sources, read_source_settings
@@ -83,9 +83,4 @@ def _table_findings(source: Source, found: Inspection) -> Iterator[DoctorFinding
 def _source_state_finding(subject: str, source: Source) -> DoctorFinding:
     lag = format_duration(source.lag_seconds * 1000)
     message = f"{source.status_in_words} (backlog {source.backlog_in_words}, lag {lag})"
-    if source.state is SourceState.RELAYING:
-        return DoctorFinding("ok", subject, message)
-    is_broken = source.state is SourceState.FAILING or (
-        source.state is SourceState.UNREAD and source.is_lagging
-    )
-    return DoctorFinding("problem" if is_broken else "warning", subject, message, source.advice)
+    return DoctorFinding(source.severity, subject, message, source.advice)

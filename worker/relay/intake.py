@@ -28,7 +28,7 @@ from fencepost.store.relay.sources import SourceLease
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.identity import BatchIdentifier, Identity
-from fencepost.worker.relay.link import NodeConnections
+from fencepost.worker.relay.link import NodeConnections, NodePool
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +68,7 @@ class SharedRelayResources:
     environment: str | None
     retention: timedelta
     clock: Callable[[], float]
+    node_pools: dict[str, NodePool] = field(default_factory=dict)
 
 
 class NodeLostEventsError(Exception):
@@ -134,7 +135,9 @@ class SourceEventWriter:
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
-        self.nodes = NodeConnections(self._connect_to_node, clock=context.clock)
+        self.nodes = NodeConnections(
+            self._connect_to_node, clock=context.clock, pools=context.node_pools
+        )
         self._context = context
         self._lease = lease
         self._requeue_relayed_rows = unmark

@@ -180,12 +180,12 @@ class NodeConnections:
         open_: Callable[[Node], Connection[Any]],
         *,
         clock: Callable[[], float],
-        pools: dict[str, NodePool] | None = None,
+        pools: dict[str, NodePool],
     ) -> None:
         self.away: dict[str, str] = {}
         self._connect_to_node = open_
         self._clock = clock
-        self._pools = {} if pools is None else pools
+        self._pools = pools
         self._links: dict[str, NodeLink] = {}
         self._probes: dict[str, Future[str | None]] = {}
         self._failed_at: dict[str, float] = {}
