@@ -10,6 +10,7 @@ import pytest
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.relay import finished
 from fencepost.store.relay.outbox import MAX_BATCH_ROWS
+from support.commands import Commands
 from support.relay import Application, Relaying
 from support.waiting import eventually
 
@@ -137,3 +138,26 @@ def test_what_one_node_has_lost_is_relayed_again(fleet, app, ours):
     fleet.b.crash()
     fleet.b.start()
     eventually(lambda: settle(ours, app, relay) or waiting(fleet.b, "acme") == [id_])
+
+
+def test_erasures_of_another_nodes_tenant_reach_the_source(fleet, app, ours, environ):
+    fencepost = Commands(environ, fleet.a.url)
+    ours.add(app.url, keep_seconds=600)
+    relay = ours.relay()
+    erased, _ = (app.insert(tenant="acme") for _ in range(2))
+    settle(ours, app, relay)
+    fleet.b.rows("DELETE FROM webhook_tenant_outbox")  # as its fan-out would
+    fencepost.run("event", "erase", erased, "--yes")
+    ours.tidy(relay)
+    assert (app.count(), app.count(f"event_id = '{erased}'")) == (1, 0)
+    fencepost.run("tenant", "remove", "acme", "--yes")
+    fleet.catch_up()
+    shown = Commands(environ, fleet.b.url).json("tenant", "show", "acme")
+    assert shown["awaited_sources"] == ["billing"]
+    app.insert(tenant="acme")
+    fleet.b.crash()
+    ours.tidy(relay)
+    assert fleet.a.value("SELECT count(*) FROM webhook_source_erasures") == app.count()
+    fleet.b.start()
+    eventually(lambda: ours.tidy(relay) or not fleet.a.rows("TABLE webhook_source_erasures"))
+    assert app.count() == 0

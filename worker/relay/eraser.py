@@ -6,11 +6,9 @@ The table has no index but the id, so one scan, in steps, serves all the erasure
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
-
-from psycopg import Connection
+from typing import Final
 
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
 from fencepost.relay.rows import Row
@@ -18,8 +16,6 @@ from fencepost.store.relay import erasures
 from fencepost.store.relay.erasures import Erasure
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.reader import SourceReader
-
-T = TypeVar("T")
 
 _STEM_BYTES: Final = 10  # what an event keeps of its row's id, if another row had that first
 
@@ -39,7 +35,7 @@ class SourceEraser:
     def run(self) -> bool:
         """Take one step of a scan, if there is anything to erase. Return whether there was."""
         if not self._erasures:
-            queues = self._run_on_nodes(lambda conn: erasures.list_queued(conn, self._name))
+            queues = self._writer.run_on_nodes(lambda conn: erasures.list_queued(conn, self._name))
             self._erasures = [each for queue in queues for each in queue]
             self._postpone(self._writer.held)
             self._after = ID_BELOW_ALL_ROWS
@@ -47,15 +43,11 @@ class SourceEraser:
             return False
         stopped_at = self._erase_next_rows()
         if stopped_at is None:
-            self._run_on_nodes(lambda conn: erasures.confirm(conn, self._erasures))
+            self._writer.run_on_nodes(lambda conn: erasures.confirm(conn, self._erasures))
             self._erasures = []
         else:
             self._after = stopped_at
         return True
-
-    def _run_on_nodes(self, work: Callable[[Connection[Any]], T]) -> list[T]:
-        with self._db.borrow() as conn:
-            return [work(conn)]
 
     def _postpone(self, tenants: Collection[str | None]) -> None:
         """Leave these tenants' erasures to a later scan, as when their node is away."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 import psycopg
@@ -31,6 +31,8 @@ from fencepost.worker.relay.identity import BatchIdentifier, Identity
 from fencepost.worker.relay.link import NodeConnections, NodePool
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 NODE_STATEMENT_TIMEOUT: Final = timedelta(seconds=10)
 MAX_BATCH_CHECK_SECONDS: Final = 1.0
@@ -82,11 +84,13 @@ class BatchWriteResult:
     Attributes:
         done: the rows whose event or refusal is committed, grouped by the time of the write on the
             clock of the node that stored it.
+        to_erase: the ids of removed tenants' rows, which no source keeps.
         cut_at: the index of the first row that was not looked at, if schema checks took too long.
         slowest_tenant: the tenant whose checks took longest in a batch that was cut.
     """
 
     done: dict[datetime, list[Row]] = field(default_factory=lambda: defaultdict(list))
+    to_erase: set[int] = field(default_factory=set)
     cut_at: int | None = None
     slowest_tenant: str | None = None
 
@@ -162,6 +166,14 @@ class SourceEventWriter:
                     self._fence_and_recover_node(name)
         return prepared.now
 
+    def run_on_nodes(self, work: Callable[[Connection[Any]], T]) -> list[T]:
+        """Return what ``work`` returns on our database, and on each other node that answers."""
+        results = []
+        for name in (None, *(node.name for node in self._fleet if not node.is_here)):
+            with suppress(NodeUnreachableError), self._use_node_connection(name) as conn:
+                results.append(work(conn))
+        return results
+
     def resume_reachable_tenants(self) -> bool:
         """Release the held tenants whose node is reachable. Return whether there were any."""
         for node in self._fleet:
@@ -196,6 +208,8 @@ class SourceEventWriter:
     ) -> list[Row]:
         """Write rows, and return those to identify again: another source may have taken an id."""
         prepared = self._read_facts_from_owner_node(rows)
+        if prepared.removals:
+            outcome.to_erase |= {row.id for row in rows if _is_tenant_removed(row, prepared)}
         by_node: dict[str | None, list[ValidatedOutboxRow]] = defaultdict(list)
         by_id: dict[UUID, list[Row]] = {}
         check_seconds: dict[str | None, float] = defaultdict(float)  # by tenant
@@ -286,7 +300,7 @@ class SourceEventWriter:
         if identity.id != row.event_id:
             row = replace(row, event_id=identity.id, original_id=row.original_id or row.event_id)
         try:
-            self._check_tenant_not_removed(row, prepared)
+            _check_tenant_not_removed(row, prepared)
             row = rules.decrypt_payload_and_refs(row, producer.keyring)
             _check_not_in_doubt(row, identity, prepared)
             if writes.skipped and row.event_id in writes.skipped:
@@ -308,17 +322,6 @@ class SourceEventWriter:
             row.subscription,
         )
         return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.traceparent)
-
-    def _check_tenant_not_removed(self, row: Row, prepared: OwnerFactsForBatch) -> None:
-        """Refuse a row whose tenant is removed, or was created again after the row was published.
-
-        An old row must not reach a new tenant that has the same id.
-        """
-        if row.tenant is not None and row.tenant in prepared.removals:
-            created_at = prepared.removals[row.tenant]
-            published = row.inserted if row.relayed_at and row.inserted else row.published
-            if created_at is None or published < created_at:
-                raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
     def _publish_to_node(
         self, name: str | None, batch: Sequence[ValidatedOutboxRow], writes: _Writes
@@ -448,6 +451,23 @@ class SourceEventWriter:
             name="fencepost worker relay",
             statement_limit=NODE_STATEMENT_TIMEOUT,
         )
+
+
+def _is_tenant_removed(row: Row, prepared: OwnerFactsForBatch) -> bool:
+    """Return whether a row's tenant is removed, or was created again after the row was published.
+
+    An old row must not reach a new tenant that has the same id.
+    """
+    if row.tenant is None or row.tenant not in prepared.removals:
+        return False
+    created_at = prepared.removals[row.tenant]
+    published = row.inserted if row.relayed_at and row.inserted else row.published
+    return created_at is None or published < created_at
+
+
+def _check_tenant_not_removed(row: Row, prepared: OwnerFactsForBatch) -> None:
+    if _is_tenant_removed(row, prepared):
+        raise RowRefusedError(RefusalCode.TENANT_REMOVED, refusals.TENANT_REMOVED_REASON)
 
 
 def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:

@@ -125,8 +125,13 @@ class SourceReader:
                 )
             return
         for at, rows in outcome.done.items():
+            copied = [row for row in rows if not row.is_left]
+            erased = [row for row in copied if row.id in outcome.to_erase]
+            kept = [row for row in copied if row.id not in outcome.to_erase]
             with self.source.borrow_outbox() as outbox:
-                finished.mark_relayed(outbox, [row for row in rows if not row.is_left], at)
+                finished.delete_rows(outbox, erased)
+            with self.source.borrow_outbox() as outbox:
+                finished.mark_relayed(outbox, kept, at)
 
     def _sweep_if_due(self) -> None:
         with self.source.borrow_outbox() as outbox:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from psycopg import Connection
+from psycopg import Connection, errors
 
 from fencepost.relay.rows import Row
 from fencepost.store.encodings import python_codec_for
@@ -38,7 +39,10 @@ class Erasure(NamedTuple):
 def list_queued(conn: Connection[Any], source: str) -> Sequence[Erasure]:
     """Return as many of this node's erasures as one scan of the source looks for."""
     params = {"source": source, "limit": _ERASURES_PER_SCAN}
-    return fetch_all(conn, Erasure, _SQL.list_queued, params)
+    try:
+        return fetch_all(conn, Erasure, _SQL.list_queued, params)
+    except errors.UndefinedTable:  # the node is not migrated yet
+        return []
 
 
 def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> dict[str, float]:
@@ -48,7 +52,8 @@ def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> d
 
 def confirm(conn: Connection[Any], erasures: Sequence[Erasure]) -> None:
     """Record that their source has no rows of these erasures."""
-    conn.execute(_SQL.confirm, {"ids": [each.id for each in erasures]})
+    with suppress(errors.UndefinedTable):
+        conn.execute(_SQL.confirm, {"ids": [each.id for each in erasures]})
 
 
 def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:

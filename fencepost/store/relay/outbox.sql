@@ -2,11 +2,12 @@
 
 -- name: insert
 -- Producers run this INSERT to publish an event. Their login needs only the INSERT privilege.
+-- The commit must be durable, or a crash could undo a change that was already sent.
 INSERT INTO {schema}.fencepost_outbox (event_id, event_type, tenant, content_type, idempotency_key, subscription, traceparent, encrypted)
 VALUES (%(event_id)s::uuid, %(event_type)s::text, %(tenant)s::text, %(content_type)s::text, %(idempotency_key)s::text,
         %(subscription)s::uuid, coalesce(%(traceparent)s::text, nullif(current_setting('fencepost.traceparent', true), '')),
         %(encrypted)s::bytea)
-RETURNING true
+RETURNING CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END
 
 -- name: list_published
 -- Lists the published events, for an application's tests. A row that reuses an idempotency key is left out, because it would not become

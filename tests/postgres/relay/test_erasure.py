@@ -153,3 +153,12 @@ def test_the_source_is_not_scanned_once_all_is_erased(ours, relay, fencepost, mo
     ours.drain(relay)
     monkeypatch.setattr(erasures, "find_rows", lambda *_, **__: pytest.fail("it scans"))
     ours.tidy(relay)
+
+
+def test_a_removed_tenants_later_rows_are_not_kept(app, ours, relay, fencepost):
+    remove(fencepost)
+    ours.drain(relay)
+    app.insert(tenant="acme")
+    other = app.insert(tenant="globex")
+    ours.drain(relay)
+    assert ids_in(app) == {other}

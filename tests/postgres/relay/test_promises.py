@@ -34,6 +34,15 @@ def test_publish_needs_a_transaction(app, keyring):
         publish(app.conn, "a.b", {}, producer=Producer(keyring, to_outbox=True))
 
 
+def test_a_transaction_that_publishes_commits_durably(app, keyring):
+    for setting, raised in (("off", "on"), ("remote_apply", "remote_apply")):
+        app.conn.execute(f"SET synchronous_commit = {setting}")
+        with app.conn.transaction():
+            publish(app.conn, "a.b", {}, producer=Producer(keyring, to_outbox=True))
+            assert app.conn.execute("SHOW synchronous_commit").fetchone() == (raised,)
+        assert app.conn.execute("SHOW synchronous_commit").fetchone() == (setting,)
+
+
 def test_rows_reach_only_their_tenants_and_each_has_its_own_keys(app, ours, relay, records):
     subs = {t: records.subscription(tenant=t, name=f"of {t}").id for t in ("a", "b", "*", None)}
     ids = {t: app.insert(tenant=t, idempotency_key="k") for t in ("a", "b", None)}
