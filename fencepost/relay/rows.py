@@ -62,6 +62,7 @@ class Row:
         published: when it was published, on this process's monotonic clock.
         inserted: when it was inserted, if known. That is earlier if it was committed late.
         size: the bytes of all its columns.
+        checksum: of its content as it was read, computed by the source.
         is_left: the row is too large to copy and stays in the outbox; its content was not read.
         was_encrypted: ``publish`` encrypted the row, and the relay has decrypted it.
     """
@@ -84,6 +85,7 @@ class Row:
     original_id: UUID | None = None
     relayed_at: float | None = None
     size: int = 0
+    checksum: int | None = None
     is_left: bool = False
     was_encrypted: bool = False
 

@@ -17,6 +17,7 @@ _RELAY: Final = (
     "tests/postgres/relay/test_leases.py",
     "tests/postgres/relay/test_exactly_once.py",
     "tests/postgres/relay/test_refused_rows.py",
+    "tests/postgres/relay/test_finished_rows.py",
 )
 _NOTICE: Final = {
     "deferrals.sql": ("tests/postgres/outages/test_held_deliveries.py",),

@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
+from fencepost.relay.rows import Row
 from fencepost.store.relay import finished, refusals
 from fencepost.store.relay.sources import (
     SourceLease,
@@ -34,7 +35,7 @@ class SourceCleanup:
         self._event_writer = reader.event_writer
         self._eraser = SourceEraser(context, lease.name, reader)
         # The scan for relayed rows that are old enough to delete continues after this id. It is
-        # None once the source keeps no relayed rows.
+        # None between the scans of a source that keeps no rows.
         self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS
         self._expiry_began_at = context.clock()
         self._is_first_maintenance = True
@@ -67,22 +68,32 @@ class SourceCleanup:
         """Apply discards and one retry to oversized rows. Return whether a row was retried."""
         with self._context.db.borrow() as conn:
             oversized = refusals.list_oversized_rows(conn, self._lease, self._clock())
-        if discarded := [row for row in oversized if not row.is_retrying]:
-            with self._source.borrow_outbox() as outbox:
-                finished.delete_oversized_rows(outbox, [row.row_id for row in discarded])
-            with self._context.db.borrow() as conn:
-                refusals.mark_oversized_rows_deleted(conn, [row.id for row in discarded])
+        for refusal in oversized:
+            if not refusal.is_retrying:
+                self._delete_oversized_row(refusal)
         return any(self._retry_oversized_row(row) for row in oversized if row.is_retrying)
+
+    def _read_oversized_row(self, refusal: refusals.OversizedSourceRow) -> list[Row]:
+        """Return a refusal's row, unless a restore has removed it or given its id to another."""
+        with self._source.borrow_outbox() as outbox:
+            read = finished.read_oversized_row(outbox, self._reader.read_params(), refusal.row_id)
+        return [
+            replace(row, published=refusal.published)
+            for row in read.rows
+            if row.event_id == (refusal.original_id or refusal.id)
+        ]
+
+    def _delete_oversized_row(self, refusal: refusals.OversizedSourceRow) -> None:
+        rows = self._read_oversized_row(refusal)
+        with self._source.borrow_outbox() as outbox:
+            finished.delete_rows(outbox, rows)
+        with self._context.db.borrow() as conn:
+            refusals.mark_oversized_rows_deleted(conn, [refusal.id])
 
     def _retry_oversized_row(self, refusal: refusals.OversizedSourceRow) -> bool:
         """Relay a row with its first publish time. Return False if it must wait for its node."""
-        with self._source.borrow_outbox() as outbox:
-            read = finished.read_oversized_row(outbox, self._reader.read_params(), refusal.row_id)
-        # After a restore of the source, the row may be gone, or its id may be another row's.
-        if read.rows and read.rows[0].event_id == refusal.id:
-            outcome = self._event_writer.write_rows_as_events(
-                [replace(read.rows[0], published=refusal.published)]
-            )
+        if rows := self._read_oversized_row(refusal):
+            outcome = self._event_writer.write_rows_as_events(rows)
             if not outcome.relayed_or_refused_rows:
                 return False
             self._reader.remove_relayed_rows(outcome, is_kept=self._lease.keep_seconds > 0)
@@ -97,12 +108,9 @@ class SourceCleanup:
         """
         after = self._expiry_scan_cursor
         if after is None:
+            self._restart_retention_scan_if_due()
             return False
         keep = timedelta(seconds=self._lease.keep_seconds)
-        retention_cutoff = now - self._context.retention
-        with self._source.borrow_outbox() as outbox:
-            if finished.delete_relayed_before(outbox, after=after, cutoff=retention_cutoff):
-                return True
         with self._source.borrow_outbox() as outbox:
             read = finished.read_rows_relayed_before(
                 outbox, self._reader.read_params(), after=after, before=now - keep
@@ -112,9 +120,11 @@ class SourceCleanup:
             read = read.cut(outcome.cut_at)
             self._reader.remove_relayed_rows(outcome, is_kept=False)
             self._expiry_scan_cursor = read.rows[-1].id
-        elif not keep and after == ID_BELOW_ALL_ROWS and not self._event_writer.held:
-            self._expiry_scan_cursor = None
-        if self._expiry_scan_cursor is not None and not read.is_full:
+        if read.stopped_at is not None:
+            self._expiry_scan_cursor = read.stopped_at
+        else:
+            if not keep and not read.rows:
+                self._expiry_scan_cursor = None
             self._restart_retention_scan_if_due()
         return read.is_full
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Final, LiteralString
 
@@ -18,6 +19,7 @@ from fencepost.store.relay.outbox import (
 
 _SQL: Final = load_named_statements("relay/finished.sql")
 _REQUEUE_BATCH_ROWS: Final = 10_000
+_MAX_SCANNED_ROWS: Final = 50_000
 
 
 def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
@@ -48,14 +50,18 @@ def requeue_relayed_since(
 def read_rows_relayed_before(
     outbox: SourceOutboxTable, read_params: OutboxReadParams, *, after: int, before: datetime
 ) -> OutboxReadResult:
-    """Read the oldest rows that were relayed before ``before`` and are still kept."""
-    return outbox.read_batch(_expand(_SQL.expired), read_params, after=after, before=before)
-
-
-def delete_relayed_before(outbox: SourceOutboxTable, *, after: int, cutoff: datetime) -> int:
-    """Delete a batch of the rows relayed before the given time, and return their number."""
-    params = {"after": after, "forgotten": cutoff, "limit": MAX_BATCH_ROWS}
-    return len(outbox.run_statement(_expand(_SQL.delete_forgotten), **params))
+    """Read the first kept rows that were relayed before ``before``, in a bounded scan."""
+    scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
+    kept = outbox.run_statement(
+        _expand(_SQL.list_kept), before=before, limit=MAX_BATCH_ROWS, **scan
+    )
+    expired = {id_: relayed_at for id_, relayed_at in kept if relayed_at is not None}
+    read = outbox.read_batch(_expand(_SQL.expired), read_params, ids=array_literal(expired))
+    scanned_to = None
+    if len(kept) < MAX_BATCH_ROWS:
+        ((scanned_to,),) = outbox.run_statement(_SQL.last_scanned, **scan)
+    rows = [replace(row, relayed_at=expired[row.id]) for row in read.rows]
+    return replace(read, rows=rows, scanned_to=scanned_to)
 
 
 def read_oversized_row(
@@ -65,17 +71,15 @@ def read_oversized_row(
     return outbox.read_batch(_SQL.oversized, reading, id=id_)
 
 
-def delete_oversized_rows(outbox: SourceOutboxTable, ids: Collection[int]) -> None:
-    """Delete rows that were too large to copy."""
-    outbox.run_statement(_SQL.delete_left, ids=array_literal(ids))
-
-
 def _expand(statement: LiteralString) -> LiteralString:
     return statement.replace("{is_kept}", _SQL.is_kept).replace("{is_unchanged}", _SQL.is_unchanged)
 
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:
+    left = [row for row in rows if row.checksum is None]
     return {
         "ids": array_literal([row.id for row in rows]),
-        "pairs": array_literal([f"{row.id}/{row.stored_id or ''}" for row in rows]),
+        "checksums": array_literal([row.checksum for row in rows if row.checksum is not None]),
+        "left_ids": array_literal([row.id for row in left]),
+        "left_pairs": array_literal([f"{row.id}/{row.stored_id or ''}" for row in left]),
     }

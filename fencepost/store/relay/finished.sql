@@ -5,24 +5,38 @@
 relayed_at >= '2000-01-01' AND relayed_at < 'infinity'
 
 -- name: is_unchanged
-concat(id::bigint, '/', event_id::uuid) = ANY (%(pairs)s::text[])
+-- A row that is too large to read has no checksum.
+CASE WHEN id = ANY (%(left_ids)s::bigint[]) THEN concat(id::bigint, '/', event_id::uuid) = ANY (%(left_pairs)s::text[])
+     ELSE {checksum} = ANY (%(checksums)s::bigint[]) END
+
+-- name: list_kept
+-- The first kept rows among the next max_scanned, each with its relayed_at if its time is over. A time that is far ahead,
+-- or long before the insert, is the application's own: it is returned as minus infinity.
+SELECT id::bigint,
+       CASE WHEN relayed_at > %(before)s::timestamptz + interval '2 days' THEN '-infinity'
+            WHEN relayed_at > %(before)s::timestamptz THEN NULL
+            WHEN published_at > relayed_at + interval '1 day' THEN '-infinity'
+            ELSE date_part('epoch', relayed_at::timestamptz) END
+  FROM (SELECT id, published_at, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(max_scanned)s) o
+ WHERE {is_kept}
+ ORDER BY o.id LIMIT %(limit)s
+
+-- name: last_scanned
+SELECT (SELECT o.id::bigint FROM {table} o WHERE o.id > %(after)s::bigint ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1)
 
 -- name: expired
--- The relayed rows whose time to be kept in the outbox is over. Only the oldest are scanned, so the query is quick while none has
--- expired. Run delete_forgotten first.
-SELECT * FROM (SELECT * FROM {table} o WHERE o.id > %(after)s::bigint AND {is_kept} ORDER BY o.id LIMIT %(limit)s) o
- WHERE (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
-   AND o.relayed_at <= %(before)s::timestamptz                 -- guard: a failover of our database could still lose its event
+SELECT * FROM {table} o
+ WHERE o.id = ANY (%(ids)s::bigint[]) AND {is_kept} AND (o.tenant = ANY (%(held)s::text[])) IS NOT TRUE
 
 -- name: delete
 DELETE FROM {table}
  WHERE id = ANY (%(ids)s::bigint[])
-   AND {is_unchanged}                                          -- guard: ids repeat after the source is restored
+   AND {is_unchanged}                                          -- guard: it was updated, or a restore has reused its id
 
 -- name: mark
 UPDATE {table} SET relayed_at = %(at)s::timestamptz
  WHERE id = ANY (%(ids)s::bigint[])
-   AND {is_unchanged}                                          -- guard: ids repeat after the source is restored
+   AND {is_unchanged}                                          -- guard: it was updated, or a restore has reused its id
 
 -- name: unmark
 -- Requeues relayed rows whose events a node may have lost. Returns the last id that was scanned, and how many rows were requeued.
@@ -35,20 +49,5 @@ unmarked AS (
 )
 SELECT (SELECT max(id) FROM kept), (SELECT count(*) FROM unmarked)
 
--- name: delete_forgotten
--- Deletes rows that were relayed so long ago that retention may have deleted their events. If relayed again, such rows would not be
--- recognised as duplicates.
-DELETE FROM {table}
- WHERE id = ANY (ARRAY(SELECT o.id
-                         FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint AND {is_kept}
-                                ORDER BY id LIMIT %(limit)s) o
-                        WHERE o.relayed_at < %(forgotten)s::timestamptz))
-RETURNING true
-
 -- name: oversized
 SELECT * FROM {table} o WHERE o.id = %(id)s::bigint AND o.relayed_at = 'infinity'
-
--- name: delete_left
-DELETE FROM {table}
- WHERE id = ANY (%(ids)s::bigint[])
-   AND relayed_at = 'infinity'                                 -- guard: another row has this id after the source is restored

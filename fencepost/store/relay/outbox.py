@@ -261,8 +261,8 @@ class SourceOutboxTable:
     def _parse_row(
         self, columns: Sequence[Any], clocks: LocalAndSourceTime, read_params: OutboxReadParams
     ) -> Row:
-        id_, stored_id, stored_time, has_time, size = columns[:5]
-        subscription, binary, encrypted, text, *texts = columns[5:]
+        id_, stored_id, stored_time, has_time, size, checksum = columns[:6]
+        subscription, binary, encrypted, text, *texts = columns[6:]
         if isinstance(subscription, str):
             with suppress(ValueError):
                 subscription = UUID(subscription)
@@ -302,6 +302,7 @@ class SourceOutboxTable:
             binary_payload=binary,
             encrypted=encrypted,
             size=size,
+            checksum=checksum,
             is_left=size > read_params.max_row_bytes,
         )
 
@@ -309,6 +310,7 @@ class SourceOutboxTable:
         """Run a statement, in which ``{table}`` stands for the outbox table."""
         query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
         query = query.replace("{is_waiting}", _SQL.is_waiting).replace("{has_time}", _SQL.has_time)
+        query = query.replace("{checksum}", _SQL.checksum)
         # Only reads are strict: a DELETE may fire a trigger that uses a table with policies.
         params.setdefault("row_security", "on")
         with ClientCursor(self._conn) as cur:

@@ -36,7 +36,8 @@ SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchrono
 -- converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
        CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END,
-       r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_time}, r.size, r.subscription,
+       r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_time}, r.size,
+       CASE WHEN r.fits THEN {checksum} END, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,
        CASE WHEN r.fits THEN convert_to(r.payload, %(encoding)s) END,
        convert_to(CASE WHEN r.fits THEN r.event_type ELSE left(r.event_type, 200) END, %(encoding)s),
@@ -57,6 +58,11 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
                  FROM ({rows}
                       ) o) o
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
+
+-- name: checksum
+-- Shows whether a row is still the one that was read. Unlike xmin, it ignores columns that we do not send.
+hashtextextended(concat(ROW(id, event_id, event_type, tenant, content_type, idempotency_key, refs, subscription),
+                        payload, '/', binary_payload, '/', encrypted) COLLATE "C", 0)
 
 -- name: is_waiting
 -- Some models write a zero time instead of NULL, such as Go's year 1.

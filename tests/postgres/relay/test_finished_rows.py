@@ -1,0 +1,123 @@
+"""No row is deleted for another's sake, or because of a ``relayed_at`` that is not ours."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
+from fencepost.store.relay import finished, refusals
+from fencepost.store.relay.outbox import OutboxReadParams, SourceOutboxTable
+from fencepost.worker.relay import reader
+from support.factories import pass_time
+
+
+def huge(letter):
+    return json.dumps(letter * 400_000)
+
+
+@pytest.fixture(autouse=True)
+def small_reads(monkeypatch):
+    monkeypatch.setattr(reader, "MAX_SOURCE_ROW_READ_BYTES", 0)
+
+
+def retry_with_higher_limit(ours, relay, records):
+    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 1000000")
+    ours.decide(refusals.mark_refused_rows_for_retry)
+    ours.tidy(relay)
+
+
+def test_a_copys_kept_rows_are_sent_only_by_a_retry(app, ours):
+    times = ("2001-01-01", "now", "9999-01-01")
+    ids = {app.insert(relayed_at=time) for time in times}
+    ours.add(app.url)
+    ours.tidy(relay := ours.relay())
+    assert (ours.event_ids(), {row.id for row in ours.refused()}, app.count()) == ([], ids, 0)
+    ours.decide(refusals.mark_refused_rows_for_retry)
+    ours.tidy(relay)
+    assert set(ours.event_ids()) == ids
+
+
+@pytest.mark.parametrize("time", ["0001-01-01", "now"])
+def test_a_row_whose_model_fills_in_relayed_at_is_sent(app, ours, relay, time):
+    id_ = app.insert(relayed_at=time)
+    ours.tidy(relay)
+    assert (ours.event_ids(), app.count()) == ([id_], 0)
+
+
+def test_a_kept_row_that_was_taken_for_a_repeat_is_sent_before_it_leaves(app, ours, records):
+    ours.add(app.url, keep_seconds=600)
+    id_ = app.insert("1")
+    app.insert("2", event_id=id_)
+    ours.drain(relay := ours.relay())
+    app.insert("3", event_id=id_, relayed_at="now")  # as 0.5.0 left it
+    pass_time(records.conn, 601)
+    ours.tidy(relay)
+    assert ([ours.payload(id_) for id_ in ours.event_ids()], app.count()) == ([b"1", b"2", b"3"], 0)
+
+
+def test_the_scan_for_expired_rows_goes_on_where_it_gave_up(app, ours, monkeypatch):
+    monkeypatch.setattr(finished, "_MAX_SCANNED_ROWS", 5)
+    app.insert_many(7)
+    app.insert(relayed_at="2001-01-01")
+    outbox = SourceOutboxTable(app.conn, "public", clock=ours.clock)
+    params = OutboxReadParams([], 1000, None)
+    read = finished.read_rows_relayed_before(outbox, params, after=ID_BELOW_ALL_ROWS, before="now")
+    assert (read.rows, read.stopped_at) == ([], 5)
+    app.conn.execute("UPDATE fencepost_outbox SET relayed_at = 'infinity' WHERE id <= 7")
+    ours.add(app.url)
+    ours.tidy(ours.relay())
+    assert app.count() == 7
+
+
+@pytest.mark.parametrize(("keep_seconds", "step"), [(0, "delete_rows"), (600, "mark_relayed")])
+def test_a_row_that_changes_after_it_was_read_is_read_again(
+    app, ours, monkeypatch, keep_seconds, step
+):
+    original = getattr(finished, step)
+
+    def after_an_update(*args):
+        app.conn.execute("UPDATE fencepost_outbox SET payload = '2'")
+        original(*args)
+
+    monkeypatch.setattr(finished, step, after_an_update)
+    ours.add(app.url, keep_seconds=keep_seconds)
+    app.insert("1")
+    ours.tidy(ours.relay())
+    assert [ours.payload(id_) for id_ in ours.event_ids()] == [b"1", b"2"]
+
+
+def test_huge_rows_that_share_an_id_are_each_retried(app, ours, relay, records):
+    id_ = app.insert()
+    for letter in "ab":
+        app.insert(huge(letter), event_id=id_)
+    ours.drain(relay)
+    assert len(ours.refused()) == 2
+    app.conn.execute("CREATE TABLE backup AS SELECT * FROM fencepost_outbox")
+    retry_with_higher_limit(ours, relay, records)
+    app.conn.execute("UPDATE backup SET relayed_at = NULL")
+    app.conn.execute("INSERT INTO fencepost_outbox SELECT * FROM backup")
+    ours.tidy(relay)
+    assert (len(ours.event_ids()), ours.refused(), app.count()) == (3, [], 0)
+
+
+def test_a_huge_row_whose_mark_was_lost_stays_when_the_limit_rises(app, ours, relay, records):
+    id_ = app.insert(huge("a"))
+    ours.drain(relay)
+    app.conn.execute("UPDATE fencepost_outbox SET relayed_at = NULL")
+    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 1000000")
+    ours.tidy(relay)
+    retry_with_higher_limit(ours, relay, records)
+    assert ours.event_ids() == [id_]
+
+
+def test_a_discard_spares_a_huge_row_that_got_its_id_in_a_restore(app, ours, relay):
+    first = app.insert(huge("a"))
+    ours.drain(relay)
+    app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+    app.insert(huge("b"))
+    ours.tidy(relay)
+    ours.decide(refusals.discard_refused_source_rows, ids=[first])
+    ours.tidy(relay)
+    assert (len(ours.refused()), app.count()) == (1, 1)
