@@ -34,6 +34,7 @@ from fencepost.settings import values
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
 from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.text import escape_to_one_line
 
@@ -160,6 +161,7 @@ def _inspect(db: OperationContext, spec: SourceSettings) -> list[str]:
             f"source {spec.name}: {escape_to_one_line(found.problem)}. Nothing was saved; to save"
             " it anyway, add --no-check"
         )
+    refuse_second_readers(db.conn, [spec], replaced=[spec.name])
     return describe_inspection(spec.name, found)
 
 
@@ -191,7 +193,7 @@ def list_(*, as_json: bool) -> None:
         ],
     )  # fmt: skip
     for source in sources:
-        if source.state is SourceState.FAILING:
+        if source.problem:
             print_to_stderr(f"Source {source.name}: {source.status_in_words}")
         for warning in source.warnings:
             print_to_stderr(f"Warning: source {source.name}: {warning}")

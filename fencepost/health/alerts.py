@@ -208,7 +208,7 @@ def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.status_in_words}"
     if source.needs_attention:
-        is_failing = source.state is SourceState.FAILING
+        is_failing = source.state is SourceState.FAILING or source.has_given_way
         kind = AlertKind.SOURCE_FAILING if is_failing else AlertKind.SOURCE_BEHIND
         yield ThresholdBreach(kind, source.id, source.lag_seconds, note)
     if source.refused:

@@ -108,9 +108,14 @@ class Source:
         return self.unread_seconds < MAX_READ_AGE_SECONDS
 
     @property
+    def has_given_way(self) -> bool:
+        """Whether its worker paused it, because its table has another reader."""
+        return bool(self.paused_at and self.problem)
+
+    @property
     def is_up(self) -> bool:
         """Whether the source is being read, or is paused on purpose."""
-        return self.is_being_read or self.paused_at is not None
+        return self.is_being_read or (self.paused_at is not None and not self.has_given_way)
 
     @property
     def lag_seconds(self) -> float:
@@ -128,7 +133,7 @@ class Source:
     @property
     def needs_attention(self) -> bool:
         """Whether the overview and the alerts report the source."""
-        return self.state is SourceState.FAILING or self.is_lagging
+        return self.state is SourceState.FAILING or self.has_given_way or self.is_lagging
 
     @property
     def severity(self) -> Literal["ok", "warning", "problem"]:
@@ -143,7 +148,7 @@ class Source:
         lag = format_duration(self.lag_seconds * 1000)
         match self.state:
             case SourceState.PAUSED:
-                return f"it is paused, and any rows have waited for up to {lag}"
+                return self.problem or f"it is paused, and any rows have waited for up to {lag}"
             case SourceState.FAILING:
                 return str(self.problem)
             case SourceState.UNREAD:
@@ -156,6 +161,8 @@ class Source:
     @property
     def advice(self) -> str | None:
         """What the operator should do about the status, formatted like ``status_in_words``."""
+        if self.has_given_way:
+            return f"remove it, or stop that reader and run `fencepost source resume {self.name}`"
         if self.state is SourceState.UNREAD and self.worker_id:
             return f"if this lasts, check the log and the load of worker {self.worker_id}"
         return _ADVICE_BY_STATE.get(self.state, "").format(name=self.name) or None

@@ -101,7 +101,11 @@ class TableClaim:
         lingers = self._is_pooled and (self._since is None or has_reason)
         if lingers:
             self._lingered_at = self._clock()
-        return readers.look(outbox, lingers=lingers)
+        seen = readers.look(outbox, lingers=lingers)
+        seconds = seen.now / 1000
+        if self._tally.shows_others(total=seen.changes, ours=outbox.rows_changed, now=seconds):
+            self._shared_at = self._clock()
+        return seen
 
     def _give_way(self) -> None:
         self.is_granted = False

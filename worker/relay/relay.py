@@ -22,6 +22,7 @@ from fencepost.store.relay.sources import (
     SourceLeaseLostError,
 )
 from fencepost.store.sending.refused_rows import first_line_of_error
+from fencepost.worker.relay.claim import ClaimPendingError
 from fencepost.worker.relay.cleanup import SourceCleanup
 from fencepost.worker.relay.intake import (
     NodeLostEventsError,
@@ -160,6 +161,8 @@ class Relay:
             return 0
         except NodeLostEventsError:
             return 0
+        except ClaimPendingError:
+            return IDLE_POLL_SECONDS
         except DatabaseUnavailableError as error:
             problem = f"its relay cannot use Fencepost's own database. {error}"
             self._record_failure(problem, _MAX_OWN_FAILURE_SECONDS)
@@ -186,7 +189,7 @@ class Relay:
         if away and self._event_writer.held:
             self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
         else:
-            self._report_problem_if_changed(None)
+            self._report_problem_if_changed(self._source.claim.problem)
         return pause
 
     def _maintain_and_relay_batch(self) -> float:

@@ -30,6 +30,7 @@ from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets
 from fencepost.store.relay import sources
+from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
@@ -135,6 +136,8 @@ class Plan:
         # The options of each subscription that the plan adds or updates.
         self.changed_options: list[SubscriptionOptions] = []
         self.changed_sources: list[SourceSettings] = []
+        self._started_sources: list[SourceSettings] = []  # the changed ones that are not paused
+        self._replaced_sources: list[str] = []  # the names of those that are changed or removed
         self.generated_secret_count = 0  # the number of signing secrets to generate
         self.likely_renames: list[tuple[str, Subscription]] = []
         """Possible renames: a new entry's name, and an unlisted subscription with the same URL."""
@@ -162,6 +165,7 @@ class Plan:
 
     def apply_changes(self) -> None:
         """Apply the planned changes. The caller commits, or rolls back on an error."""
+        refuse_second_readers(self._conn, self._started_sources, replaced=self._replaced_sources)
         for change in self.changes:
             try:
                 change.run()
@@ -312,6 +316,7 @@ class Plan:
         if not prune:
             return
         for source in stored.values():
+            self._replaced_sources.append(source.name)
             run = partial(sources.remove_source, self._conn, source.name, actor=self._actor)
             details = [f"url: {source.address}"]
             self._add_change(PlannedChange("remove", "source", source.name, None, details, 1, run))
@@ -336,6 +341,9 @@ class Plan:
             details.append(f"paused: {json.dumps(is_paused)}")
         if details:
             self.changed_sources.append(spec)
+            self._replaced_sources.append(spec.name)
+            if not (was_paused if is_paused is None else is_paused):
+                self._started_sources.append(spec)
 
         def save_source() -> None:
             conn, actor = self._conn, self._actor

@@ -94,6 +94,8 @@ class SourceOutboxTable:
 
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
         self.timeout = STATEMENT_TIMEOUT_SECONDS
+        self.rows_changed = 0
+        """How many rows it has deleted or updated. A caller adds those of a WITH clause."""
         self._conn = conn
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
@@ -317,6 +319,8 @@ class SourceOutboxTable:
             cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
             while cur.nextset():
                 pass
+            if (cur.statusmessage or "").startswith(("DELETE", "UPDATE")):
+                self.rows_changed += cur.rowcount
             return cur.fetchall() if cur.description else []
 
 

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import threading
 import time
+from collections import deque
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg import Connection
 
+from fencepost.errors import ConflictError
 from fencepost.relay.readers import Badge, parse_badge
+from fencepost.relay.sources import SourceSettings
 from fencepost.store.connections import connect_to_source, is_through_pooler
 from fencepost.store.queries import load_named_statements
-from fencepost.store.relay.outbox import SourceError, SourceOutboxTable, to_source_error
+from fencepost.store.relay.outbox import SourceOutboxTable
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 
 _SQL: Final = load_named_statements("relay/readers.sql")
 _LINGERING_LOOKS: Final = 50  # half a second, in which an idle relay polls twice
+_CHECK_SECONDS: Final = 5.0
+_PARALLEL_CHECKS: Final = 8
 _TAKEN: Final = (
     "its table already has a reader: another source, another installation, or one that this"
     " database was copied from or to"
@@ -56,24 +63,46 @@ def wear(outbox: SourceOutboxTable, badge: Badge) -> None:
     outbox.run_statement(_SQL.wear, name=str(badge))
 
 
-def check_no_other_reader(url: str, schema: str, *, ours: Collection[int]) -> None:
-    """Raise SourceError if the table has another reader. Waits until its badge renews or lapses."""
-    try:
-        with connect_to_source(url) as conn:
-            outbox = SourceOutboxTable(conn, schema, clock=time.monotonic)
-            first = seen = look(outbox, lingers=is_through_pooler(conn))
-            while others := [badge for badge in seen.badges if badge.reader not in ours]:
-                if any(badge.alive_at > first.now for badge in others):
-                    raise SourceError(_TAKEN)
-                seen = look(outbox, lingers=True)
-    except psycopg.Error as error:
-        raise to_source_error(error) from None
+def refuse_second_readers(
+    conn: Connection[Any], specs: Sequence[SourceSettings], *, replaced: Collection[str]
+) -> None:
+    """Raise ConflictError if a table is seen to have a reader other than the replaced sources.
+
+    A source that does not answer in time is left to its relay.
+    """
+    if not specs:
+        return
+    rows = conn.execute(_SQL.list_readers.format(reader=_SQL.reader), {"names": list(replaced)})
+    ours = {reader for (reader,) in rows}
+    deadline = time.monotonic() + _CHECK_SECONDS
+    taken: list[str] = []
+    waiting = deque(specs)
+
+    def check() -> None:
+        with suppress(IndexError):
+            while time.monotonic() < deadline:
+                if _has_other_reader(spec := waiting.popleft(), ours):
+                    taken.append(spec.name)
+
+    threads = [threading.Thread(target=check, daemon=True) for _ in specs[:_PARALLEL_CHECKS]]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0, deadline - time.monotonic()))
+    if taken:
+        raise ConflictError(f"Source {min(taken)}: {_TAKEN}. Nothing was saved.")
 
 
-def list_readers(conn: Connection[Any], names: Collection[str]) -> set[int]:
-    """Return what stands for these sources on badges."""
-    rows = conn.execute(_SQL.list_readers.format(reader=_SQL.reader), {"names": list(names)})
-    return {reader for (reader,) in rows}
+def _has_other_reader(spec: SourceSettings, ours: Collection[int]) -> bool:
+    """Watch any other badge until it is renewed or gone."""
+    with suppress(psycopg.Error), connect_to_source(spec.url) as conn:
+        outbox = SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
+        first = seen = look(outbox, lingers=is_through_pooler(conn))
+        while others := [badge for badge in seen.badges if badge.reader not in ours]:
+            if any(badge.alive_at > first.now for badge in others):
+                return True
+            seen = look(outbox, lingers=True)
+    return False
 
 
 def read_standing(conn: Connection[Any], lease: SourceLease, table: int) -> tuple[int, int | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -13,9 +14,10 @@ import pytest
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.relay.readers import BADGE_SECONDS, Badge, ChangeTally
 from fencepost.store.relay import readers, sources
-from fencepost.store.relay.outbox import SourceError, outbox_table_ddl
+from fencepost.store.relay.outbox import outbox_table_ddl
+from support.commands import Commands
 from support.postgres import pooling, restore_dump
-from support.relay import Relaying
+from support.relay import Application, Relaying
 from support.waiting import eventually
 
 
@@ -56,7 +58,8 @@ def assert_gives_way(app, ours, first, side, name="billing"):
     ours.tidy(first)
     second()
     assert second.is_lost
-    assert "already has a reader" in side.source(name).problem
+    assert "already has a reader" in side.source(name).status_in_words
+    assert side.source(name).severity == "problem"
     assert (ours.event_ids(), first.current_status().problem) == ([id_], None)
     first.close()
     assert side.take_lease() is None
@@ -107,7 +110,8 @@ def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay):
     staging.add(app.url)
     staging.tidy(second := staging.relay())
     id_ = app.insert()
-    ours.drain(ours.take_over(relay))
+    ours.drain(successor := ours.take_over(relay))
+    assert "something else" in successor.current_status().problem
     beat(staging, second)
     assert ours.event_ids() == [id_]
     assert staging.source().paused_at
@@ -120,7 +124,7 @@ def test_a_removed_sources_frozen_relay_is_waited_out(app, ours):
     ours.add(app.url)
     id_ = app.insert()
     ours.drain(successor := ours.relay())
-    assert app.count() == 1
+    assert (app.count(), successor.current_status().problem) == (1, None)
     ours.clock.skipped += BADGE_SECONDS
     ours.drain(successor)
     assert (ours.event_ids(), successor.current_status().problem) == ([id_], None)
@@ -166,12 +170,47 @@ def test_two_readers_in_one_pool(app, ours, staging, mode):
             assert other.execute("SHOW application_name").fetchone() == ("shop",)
 
 
-def test_a_check_refuses_all_readers_but_our_own(app, ours, relay):
-    own = readers.list_readers(ours.conn, ["billing"])
+def test_commands_refuse_a_second_reader_but_not_a_new_name(app, ours, relay, environ, tmp_path):
+    fencepost = Commands(environ, ours.url)
+    file = tmp_path / "sources.yaml"
+    file.write_text(json.dumps({"sources": [{"name": "again", "url": app.url}]}))
     with running(ours, relay):
-        readers.check_no_other_reader(app.url, "public", ours=own)
-        with pytest.raises(SourceError, match="already has a reader"):
-            readers.check_no_other_reader(app.url, "public", ours=())
+        for command in (("source", "add", "again", app.url), ("apply", "-f", file)):
+            assert "already has a reader" in fencepost.run(*command, status=1).stderr
+        assert len(sources.list_sources(ours.conn)) == 1
+        fencepost.run("source", "edit", "billing", "--url", app.url)
+    ours.drain(relay := ours.relay())
+    with running(ours, relay):
+        fencepost.run("apply", "-f", file, "--prune")
+
+
+def test_rows_that_something_else_deletes_are_reported_and_ours_are_not(app, ours, monkeypatch):
+    def wait_for_statistics(deleted):
+        query = "SELECT pg_stat_get_tuples_deleted('fencepost_outbox'::regclass)"
+        eventually(lambda: beat(ours, relay) or app.conn.execute(query).fetchone() == (deleted,))
+        beat(ours, relay)
+
+    def settle():
+        with monkeypatch.context() as patch:
+            patch.setattr("fencepost.relay.readers._STATISTICS_DELAY_SECONDS", 0.0001)
+            ours.tidy(relay)
+
+    ours.add(app.url)
+    relay = ours.relay()
+    settle()
+    app.insert()
+    wait_for_statistics(1)
+    assert relay.current_status().problem is None
+    for deleted in (2, 3):  # before PostgreSQL 15, it takes two
+        settle()
+        with Application(app.url, create=False) as job:
+            job.insert()
+            job.conn.execute("DELETE FROM fencepost_outbox")
+        wait_for_statistics(deleted)
+    assert "something else" in relay.current_status().problem
+    ours.clock.skipped += 600
+    ours.drain(relay)
+    assert relay.current_status().problem is None
 
 
 def test_a_badge_fits_in_an_application_name():
