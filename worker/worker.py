@@ -364,7 +364,7 @@ class Worker:
     ) -> StepLoopThread:
         settings = self._settings
         context = SharedRelayResources(
-            db=self._make_step_connection("relay", patience=0.01),
+            db=self._make_step_connection("relay", prefers_indexes=True, patience=0.01),
             url=settings.database_url or "",
             producer=Producer(keyring, settings.schema),
             environment=settings.environment,

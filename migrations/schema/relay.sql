@@ -3,6 +3,8 @@
 -- The databases whose outbox tables are relayed, each with its lease and its holder's last report. In a fleet, only the owner has any.
 --   caught_up_at  the last read that left no row behind; no later row is taken for older
 --   clock_ahead   of the source's clock at that read, in seconds
+--   reader_since  since when it reads its table, in ms on the source's clock; valid for the database and table in reader
+--   checkpoint    where the next holder starts, so that it need not scan the kept rows
 CREATE TABLE webhook_sources (
     id uuid NOT NULL,
     name text NOT NULL COLLATE pg_catalog."C",
@@ -20,7 +22,11 @@ CREATE TABLE webhook_sources (
     lag_seconds double precision DEFAULT 0 NOT NULL,
     read_at timestamp with time zone,
     caught_up_at timestamp with time zone,
-    clock_ahead double precision
+    clock_ahead double precision,
+    checkpoint jsonb,
+    warnings text[] DEFAULT '{}'::text[] NOT NULL,
+    reader text,
+    reader_since bigint
 );
 ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT source_name_is_unique UNIQUE (name);
@@ -28,7 +34,7 @@ ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT webhook_sources_pkey PRIMARY KEY (id);
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sources TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_sources TO fencepost_worker;
-GRANT UPDATE (worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead)
+GRANT UPDATE (paused_at, worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead, checkpoint, warnings, reader, reader_since)
     ON TABLE webhook_sources TO fencepost_worker;
 
 
@@ -49,8 +55,42 @@ GRANT UPDATE (fencing_token, server, relayed_at)
     ON TABLE webhook_source_marks TO fencepost_worker;
 
 
+-- The removed tenants and erased events whose rows a source may still have. An entry stays on its node in a move.
+CREATE TABLE webhook_source_erasures (
+    id uuid DEFAULT gen_random_uuid() NOT NULL,
+    source text NOT NULL COLLATE pg_catalog."C",
+    tenant text COLLATE pg_catalog."C",
+    event uuid,
+    queued_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    CONSTRAINT tenant_or_event CHECK (((tenant IS NULL) <> (event IS NULL)))
+);
+ALTER TABLE ONLY webhook_source_erasures
+    ADD CONSTRAINT webhook_source_erasures_pkey PRIMARY KEY (id);
+CREATE INDEX webhook_source_erasures_of_source ON webhook_source_erasures USING btree (source, tenant);
+GRANT SELECT ON TABLE webhook_source_erasures TO fencepost_dashboard;
+GRANT SELECT,DELETE ON TABLE webhook_source_erasures TO fencepost_worker;
+
+
+-- Adds a removed tenant for every source, or an erased event for the source that it came from.
+CREATE FUNCTION webhook_queue_source_erasure() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $_$
+BEGIN
+    IF TG_TABLE_NAME = 'webhook_tenants' THEN
+        INSERT INTO webhook_source_erasures (source, tenant) SELECT s.name, NEW.id FROM webhook_sources s;
+    ELSIF NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = NEW.id) THEN   -- or its tenant's entry covers it
+        INSERT INTO webhook_source_erasures (source, event) VALUES (substring(NEW.node FROM '[a-z0-9_-]*$'), NEW.id);
+    END IF;
+    RETURN NULL;
+END $_$;
+REVOKE ALL ON FUNCTION webhook_queue_source_erasure() FROM PUBLIC;
+
+
 -- The rows that could not become events, under the ids that their events would have had.
 --   state        refused, retrying or discarded
+--   mac          recognises the row, also after a discard
+--   original_id  the event id that it came with, if other content had that
 --   left_row_id  the row's id in its source, if it was too large to copy
 CREATE TABLE webhook_source_refusals (
     id uuid NOT NULL,
@@ -63,7 +103,9 @@ CREATE TABLE webhook_source_refusals (
     sealed bytea,
     left_row_id bigint,
     published_at timestamp with time zone NOT NULL,
-    refused_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
+    refused_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
+    mac bytea,
+    original_id uuid
 );
 ALTER TABLE ONLY webhook_source_refusals ALTER COLUMN sealed SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_source_refusals
@@ -75,13 +117,13 @@ ALTER TABLE ONLY webhook_source_refusals
     ADD CONSTRAINT refusal_of_source FOREIGN KEY (source_id) REFERENCES webhook_sources(id) ON DELETE CASCADE;
 GRANT SELECT ON TABLE webhook_source_refusals TO fencepost_dashboard;
 GRANT SELECT,INSERT,DELETE ON TABLE webhook_source_refusals TO fencepost_worker;
-GRANT UPDATE (state, code, reason, sealed, refused_at)
+GRANT UPDATE (state, code, reason, sealed, refused_at, mac)
     ON TABLE webhook_source_refusals TO fencepost_dashboard;
-GRANT UPDATE (state, code, reason, sealed, left_row_id, refused_at)
+GRANT UPDATE (state, code, reason, sealed, left_row_id, refused_at, mac)
     ON TABLE webhook_source_refusals TO fencepost_worker;
 
 
--- Publishes a source's rows, except those that are events already. Returns the refused ones and the repeated keys.
+-- Publishes a source's rows, except those whose ids are taken. Returns those, the refused ones and the repeated keys.
 CREATE FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], key_ids text[], sealed bytea[], macs bytea[], at_node text, tenants text[], subscriptions uuid[], sealed_refs bytea[], published_at timestamp with time zone[], traceparents text[]) RETURNS TABLE(place integer, is_alike boolean, first_mac bytea, refusal text)
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -97,9 +139,14 @@ DECLARE
 BEGIN
     FOR n IN 1 .. cardinality(event_ids) LOOP
         -- A tenant that is moving has its keys on the new node before its events.
-        CONTINUE WHEN EXISTS (SELECT FROM webhook_events e WHERE e.id = event_ids[n])
-                   OR event_ids[n] = (SELECT k.event_id FROM webhook_tenant_idempotency_keys k
-                                       WHERE (k.key, k.tenant) >= (idempotency_keys[n], tenants[n]) ORDER BY k.key, k.tenant LIMIT 1);
+        IF EXISTS (SELECT FROM webhook_events e WHERE e.id = event_ids[n])
+           OR (SELECT (k.event_id, k.key, k.tenant) = (event_ids[n], idempotency_keys[n], tenants[n])
+                 FROM webhook_tenant_idempotency_keys k
+                WHERE (k.key, k.tenant) >= (idempotency_keys[n], tenants[n]) ORDER BY k.key, k.tenant LIMIT 1) THEN
+            RETURN QUERY SELECT n, true, (SELECT k.mac FROM webhook_tenant_idempotency_keys k
+                                           WHERE k.key = idempotency_keys[n] AND k.tenant = tenants[n]), NULL::text;
+            CONTINUE;
+        END IF;
         refusal := coalesce(
             fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, false),
             fencepost_address_fault(tenants[n], subscriptions[n], NULL));

@@ -141,8 +141,9 @@ def test_backlog_and_lag_are_reported(app, ours, records):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_analysed_empty", [False, True])
 def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_published(
-    app, ours, admin, is_analysed_empty
+    app, ours, admin, is_analysed_empty, monkeypatch
 ):
+    monkeypatch.setattr(type(ours.clock), "__call__", lambda clock: clock.skipped)
     rows = 20 * MAX_BATCH_ROWS
     if is_analysed_empty:
         app.insert_many(200)
