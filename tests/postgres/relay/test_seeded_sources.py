@@ -25,7 +25,7 @@ UNREADABLE = [
     "all_shut_out", "all_stuck", "all_frozen",
 ]  # fmt: skip
 SURVIVABLE = ["one_shut_out", "one_stuck", "one_frozen", "one_killed", "held"]
-"""Rows must move again before these end."""
+"""If one of these lasts, rows must move again before it ends."""
 FAULTS = [*UNREADABLE, *SURVIVABLE, "second_reader"]
 _DISCONNECT = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE usename = %s"
 
@@ -81,6 +81,8 @@ class Story:
     def suffer(self, fault):
         world, rng = self.world, self.rng
         seconds = rng.choice([30, MINUTE + 10, ALERT_SECONDS])
+        if fault == "one_shut_out":  # so that any four seeds need a lease to be given up
+            seconds = ALERT_SECONDS
         print(f"{fault} for {seconds} s, with rows kept for {self.keep_seconds} s")
         self.write()
         self.tick()
