@@ -99,6 +99,10 @@ class OutboxCursor:
         self._last_swept_id = None
         self.sweep_seconds = 0.0
 
+    def continue_after(self, id_: int) -> None:
+        """Start the next read after this id, or earlier."""
+        self._resume_after_id = id_
+
     def is_sweep_due(self, now: float) -> bool:
         """Return whether it is time for ``sweep_if_changed``."""
         interval = max(FULL_SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION)

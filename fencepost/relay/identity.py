@@ -62,14 +62,15 @@ class StoredEvent:
         answers = (self._has_payload_of(row, keyring, read), self._has_refs_of(row, keyring))
         if False in answers:
             return Match.OTHER
-        if None not in answers:
+        is_undated_twin = self.is_erased and answers[0] and row.undated_since is not None
+        if None not in answers or is_undated_twin:
             return Match.SAME
         return _match_by_time(row, self.published) if self.is_erased else Match.UNKNOWN
 
     def _has_fields_of(self, row: Row) -> bool:
-        keys = {self.idempotency_key, row.idempotency_key} - {None}
+        key = str(self.id) if row.idempotency_key is None else row.idempotency_key
         ours = (self.tenant, self.event_type, self.content_type, self.subscription)
-        return len(keys) <= 1 and ours == _fields(row)
+        return self.idempotency_key in {None, key} and ours == _fields(row)
 
     def _has_payload_of(
         self, row: Row, keyring: Keyring, read: Callable[[], bytes | None]

@@ -61,6 +61,7 @@ class Row:
         relayed_at: the column of that name in Unix seconds, if the row was read as a kept one.
         published: when it was published, on this process's monotonic clock.
         inserted: when it was inserted, if known. That is earlier if it was committed late.
+        undated_since: the last read that did not find it, if it has no usable time of its own.
         size: the bytes of all its columns.
         checksum: of its content as it was read, computed by the source.
         is_left: the row is too large to copy and stays in the outbox; its content was not read.
@@ -80,6 +81,7 @@ class Row:
     binary_payload: bytes | None = field(default=None, repr=False)
     encrypted: bytes | None = field(default=None, repr=False)
     inserted: float | None = None
+    undated_since: float | None = None
     id: int = 0
     stored_id: UUID | None = None
     original_id: UUID | None = None

@@ -1,6 +1,6 @@
 """Lets the tenants of a source take turns, although its table has no index but the id.
 
-Tenants that fill the batches get a "track" of their own: a cursor that reads only their rows. The
+Tenants with a backlog get a "track" of their own: a cursor that reads only their rows. The
 main track skips those rows, and so reaches the table's end. A tenant is on one track at a time,
 which keeps its order. A track ends when it has caught up. Rows without a tenant count as tenant "".
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Final
@@ -18,7 +18,7 @@ from fencepost.relay.cursor import OutboxCursor
 
 MAX_SIDE_TRACKS: Final = 16
 MAX_TENANTS_ON_SIDE_TRACKS: Final = 1000
-_BATCHES_UNTIL_BUSY: Final = 0.25  # that one tenant's rows have filled
+_MIN_ROWS_OF_BUSY_TENANT: Final = 4
 _MAIN_POLL_SECONDS: Final = 0.25  # while only side tracks have rows
 
 
@@ -28,13 +28,17 @@ class Track:
 
     Attributes:
         behind_at: the last id that it has read, unless it has caught up.
-        batches: how many batches each tenant has filled lately.
     """
 
     cursor: OutboxCursor
     tenants: set[str] = field(default_factory=set)
     behind_at: int | None = None
-    batches: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def adopt(self, tenants: set[str], source: Track) -> None:
+        """Take over tenants from a track that was just read, and go back for their rows."""
+        self.tenants |= tenants
+        self.behind_at = min(self.cursor.next_read_lower_bound, source.cursor.next_read_lower_bound)
+        self.cursor.continue_after(self.behind_at)
 
 
 class Turns:
@@ -63,8 +67,6 @@ class Turns:
         if track is self.main:
             self._main_read_at = now
             self._is_sides_turn = is_main_idle or now >= self._main_until
-            if is_main_idle:
-                track.batches.clear()
             return
         self.sides.remove(track)
         if track.behind_at is not None:
@@ -72,15 +74,22 @@ class Turns:
         self._is_sides_turn = is_main_idle and now < self._main_read_at + _MAIN_POLL_SECONDS
         self._main_until = now + (now - began)
 
-    def set_busy_tenants_aside(self, track: Track, tenants: Sequence[str]) -> None:
-        """Count a full batch by its rows' tenants, and give the busiest a track of their own."""
-        for tenant, rows in Counter(tenants).items():
-            track.batches[tenant] += rows / len(tenants)
-        most = max(track.batches.values(), default=0)
-        if most >= _BATCHES_UNTIL_BUSY:
-            self._split(track, {each for each, count in track.batches.items() if count >= most / 2})
-        if most >= _BATCHES_UNTIL_BUSY or len(track.batches) > 10 * MAX_TENANTS_ON_SIDE_TRACKS:
-            track.batches.clear()
+    def set_busy_tenants_aside(self, rows_by_tenant: Mapping[str, int]) -> bool:
+        """Take the tenants with a backlog off the main track. Return whether there were any.
+
+        If they are many, those with backlogs of a similar size share a track.
+        """
+        room = max(0, MAX_TENANTS_ON_SIDE_TRACKS - len(self.tenants_on_sides))
+        largest = Counter(rows_by_tenant).most_common(room)
+        busy = {tenant: rows for tenant, rows in largest if rows >= _MIN_ROWS_OF_BUSY_TENANT}
+        is_crowded = len(busy) > (MAX_SIDE_TRACKS - len(self.sides)) // 2
+        groups: dict[object, set[str]] = defaultdict(set)
+        for tenant, rows in busy.items():
+            groups[int(math.log(rows, 4)) if is_crowded else tenant].add(tenant)
+        for tenants in groups.values():
+            if not self._split(self.main, tenants):
+                self.sides[-1].adopt(tenants, self.main)
+        return bool(busy)
 
     def set_slow_tenant_aside(self, track: Track, tenant: str, *, until: float) -> None:
         """Give a tenant a track of its own, and the main track the time ``until``."""
@@ -96,9 +105,6 @@ class Turns:
     def _split(self, track: Track, tenants: set[str]) -> bool:
         if tenants == track.tenants or len(self.sides) >= MAX_SIDE_TRACKS:
             return False
-        if len(tenants.union(self.tenants_on_sides)) > MAX_TENANTS_ON_SIDE_TRACKS:
-            return False
         track.tenants -= tenants
-        track.batches.clear()
         self.sides.append(Track(copy(track.cursor), tenants, track.behind_at))
         return True

@@ -20,7 +20,7 @@ def test_add_and_doctor_say_who_can_insert_and_what_stops_the_relay(fencepost, a
     assert "REVOKE INSERT" in fencepost.run("source", "add", "billing", app.url).stderr
     said = fencepost.run("doctor", status=1, one_line=False).stdout
     assert "REVOKE INSERT" in said
-    assert "can read" in said
+    assert "besides superusers" in said
     app.conn.execute("ALTER TABLE fencepost_outbox DROP refs")
     assert "ADD refs" in fencepost.run("doctor", status=1, one_line=False).stdout
     assert (

@@ -734,8 +734,8 @@ FAULTS: Final = [
     Fault(
         "a source's busy tenant holds up the others",
         "fencepost/relay/turns.py",
-        "if most >= _BATCHES_UNTIL_BUSY:",
-        "if False:",
+        "if rows >= _MIN_ROWS_OF_BUSY_TENANT",
+        "if False",
         ("tests/postgres/relay/test_turns.py",),
     ),
     Fault(
@@ -783,7 +783,7 @@ FAULTS: Final = [
     Fault(
         "an erasure deletes the kept rows of a new tenant",
         "worker/relay/eraser.py",
-        " and (kept_at or math.inf) <= created_again_at",
+        " and (row.relayed_at or math.inf) <= created_again_at",
         "",
         ("tests/postgres/relay/test_erasure.py",),
     ),

@@ -140,9 +140,10 @@ class Relaying:
 
     def take_lease(self, worker_id="a", *, environment=None):
         with self.db.borrow() as conn:
-            return sources.take_source_lease(
-                conn, worker_id=worker_id, lease=LEASE, environment=environment
+            taken = sources.take_source_leases(
+                conn, worker_id=worker_id, lease=LEASE, environment=environment, limit=1
             )
+        return taken[0] if taken else None
 
     def relay(self, worker_id="a", *, keyring=None, environment=None):
         """Take a lease, and return its step."""
@@ -162,9 +163,8 @@ class Relaying:
     def report(self, relay, *, lease=LEASE):
         """Renew a relay's lease, and return whether it still had it."""
         with self.db.borrow() as conn:
-            return sources.renew_source_lease(
-                conn, relay.lease, relay.current_status(), lease=lease
-            )
+            reports = [(relay.lease, relay.current_status())]
+            return any(sources.renew_source_leases(conn, reports, lease=lease).values())
 
     def take_over(self, relay, **options):
         """Let a relay's lease expire, and return another worker's."""

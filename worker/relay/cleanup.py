@@ -78,7 +78,7 @@ class SourceCleanup:
         with self._source.borrow_outbox() as outbox:
             read = finished.read_oversized_row(outbox, self._reader.read_params(), refusal.row_id)
         return [
-            replace(row, published=refusal.published)
+            replace(row, published=refusal.published, inserted=None, undated_since=None)
             for row in read.rows
             if row.event_id == (refusal.original_id or refusal.id)
         ]

@@ -8,16 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
 
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
 from fencepost.relay.rows import Row
-from fencepost.store.relay import erasures
+from fencepost.store.relay import erasures, finished
 from fencepost.store.relay.erasures import Erasure
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.reader import SourceReader
-
-_STEM_BYTES: Final = 10  # what an event keeps of its row's id, if another row had that first
 
 
 class SourceEraser:
@@ -69,7 +66,7 @@ class SourceEraser:
             self._postpone({row.tenant for row in likely if row.id not in done})
         if certain:
             with self._source.borrow_outbox() as outbox:
-                erasures.delete_rows(outbox, certain)
+                finished.erase_rows(outbox, certain)
         return read.stopped_at if read.is_full else found.stopped_at
 
     def _choose_rows(
@@ -78,21 +75,23 @@ class SourceEraser:
         """Return the rows to delete, and those that must be stored or refused before that."""
         tenants = {each.tenant for each in self._erasures if not each.event}
         events = {(each.tenant, each.event) for each in self._erasures if each.event}
-        stems = {(tenant, id_.bytes[:_STEM_BYTES]) for tenant, id_ in events}
         keys = {(e.tenant, e.idempotency_key) for e in self._erasures if e.idempotency_key}
         with self._db.borrow() as conn:
             successors = erasures.list_successors(conn, tenants)
         certain = []
         likely = []
-        for row in rows:
-            kept_at = relayed_at[row.id]
+        rows = [replace(row, relayed_at=relayed_at[row.id]) for row in rows]
+        for row, identity in zip(rows, self._writer.identify(rows), strict=True):
+            is_kept = row.relayed_at is not None
             created_again_at = successors.get(row.tenant or "", math.inf)
-            is_removed = row.tenant in tenants and (kept_at or math.inf) <= created_again_at
-            is_named = is_removed or (row.tenant, row.event_id) in events
-            is_repeat = (row.tenant, row.idempotency_key) in keys
-            has_stem = (row.tenant, row.event_id.bytes[:_STEM_BYTES]) in stems
-            if kept_at and is_named:
+            is_removed = row.tenant in tenants and (row.relayed_at or math.inf) <= created_again_at
+            if identity.is_stored:
+                is_erased = (row.tenant, identity.id) in events
+            else:  # a kept row may have been changed, or its event may have expired
+                is_erased = is_kept and (row.tenant, row.event_id) in events
+            if is_erased or (is_kept and is_removed):
                 certain.append(row)
-            elif is_named or is_repeat or (kept_at and has_stem):
-                likely.append(replace(row, relayed_at=kept_at))
+            elif is_removed or (row.tenant, row.idempotency_key) in keys:
+                likely.append(row)
+        self._postpone(self._writer.held)
         return certain, likely

@@ -43,6 +43,13 @@ _DOUBTFUL_REASON: Final = (
     "its event_id was used before, for content that can no longer be compared; a retry sends it"
 )
 _REUSED_REASON: Final = "its idempotency key was used before, and its event_id with other content"
+_CHANGED_REASON: Final = (
+    "it is marked as relayed, but no event has this content, so it may have been changed since;"
+    " a retry sends it"
+)
+_PREDECESSOR_REASON: Final = (
+    "it may have been written before its tenant was removed and created again; a retry sends it"
+)
 _FOREIGN_MARK_REASON: Final = (
     "its relayed_at was not set by this source's relay, so it may have been sent from elsewhere;"
     " a retry sends it"
@@ -198,6 +205,10 @@ class SourceEventWriter:
             if rest:
                 rest = self._write_round(rest, writes, outcome, max_seconds=math.inf)
         return outcome
+
+    def identify(self, rows: Sequence[Row]) -> list[Identity]:
+        """Return the ids under which rows are stored, and write nothing."""
+        return self._identify(rows, self._read_facts_from_owner_node(rows))
 
     def close(self) -> None:
         """Close the connections to other nodes."""
@@ -478,11 +489,18 @@ def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:
 
 
 def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBatch) -> None:
-    """Refuse a row that may have been sent, so that an operator decides."""
+    """Refuse a row that may have been sent, or be a removed tenant's, so that an operator decides."""
     if identity.is_doubtful:
         raise RowRefusedError(RefusalCode.KEY_REUSED, _DOUBTFUL_REASON)
     if _has_foreign_mark(row, prepared):
         raise RowRefusedError(RefusalCode.INVALID, _FOREIGN_MARK_REASON)
+    # An id that is derived from the row changes with it. Only a key would then show a repeat.
+    is_id_unsteady = row.event_id != row.stored_id and row.idempotency_key is None
+    if row.relayed_at is not None and (row.original_id or is_id_unsteady):
+        raise RowRefusedError(RefusalCode.KEY_REUSED, _CHANGED_REASON)
+    created_again_at = prepared.removals.get(row.tenant or "")
+    if created_again_at and (row.undated_since or row.inserted or math.inf) < created_again_at:
+        raise RowRefusedError(RefusalCode.INVALID, _PREDECESSOR_REASON)
 
 
 def _check_repeat(row: Row, objection: RowRefusedError | None) -> None:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS, Checkpoint
-from fencepost.relay.rows import Row, tenant_if_valid
+from fencepost.relay.rows import Row
 from fencepost.relay.times import LocalAndSourceTime
 from fencepost.relay.turns import Track, Turns
 from fencepost.store.relay import finished
@@ -31,6 +31,7 @@ MAX_SOURCE_ROW_READ_BYTES: Final = 8 * 1024**2
 _ROW_OVERHEAD_BYTES: Final = 64 * 1024
 _MEASURE_BACKLOG_EVERY_SECONDS: Final = 1.0
 _MIN_BLOCKED_TENANT_RETRY_SECONDS: Final = 0.1
+_MAX_COUNTING_TIME_FRACTION: Final = 0.02  # for counts by tenant that change nothing
 
 
 class Backlog(NamedTuple):
@@ -70,6 +71,7 @@ class SourceReader:
         self._turns = Turns()
         self._first_held_row_id: int | None = None
         self._released_at = -math.inf
+        self._count_tenants_at = -math.inf
 
     def relay_next_batch(self) -> bool:
         """Relay one batch, and return whether more rows may wait."""
@@ -92,7 +94,7 @@ class SourceReader:
             self.last_row_at = self._clock()
         self._advance(track, read)
         if read.is_full:
-            self._let_tenants_take_turns(track, read.rows, outcome.slowest_tenant)
+            self._let_tenants_take_turns(track, read.rows[-1].id, outcome.slowest_tenant)
         has_more = bool(track.tenants or self._turns.sides) or read.stopped_at is not None
         if has_more or self.event_writer.held:
             self._measure_backlog()
@@ -159,22 +161,20 @@ class SourceReader:
         track.behind_at = read.stopped_at
         self._turns.end_turn(track, began=read.began, now=self._clock())
 
-    def _let_tenants_take_turns(
-        self, track: Track, rows: Sequence[Row], slowest: str | None
-    ) -> None:
+    def _let_tenants_take_turns(self, track: Track, after: int, slowest: str | None) -> None:
         with self._context.db.borrow() as conn:
             keeps_one_order = has_ordered_global_subscription(conn)
+        now = self._clock()
         if keeps_one_order:
             if self._turns.sides:
                 self._turns.restart_from_beginning()
         elif slowest is not None:
-            until = self._clock() + MAX_BATCH_CHECK_SECONDS
-            self._turns.set_slow_tenant_aside(track, slowest, until=until)
-        else:
-            samples = {row.tenant: row for row in rows}.values()
-            valid = {None, *(tenant_if_valid(row, "utf-8") for row in samples)}
-            tenants = [row.tenant or "" for row in rows if row.tenant in valid]
-            self._turns.set_busy_tenants_aside(track, tenants)
+            self._turns.set_slow_tenant_aside(track, slowest, until=now + MAX_BATCH_CHECK_SECONDS)
+        elif track is self._turns.main and now >= self._count_tenants_at:
+            with self.source.borrow_outbox() as outbox:
+                counts = outbox.count_by_tenant(after, without=self._turns.tenants_on_sides)
+            if not self._turns.set_busy_tenants_aside(counts):
+                self._count_tenants_at = now + (self._clock() - now) / _MAX_COUNTING_TIME_FRACTION
 
     def _measure_backlog(self) -> None:
         if (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, Literal
 
@@ -20,7 +21,13 @@ ANONYMOUS_ROLES: Final = ("public", "anon", "anonymous", "web_anon", "authentica
 """PUBLIC, and the usual names of the roles that a database's HTTP API gives to its visitors."""
 
 _LETTERS: Final = {"SELECT": "r", "INSERT": "a", "UPDATE": "w", "DELETE": "d"}
-_VERBS: Final = {"INSERT": "insert", "SELECT": "read"}
+_VERBS: Final = {"INSERT": "insert", "SELECT": "read", "UPDATE": "update", "DELETE": "delete"}
+_HARMS: Final = {
+    "INSERT": "have any event signed and sent",
+    "SELECT": "see events",
+    "UPDATE": "change or redirect events",
+    "DELETE": "suppress events",
+}
 
 
 def check_rights(table: Table) -> Iterator[Finding]:
@@ -90,8 +97,8 @@ def _always_holds(condition: str | None, role: str) -> bool:
 
 
 def check_anonymous_roles(table: Table) -> Iterator[Finding]:
-    """Find the anonymous roles that can insert or read any row."""
-    for privilege, harm in (("INSERT", "have any event signed and sent"), ("SELECT", "see events")):
+    """Find the anonymous roles that can read or write any row."""
+    for privilege, harm in _HARMS.items():
         grants = [
             grant
             for grant in table.grants
@@ -108,15 +115,16 @@ def check_anonymous_roles(table: Table) -> Iterator[Finding]:
             yield Finding(f"{message}; revoke the membership that gives this right")
             continue
         names = ", ".join(map(_role_name, sorted(grantees)))
+        rights = "DELETE, TRUNCATE, TRIGGER" if privilege == "DELETE" else privilege
         yield Finding(
             f"{message}; first grant {privilege} to the logins that need it",
-            f"REVOKE {privilege} ON {table.name} FROM {names}",
+            f"REVOKE {rights} ON {table.name} FROM {names}",
         )
 
 
 def describe_access(table: Table) -> str:
-    """Name the other roles that can insert, and those that can read."""
-    parts = []
+    """Name the other roles that can read or write."""
+    verbs_by_roles = defaultdict(list)
     for privilege, verb in _VERBS.items():
         names = []
         for grant in table.grants:
@@ -125,7 +133,8 @@ def describe_access(table: Table) -> str:
                 names.append(f"{_role_name(grant.role)} (as policies allow)")
             elif rows == "all":
                 names.append(_role_name(grant.role))
-        parts.append(f"{list_names(names) or 'no role'} can {verb}")
+        verbs_by_roles[list_names(names) or "no role"].append(verb)
+    parts = [f"{roles} can {' or '.join(verbs)}" for roles, verbs in verbs_by_roles.items()]
     return f"besides superusers and the relay's login, {'; '.join(parts)}"
 
 

@@ -10,7 +10,6 @@ from uuid import UUID
 
 from psycopg import Connection, errors
 
-from fencepost.relay.rows import Row
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load_named_statements
@@ -107,12 +106,3 @@ def read_rows(
 ) -> OutboxReadResult:
     """Read as many of these rows as fit in a batch."""
     return outbox.read_batch(_SQL.read_rows, params, ids=array_literal(ids))
-
-
-def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
-    """Delete rows, and wait until that is on the source's disk."""
-    outbox.run_statement(
-        _SQL.delete_rows,
-        ids=array_literal([row.id for row in rows]),
-        stored_ids=array_literal([row.stored_id or "NULL" for row in rows]),
-    )

@@ -47,10 +47,3 @@ SELECT max(id), count(*) FROM (SELECT id FROM {table} WHERE id > %(after)s::bigi
 
 -- name: read_rows
 SELECT * FROM {table} o WHERE o.id = ANY (%(ids)s::bigint[])
-
--- name: delete_rows
--- A crash of the source must not undo what is then called erased.
-SELECT set_config('synchronous_commit', 'local', true);
-DELETE FROM {table}
- WHERE id = ANY (%(ids)s::bigint[])
-   AND array_position(%(stored_ids)s::uuid[], event_id::uuid) > 0   -- guard: ids repeat after the source is restored

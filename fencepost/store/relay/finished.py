@@ -28,6 +28,11 @@ def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
         outbox.run_statement(_expand(_SQL.delete), **_row_id_params(rows))
 
 
+def erase_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
+    """Delete rows, and wait for the source's disk: a crash must not undo what is called erased."""
+    outbox.run_statement(f"{_SQL.commit_durably}\n{_expand(_SQL.delete)}", **_row_id_params(rows))
+
+
 def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
     """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
     if rows:

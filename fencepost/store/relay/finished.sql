@@ -33,6 +33,9 @@ DELETE FROM {table}
  WHERE id = ANY (%(ids)s::bigint[])
    AND {is_unchanged}                                          -- guard: it was updated, or a restore has reused its id
 
+-- name: commit_durably
+SELECT set_config('synchronous_commit', 'local', true);
+
 -- name: mark
 UPDATE {table} SET relayed_at = %(at)s::timestamptz
  WHERE id = ANY (%(ids)s::bigint[])

@@ -70,7 +70,7 @@ SELECT h.kind, (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) AS 
  ORDER BY 1, 2, 3, 4 LIMIT 20
 
 -- name: list_grants
--- The other roles that have the right to insert or read, apart from superusers. NULL for names means all roles.
+-- The other roles that have the right to read or write, apart from superusers. NULL for names means all roles.
 SELECT r.name AS role, privilege,
        c.relrowsecurity AND NOT r.bypasses
        AND (r.oid = 0 OR c.relforcerowsecurity OR NOT pg_has_role(r.oid, c.relowner, 'USAGE')) AS has_row_security,
@@ -81,12 +81,14 @@ SELECT r.name AS role, privilege,
                     aclexplode(a.acl) g
               WHERE g.privilege_type = privilege
                 AND (g.grantee = 0 OR pg_has_role(nullif(r.oid, 0), g.grantee, 'USAGE'))) AS grantees
-  FROM pg_class c, unnest(ARRAY['INSERT', 'SELECT']) privilege,
+  FROM pg_class c, unnest(ARRAY['INSERT', 'SELECT', 'UPDATE', 'DELETE']) privilege,
        (SELECT oid, rolname, rolbypassrls FROM pg_roles
          WHERE NOT rolsuper AND rolname <> current_user AND rolname !~ '^pg_'
            AND (%(names)s::name[] IS NULL OR rolname = ANY (%(names)s::name[]))
          UNION ALL SELECT 0, 'public', false) r(oid, name, bypasses)
- WHERE c.oid = %(oid)s::oid AND has_any_column_privilege(r.name, c.oid, privilege)
+ WHERE c.oid = %(oid)s::oid
+   AND CASE privilege WHEN 'DELETE' THEN has_table_privilege(r.name, c.oid, privilege)
+                      ELSE has_any_column_privilege(r.name, c.oid, privilege) END
    AND has_schema_privilege(r.name, c.relnamespace, 'USAGE')
  ORDER BY r.oid <> 0, r.name, privilege
 

@@ -25,6 +25,7 @@ from fencepost.relay.inspection.table import check_table, describe_other_schemas
 from fencepost.relay.rows import Row
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT
 from fencepost.relay.times import LocalAndSourceTime
+from fencepost.relay.turns import MAX_TENANTS_ON_SIDE_TRACKS
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.queries import load_named_statements, read_whole_sql_file
 from fencepost.store.relay import inspection
@@ -193,6 +194,23 @@ class SourceOutboxTable:
             self._max_scanned = min(MAX_SCANNED_ROWS, max(MIN_SCANNED_ROWS, per_second))
         return read
 
+    def count_by_tenant(self, after: int, *, without: Collection[str]) -> dict[str, int]:
+        """Count the next waiting rows of the busiest tenants, unless one batch takes them all."""
+        rows = self.run_statement(
+            _SQL.count_by_tenant,
+            after=after,
+            without=list(without),
+            limit=MAX_TENANTS_ON_SIDE_TRACKS,
+            encoding=self._encoding,
+        )
+        counts = {}
+        for tenant, count, _ in rows:
+            with suppress(UnicodeError):
+                counts[tenant.decode(self._codec)] = count
+        size = sum(size for *_, size in rows)
+        is_backlog = sum(counts.values()) > MAX_BATCH_ROWS or size > MAX_RELAY_BATCH_BYTES
+        return counts if is_backlog else {}
+
     def read_version(self) -> TableVersion:
         """Return what shows whether the table has changed, without scanning it."""
         return TableVersion(*self.run_statement(_SQL.read_version)[0])
@@ -278,6 +296,7 @@ class SourceOutboxTable:
                 raise SourceError(f"row {id_} cannot be read: {explain_type(self.inspect(), name)}")
         # A time that is too early could make an endpoint miss the event.
         published_at = stored_time if has_time else clocks.theirs
+        absent_at = read_params.caught_up.ours if read_params.caught_up else -math.inf
         event_type, tenant, content_type, key, refs, traceparent = (
             None if raw is None else raw.decode(self._codec, "surrogateescape") for raw in texts
         )
@@ -293,6 +312,7 @@ class SourceOutboxTable:
             inserted=times.estimate_insert_time(
                 published_at, read=clocks, caught_up=read_params.caught_up
             ),
+            undated_since=None if has_time else absent_at,
             event_type=event_type or "",
             tenant=tenant,
             content_type=content_type,

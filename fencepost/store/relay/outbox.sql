@@ -92,6 +92,15 @@ SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT 
                          THEN (SELECT id FROM {table} WHERE id > n.start ORDER BY id OFFSET %(max_scanned)s - 1 LIMIT 1) END]::bigint[]
    FROM (SELECT (SELECT id FROM {table} WHERE id > %(newest)s::bigint ORDER BY id DESC LIMIT 1), {start} AS start OFFSET 0) n)
 
+-- name: count_by_tenant
+SELECT convert_to(o.tenant, %(encoding)s), count(*), sum(o.size)
+  FROM (SELECT coalesce(tenant::text, '') AS tenant, relayed_at,
+               coalesce(octet_length(payload), octet_length(binary_payload), octet_length(encrypted), 0) AS size
+          FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT 200000) o
+ WHERE {is_waiting} AND octet_length(o.tenant) <= 1000 AND o.tenant <> ALL (%(without)s::text[])
+ GROUP BY o.tenant
+ ORDER BY 2 DESC LIMIT %(limit)s
+
 -- name: read_version
 -- Statistics can be seconds late, so a small table's are not used. Partitioned tables and views have none.
 SELECT concat_ws(' ', date_part('epoch', pg_postmaster_start_time()), c.oid, pg_relation_filepath(c.oid)),

@@ -225,23 +225,6 @@ def take_source_leases(
     return fetch_all(conn, SourceLease, _TAKE_LEASE_SQL, params)
 
 
-def take_source_lease(
-    conn: Connection[Any], *, worker_id: str, lease: timedelta, environment: str | None
-) -> SourceLease | None:
-    """Lease one source that no worker holds."""
-    taken = take_source_leases(
-        conn, worker_id=worker_id, lease=lease, environment=environment, limit=1
-    )
-    return taken[0] if taken else None
-
-
-def renew_source_lease(
-    conn: Connection[Any], source_lease: SourceLease, status: RelayStatus, *, lease: timedelta
-) -> bool:
-    """Store one relay's status and renew its lease. Return whether that was done."""
-    return any(renew_source_leases(conn, [(source_lease, status)], lease=lease).values())
-
-
 def renew_source_leases(
     conn: Connection[Any], reports: Sequence[tuple[SourceLease, RelayStatus]], *, lease: timedelta
 ) -> dict[UUID, bool]:

@@ -4,12 +4,16 @@ import json
 from datetime import timedelta
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from fencepost.store.relay import erasures
 from fencepost.worker.relay import reader
 from support.commands import Commands
+from support.factories import pass_time
 from support.relay import Application
+
+DROP_TIME_ZONE = "ALTER TABLE fencepost_outbox ALTER published_at TYPE timestamp(3)"
 
 
 @pytest.fixture
@@ -162,3 +166,49 @@ def test_a_removed_tenants_later_rows_are_not_kept(app, ours, relay, fencepost):
     other = app.insert(tenant="globex")
     ours.drain(relay)
     assert ids_in(app) == {other}
+
+
+@pytest.mark.parametrize("has_time", [True, False])
+def test_a_row_that_may_be_a_removed_tenants_is_not_sent_to_its_successor(
+    app, ours, relay, fencepost, has_time
+):
+    if not has_time:
+        app.conn.execute(DROP_TIME_ZONE)
+    with psycopg.connect(app.url) as late:
+        app.insert(tenant="acme", on=late, published_at="yesterday")
+        remove(fencepost)
+        fencepost.run("tenant", "create", "acme")
+        if has_time:
+            ours.drain(relay)
+    ours.drain(relay)
+    new = app.insert(tenant="acme")
+    ours.drain(relay)
+    assert (ours.event_ids(), len(ours.refused())) == ([new], 1)
+
+
+def test_a_restored_row_without_a_time_does_not_store_erased_content(
+    app, ours, relay, fencepost, records
+):
+    app.conn.execute(DROP_TIME_ZONE)
+    id_ = app.insert(refs={"user": "7"})
+    ours.drain(relay)
+    ours.fan_out()
+    fencepost.run("event", "erase", id_, "--yes")
+    ours.tidy(relay)
+    pass_time(records.conn, 60)
+    app.insert(refs={"user": "7"}, event_id=id_)
+    ours.drain(relay)
+    assert (ours.event_ids(), ours.refused()) == ([], [])
+
+
+def test_an_erasure_leaves_other_rows_with_its_id_in_their_place(app, ours, relay, fencepost):
+    id_ = app.insert("1")
+    app.insert("2", event_id=id_)
+    ours.drain(relay)
+    ours.fan_out()
+    app.insert("3")
+    app.insert("4", event_id=id_)
+    fencepost.run("event", "erase", id_, "--yes")
+    ours.tidy(relay)
+    assert [ours.payload(each) for each in ours.event_ids()] == [b"3", b"4"]
+    assert (app.count("payload = '1'"), app.count()) == (0, 3)

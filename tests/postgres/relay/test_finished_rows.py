@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from uuid import uuid4
 
 import pytest
 
@@ -46,7 +47,7 @@ def test_a_row_whose_model_fills_in_relayed_at_is_sent(app, ours, relay, time):
     assert (ours.event_ids(), app.count()) == ([id_], 0)
 
 
-def test_a_kept_row_that_was_taken_for_a_repeat_is_sent_before_it_leaves(app, ours, records):
+def test_a_kept_row_that_was_taken_for_a_repeat_can_still_be_sent(app, ours, records):
     ours.add(app.url, keep_seconds=600)
     id_ = app.insert("1")
     app.insert("2", event_id=id_)
@@ -54,7 +55,20 @@ def test_a_kept_row_that_was_taken_for_a_repeat_is_sent_before_it_leaves(app, ou
     app.insert("3", event_id=id_, relayed_at="now")  # as 0.5.0 left it
     pass_time(records.conn, 601)
     ours.tidy(relay)
+    assert ours.decide(refusals.mark_refused_rows_for_retry) == 1
+    ours.tidy(relay)
     assert ([ours.payload(id_) for id_ in ours.event_ids()], app.count()) == ([b"1", b"2", b"3"], 0)
+
+
+@pytest.mark.parametrize("change", ["payload = '2'", "tenant = NULL", "published_at = now()"])
+def test_a_change_to_a_kept_row_sends_nothing(app, ours, records, change):
+    ours.add(app.url, keep_seconds=600)
+    app.insert("1", tenant="acme", event_id=uuid4())
+    ours.drain(relay := ours.relay())
+    app.conn.execute(f"UPDATE fencepost_outbox SET {change}")
+    pass_time(records.conn, 601)
+    ours.tidy(relay)
+    assert (len(ours.event_ids()), len(ours.refused()), app.count()) == (1, 1, 0)
 
 
 def test_the_scan_for_expired_rows_goes_on_where_it_gave_up(app, ours, monkeypatch):

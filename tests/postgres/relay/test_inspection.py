@@ -205,6 +205,16 @@ def test_visitors_are_reported_only_if_policies_let_them_in(shop):
     shop.follow_advice()
 
 
+def test_the_advice_leaves_visitors_no_way_to_change_a_row(shop):
+    shop.run(f"GRANT ALL ON {T} TO {shop.anon}")
+    assert "can insert or read or update or delete" in shop.inspect().access
+    shop.follow_advice()
+    rights = (
+        "SELECT has_table_privilege(%s, %s, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, TRIGGER')"
+    )
+    assert shop.run(rights, (shop.anon, T)).fetchone() == (False,)
+
+
 def test_a_new_policy_fails_the_next_read(shop):
     relay = shop.start()
     shop.run(SECURE)

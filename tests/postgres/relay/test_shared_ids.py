@@ -196,3 +196,9 @@ def test_refused_rows_are_locked_in_id_order(ours, send, db_url, act):
         eventually(lambda: conn.execute(blockers).fetchone()[0])
         conn.execute(lock, (UUID(int=ID.int + 2),))
     assert count.result() == 3
+
+
+def test_a_row_without_the_first_rows_key_is_no_repeat(ours, send):
+    send("1", idempotency_key="k")
+    send("1")
+    assert payloads(ours) == ["1", "1"]

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import psycopg
 import pytest
 
+from fencepost.relay import turns
 from fencepost.store.relay import outbox
 from support.waiting import eventually
 
@@ -23,7 +24,7 @@ def step(ours, relay, times):
 
 
 @pytest.mark.usefixtures("_small_batches")
-@pytest.mark.parametrize("busy", ["'acme'", "NULL", "'t' || n % 5"])
+@pytest.mark.parametrize("busy", ["'acme'", "NULL", "n % 5", "n % 100", "n / 10"])
 def test_a_row_does_not_wait_for_the_backlog_of_others(app, ours, relay, busy):
     app.insert_many(500, tenant=busy)
     first = app.insert(tenant="quiet")
@@ -59,6 +60,7 @@ def test_each_tenant_keeps_its_order_beside_late_commits(app, ours, monkeypatch,
     monkeypatch.setattr(outbox, "MAX_BATCH_ROWS", 4)
     monkeypatch.setattr(outbox, "MIN_SCANNED_ROWS", 30)
     monkeypatch.setattr(outbox, "MAX_SCANNED_ROWS", 30)
+    monkeypatch.setattr(turns, "MAX_SIDE_TRACKS", 16 if seed % 3 else 1)
     rng = random.Random(seed)
     ours.add(app.url, keep_seconds=seed % 2 * 600)
     relay = ours.relay()
