@@ -34,6 +34,7 @@ from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.relay import sources
 from fencepost.store.relay.keys import count_keyless_refusals, count_source_rows
+from fencepost.store.relay.visits import visit_sources
 from fencepost.store.sending.workers import find_workers_lacking_seal_key
 
 _KEYRING_SETTING_NAMES: Final = ("keys", "endpoint_keys")
@@ -262,12 +263,20 @@ def _count_relay_rows(
     ring = rings["FENCEPOST_KEYS"]
     counts = {}
     uncounted = {}
+    specs = []
     for source in sources.list_sources(conn):
         try:
-            spec = sources.read_source_settings(conn, rings["FENCEPOST_ENDPOINT_KEYS"], source)
-            counts[f"rows in source {source.name}"] = count_source_rows(spec, ring)
+            specs.append(
+                sources.read_source_settings(conn, rings["FENCEPOST_ENDPOINT_KEYS"], source)
+            )
         except FencepostError as error:
             uncounted[source.name] = str(error)
+    results = visit_sources(specs, lambda _, outbox: count_source_rows(outbox, ring), seconds=60)
+    for name, found in results.items():
+        if isinstance(found, Counter):
+            counts[f"rows in source {name}"] = found
+        else:
+            uncounted[name] = str(found)
     counts["refused rows"] = count_keyless_refusals(conn, ring)
     return counts, uncounted
 

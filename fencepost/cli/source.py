@@ -155,7 +155,8 @@ def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
 
 
 def _inspect(db: OperationContext, spec: SourceSettings) -> list[str]:
-    found = ops.sources.inspect_source(spec, ops.sources.list_all_sources(db))
+    known = ops.sources.list_all_sources(db)
+    found = ops.sources.inspect_sources([spec], known, even_paused=True)[spec.name]
     if found.problem:
         raise click.ClickException(
             f"source {spec.name}: {escape_to_one_line(found.problem)}. Nothing was saved; to save"

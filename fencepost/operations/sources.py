@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
-
-import psycopg
 
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.unsent import UnsentScope
@@ -22,13 +18,14 @@ from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
-from fencepost.store.connections import connect_to_source
 from fencepost.store.lists import read_database_time
-from fencepost.store.relay import outbox, refusals, sources
+from fencepost.store.relay import refusals, sources
+from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
 from fencepost.store.relay.refusals import RefusedRowSelection
+from fencepost.store.relay.visits import visit_sources
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0
-_PARALLEL_INSPECTIONS: Final = 8
+_INSPECTION_TIMEOUT_SECONDS: Final = 15.0
 
 
 class Inspection(NamedTuple):
@@ -59,29 +56,27 @@ def _parse_source_field(name: str, read: Callable[[str], str], text: str) -> str
         raise InvalidInputError(name, f"{name} {error}") from None
 
 
-def inspect_source(spec: SourceSettings, known: Sequence[Source]) -> Inspection:
-    """Connect to a source and inspect its table. ``known`` are the installation's sources."""
-    address = sources.host_port_and_database(spec.url)
-    relayed = [one.schema for one in known if one.address == address and one.name != spec.name]
-    try:
-        with connect_to_source(spec.url) as conn:
-            table = outbox.SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
+def inspect_sources(
+    specs: Sequence[SourceSettings], known: Sequence[Source], *, even_paused: bool = False
+) -> dict[str, Inspection]:
+    """Inspect tables, and return the results by name. ``known`` are the installation's sources."""
+
+    def inspect(spec: SourceSettings, table: SourceOutboxTable) -> Inspection:
+        address = sources.host_port_and_database(spec.url)
+        relayed = [one.schema for one in known if one.address == address and one.name != spec.name]
+        try:
             access = describe_access(table.inspect(with_all_roles=True))
             return Inspection(warnings=table.check_usable(lambda: relayed), access=access)
-    except outbox.SourceError as error:
-        return Inspection(str(error))
-    except psycopg.Error as error:
-        return Inspection(str(outbox.to_source_error(error)), was_reached=False)
+        except SourceError as error:
+            return Inspection(str(error))
 
-
-def inspect_sources(
-    specs: Sequence[SourceSettings], known: Sequence[Source]
-) -> dict[str, Inspection]:
-    """Inspect those of the sources that are not paused, and return the results by name."""
     paused = {source.name for source in known if source.paused_at}
-    active = [spec for spec in specs if spec.name not in paused]
-    with ThreadPoolExecutor(_PARALLEL_INSPECTIONS) as threads:
-        return dict(threads.map(lambda spec: (spec.name, inspect_source(spec, known)), active))
+    chosen = [spec for spec in specs if even_paused or spec.name not in paused]
+    results = visit_sources(chosen, inspect, seconds=_INSPECTION_TIMEOUT_SECONDS)
+    return {
+        name: Inspection(str(found), was_reached=False) if isinstance(found, SourceError) else found
+        for name, found in results.items()
+    }
 
 
 def list_all_sources(ctx: OperationContext) -> Sequence[Source]:
@@ -105,19 +100,11 @@ def count_unsent_rows(ctx: OperationContext, scope: UnsentScope) -> dict[str, in
     now = read_database_time(ctx.conn)
     began = time.monotonic()
 
-    def count(spec: SourceSettings) -> None:
-        with suppress(psycopg.Error), connect_to_source(spec.url) as conn:
-            table = outbox.SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
-            table.timeout = _COUNT_TIMEOUT_SECONDS
-            elapsed = timedelta(seconds=time.monotonic() - began)
-            counts[spec.name] = table.count_unsent(scope, now + elapsed)
+    def count(_: SourceSettings, table: SourceOutboxTable) -> int:
+        return table.count_unsent(scope, now + timedelta(seconds=time.monotonic() - began))
 
-    threads = [threading.Thread(target=count, args=(spec,), daemon=True) for spec in specs]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(0, began + _COUNT_TIMEOUT_SECONDS - time.monotonic()))
-    return dict(counts)
+    results = visit_sources(specs, count, seconds=_COUNT_TIMEOUT_SECONDS)
+    return counts | {name: found for name, found in results.items() if isinstance(found, int)}
 
 
 def get_source_by_name(ctx: OperationContext, name: str) -> Source:

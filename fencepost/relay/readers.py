@@ -17,6 +17,12 @@ from typing import Final, NamedTuple
 
 BADGE_SECONDS: Final = 10.0
 """A badge that is not renewed for this long is taken for a dead reader's."""
+SENIORITY_SECONDS: Final = 600.0
+"""Seniority outlasts a deploy. It lapses, so that an abandoned reader cannot oust its successor."""
+SHARED_TABLE_PROBLEM: Final = (
+    "something else has recently relayed its table or deleted its rows, so events may be missing"
+    " here"
+)
 _BADGE_PATTERN: Final = re.compile("fencepost relay" + " ([0-9a-f]+)" * 4)
 # An idle backend reports its statistics after ten seconds.
 _STATISTICS_DELAY_SECONDS: Final = 12.0
@@ -53,7 +59,7 @@ def parse_badge(name: str) -> Badge | None:
 
 
 class ChangeTally:
-    """Compares a table's count of deleted and updated rows with one connection's own count.
+    """Compares a table's count of deleted or updated rows with one connection's own count.
 
     The table's count is late. So the others' share is at least that count less ours of now, and at
     most that count less ours of a while ago. It has grown once it exceeds an earlier maximum.
@@ -62,15 +68,15 @@ class ChangeTally:
     def __init__(self, *, excused: int = 0) -> None:
         self._excused = excused
         self._recent: deque[tuple[float, int]] = deque()
-        self._ceiling = math.inf
+        self.ceiling = math.inf
 
     def shows_others(self, *, total: int, ours: int, now: float) -> bool:
         """Note both counts, and return whether others have changed more rows."""
-        has_grown = total - ours > self._ceiling
+        has_grown = total - ours > self.ceiling
         if has_grown:
-            self._ceiling = math.inf
+            self.ceiling = math.inf
             self._excused -= 1
         self._recent.append((now, ours))
         while self._recent[0][0] <= now - _STATISTICS_DELAY_SECONDS:
-            self._ceiling = min(self._ceiling, total - self._recent.popleft()[1])
+            self.ceiling = min(self.ceiling, total - self._recent.popleft()[1])
         return has_grown and self._excused < 0

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import InvalidInputError
+from fencepost.relay.readers import SHARED_TABLE_PROBLEM
 
 MAX_ROW_RETENTION_SECONDS: Final = 86_400
 """The longest that a source may keep relayed rows, which equals the shortest event retention.
@@ -86,6 +87,7 @@ class Source:
     clock_ahead: float | None
     refused: int
     warnings: Sequence[str] = ()
+    is_abandoned: bool = False  # its lease has ended, and no worker has taken it
 
     @property
     def state(self) -> SourceState:
@@ -150,7 +152,8 @@ class Source:
             case SourceState.PAUSED:
                 return self.problem or f"it is paused, and any rows have waited for up to {lag}"
             case SourceState.FAILING:
-                return str(self.problem)
+                prefix = "no worker reads it; the last one reported: " if self.is_abandoned else ""
+                return f"{prefix}{self.problem}"
             case SourceState.UNREAD:
                 return f"no worker has read it for {format_duration(self.unread_seconds * 1000)}"
             case SourceState.BEHIND:
@@ -163,6 +166,13 @@ class Source:
         """What the operator should do about the status, formatted like ``status_in_words``."""
         if self.has_given_way:
             return f"remove it, or stop that reader and run `fencepost source resume {self.name}`"
+        if self.is_abandoned:
+            return _ADVICE_BY_STATE[SourceState.UNREAD]
+        if self.problem == SHARED_TABLE_PROBLEM:
+            return (
+                "look for another installation or a cleanup job; this clears after ten minutes, or"
+                f" with `fencepost source resume {self.name}`"
+            )
         if self.state is SourceState.UNREAD and self.worker_id:
             return f"if this lasts, check the log and the load of worker {self.worker_id}"
         return _ADVICE_BY_STATE.get(self.state, "").format(name=self.name) or None

@@ -1,1 +1,1 @@
-ALTER TABLE webhook_sources ADD COLUMN reader text, ADD COLUMN reader_since bigint;
+ALTER TABLE webhook_sources ADD COLUMN reader text, ADD COLUMN reader_since bigint, ADD COLUMN deletions jsonb;

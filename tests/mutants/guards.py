@@ -18,6 +18,7 @@ _RELAY: Final = (
     "tests/postgres/relay/test_exactly_once.py",
     "tests/postgres/relay/test_refused_rows.py",
     "tests/postgres/relay/test_finished_rows.py",
+    "tests/postgres/relay/test_shared_ids.py",
 )
 _NOTICE: Final = {
     "deferrals.sql": ("tests/postgres/outages/test_held_deliveries.py",),
@@ -41,6 +42,7 @@ _NOTICE: Final = {
     "bodies.sql": ("tests/postgres/fan_out/test_filters.py",),
     "finished.sql": _RELAY,
     "outbox.sql": (*_RELAY, "tests/postgres/relay/test_turns.py", "tests/fleet/test_relay.py"),
+    "readers.sql": ("tests/postgres/relay/test_one_reader.py",),
     "sources.sql": _RELAY,
     "intake.sql": _RELAY,
     "refusals.sql": _RELAY,
@@ -148,6 +150,8 @@ _WATCHES: Final = {
     "webhook_subscriptions_removed_tenant": _TENANTS,
     "webhook_subscriptions_redirect": ("tests/api/test_tenant_routes.py",),
     "webhook_tenants_removal": _TENANTS,
+    "webhook_events_sources": ("tests/postgres/relay/test_erasure.py",),
+    "webhook_tenants_sources": ("tests/postgres/relay/test_erasure.py",),
     "webhook_tenant_outbox_erasures": _TENANTS,
     "webhook_tenant_tokens_admit": _TENANTS,
     "webhook_tenant_sessions_admit": _TENANTS,

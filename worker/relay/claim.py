@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
-from psycopg import Connection
-
-from fencepost.relay.readers import Badge, ChangeTally
+from fencepost.relay.readers import SENIORITY_SECONDS, SHARED_TABLE_PROBLEM, Badge, ChangeTally
 from fencepost.store.connections import is_through_pooler
 from fencepost.store.relay import readers
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
@@ -22,6 +21,10 @@ _REPORT_FOR_SECONDS: Final = 600.0
 _LINGER_EVERY_SECONDS: Final = 15.0
 # In older versions, an idle backend can report its last changes at any later time.
 _PUNCTUAL_STATISTICS_VERSION: Final = 150000
+_UPDATED_WARNING: Final = (
+    "something else has updated its rows in the last ten minutes; unless a producer did so before"
+    " its commit, look for another installation that reads this table"
+)
 
 
 class ClaimPendingError(SourceError):
@@ -41,12 +44,17 @@ class TableClaim:
         self._clock = context.clock
         self._lease = lease
         self._is_pooled = False
-        self._tally = ChangeTally()
+        self._deletions = ChangeTally()
+        self._updates = ChangeTally()
+        self._rows_changed: Counter[str] = Counter()
+        self._run = ""
         self._since: int | None = None
         self._first_look: int | None = None
         self._our_readers: set[int] = set()  # each restart of our database adds one
         self._awaited: dict[Badge, float] = {}  # when each earlier reader's badge lapses
-        self._shared_at = -math.inf
+        self._shared_at = self._clock() if lease.problem == SHARED_TABLE_PROBLEM else -math.inf
+        self._updated_at = -math.inf
+        self._renewed_at = -math.inf
         self._lingered_at = -math.inf
 
     @property
@@ -54,18 +62,29 @@ class TableClaim:
         """What the operator must hear although the relay goes on."""
         if self._clock() >= self._shared_at + _REPORT_FOR_SECONDS:
             return None
-        return (
-            "something else has relayed its table or changed its rows in the last ten minutes, so"
-            " events may be missing here; look for another installation or a cleanup job"
-        )
+        return SHARED_TABLE_PROBLEM
 
-    def start_on(self, conn: Connection[Any]) -> None:
+    @property
+    def warnings(self) -> list[str]:
+        """Others' updates lose no row, and may be a producer's own."""
+        if self._clock() >= self._updated_at + _REPORT_FOR_SECONDS:
+            return []
+        return [_UPDATED_WARNING]
+
+    def count_known_deletions(self) -> tuple[str, float] | None:
+        """Return the server's run, and the most deletions that its statistics may show by now."""
+        known = self._deletions.ceiling + self._rows_changed["DELETE"]
+        return (self._run, known) if self.is_granted and math.isfinite(known) else None
+
+    def start_on(self, outbox: SourceOutboxTable) -> None:
         """Begin on a new connection, which may lead to another server."""
         self.is_granted = False
         self._first_look = None
-        self._is_pooled = is_through_pooler(conn)
-        is_punctual = conn.info.server_version >= _PUNCTUAL_STATISTICS_VERSION
-        self._tally = ChangeTally(excused=0 if is_punctual else 1)
+        self._is_pooled = is_through_pooler(outbox.conn)
+        self._rows_changed = outbox.rows_changed
+        excused = int(outbox.conn.info.server_version < _PUNCTUAL_STATISTICS_VERSION)
+        self._deletions = ChangeTally(excused=excused)
+        self._updates = ChangeTally(excused=excused)
 
     def renew(self, outbox: SourceOutboxTable) -> None:
         """Look for other readers, and renew our badge unless one was here first.
@@ -74,6 +93,8 @@ class TableClaim:
             ClaimPendingError: try again shortly.
             SourceLeaseLostError: also if the source has now been paused, as the second reader.
         """
+        if self._clock() >= self._renewed_at + SENIORITY_SECONDS:
+            self._since = None
         seen = self._look(outbox)
         first_look = self._first_look = self._first_look or seen.now
         with self._db.borrow() as conn:
@@ -92,20 +113,34 @@ class TableClaim:
         # A reader that began after us is no predecessor: it got in while we were away.
         if any(badge.since > ours.since for badge in others):
             self._shared_at = self._clock()
+            if self._is_pooled and not self.is_granted:
+                readers.show_badge_in_pool(outbox)
         self._since = ours.since
+        self._renewed_at = self._clock()
         self.is_granted = True
 
     def _look(self, outbox: SourceOutboxTable) -> readers.Sighting:
         # Lingering delays rows, so a relay that is under way needs a reason.
-        has_reason = self._shared_at > self._lingered_at + _LINGER_EVERY_SECONDS
-        lingers = self._is_pooled and (self._since is None or has_reason)
+        changed_at = max(self._shared_at, self._updated_at)
+        has_reason = changed_at > self._lingered_at + _LINGER_EVERY_SECONDS
+        lingers = self._is_pooled and (self._since is None or not self.is_granted or has_reason)
         if lingers:
             self._lingered_at = self._clock()
         seen = readers.look(outbox, lingers=lingers)
-        seconds = seen.now / 1000
-        if self._tally.shows_others(total=seen.changes, ours=outbox.rows_changed, now=seconds):
-            self._shared_at = self._clock()
+        self._compare_statistics(seen)
         return seen
+
+    def _compare_statistics(self, seen: readers.Sighting) -> None:
+        run, known = self._lease.deletions or (None, math.inf)
+        if not self._run and run == seen.run:  # go on from the last holder's count
+            self._deletions.ceiling = known
+        self._run = seen.run
+        ours = self._rows_changed
+        seconds = seen.now / 1000
+        if self._deletions.shows_others(total=seen.deleted, ours=ours["DELETE"], now=seconds):
+            self._shared_at = self._clock()
+        if self._updates.shows_others(total=seen.updated, ours=ours["UPDATE"], now=seconds):
+            self._updated_at = self._clock()
 
     def _give_way(self) -> None:
         self.is_granted = False

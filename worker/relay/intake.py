@@ -489,7 +489,7 @@ def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:
 
 
 def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBatch) -> None:
-    """Refuse a row that may have been sent, or be a removed tenant's, so that an operator decides."""
+    """Refuse a row that may have been sent, or be a removed tenant's. An operator decides."""
     if identity.is_doubtful:
         raise RowRefusedError(RefusalCode.KEY_REUSED, _DOUBTFUL_REASON)
     if _has_foreign_mark(row, prepared):

@@ -87,12 +87,14 @@ class Relay:
         self._next_login_at = -math.inf
         self._failures = 0
         self._is_aborted = False
+        self._is_closed = False
         # A hand-over does not begin the backoff anew. An edit does, since it clears the problem.
         self._refused_logins = len(_LOGIN_PAUSES) if lease.problem else 0
 
     def __call__(self) -> float:
         """Relay one batch, and return the seconds until the next."""
         self._thread = threading.current_thread()
+        self._is_closed = False
         pause = 0.0
         try:
             pause = self._step()
@@ -117,6 +119,7 @@ class Relay:
         now = self._clock()
         caught_up = self._reader.caught_up
         backlog, lag, measured_at = self._reader.backlog or (None, None, None)
+        has_ended_well = self._is_closed and not (self._is_aborted or self._problem)
         return RelayStatus(
             problem=self._problem or ("its relay is stuck" if self.is_stuck else None),
             backlog=backlog,
@@ -126,6 +129,7 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
             checkpoint=self._reader.checkpoint,
             warnings=self._source.warnings,
+            deletions=self._source.claim.count_known_deletions() if has_ended_well else None,
             backoff=max(0.0, self._next_login_at - now),
         )
 
@@ -148,6 +152,7 @@ class Relay:
         """Close the connections."""
         self._source.close()
         self._event_writer.close()
+        self._is_closed = True
 
     def _step(self) -> float:
         if self.is_lost or self._clock() > self.valid_until:
@@ -195,8 +200,8 @@ class Relay:
     def _maintain_and_relay_batch(self) -> float:
         has_more = False
         if self._clock() >= self._maintained_at + _MAINTENANCE_INTERVAL_SECONDS:
-            has_more = self._cleanup.run()
             self._source.check()
+            has_more = self._cleanup.run()
             self._maintained_at = -math.inf if has_more else self._clock()
         is_first = self._reader.backlog is None
         has_more |= self._reader.relay_next_batch()

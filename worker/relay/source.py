@@ -81,7 +81,7 @@ class SourceConnection:
                 if self._outbox is None:
                     self._outbox = SourceOutboxTable(conn, self._schema, clock=self._clock)
                     self._outbox.check_usable()
-                    self.claim.start_on(conn)
+                    self.claim.start_on(self._outbox)
                     self._on_connect()
                 self._outbox.timeout = self._timeout
                 if not self.claim.is_granted:
@@ -98,7 +98,7 @@ class SourceConnection:
     def check(self) -> None:
         """Inspect the table and its readers again, since either can hide rows without any error."""
         with self.borrow_outbox() as outbox:
-            self.warnings = outbox.check_usable(self._list_relayed_schemas)
+            self.warnings = [*outbox.check_usable(self._list_relayed_schemas), *self.claim.warnings]
         with self.borrow_outbox() as outbox:
             self.claim.renew(outbox)
 

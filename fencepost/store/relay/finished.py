@@ -49,7 +49,7 @@ def requeue_relayed_since(
     ((last_id, count),) = outbox.run_statement(
         _expand(_SQL.unmark), since=since, after=after, limit=_REQUEUE_BATCH_ROWS
     )
-    outbox.rows_changed += count
+    outbox.rows_changed["UPDATE"] += count
     return last_id, count
 
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
 from uuid import UUID
 
-import psycopg
 from psycopg import Connection
 
 from fencepost.encryption import sealing
@@ -16,10 +14,8 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
 from fencepost.relay.rows import unseal_refused_row
-from fencepost.relay.sources import SourceSettings
-from fencepost.store.connections import connect_to_source
 from fencepost.store.queries import load_named_statements
-from fencepost.store.relay.outbox import SourceOutboxTable, to_source_error
+from fencepost.store.relay.outbox import SourceOutboxTable
 
 _SQL: Final = load_named_statements("relay/keys.sql")
 
@@ -39,21 +35,16 @@ def count_keyless_refusals(conn: Connection[Any], ring: Keyring) -> Counter[str 
     return counts
 
 
-def count_source_rows(spec: SourceSettings, ring: Keyring) -> Counter[str | None]:
-    """Count a source's encrypted rows by key, waiting or kept. Raises SourceError."""
+def count_source_rows(outbox: SourceOutboxTable, ring: Keyring) -> Counter[str | None]:
+    """Count a source's encrypted rows by key, waiting or kept."""
+    outbox.check_usable()
     counts: Counter[str | None] = Counter()
     after: int | None = ID_BELOW_ALL_ROWS
-    try:
-        with connect_to_source(spec.url) as conn:
-            outbox = SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
-            outbox.check_usable()
-            while after is not None:
-                ((after, heads),) = outbox.run_statement(
-                    _SQL.read_heads, after=after, bytes=sealing.MAX_BLOB_HEADER_BYTES
-                )
-                counts.update(_key_of(head, ring) for head in heads or ())
-    except psycopg.Error as error:
-        raise to_source_error(error) from None
+    while after is not None:
+        ((after, heads),) = outbox.run_statement(
+            _SQL.read_heads, after=after, bytes=sealing.MAX_BLOB_HEADER_BYTES
+        )
+        counts.update(_key_of(head, ring) for head in heads or ())
     return counts
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -95,9 +96,9 @@ class SourceOutboxTable:
 
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
         self.timeout = STATEMENT_TIMEOUT_SECONDS
-        self.rows_changed = 0
-        """How many rows it has deleted or updated. A caller adds those of a WITH clause."""
-        self._conn = conn
+        self.rows_changed: Counter[str] = Counter()
+        """The rows of its statements, by command. A caller adds those of a WITH clause."""
+        self.conn = conn
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
         self._origin = f"{conn.info.dbname} {schema}"
@@ -137,7 +138,7 @@ class SourceOutboxTable:
 
     def inspect(self, *, with_all_roles: bool = False) -> Table:
         """Read and judge the table's catalog now. Raise SourceError if it cannot be relayed."""
-        if self._conn.info.server_version < _MIN_POSTGRES_VERSION:
+        if self.conn.info.server_version < _MIN_POSTGRES_VERSION:
             raise SourceError("it needs PostgreSQL 13 or later")
         self._check_writable()
         table = inspection.read_table(
@@ -335,12 +336,11 @@ class SourceOutboxTable:
         query = query.replace("{checksum}", _SQL.checksum)
         # Only reads are strict: a DELETE may fire a trigger that uses a table with policies.
         params.setdefault("row_security", "on")
-        with ClientCursor(self._conn) as cur:
+        with ClientCursor(self.conn) as cur:
             cur.execute(query.encode(), {"timeout": f"{self.timeout * 1000:.0f}", **params})
             while cur.nextset():
                 pass
-            if (cur.statusmessage or "").startswith(("DELETE", "UPDATE")):
-                self.rows_changed += cur.rowcount
+            self.rows_changed[(cur.statusmessage or "").partition(" ")[0]] += cur.rowcount
             return cur.fetchall() if cur.description else []
 
 

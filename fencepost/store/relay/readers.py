@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-import threading
-import time
-from collections import deque
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg import Connection
 
 from fencepost.errors import ConflictError
-from fencepost.relay.readers import Badge, parse_badge
+from fencepost.relay.readers import SENIORITY_SECONDS, Badge, parse_badge
 from fencepost.relay.sources import SourceSettings
-from fencepost.store.connections import connect_to_source, is_through_pooler
+from fencepost.store.connections import is_through_pooler
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import SourceOutboxTable
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
+from fencepost.store.relay.visits import visit_sources
 
 _SQL: Final = load_named_statements("relay/readers.sql")
+_LIST_NAMES: Final = _SQL.list_names.replace("{may_delete}", _SQL.may_delete)
 _LINGERING_LOOKS: Final = 50  # half a second, in which an idle relay polls twice
 _CHECK_SECONDS: Final = 5.0
-_PARALLEL_CHECKS: Final = 8
 _TAKEN: Final = (
     "its table already has a reader: another source, another installation, or one that this"
     " database was copied from or to"
@@ -31,11 +28,13 @@ _TAKEN: Final = (
 
 
 class Sighting(NamedTuple):
-    """A table's OID, its server's time, its count of changed rows, and its readers' badges."""
+    """A table's OID, its server's run and time, its statistics, and its readers' badges."""
 
     table: int
+    run: str
     now: int
-    changes: int
+    deleted: int
+    updated: int
     badges: Sequence[Badge]
 
 
@@ -46,21 +45,26 @@ def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
     Lingering on that connection makes the others use another.
     """
     try:
-        names = outbox.run_statement(_SQL.list_names, looks=_LINGERING_LOOKS if lingers else 1)
+        names = outbox.run_statement(_LIST_NAMES, looks=_LINGERING_LOOKS if lingers else 1)
     except psycopg.errors.InsufficientPrivilege:  # a hardened server, where statistics must do
         names = []
-    ((table, now, changes),) = outbox.run_statement(_SQL.read_table)
+    ((table, run, now, deleted, updated),) = outbox.run_statement(_SQL.read_table)
     badges = [
         badge
         for badge in (parse_badge(name) for (name,) in names)
         if badge and badge.table == table and badge.alive_at <= now and badge.seconds_left(now) > 0
     ]
-    return Sighting(table, now, changes, badges)
+    return Sighting(table, run, now, deleted, updated, badges)
 
 
 def wear(outbox: SourceOutboxTable, badge: Badge) -> None:
     """Show a badge on this connection."""
     outbox.run_statement(_SQL.wear, name=str(badge))
+
+
+def show_badge_in_pool(outbox: SourceOutboxTable) -> None:
+    """Keep a pooled connection until the pool's other readers have looked."""
+    outbox.run_statement(_SQL.show_badge_in_pool)
 
 
 def refuse_second_readers(
@@ -74,41 +78,28 @@ def refuse_second_readers(
         return
     rows = conn.execute(_SQL.list_readers.format(reader=_SQL.reader), {"names": list(replaced)})
     ours = {reader for (reader,) in rows}
-    deadline = time.monotonic() + _CHECK_SECONDS
-    taken: list[str] = []
-    waiting = deque(specs)
-
-    def check() -> None:
-        with suppress(IndexError):
-            while time.monotonic() < deadline:
-                if _has_other_reader(spec := waiting.popleft(), ours):
-                    taken.append(spec.name)
-
-    threads = [threading.Thread(target=check, daemon=True) for _ in specs[:_PARALLEL_CHECKS]]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(max(0, deadline - time.monotonic()))
-    if taken:
+    results = visit_sources(
+        specs, lambda _, outbox: _has_other_reader(outbox, ours), seconds=_CHECK_SECONDS
+    )
+    if taken := [name for name, has_reader in results.items() if has_reader is True]:
         raise ConflictError(f"Source {min(taken)}: {_TAKEN}. Nothing was saved.")
 
 
-def _has_other_reader(spec: SourceSettings, ours: Collection[int]) -> bool:
+def _has_other_reader(outbox: SourceOutboxTable, ours: Collection[int]) -> bool:
     """Watch any other badge until it is renewed or gone."""
-    with suppress(psycopg.Error), connect_to_source(spec.url) as conn:
-        outbox = SourceOutboxTable(conn, spec.schema, clock=time.monotonic)
-        first = seen = look(outbox, lingers=is_through_pooler(conn))
-        while others := [badge for badge in seen.badges if badge.reader not in ours]:
-            if any(badge.alive_at > first.now for badge in others):
-                return True
-            seen = look(outbox, lingers=True)
+    first = seen = look(outbox, lingers=is_through_pooler(outbox.conn))
+    while others := [badge for badge in seen.badges if badge.reader not in ours]:
+        if any(badge.alive_at > first.now for badge in others):
+            return True
+        seen = look(outbox, lingers=True)
     return False
 
 
 def read_standing(conn: Connection[Any], lease: SourceLease, table: int) -> tuple[int, int | None]:
     """Return a badge's ``reader``, and its stored ``since``. Raises SourceLeaseLostError."""
     statement = _SQL.read_standing.format(reader=_SQL.reader)
-    row = conn.execute(statement, lease.fencing_sql_params | {"table": table}).fetchone()
+    params = lease.fencing_sql_params | {"table": table, "lapse": SENIORITY_SECONDS}
+    row = conn.execute(statement, params).fetchone()
     if row is None:
         raise SourceLeaseLostError
     return row[0], row[1]

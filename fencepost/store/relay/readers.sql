@@ -1,4 +1,4 @@
--- Keeps an outbox table to one reader; see fencepost/relay/readers.py. The first three statements run on the source.
+-- Keeps an outbox table to one reader; see fencepost/relay/readers.py. Statements up to "wear" run on the source.
 
 -- name: list_names
 -- Looks every 10 ms. The argument is always NULL, for all backends; it depends on n so that each look calls anew.
@@ -7,13 +7,23 @@ SELECT DISTINCT a.application_name
  CROSS JOIN LATERAL pg_stat_get_activity(nullif(t.n, t.n)) a
  WHERE starts_with(a.application_name, 'fencepost relay ')
    AND a.datid = (SELECT oid FROM pg_database WHERE datname = current_database())
-   AND has_table_privilege(a.usesysid, '{table}'::regclass, 'DELETE')   -- guard: any login can choose its name
+   AND {may_delete}                                                     -- guard: any login can choose its name
+
+-- name: may_delete
+(has_table_privilege(a.usesysid, '{table}'::regclass, 'DELETE')
+ OR EXISTS (SELECT FROM pg_auth_members m
+             WHERE m.member = a.usesysid AND has_table_privilege(m.roleid, '{table}'::regclass, 'DELETE')))
 
 -- name: read_table
-SELECT t.oid::bigint, floor(date_part('epoch', clock_timestamp()) * 1000)::bigint,
-       (SELECT sum(pg_stat_get_tuples_deleted(p.oid) + pg_stat_get_tuples_updated(p.oid))::bigint
-          FROM (SELECT t.oid UNION SELECT relid::oid FROM pg_partition_tree(t.oid)) p)
+SELECT t.oid::bigint, concat_ws(' ', date_part('epoch', pg_postmaster_start_time()), t.oid),
+       floor(date_part('epoch', clock_timestamp()) * 1000)::bigint,
+       sum(pg_stat_get_tuples_deleted(p.oid))::bigint, sum(pg_stat_get_tuples_updated(p.oid))::bigint
   FROM (SELECT '{table}'::regclass::oid AS oid) t
+ CROSS JOIN LATERAL (SELECT t.oid UNION SELECT relid::oid FROM pg_partition_tree(t.oid)) p
+ GROUP BY t.oid
+
+-- name: show_badge_in_pool
+SELECT pg_sleep(3)
 
 -- name: wear
 SELECT set_config('application_name', %(name)s, false)
@@ -28,10 +38,9 @@ SELECT set_config('application_name', %(name)s, false)
 SELECT {reader} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
 
 -- name: read_standing
--- Seniority outlasts a deploy. It lapses, so that an abandoned installation cannot oust the one that replaced it.
 SELECT {reader} AS reader,
-       CASE WHEN s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
-                 AND (s.read_at < fencepost_now() - interval '10 minutes') IS NOT TRUE
+       CASE WHEN (s.read_at < fencepost_now() - make_interval(secs => %(lapse)s)) IS NOT TRUE
+                 AND s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
             THEN s.reader_since END AS since
   FROM webhook_sources s
  WHERE s.id = %(source_id)s

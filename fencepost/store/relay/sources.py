@@ -178,6 +178,7 @@ class SourceLease:
     caught_up_ago: float | None
     caught_up_by_source: float | None
     checkpoint: Sequence[Any] | None
+    deletions: Sequence[Any] | None
 
     @property
     def fencing_sql_params(self) -> dict[str, object]:
@@ -196,6 +197,7 @@ class RelayStatus:
     caught_up_ago: float | None = None
     caught_up_by_source: float | None = None
     checkpoint: Checkpoint | None = None
+    deletions: tuple[str, float] | None = None
     warnings: Sequence[str] | None = None
     backoff: float = 0  # for how long no worker should try the source's login
 
@@ -243,6 +245,7 @@ def renew_source_leases(
             "caught_up_ago": status.caught_up_ago,
             "caught_up_by_source": status.caught_up_by_source,
             "checkpoint": status.checkpoint,
+            "deletions": status.deletions,
             "backoff": 0 if lease else status.backoff,
         }
         for place, (held, status) in enumerate(reports, 1)

@@ -3,6 +3,7 @@
 -- name: list_sources
 SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.paused_at,
        CASE WHEN s.lease_expires_at > t.now THEN s.worker_id END AS worker_id,
+       (s.lease_expires_at < t.now - interval '15 seconds') IS TRUE AS is_abandoned,
        s.problem, s.warnings, s.backlog, s.lag_seconds AS reported_lag, s.read_at,
        greatest(date_part('epoch', t.now - coalesce(s.read_at, s.created_at)), 0) AS unread_seconds, s.clock_ahead,
        (SELECT count(*) FROM webhook_source_refusals r WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
@@ -20,17 +21,17 @@ VALUES (%(id)s, %(name)s, %(url_sealed)s, %(address)s, %(schema)s, %(keep_second
 
 -- name: end_lease
 -- Every change to a source ends its lease, so that no worker continues with the old settings.
-fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL, problem = NULL
+fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL
 
 -- name: update
 UPDATE webhook_sources
    SET url_sealed = %(url_sealed)s, address = %(address)s, outbox_schema = %(schema)s,
-       keep_seconds = %(keep_seconds)s, {end_lease}
+       keep_seconds = %(keep_seconds)s, problem = CASE WHEN paused_at IS NOT NULL THEN problem END, {end_lease}
  WHERE id = %(id)s
 
 -- name: set_paused
 -- Resuming a failing source ends its lease too, and with it the wait for the next try.
-UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, {end_lease}
+UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, problem = NULL, {end_lease}
  WHERE id = %(id)s AND ((paused_at IS NOT NULL) <> %(is_paused)s OR (paused_at IS NULL AND problem IS NOT NULL))
 
 -- name: lock
@@ -47,7 +48,7 @@ SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 -- Leases sources that no worker is relaying. The new fencing token is at least the time in milliseconds, so that even after this
 -- database is restored it exceeds the tokens that other nodes have stored for the source.
 WITH free AS MATERIALIZED (
-    SELECT s.id FROM webhook_sources s
+    SELECT s.id, s.deletions -> s.fencing_token::text AS deletions FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
        AND s.paused_at IS NULL                                          -- guard: it is paused
        AND (s.lease_expires_at > fencepost_now()) IS NOT TRUE           -- guard: another worker relays it
@@ -60,7 +61,7 @@ UPDATE webhook_sources s
   FROM free WHERE s.id = free.id
 RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema, s.keep_seconds, s.problem,
           date_part('epoch', fencepost_now() - s.caught_up_at) AS caught_up_ago,
-          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint
+          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint, free.deletions
 
 -- name: renew
 -- Renews leases and stores their relays' reports, whose times are given as seconds ago. What a relay does not know yet
@@ -70,7 +71,7 @@ WITH reports AS MATERIALIZED (
     SELECT r.*, (%(problems)s::text[])[r.place] AS problem, (%(warnings)s::text[])[r.place] AS warnings
       FROM jsonb_to_recordset(%(reports)s::jsonb) AS r(
                place integer, id uuid, token bigint, backlog bigint, lag float8, read_ago float8, caught_up_ago float8,
-               caught_up_by_source float8, checkpoint jsonb, backoff float8)
+               caught_up_by_source float8, checkpoint jsonb, deletions jsonb, backoff float8)
 ),
 locked AS MATERIALIZED (
     SELECT r.* FROM reports r CROSS JOIN webhook_sources s
@@ -84,6 +85,7 @@ renewed AS (
            worker_id = CASE WHEN r.backoff = 0 THEN s.worker_id END,
            problem = r.problem, warnings = coalesce(string_to_array(r.warnings, chr(10)), s.warnings),
            checkpoint = r.checkpoint,
+           deletions = CASE WHEN %(lease)s = interval '0' THEN jsonb_build_object(r.token, r.deletions) END,
            backlog = coalesce(r.backlog, s.backlog), lag_seconds = coalesce(r.lag, s.lag_seconds),
            read_at = coalesce(t.now - make_interval(secs => r.read_ago), s.read_at),
            caught_up_at = coalesce(t.now - make_interval(secs => r.caught_up_ago), s.caught_up_at),

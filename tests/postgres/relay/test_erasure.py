@@ -212,3 +212,14 @@ def test_an_erasure_leaves_other_rows_with_its_id_in_their_place(app, ours, rela
     ours.tidy(relay)
     assert [ours.payload(each) for each in ours.event_ids()] == [b"3", b"4"]
     assert (app.count("payload = '1'"), app.count()) == (0, 3)
+
+
+def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, relay, records):
+    app.insert(tenant="acme")
+    ours.drain(relay)
+    records.conn.execute("SELECT webhook_publish('a.b', '{}'::bytea)")
+    records.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme') ON CONFLICT DO NOTHING")
+    for time, queued in (("NULL", 0), ("now()", 2), ("now()", 2)):
+        records.conn.execute(f"UPDATE webhook_events SET erased_at = {time}")
+        records.conn.execute(f"UPDATE webhook_tenants SET removed_at = {time}")
+        assert records.value("SELECT count(*) FROM webhook_source_erasures") == queued

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import psycopg
 import pytest
 
-from fencepost.operations.sources import inspect_source
+from fencepost.operations.sources import inspect_sources
 from fencepost.relay.inspection import access
 from fencepost.relay.inspection.facts import quote_name
 from fencepost.relay.sources import SourceSettings
@@ -41,7 +41,7 @@ class Shop:
         self.run(f"GRANT SELECT, UPDATE, DELETE ON {T} TO {self.login}")
 
     def inspect(self, *known):
-        return inspect_source(SourceSettings(name="billing", url=self.url), known)
+        return inspect_sources([SourceSettings(name="billing", url=self.url)], known)["billing"]
 
     def findings(self):
         found = self.inspect()

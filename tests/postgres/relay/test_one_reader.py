@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -14,11 +16,13 @@ import pytest
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.relay.readers import BADGE_SECONDS, Badge, ChangeTally
 from fencepost.store.relay import readers, sources
-from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.store.relay.outbox import SourceOutboxTable, outbox_table_ddl
 from support.commands import Commands
 from support.postgres import pooling, restore_dump
 from support.relay import Application, Relaying
 from support.waiting import eventually
+
+DELETED = "SELECT pg_stat_get_tuples_deleted('fencepost_outbox'::regclass)"
 
 
 @pytest.fixture
@@ -105,7 +109,7 @@ def test_a_table_in_another_schema_has_its_own_reader(app, staging):
     assert len(staging.event_ids()) == 1
 
 
-def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay):
+def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay, environ):
     relay.close()
     staging.add(app.url)
     staging.tidy(second := staging.relay())
@@ -115,6 +119,78 @@ def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay):
     beat(staging, second)
     assert ours.event_ids() == [id_]
     assert staging.source().paused_at
+
+    second.close()
+    successor.close()
+    ours.drain(last := ours.take_over(successor))
+    assert "something else" in last.current_status().problem
+    Commands(environ, staging.url).run("source", "edit", "billing", "--keep-seconds", "600")
+    assert staging.source().has_given_way
+
+
+def test_a_worker_that_slept_for_a_day_does_not_oust_its_replacement(app, ours, staging):
+    staging.add(app.url)
+    staging.drain(laptop := staging.relay())
+    laptop.close()
+    staging.clock.skipped += 86_400
+    staging.report(laptop)
+    ours.add(app.url)
+    ours.tidy(production := ours.relay())
+    app.insert()
+    laptop()
+    ours.tidy(production)
+    laptop()
+    assert (laptop.is_lost, staging.event_ids(), len(ours.event_ids())) == (True, [], 1)
+
+
+@pytest.mark.parametrize("has_role", [True, False])
+def test_a_badge_counts_if_its_login_can_take_a_role_that_deletes(app, server, has_role):
+    login = f"login_{uuid4().hex}"
+    owner = app.conn.info.user
+    outbox = SourceOutboxTable(app.conn, "public", clock=time.monotonic)
+    with psycopg.connect(server.superuser_url(), autocommit=True) as admin:
+        admin.execute(f"CREATE ROLE {login} LOGIN NOINHERIT" + f" IN ROLE {owner}" * has_role)
+        seen = readers.look(outbox, lingers=False)
+        name = str(Badge(1, 1, seen.table, seen.now))
+        with psycopg.connect(app.url, user=login, application_name=name):
+            badges = readers.look(outbox, lingers=False).badges
+        admin.execute(f"DROP ROLE {login}")
+    assert bool(badges) == has_role
+
+
+@pytest.mark.programs
+def test_one_that_got_into_the_pool_during_a_deploy_gives_way(app, ours, staging):
+    with pooling(app.url, connections=5) as pooler:
+        ours.add(url := pooler.url("fencepost"))
+        ours.drain(first := ours.relay())
+        first.close()
+        staging.add(url)
+        staging.tidy(second := staging.relay())
+        with running(staging, second):
+            (successor := ours.take_over(first))()
+            successor.close()
+            eventually(lambda: second.is_lost)
+        second.close()
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_rows_that_were_deleted_while_it_was_stopped_are_reported(
+    app, ours, relay, monkeypatch, is_deleted
+):
+    monkeypatch.setattr("fencepost.worker.relay.claim._PUNCTUAL_STATISTICS_VERSION", 0)
+    with monkeypatch.context() as patch:
+        patch.setattr("fencepost.relay.readers._STATISTICS_DELAY_SECONDS", 0.0001)
+        ours.tidy(relay)
+    app.insert()
+    ours.drain(relay)
+    relay.close()
+    with Application(app.url, create=False) as job:
+        job.insert()
+        job.conn.execute("UPDATE fencepost_outbox SET payload = '1'")
+        job.conn.execute("DELETE FROM fencepost_outbox WHERE %s", (is_deleted,))
+    eventually(lambda: app.conn.execute(DELETED).fetchone() == (1 + is_deleted,))
+    ours.drain(successor := ours.take_over(relay))
+    assert bool(successor.current_status().problem) == is_deleted
 
 
 @pytest.mark.usefixtures("relay")
@@ -186,8 +262,7 @@ def test_commands_refuse_a_second_reader_but_not_a_new_name(app, ours, relay, en
 
 def test_rows_that_something_else_deletes_are_reported_and_ours_are_not(app, ours, monkeypatch):
     def wait_for_statistics(deleted):
-        query = "SELECT pg_stat_get_tuples_deleted('fencepost_outbox'::regclass)"
-        eventually(lambda: beat(ours, relay) or app.conn.execute(query).fetchone() == (deleted,))
+        eventually(lambda: beat(ours, relay) or app.conn.execute(DELETED).fetchone() == (deleted,))
         beat(ours, relay)
 
     def settle():

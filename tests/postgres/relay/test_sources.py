@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import socket
 import uuid
 from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
 
-from fencepost.relay.sources import SourceState
+from fencepost.relay.sources import SourceSettings, SourceState
 from fencepost.store.relay.outbox import MAX_BATCH_ROWS, outbox_table_ddl
+from fencepost.store.relay.visits import visit_sources
 from fencepost.worker.relay import source as source_module
 from support.factories import pass_time
 from support.postgres import pooling
@@ -178,3 +180,18 @@ def test_a_source_behind_pgbouncer_keeps_no_setting(app, ours):
             assert other.execute("SHOW enable_seqscan").fetchone() == ("on",)
         relay.close()
     assert (len(ours.event_ids()), app.count()) == (MAX_BATCH_ROWS + 1, 0)
+
+
+def test_a_failure_does_not_hide_that_no_worker_is_left(app, ours, relay):
+    app.conn.execute("DROP TABLE fencepost_outbox")
+    ours.tidy(relay)
+    ours.report(relay, lease=timedelta(hours=-1))
+    assert ours.source().status_in_words.startswith("no worker reads it; the last one reported")
+    assert ours.source().advice.startswith("start a worker")
+
+
+def test_a_command_does_not_wait_for_a_source_that_hangs():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"postgresql://127.0.0.1:{silent.getsockname()[1]}/shop"
+        found = visit_sources([SourceSettings(name="shop", url=url)], pytest.fail, seconds=0.1)
+    assert str(found["shop"]) == "it has not answered for 0.1 s"
