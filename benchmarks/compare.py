@@ -87,7 +87,7 @@ ROWS = (
     ("relay", "backlog", "A source's backlog, rows/s"),
     ("relay", "quiet_ms", "… another tenant's longest wait, ms"),
     ("relay", "kept", "Kept rows read after a restart"),
-    ("relay", "connections", "A worker's connections with 100 sources"),
+    ("relay", "connections", "A worker's connections with 20 sources"),
     ("overload", "best", "HTTPS, best sustained deliveries/s"),
     ("overload", "twice", "… offered twice that, as a share of it"),
     ("overload", "backlog", "… from a backlog, as a share of it"),
@@ -185,7 +185,8 @@ def relay(python: str, args: argparse.Namespace) -> Figures:
     """Publish through a source, and verify the data. The baseline must be 0.5.0 or later."""
     plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
     with temporary_database(plan, say=log, python=python) as db:
-        runs, relayed = run_relay_benchmark(db, plan)
+        # 0.5.0 can take more than a minute to begin reading 100 sources.
+        runs, relayed = run_relay_benchmark(db, plan, source_count=20)
         db.run_fencepost_cli("verify", "--all")
     return figures_of_runs(runs, "relay-") | {
         "wal_kb": relayed.wal_kb,

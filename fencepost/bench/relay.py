@@ -44,7 +44,7 @@ _RELAY_GOES_IDLE_AFTER_SECONDS: Final = 2.5  # idle time after which the relay p
 
 
 def run_relay_benchmark(
-    db: BenchmarkDatabase, plan: BenchmarkPlan
+    db: BenchmarkDatabase, plan: BenchmarkPlan, *, source_count: int = 100
 ) -> tuple[dict[str, PublishBenchmarkResults], RelayResults]:
     """Measure publishing with workers, a backlog, then publishing alone. No worker may run yet."""
     traffic = replace(HTTPS_TRAFFIC_PROFILE, tenants=plan.tenants or HTTPS_TRAFFIC_PROFILE.tenants)
@@ -79,7 +79,7 @@ def run_relay_benchmark(
                 )
             kept_rows_read = sources.count_kept_rows_read(db, plan, source)
             db.run_fencepost_cli("source", "remove", "bench", "--yes")
-            many = sources.measure_many_sources(db, plan, url)
+            many = sources.measure_many_sources(db, plan, url, source_count)
             producers = measure_publish_methods(app, plan.seconds, _SOURCE_PUBLISH_METHODS)
     return call_results, RelayResults(
         producers=producers,

@@ -25,7 +25,6 @@ SMALL_PAYLOAD_BYTES: Final = 500
 _SQL: Final = load_named_statements("bench.sql")
 _QUARTERS: Final = 4
 _QUIET_EVENT_INTERVAL_SECONDS: Final = 0.2
-_SOURCES: Final = 100
 _ROWS_PER_SOURCE: Final = 400
 
 
@@ -102,10 +101,10 @@ def count_kept_rows_read(
 
 
 def measure_many_sources(
-    db: BenchmarkDatabase, plan: BenchmarkPlan, url: str
+    db: BenchmarkDatabase, plan: BenchmarkPlan, url: str, count: int
 ) -> ManySourcesResults:
     """Have one worker relay a burst in each of many sources, and count its connections."""
-    names = [f"source_{number}" for number in range(min(_SOURCES, plan.deliveries))]
+    names = [f"source_{number}" for number in range(min(count, plan.deliveries))]
     rows = min(_ROWS_PER_SOURCE, plan.deliveries)
     counts = [0]
 

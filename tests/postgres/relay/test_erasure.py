@@ -222,4 +222,4 @@ def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, rela
     for time, queued in (("NULL", 0), ("now()", 2), ("now()", 2)):
         records.conn.execute(f"UPDATE webhook_events SET erased_at = {time}")
         records.conn.execute(f"UPDATE webhook_tenants SET removed_at = {time}")
-        assert records.value("SELECT count(*) FROM webhook_source_erasures") == queued
+        assert len(records.conn.execute("TABLE webhook_source_erasures").fetchall()) == queued
