@@ -77,7 +77,7 @@ def run_relay_benchmark(
                     lambda: not fetch_value(conn, _SQL.has_waiting_events),
                     timeout=60 + plan.deliveries / 100,
                 )
-            kept_rows_read = sources.count_kept_rows_read(db, plan, source)
+            kept_rows_read = sources.count_kept_rows_read(db, plan, url, source)
             db.run_fencepost_cli("source", "remove", "bench", "--yes")
             many = sources.measure_many_sources(db, plan, url, source_count)
             producers = measure_publish_methods(app, plan.seconds, _SOURCE_PUBLISH_METHODS)

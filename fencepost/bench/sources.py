@@ -80,18 +80,18 @@ def measure_backlog(
 
 
 def count_kept_rows_read(
-    db: BenchmarkDatabase, plan: BenchmarkPlan, source: Connection[Any]
+    db: BenchmarkDatabase, plan: BenchmarkPlan, url: str, source: Connection[Any]
 ) -> int:
     """Return how many rows a restarted worker reads of an idle source. No worker may run yet."""
     db.run_fencepost_cli("source", "edit", "bench", "--keep-seconds=86400")
     source.execute(_SQL.empty_source)
-    _fill(source, plan.deliveries, is_kept=True)
+    with connect_without_role(url) as writer:  # a session reports its statistics when it ends
+        _fill(writer, plan.deliveries, is_kept=True)
     source.execute(_SQL.vacuum_source)
     totals = []
     for _ in range(2):
         with running_workers(db, 1):
             threading.Event().wait(2 * plan.seconds)
-        # A session reports its statistics when it ends.
         RunningSubprocesses({}).wait_until(
             "the relay to disconnect", lambda: not fetch_value(source, _SQL.list_relay_sessions)
         )

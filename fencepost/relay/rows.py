@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -49,7 +50,7 @@ class RowRefusedError(Exception):
         self.code = code
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # not frozen, which would slow down every read
 class Row:
     """A row of an outbox table as the application wrote it, not yet validated.
 
@@ -164,12 +165,17 @@ def validate_row(row: Row, rules: EventValidationRules) -> ValidatedRow:
     return content
 
 
-def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
-    events.check_event_type(row.event_type)
-    if row.tenant is not None:
-        _check_storable_tenant_id(row.tenant, rules.codec)
-    content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
+@lru_cache(maxsize=1024)
+def _check_names(event_type: str, tenant: str | None, content_type: str, codec: str) -> None:
+    events.check_event_type(event_type)
+    if tenant is not None:
+        _check_storable_tenant_id(tenant, codec)
     events.check_content_type(content_type)
+
+
+def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
+    content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
+    _check_names(row.event_type, row.tenant, content_type, rules.codec)
     # The event id is the default idempotency key. A move copies a tenant's idempotency keys before
     # its events, so the new node also recognises a row that was already relayed.
     idempotency_key = str(row.event_id) if row.idempotency_key is None else row.idempotency_key

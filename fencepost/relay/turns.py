@@ -19,7 +19,7 @@ from fencepost.relay.cursor import OutboxCursor
 MAX_SIDE_TRACKS: Final = 16
 MAX_TENANTS_ON_SIDE_TRACKS: Final = 1000
 _MIN_ROWS_OF_BUSY_TENANT: Final = 4
-_MAIN_POLL_SECONDS: Final = 0.25  # while only side tracks have rows
+_MAIN_POLL_SECONDS: Final = 0.5  # while only side tracks have rows
 
 
 @dataclass(slots=True, eq=False)

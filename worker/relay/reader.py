@@ -84,6 +84,7 @@ class SourceReader:
                 self.read_params(),
                 tenants=track.tenants or self._turns.tenants_on_sides,
                 are_included=bool(track.tenants),
+                keeps_rows=self._keeps_rows,
             )
         outcome = BatchWriteResult()
         if read.rows:

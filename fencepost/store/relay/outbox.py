@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import cache
 from typing import Any, Final, LiteralString
 from uuid import UUID
 
@@ -176,12 +177,14 @@ class SourceOutboxTable:
         *,
         tenants: Collection[str],
         are_included: bool,
+        keeps_rows: bool,
     ) -> OutboxReadResult:
         """Read the oldest waiting rows of these tenants, or of all others, for about a second."""
+        skips_rows = keeps_rows or tenants or read_params.held
         read = self.read_batch(
-            _SQL.waiting.replace("{start}", _SQL.start),
+            (_SQL.waiting if skips_rows else _SQL.all_waiting).replace("{start}", _SQL.start),
             read_params,
-            _SQL.extent.replace("{start}", _SQL.start),
+            _SQL.extent.replace("{start}", _SQL.start) if skips_rows else "NULL",
             tenants=list(tenants),
             are_included=are_included,
             max_scanned=self._max_scanned,
@@ -331,9 +334,7 @@ class SourceOutboxTable:
 
     def run_statement(self, statement: str, **params: object) -> list[Any]:
         """Run a statement, in which ``{table}`` stands for the outbox table."""
-        query = f"{_SQL.begin}\n{statement}".replace("{table}", self._table)
-        query = query.replace("{is_waiting}", _SQL.is_waiting).replace("{has_time}", _SQL.has_time)
-        query = query.replace("{checksum}", _SQL.checksum)
+        query = _expand(statement).replace("{table}", self._table)
         # Only reads are strict: a DELETE may fire a trigger that uses a table with policies.
         params.setdefault("row_security", "on")
         with ClientCursor(self.conn) as cur:
@@ -342,6 +343,14 @@ class SourceOutboxTable:
                 pass
             self.rows_changed[(cur.statusmessage or "").partition(" ")[0]] += cur.rowcount
             return cur.fetchall() if cur.description else []
+
+
+@cache
+def _expand(statement: str) -> str:
+    """Return a statement as it is sent, without its layout: psycopg caches only short queries."""
+    query = f"{_SQL.begin}\n{statement}".replace("{checksum}", _SQL.checksum)
+    query = query.replace("{is_waiting}", _SQL.is_waiting).replace("{has_time}", _SQL.has_time)
+    return " ".join(line.partition("-- ")[0].strip() for line in query.splitlines())
 
 
 def _event_id_for_row(

@@ -72,6 +72,10 @@ hashtextextended(concat(ROW(id, event_id, event_type, tenant, content_type, idem
 -- Whether published_at is a known moment: not NULL, a zero time, or without a zone. COALESCE resolves a domain.
 (pg_typeof(coalesce(published_at, NULL)) = 'timestamptz'::regtype AND published_at > '1970-01-02') IS TRUE
 
+-- name: all_waiting
+-- Quicker to plan than "waiting", for a read that has few rows to skip.
+SELECT * FROM {table} o WHERE o.id > {start} AND {is_waiting} ORDER BY o.id LIMIT %(limit)s
+
 -- name: waiting
 -- The oldest outbox rows of some tenants that have not been relayed, among the next max_scanned rows.
 SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT %(max_scanned)s) o
@@ -89,6 +93,8 @@ SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT 
 -- name: extent
 -- The table's newest id, and the last id that "waiting" has scanned if max_scanned stopped it.
 (SELECT ARRAY[n.id, CASE WHEN coalesce(r.count, 0) < %(limit)s AND coalesce(n.id, %(newest)s) - %(max_scanned)s::numeric >= n.start
+                              AND coalesce(n.id, %(newest)s) - %(max_scanned)s::numeric
+                                  >= (SELECT id FROM {table} WHERE id > n.start ORDER BY id LIMIT 1)
                          THEN (SELECT id FROM {table} WHERE id > n.start ORDER BY id OFFSET %(max_scanned)s - 1 LIMIT 1) END]::bigint[]
    FROM (SELECT (SELECT id FROM {table} WHERE id > %(newest)s::bigint ORDER BY id DESC LIMIT 1), {start} AS start OFFSET 0) n)
 

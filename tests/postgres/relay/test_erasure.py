@@ -218,6 +218,7 @@ def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, rela
     app.insert(tenant="acme")
     ours.drain(relay)
     records.conn.execute("SELECT webhook_publish('a.b', '{}'::bytea)")
+    ours.fan_out()
     records.conn.execute("INSERT INTO webhook_tenants (id) VALUES ('acme') ON CONFLICT DO NOTHING")
     for time, queued in (("NULL", 0), ("now()", 2), ("now()", 2)):
         records.conn.execute(f"UPDATE webhook_events SET erased_at = {time}")

@@ -31,7 +31,7 @@ def test_a_row_does_not_wait_for_the_backlog_of_others(app, ours, relay, busy):
     step(ours, relay, 6)
     assert first in ours.event_ids()
     second = app.insert(tenant="quiet")
-    step(ours, relay, 2)
+    step(ours, relay, 3)
     assert second in ours.event_ids()
     assert relay.current_status().backlog >= app.count() > 400
 
