@@ -97,7 +97,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Source {{ $labels.source }} is not being relayed. Its rows wait in the outbox.
+          summary: Source {{ $labels.source }} is not being relayed, or something else takes its rows.
       - alert: FencepostSourceBehind
         expr: max by (source) (fencepost_source_lag_seconds) >= 60 + 3540 * max by (source) (fencepost_source_paused)
         for: 5m

@@ -207,10 +207,12 @@ def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[Th
 def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.status_in_words}"
-    if source.needs_attention:
-        is_failing = source.state is SourceState.FAILING or source.has_given_way
-        kind = AlertKind.SOURCE_FAILING if is_failing else AlertKind.SOURCE_BEHIND
-        yield ThresholdBreach(kind, source.id, source.lag_seconds, note)
+    is_failing = source.state is SourceState.FAILING or source.has_given_way
+    if is_failing:
+        yield ThresholdBreach(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
+    # A source that fails now and then stays behind, or neither alert would last its minute.
+    if source.is_lagging and (not is_failing or source.reported_lag >= LAG_WARNING_SECONDS):
+        yield ThresholdBreach(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"
         note = f"{source.name}: {rows} refused"

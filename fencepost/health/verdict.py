@@ -195,6 +195,8 @@ class Verdict:
             stuck.sort(key=lambda each: each.severity != "problem")
             names = _name_some(f"source {each.name}" for each in stuck)
             verb = "are late" if any(each.is_being_read for each in stuck) else "are not coming in"
+            if all(each.is_shared for each in stuck):
+                verb = "may be missing"
             detail = " ".join(
                 f"Source {each.name}: {each.status_in_words.rstrip('.')}."
                 for each in stuck[:_MAX_NAMED]

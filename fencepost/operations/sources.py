@@ -19,13 +19,17 @@ from fencepost.relay.rows import RefusedRowSummary, Row
 from fencepost.relay.sources import Source, SourceSettings, check_row_retention, check_source_name
 from fencepost.settings import values
 from fencepost.store.lists import read_database_time
-from fencepost.store.relay import refusals, sources
+from fencepost.store.relay import readers, refusals, sources
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.relay.visits import visit_sources
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0
 _INSPECTION_TIMEOUT_SECONDS: Final = 15.0
+_OLD_RELAY_WARNING: Final = (
+    "a relay of Fencepost 0.5.0 is connected to its database; if that reads this table, remove this"
+    " source now, or each will get a part of the rows"
+)
 
 
 class Inspection(NamedTuple):
@@ -66,9 +70,13 @@ def inspect_sources(
         relayed = [one.schema for one in known if one.address == address and one.name != spec.name]
         try:
             access = describe_access(table.inspect(with_all_roles=True))
-            return Inspection(warnings=table.check_usable(lambda: relayed), access=access)
+            warnings = [*table.check_usable(lambda: relayed)]
         except SourceError as error:
             return Inspection(str(error))
+        is_ours = any(one.address == address and one.read_at for one in known)
+        if not is_ours and readers.look(table, lingers=False).has_old_relay:
+            warnings.append(_OLD_RELAY_WARNING)
+        return Inspection(warnings=warnings, access=access)
 
     paused = {source.name for source in known if source.paused_at}
     chosen = [spec for spec in specs if even_paused or spec.name not in paused]

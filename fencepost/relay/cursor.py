@@ -57,7 +57,7 @@ class OutboxCursor:
 
     def __init__(self) -> None:
         self.floors: dict[int, int] = {}
-        self.sweep_seconds = 0.0
+        self.sweep_seconds = self._previous_sweep_seconds = 0.0
         self._floor = self._next_floor = self.newest_id = ID_BELOW_ALL_ROWS
         self._floor_raised_at = -math.inf
         # The id after which to continue, if the last read did not reach the table's end.
@@ -97,6 +97,7 @@ class OutboxCursor:
         self._resume_after_id = ID_BELOW_ALL_ROWS
         self._is_sweeping = True
         self._last_swept_id = None
+        self._previous_sweep_seconds = self.sweep_seconds
         self.sweep_seconds = 0.0
 
     def continue_after(self, id_: int) -> None:
@@ -105,7 +106,8 @@ class OutboxCursor:
 
     def is_sweep_due(self, now: float) -> bool:
         """Return whether it is time for ``sweep_if_changed``."""
-        interval = max(FULL_SWEEP_INTERVAL_SECONDS, self.sweep_seconds / _MAX_SWEEP_TIME_FRACTION)
+        cost = min(self.sweep_seconds, self._previous_sweep_seconds)  # one may have met a lock
+        interval = max(FULL_SWEEP_INTERVAL_SECONDS, cost / _MAX_SWEEP_TIME_FRACTION)
         return now - self._checked_at >= interval
 
     def sweep_if_changed(self, version: TableVersion | None, now: float) -> None:

@@ -115,6 +115,11 @@ class Source:
         return bool(self.paused_at and self.problem)
 
     @property
+    def is_shared(self) -> bool:
+        """Whether something else has taken rows of its table, while its relay goes on."""
+        return self.problem == SHARED_TABLE_PROBLEM and not self.is_abandoned
+
+    @property
     def is_up(self) -> bool:
         """Whether the source is being read, or is paused on purpose."""
         return self.is_being_read or (self.paused_at is not None and not self.has_given_way)
@@ -168,7 +173,7 @@ class Source:
             return f"remove it, or stop that reader and run `fencepost source resume {self.name}`"
         if self.is_abandoned:
             return _ADVICE_BY_STATE[SourceState.UNREAD]
-        if self.problem == SHARED_TABLE_PROBLEM:
+        if self.is_shared:
             return (
                 "look for another installation or a cleanup job; this clears after ten minutes, or"
                 f" with `fencepost source resume {self.name}`"

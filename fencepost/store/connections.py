@@ -119,7 +119,7 @@ def connect_to_source(url: str) -> Connection[Any]:
     has_several_hosts = any("," in str(options.get(key)) for key in ("host", "hostaddr"))
     if has_several_hosts and "target_session_attrs" not in options:
         url = make_conninfo(url, target_session_attrs="read-write")
-    conn = _open_autocommit_connection(url, "fencepost relay")
+    conn = _open_autocommit_connection(url, "fencepost relay check")
     conn.prepare_threshold = None
     return conn
 

@@ -161,3 +161,14 @@ def test_erasures_of_another_nodes_tenant_reach_the_source(fleet, app, ours, env
     fleet.b.start()
     eventually(lambda: ours.tidy(relay) or not fleet.a.rows("TABLE webhook_source_erasures"))
     assert app.count() == 0
+
+
+def test_an_erasure_reaches_the_source_after_its_tenant_has_moved(fleet, app, ours, environ):
+    ours.add(app.url, keep_seconds=86400)
+    id_ = app.insert(tenant="acme")
+    settle(ours, app, relay := ours.relay())
+    fleet.b.rows("DELETE FROM webhook_tenant_outbox")  # as its fan-out would
+    Commands(environ, fleet.a.url).run("event", "erase", id_, "--yes")
+    with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
+        list(mover.move_tenant("acme", "a"))
+    eventually(lambda: ours.tidy(relay) or not app.count())

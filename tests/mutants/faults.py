@@ -864,6 +864,48 @@ FAULTS: Final = [
         "+= 0",
         ("tests/postgres/relay/test_one_reader.py",),
     ),
+    Fault(
+        "a kept row that was changed is sent again",
+        "worker/relay/intake.py",
+        "(row.original_id or is_id_unsteady)",
+        "False",
+        ("tests/postgres/relay/test_finished_rows.py",),
+    ),
+    Fault(
+        "a removed tenant's late row reaches its successor",
+        "worker/relay/intake.py",
+        "if created_again_at and",
+        "if False and",
+        ("tests/postgres/relay/test_erasure.py",),
+    ),
+    Fault(
+        "a row that a trigger keeps counts as erased",
+        "worker/relay/eraser.py",
+        "        self._postpone_if_still_there(deleted)\n",
+        "",
+        ("tests/postgres/relay/test_erasure.py",),
+    ),
+    Fault(
+        "a truncated outbox is read from the old position",
+        "worker/relay/reader.py",
+        "if last_file not in {None, read.file}:",
+        "if False:",
+        ("tests/postgres/relay/test_exactly_once.py",),
+    ),
+    Fault(
+        "a reader's seniority never lapses",
+        "worker/relay/claim.py",
+        "            self._since = None\n",
+        "            pass\n",
+        ("tests/postgres/relay/test_one_reader.py",),
+    ),
+    Fault(
+        "a relay that cannot work keeps its lease",
+        "worker/relay/leases.py",
+        "if relay.cannot_work",
+        "if False",
+        ("tests/postgres/relay/test_handovers.py",),
+    ),
 ]
 
 

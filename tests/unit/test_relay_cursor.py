@@ -76,3 +76,11 @@ def test_deleted_rows_are_not_walked_again_beside_a_long_transaction():
         source.end(xid)
         source.relay(cursor, now)
     assert source.walked < 3000
+
+
+def test_one_slow_sweep_does_not_put_off_the_next():
+    cursor = OutboxCursor()
+    for began, is_due in ((0, True), (10, False)):
+        cursor.sweep_if_changed(None, began)
+        cursor.advance([], [], stopped_at=None, newest_id=None, began=began, ended=began + 4)
+        assert cursor.is_sweep_due(began + 10) == is_due

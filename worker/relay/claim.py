@@ -47,12 +47,14 @@ class TableClaim:
         self._deletions = ChangeTally()
         self._updates = ChangeTally()
         self._rows_changed: Counter[str] = Counter()
-        self._run = ""
+        self._run, self._deletions.ceiling = lease.deletions or ("", math.inf)
         self._since: int | None = None
         self._first_look: int | None = None
         self._our_readers: set[int] = set()  # each restart of our database adds one
         self._awaited: dict[Badge, float] = {}  # when each earlier reader's badge lapses
-        self._shared_at = self._clock() if lease.problem == SHARED_TABLE_PROBLEM else -math.inf
+        self._shared_at = (
+            -math.inf if lease.shared_ago is None else self._clock() - lease.shared_ago
+        )
         self._updated_at = -math.inf
         self._renewed_at = -math.inf
         self._lingered_at = -math.inf
@@ -60,9 +62,13 @@ class TableClaim:
     @property
     def problem(self) -> str | None:
         """What the operator must hear although the relay goes on."""
-        if self._clock() >= self._shared_at + _REPORT_FOR_SECONDS:
-            return None
-        return SHARED_TABLE_PROBLEM
+        return None if self.shared_ago is None else SHARED_TABLE_PROBLEM
+
+    @property
+    def shared_ago(self) -> float | None:
+        """The seconds since another reader was noticed, if that is still to be reported."""
+        seconds = self._clock() - self._shared_at
+        return seconds if seconds < _REPORT_FOR_SECONDS else None
 
     @property
     def warnings(self) -> list[str]:
@@ -74,16 +80,18 @@ class TableClaim:
     def count_known_deletions(self) -> tuple[str, float] | None:
         """Return the server's run, and the most deletions that its statistics may show by now."""
         known = self._deletions.ceiling + self._rows_changed["DELETE"]
-        return (self._run, known) if self.is_granted and math.isfinite(known) else None
+        return (self._run, known) if math.isfinite(known) else None
 
     def start_on(self, outbox: SourceOutboxTable) -> None:
         """Begin on a new connection, which may lead to another server."""
         self.is_granted = False
         self._first_look = None
         self._is_pooled = is_through_pooler(outbox.conn)
+        known = self._deletions.ceiling + self._rows_changed["DELETE"]
         self._rows_changed = outbox.rows_changed
         excused = int(outbox.conn.info.server_version < _PUNCTUAL_STATISTICS_VERSION)
         self._deletions = ChangeTally(excused=excused)
+        self._deletions.ceiling = known
         self._updates = ChangeTally(excused=excused)
 
     def renew(self, outbox: SourceOutboxTable) -> None:
@@ -100,7 +108,8 @@ class TableClaim:
         with self._db.borrow() as conn:
             reader, stored_since = readers.read_standing(conn, self._lease, seen.table)
         self._our_readers.add(reader)
-        ours = Badge(self._since or stored_since or seen.now, reader, seen.table, seen.now)
+        since = min(self._since or stored_since or seen.now, seen.now)
+        ours = Badge(since, reader, seen.table, seen.now)
         others = [badge for badge in seen.badges if badge.reader not in self._our_readers]
         rivals = [badge for badge in others if badge.alive_at > first_look]
         if any(badge < ours for badge in rivals):
@@ -131,9 +140,8 @@ class TableClaim:
         return seen
 
     def _compare_statistics(self, seen: readers.Sighting) -> None:
-        run, known = self._lease.deletions or (None, math.inf)
-        if not self._run and run == seen.run:  # go on from the last holder's count
-            self._deletions.ceiling = known
+        if seen.run != self._run:  # another server or table has other statistics
+            self._deletions.ceiling = math.inf
         self._run = seen.run
         ours = self._rows_changed
         seconds = seen.now / 1000

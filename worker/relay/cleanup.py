@@ -33,7 +33,7 @@ class SourceCleanup:
         self._reader = reader
         self._source = reader.source
         self._event_writer = reader.event_writer
-        self._eraser = SourceEraser(context, lease.name, reader)
+        self._eraser = SourceEraser(context, lease, reader)
         # The scan for relayed rows that are old enough to delete continues after this id. It is
         # None between the scans of a source that keeps no rows.
         self._expiry_scan_cursor: int | None = ID_BELOW_ALL_ROWS

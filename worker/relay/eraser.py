@@ -8,31 +8,39 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import Final
 
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
 from fencepost.relay.rows import Row
 from fencepost.store.relay import erasures, finished
 from fencepost.store.relay.erasures import Erasure
+from fencepost.store.relay.sources import SourceLease
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.reader import SourceReader
+
+_RETRY_SECONDS: Final = 60.0  # after a trigger or rule has kept a row
 
 
 class SourceEraser:
     """Runs in the relay's thread, and leaves the source alone while nothing is queued."""
 
-    def __init__(self, context: SharedRelayResources, name: str, reader: SourceReader) -> None:
+    def __init__(
+        self, context: SharedRelayResources, lease: SourceLease, reader: SourceReader
+    ) -> None:
         self._db = context.db
-        self._name = name
+        self._clock = context.clock
+        self._lease = lease
         self._reader = reader
         self._source = reader.source
         self._writer = reader.event_writer
         self._erasures: list[Erasure] = []
+        self._next_scan_at = -math.inf
         self._after = ID_BELOW_ALL_ROWS
 
     def run(self) -> bool:
         """Take one step of a scan, if there is anything to erase. Return whether there was."""
-        if not self._erasures:
-            queues = self._writer.run_on_nodes(lambda conn: erasures.list_queued(conn, self._name))
+        if not self._erasures and self._clock() >= self._next_scan_at:
+            queues = self._writer.run_on_nodes(lambda conn: erasures.list_queued(conn, self._lease))
             self._erasures = [each for queue in queues for each in queue]
             self._postpone(self._writer.held)
             self._after = ID_BELOW_ALL_ROWS
@@ -57,17 +65,27 @@ class SourceEraser:
         if not found.relayed_at:
             return found.stopped_at
         with self._source.borrow_outbox() as outbox:
-            read = erasures.read_rows(outbox, self._reader.read_params(), found.relayed_at)
+            read = finished.read_rows(outbox, self._reader.read_params(), found.relayed_at)
         certain, likely = self._choose_rows(read.rows, found.relayed_at)
+        deleted = certain.copy()
         if likely:
             outcome = self._writer.write_rows_as_events(likely)
             self._reader.remove_relayed_rows(outcome, is_kept=False)
             done = {row.id for row in outcome.relayed_or_refused_rows}
             self._postpone({row.tenant for row in likely if row.id not in done})
+            deleted += [row for row in outcome.relayed_or_refused_rows if not row.is_left]
         if certain:
             with self._source.borrow_outbox() as outbox:
                 finished.erase_rows(outbox, certain)
+        self._postpone_if_still_there(deleted)
         return read.stopped_at if read.is_full else found.stopped_at
+
+    def _postpone_if_still_there(self, rows: Sequence[Row]) -> None:
+        with self._source.borrow_outbox() as outbox:
+            read = finished.read_rows(outbox, self._reader.read_params(), [row.id for row in rows])
+        if read.rows:
+            self._postpone({row.tenant for row in read.rows})
+            self._next_scan_at = self._clock() + _RETRY_SECONDS
 
     def _choose_rows(
         self, rows: Sequence[Row], relayed_at: Mapping[int, float | None]

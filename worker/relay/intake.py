@@ -142,7 +142,7 @@ class SourceEventWriter:
         context: SharedRelayResources,
         lease: SourceLease,
         *,
-        unmark: Callable[[datetime | None], bool],
+        unmark: Callable[[datetime], bool],
     ) -> None:
         self.held: dict[str, str | None] = {}
         self.max_payload_bytes = 0
@@ -382,6 +382,7 @@ class SourceEventWriter:
                     batch,
                     producer=self._context.producer,
                     now=self._context.clock(),
+                    is_owner=name is None,
                 )
             if written is not None:
                 return written

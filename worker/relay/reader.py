@@ -12,6 +12,7 @@ from fencepost.relay.cursor import ID_BELOW_ALL_ROWS, Checkpoint
 from fencepost.relay.rows import Row
 from fencepost.relay.times import LocalAndSourceTime
 from fencepost.relay.turns import Track, Turns
+from fencepost.store.lists import read_database_time
 from fencepost.store.relay import finished
 from fencepost.store.relay.outbox import OutboxReadParams, OutboxReadResult
 from fencepost.store.relay.sources import (
@@ -69,6 +70,7 @@ class SourceReader:
         self._clock = context.clock
         self._keeps_rows = lease.keep_seconds > 0
         self._turns = Turns()
+        self._file: int | None = None
         self._first_held_row_id: int | None = None
         self._released_at = -math.inf
         self._count_tenants_at = -math.inf
@@ -86,6 +88,11 @@ class SourceReader:
                 are_included=bool(track.tenants),
                 keeps_rows=self._keeps_rows,
             )
+        last_file = self._file
+        self._file = read.file
+        if last_file not in {None, read.file}:  # after a TRUNCATE, ids may have started again
+            self._forget_position()
+            return True
         outcome = BatchWriteResult()
         if read.rows:
             outcome = self.event_writer.write_rows_as_events(read.rows)
@@ -212,17 +219,40 @@ class SourceReader:
         if not self.event_writer.held:
             self._first_held_row_id = None
 
-    def _requeue_relayed_rows(self, since: datetime | None) -> bool:
+    def _requeue_relayed_rows(self, since: datetime) -> bool:
+        """Requeue the rows relayed after ``since`` whose event or refusal is missing."""
         after: int | None = ID_BELOW_ALL_ROWS
         total = 0
         self.checkpoint = None
-        while after is not None:
-            with self.source.borrow_outbox() as outbox:
-                after, count = finished.requeue_relayed_since(outbox, since, after=after)
-            total += count
         for track in (self._turns.main, *self._turns.sides):
             track.cursor.restart_from_beginning()
+        while after is not None:
+            with self.source.borrow_outbox() as outbox:
+                read = finished.read_rows_relayed_since(
+                    outbox, self.read_params(), after=after, since=since
+                )
+            identities = self.event_writer.identify(read.rows)
+            # A row whose id has other content may have been changed. Its expiry refuses it.
+            lost = [
+                row
+                for row, identity in zip(read.rows, identities, strict=True)
+                if not identity.is_stored and (identity.id == row.event_id or row.is_left)
+            ]
+            with self.source.borrow_outbox() as outbox:
+                total += finished.requeue_rows(outbox, lost)
+            after = read.stopped_at
+        if total:
+            self._rewind_caught_up(since)
         return total > 0
+
+    def _rewind_caught_up(self, to: datetime) -> None:
+        """Let requeued rows keep their times, although later reads have found no row waiting."""
+        with self._context.db.borrow() as conn:
+            then = self._clock() - (read_database_time(conn) - to).total_seconds()
+        if self.caught_up and then < self.caught_up.ours:
+            self.caught_up = LocalAndSourceTime(
+                then, then + self.caught_up.theirs - self.caught_up.ours
+            )
 
     def _forget_position(self) -> None:
         """Reset the cursor: a new connection may reach a restored database with lower ids."""

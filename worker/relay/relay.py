@@ -39,6 +39,7 @@ IDLE_POLL_SECONDS: Final = 0.2
 # For how long after the last relayed row the source is polled every BUSY_POLL_SECONDS.
 _FAST_POLL_DURATION_SECONDS: Final = 2.0
 _MAINTENANCE_INTERVAL_SECONDS: Final = 2.0
+_MAX_LOCK_WAIT_SECONDS: Final = 5.0  # in short tries, so that others can use the connection
 
 # The pauses after consecutive failures, in seconds. The last one repeats.
 _RETRY_PAUSES: Final = (1.0, 1.0, 2.0, 3.0)
@@ -82,19 +83,17 @@ class Relay:
         self._maintained_at = -math.inf
         self._db = context.db
         self._thread: threading.Thread | None = None
-        self._step_due_at = self._clock()
+        self._step_due_at = self._worked_at = self._clock()
         self._give_up_at = math.inf
         self._next_login_at = -math.inf
         self._failures = 0
         self._is_aborted = False
-        self._is_closed = False
         # A hand-over does not begin the backoff anew. An edit does, since it clears the problem.
         self._refused_logins = len(_LOGIN_PAUSES) if lease.problem else 0
 
     def __call__(self) -> float:
         """Relay one batch, and return the seconds until the next."""
         self._thread = threading.current_thread()
-        self._is_closed = False
         pause = 0.0
         try:
             pause = self._step()
@@ -119,7 +118,6 @@ class Relay:
         now = self._clock()
         caught_up = self._reader.caught_up
         backlog, lag, measured_at = self._reader.backlog or (None, None, None)
-        has_ended_well = self._is_closed and not (self._is_aborted or self._problem)
         return RelayStatus(
             problem=self._problem or ("its relay is stuck" if self.is_stuck else None),
             backlog=backlog,
@@ -129,7 +127,8 @@ class Relay:
             caught_up_by_source=None if caught_up is None else caught_up.theirs,
             checkpoint=self._reader.checkpoint,
             warnings=self._source.warnings,
-            deletions=self._source.claim.count_known_deletions() if has_ended_well else None,
+            deletions=None if self._source.link else self._source.claim.count_known_deletions(),
+            shared_ago=self._source.claim.shared_ago,
             backoff=max(0.0, self._next_login_at - now),
         )
 
@@ -152,7 +151,6 @@ class Relay:
         """Close the connections."""
         self._source.close()
         self._event_writer.close()
-        self._is_closed = True
 
     def _step(self) -> float:
         if self.is_lost or self._clock() > self.valid_until:
@@ -164,10 +162,8 @@ class Relay:
             self.is_lost = True
             self._announce_news()
             return 0
-        except NodeLostEventsError:
-            return 0
-        except ClaimPendingError:
-            return IDLE_POLL_SECONDS
+        except (NodeLostEventsError, ClaimPendingError) as error:
+            return IDLE_POLL_SECONDS if isinstance(error, ClaimPendingError) else 0
         except DatabaseUnavailableError as error:
             problem = f"its relay cannot use Fencepost's own database. {error}"
             self._record_failure(problem, _MAX_OWN_FAILURE_SECONDS)
@@ -176,14 +172,23 @@ class Relay:
             self._record_failure(str(error), _MAX_SOURCE_FAILURE_SECONDS)
             return self._back_off(error)
         except Exception as error:
-            if isinstance(error, psycopg.Error):
-                why = first_line_of_error(error)
-            else:
-                why = type(error).__name__
+            is_locked = isinstance(error, psycopg.errors.LockNotAvailable)
+            if is_locked and self._clock() < self._worked_at + _MAX_LOCK_WAIT_SECONDS:
+                return IDLE_POLL_SECONDS
+            why = (
+                first_line_of_error(error)
+                if isinstance(error, psycopg.Error)
+                else type(error).__name__
+            )
             self._record_failure(
                 f"its events cannot be written: {why}", _MAX_SOURCE_FAILURE_SECONDS
             )
             raise
+        self._record_success()
+        return pause
+
+    def _record_success(self) -> None:
+        self._worked_at = self._clock()
         self._give_up_at = math.inf
         self._next_login_at = -math.inf
         self._failures = 0
@@ -195,7 +200,6 @@ class Relay:
             self._report_problem_if_changed(f"some tenants' rows wait, because {away[0]}")
         else:
             self._report_problem_if_changed(self._source.claim.problem)
-        return pause
 
     def _maintain_and_relay_batch(self) -> float:
         has_more = False

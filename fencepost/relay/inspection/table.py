@@ -58,6 +58,9 @@ def _check_hazard(hazard: Hazard, login: str) -> Iterator[Finding]:
         case "unlogged":
             message = f"{table} is unlogged, so a crash or a failover loses its rows"
             yield Finding(message, f"ALTER TABLE {table} SET LOGGED")
+        case "cache":
+            message = f"the sequence {name} caches ids, so rows can be late and out of order"
+            yield Finding(message, f"ALTER SEQUENCE {quote_name(hazard.schema)}.{name} CACHE 1")
         case "deletes" | "updates":
             yield Finding(
                 f"the publication {name} makes {hazard.kind} fail: {table} has no replica identity",

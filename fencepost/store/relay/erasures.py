@@ -15,11 +15,10 @@ from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.outbox import (
     MAX_BATCH_ROWS,
-    OutboxReadParams,
-    OutboxReadResult,
     SourceOutboxTable,
     array_literal,
 )
+from fencepost.store.relay.sources import SourceLease
 
 _SQL: Final = load_named_statements("relay/erasures.sql")
 _ERASURES_PER_SCAN: Final = 1000
@@ -35,9 +34,9 @@ class Erasure(NamedTuple):
     idempotency_key: str | None
 
 
-def list_queued(conn: Connection[Any], source: str) -> Sequence[Erasure]:
+def list_queued(conn: Connection[Any], lease: SourceLease) -> Sequence[Erasure]:
     """Return as many of this node's erasures as one scan of the source looks for."""
-    params = {"source": source, "limit": _ERASURES_PER_SCAN}
+    params = {"name": lease.name, "id": str(lease.source_id), "limit": _ERASURES_PER_SCAN}
     try:
         return fetch_all(conn, Erasure, _SQL.list_queued, params)
     except errors.UndefinedTable:  # the node is not migrated yet
@@ -99,10 +98,3 @@ def find_rows(outbox: SourceOutboxTable, erasures: Sequence[Erasure], *, after: 
     if len(found) == MAX_BATCH_ROWS:
         return Candidates(dict(found), found[-1][0])
     return Candidates(dict(found), last if count == ROWS_PER_STEP else None)
-
-
-def read_rows(
-    outbox: SourceOutboxTable, params: OutboxReadParams, ids: Collection[int]
-) -> OutboxReadResult:
-    """Read as many of these rows as fit in a batch."""
-    return outbox.read_batch(_SQL.read_rows, params, ids=array_literal(ids))

@@ -2,9 +2,7 @@
 -- and an event on the node that erased it.
 
 -- name: list_queued
-SELECT q.id, coalesce(q.tenant, e.tenant) AS tenant, q.event, e.idempotency_key
-  FROM (SELECT * FROM webhook_source_erasures WHERE source = %(source)s ORDER BY tenant LIMIT %(limit)s) q
-  LEFT JOIN webhook_events e ON e.id = q.event
+SELECT id, tenant, event, idempotency_key FROM webhook_source_erasures WHERE source IN (%(name)s, %(id)s) LIMIT %(limit)s
 
 -- name: list_successors
 SELECT id, date_part('epoch', created_at) FROM webhook_tenants WHERE id = ANY (%(tenants)s) AND removed_at IS NULL
@@ -44,6 +42,3 @@ SELECT o.id, CASE WHEN NOT {is_waiting} THEN date_part('epoch', o.relayed_at) EN
 
 -- name: measure_step
 SELECT max(id), count(*) FROM (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s) o
-
--- name: read_rows
-SELECT * FROM {table} o WHERE o.id = ANY (%(ids)s::bigint[])

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Final, LiteralString
+
+import psycopg
 
 from fencepost.relay.rows import Row
 from fencepost.store.queries import load_named_statements
@@ -18,19 +20,18 @@ from fencepost.store.relay.outbox import (
 )
 
 _SQL: Final = load_named_statements("relay/finished.sql")
-_REQUEUE_BATCH_ROWS: Final = 10_000
 _MAX_SCANNED_ROWS: Final = 50_000
 
 
 def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
     """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
     if rows:
-        outbox.run_statement(_expand(_SQL.delete), **_row_id_params(rows))
+        _delete(outbox, _SQL.delete, rows)
 
 
 def erase_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
     """Delete rows, and wait for the source's disk: a crash must not undo what is called erased."""
-    outbox.run_statement(f"{_SQL.commit_durably}\n{_expand(_SQL.delete)}", **_row_id_params(rows))
+    _delete(outbox, f"{_SQL.commit_durably}\n{_SQL.delete}", rows)
 
 
 def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
@@ -39,18 +40,28 @@ def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | 
         outbox.run_statement(_expand(_SQL.mark), at=at or "infinity", **_row_id_params(rows))
 
 
-def requeue_relayed_since(
-    outbox: SourceOutboxTable, since: datetime | None, *, after: int
-) -> tuple[int | None, int]:
-    """Requeue a batch of the kept rows that were relayed after ``since``.
+def read_rows(
+    outbox: SourceOutboxTable, params: OutboxReadParams, ids: Collection[int]
+) -> OutboxReadResult:
+    """Read as many of these rows as fit in a batch."""
+    return outbox.read_batch(_SQL.read_rows, params, ids=array_literal(ids))
 
-    Return the last id that was scanned (None at the table's end) and the number requeued.
-    """
-    ((last_id, count),) = outbox.run_statement(
-        _expand(_SQL.unmark), since=since, after=after, limit=_REQUEUE_BATCH_ROWS
-    )
-    outbox.rows_changed["UPDATE"] += count
-    return last_id, count
+
+def read_rows_relayed_since(
+    outbox: SourceOutboxTable, params: OutboxReadParams, *, after: int, since: datetime
+) -> OutboxReadResult:
+    """Read the first rows that were kept after ``since`` or are oversized, in a bounded scan."""
+    scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
+    marked = outbox.run_statement(_SQL.list_marked, since=since, limit=MAX_BATCH_ROWS, **scan)
+    ids = [id_ for (id_,) in marked]
+    if len(ids) < MAX_BATCH_ROWS:
+        marked = outbox.run_statement(_SQL.last_scanned, **scan)
+    return replace(read_rows(outbox, params, ids), scanned_to=marked[-1][0])
+
+
+def requeue_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> int:
+    """Have rows relayed again, and return their number."""
+    return len(outbox.run_statement(_SQL.unmark, **_row_id_params(rows))) if rows else 0
 
 
 def read_rows_relayed_before(
@@ -75,6 +86,14 @@ def read_oversized_row(
 ) -> OutboxReadResult:
     """Read a row that was left in the source because it was too large to copy."""
     return outbox.read_batch(_SQL.oversized, reading, id=id_)
+
+
+def _delete(outbox: SourceOutboxTable, statement: LiteralString, rows: Sequence[Row]) -> None:
+    try:
+        outbox.run_statement(_expand(statement), **_row_id_params(rows))
+    except psycopg.Error:
+        outbox.rows_changed["DELETE"] += len(rows)  # the source's statistics may count them
+        raise
 
 
 def _expand(statement: LiteralString) -> LiteralString:

@@ -41,16 +41,20 @@ UPDATE {table} SET relayed_at = %(at)s::timestamptz
  WHERE id = ANY (%(ids)s::bigint[])
    AND {is_unchanged}                                          -- guard: it was updated, or a restore has reused its id
 
+-- name: list_marked
+-- The rows among the next max_scanned that were kept after a time, or are too large to copy.
+SELECT id::bigint
+  FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(max_scanned)s) o
+ WHERE relayed_at > %(since)s::timestamptz
+ ORDER BY o.id LIMIT %(limit)s
+
+-- name: read_rows
+SELECT * FROM {table} o WHERE o.id = ANY (%(ids)s::bigint[])
+
 -- name: unmark
--- Requeues relayed rows whose events a node may have lost. Returns the last id that was scanned, and how many rows were requeued.
-WITH
-kept AS MATERIALIZED (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s),
-unmarked AS (
-    UPDATE {table} SET relayed_at = NULL
-     WHERE id = ANY (ARRAY(SELECT id FROM kept WHERE {is_kept} AND (relayed_at <= %(since)s::timestamptz) IS NOT TRUE))
-    RETURNING id
-)
-SELECT (SELECT max(id) FROM kept), (SELECT count(*) FROM unmarked)
+UPDATE {table} SET relayed_at = NULL
+ WHERE id = ANY (%(ids)s::bigint[]) AND (isfinite(relayed_at) OR id = ANY (%(left_ids)s::bigint[]))
+RETURNING true
 
 -- name: oversized
 SELECT * FROM {table} o WHERE o.id = %(id)s::bigint AND o.relayed_at = 'infinity'

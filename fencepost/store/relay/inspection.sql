@@ -50,6 +50,10 @@ SELECT h.kind, (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) AS 
   FROM pg_class c, LATERAL (
        SELECT 'unlogged', '', '' WHERE c.relpersistence = 'u' AND c.relkind = 'r'
         UNION ALL
+       SELECT 'cache', (SELECT relname::text FROM pg_class WHERE oid = s.seqrelid), ''
+         FROM pg_depend d JOIN pg_sequence s ON s.seqrelid = d.objid AND d.classid = 'pg_class'::regclass
+        WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid AND s.seqcache > 1
+        UNION ALL
        SELECT 'trigger', t.tgname::text, pg_get_triggerdef(t.oid) FROM pg_trigger t
         WHERE t.tgrelid = c.oid AND t.tgtype & 3 = 3 AND t.tgtype & 24 > 0
           AND t.tgenabled IN ('O', 'A') AND t.tgparentid = 0

@@ -187,6 +187,7 @@ def publish_rows(
     *,
     producer: Producer,
     now: float,
+    is_owner: bool,
 ) -> NodeCommitResult | None:
     """Write a batch's new events to a node. Return None, writing nothing, if it refuses the lease.
 
@@ -195,6 +196,7 @@ def publish_rows(
     params = {
         **lease.fencing_sql_params,
         **_event_params([accepted.sealed.event for accepted in batch]),
+        "is_owner": is_owner,
         "node": RELAYED_EVENT_HOST_PREFIX + lease.name,
         "ids": encode_uuid_array(accepted.sealed.id for accepted in batch),
         "key_ids": encode_text_array(accepted.sealed.key_id for accepted in batch),

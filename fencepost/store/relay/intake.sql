@@ -70,13 +70,14 @@ UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_i
 
 -- name: publish
 -- Writes a batch of events. Returns no row if the node refuses the worker's lease on the source. Otherwise returns at least one
--- row: one for each refused event and each id or idempotency key that was already used.
+-- row: one for each refused event and each id or idempotency key that was already used. On the owner it waits
+-- only briefly for a producer that holds a key, since all sources share a few connections.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s
        AND m.fencing_token = %(fencing_token)s                 -- guard: a later holder was here
        AND m.server = {server}                                 -- guard: older rows may have to be relayed again first
-    RETURNING m.relayed_at
+    RETURNING m.relayed_at, CASE WHEN %(is_owner)s THEN set_config('lock_timeout', '250ms', true) END
 ),
 -- A row that was committed late keeps the time of its insert if a discard of unsent events covers that.
 times AS (

@@ -64,6 +64,7 @@ class OutboxReadResult:
     is_full: bool
     began: float
     ended: LocalAndSourceTime
+    file: int | None  # the table's file number
     newest_id: int | None = None  # of the table, if it is news to the cursor
     scanned_to: int | None = None  # where the read gave up looking for more rows
 
@@ -98,7 +99,7 @@ class SourceOutboxTable:
     def __init__(self, conn: Connection[Any], schema: str, *, clock: Callable[[], float]) -> None:
         self.timeout = STATEMENT_TIMEOUT_SECONDS
         self.rows_changed: Counter[str] = Counter()
-        """The rows of its statements, by command. A caller adds those of a WITH clause."""
+        """The rows of its statements, by command."""
         self.conn = conn
         self._schema = schema
         self._table = f'"{schema}".fencepost_outbox'
@@ -267,12 +268,12 @@ class SourceOutboxTable:
             **params,
         )
         ended = LocalAndSourceTime(self._clock(), results[0][1])
-        snapshot, _, extent = next(columns[:3] for columns in results if columns[0])
+        snapshot, _, extent, file = next(columns[:4] for columns in results if columns[0])
         open_transactions = [int(xid) for xid in snapshot.split(":")[2].split(",") if xid]
         batch = [
-            self._parse_row(columns[3:], ended, read_params)
+            self._parse_row(columns[4:], ended, read_params)
             for columns in results
-            if columns[3] is not None
+            if columns[4] is not None
         ]
         if len({(row.id, row.stored_id) for row in batch}) < len(batch):
             raise SourceError("two rows have the same id and event_id; give each row its own id")
@@ -280,7 +281,9 @@ class SourceOutboxTable:
         is_full = (
             len(batch) == MAX_BATCH_ROWS or sum(row.size for row in batch) >= MAX_RELAY_BATCH_BYTES
         )
-        return OutboxReadResult(batch, open_transactions, is_full, began, ended, *extent or ())
+        return OutboxReadResult(
+            batch, open_transactions, is_full, began, ended, file, *extent or ()
+        )
 
     def _parse_row(
         self, columns: Sequence[Any], clocks: LocalAndSourceTime, read_params: OutboxReadParams

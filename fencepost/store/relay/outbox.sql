@@ -35,7 +35,7 @@ SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchrono
 -- carries the statement's snapshot and extent. Text is returned as bytes in the server's encoding, because one value that cannot be
 -- converted would fail the batch.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
-       CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END,
+       CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END, (SELECT pg_relation_filenode('{table}')),
        r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_time}, r.size,
        CASE WHEN r.fits THEN {checksum} END, r.subscription,
        CASE WHEN r.fits THEN r.binary_payload END, CASE WHEN r.fits THEN r.encrypted END,

@@ -5,7 +5,7 @@
 SELECT DISTINCT a.application_name
   FROM (SELECT n, pg_sleep(least(n - 1, 0.01)), pg_stat_clear_snapshot() FROM generate_series(1, %(looks)s) n OFFSET 0) t
  CROSS JOIN LATERAL pg_stat_get_activity(nullif(t.n, t.n)) a
- WHERE starts_with(a.application_name, 'fencepost relay ')
+ WHERE starts_with(a.application_name, 'fencepost relay')
    AND a.datid = (SELECT oid FROM pg_database WHERE datname = current_database())
    AND {may_delete}                                                     -- guard: any login can choose its name
 
@@ -41,7 +41,10 @@ SELECT {reader} FROM webhook_sources s WHERE s.name = ANY (%(names)s::text[])
 SELECT {reader} AS reader,
        CASE WHEN (s.read_at < fencepost_now() - make_interval(secs => %(lapse)s)) IS NOT TRUE
                  AND s.reader = concat_ws(' ', {reader}, %(table)s::bigint, s.address)  -- guard: a copy inherits no seniority
-            THEN s.reader_since END AS since
+            THEN s.reader_since
+            -- A worker of 0.5.0 has read it until now.
+            WHEN s.reader IS NULL AND s.read_at >= fencepost_now() - make_interval(secs => %(lapse)s)
+            THEN (date_part('epoch', greatest(s.created_at, pg_postmaster_start_time())) * 1000)::bigint END AS since
   FROM webhook_sources s
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                              -- guard: a predecessor would pass for a rival
@@ -52,6 +55,6 @@ UPDATE webhook_sources SET reader = concat_ws(' ', %(reader)s::bigint, %(table)s
 
 -- name: give_way
 UPDATE webhook_sources
-   SET paused_at = fencepost_now(), problem = %(problem)s, reader = NULL, reader_since = NULL,
+   SET paused_at = fencepost_now(), problem = %(problem)s, reader = '', reader_since = NULL,
        fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL
  WHERE id = %(source_id)s AND fencing_token = %(fencing_token)s

@@ -179,6 +179,7 @@ class SourceLease:
     caught_up_by_source: float | None
     checkpoint: Sequence[Any] | None
     deletions: Sequence[Any] | None
+    shared_ago: float | None
 
     @property
     def fencing_sql_params(self) -> dict[str, object]:
@@ -198,6 +199,7 @@ class RelayStatus:
     caught_up_by_source: float | None = None
     checkpoint: Checkpoint | None = None
     deletions: tuple[str, float] | None = None
+    shared_ago: float | None = None
     warnings: Sequence[str] | None = None
     backoff: float = 0  # for how long no worker should try the source's login
 
@@ -246,6 +248,7 @@ def renew_source_leases(
             "caught_up_by_source": status.caught_up_by_source,
             "checkpoint": status.checkpoint,
             "deletions": status.deletions,
+            "shared_ago": status.shared_ago,
             "backoff": 0 if lease else status.backoff,
         }
         for place, (held, status) in enumerate(reports, 1)

@@ -30,9 +30,10 @@ UPDATE webhook_sources
  WHERE id = %(id)s
 
 -- name: set_paused
--- Resuming a failing source ends its lease too, and with it the wait for the next try.
-UPDATE webhook_sources SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, problem = NULL, {end_lease}
- WHERE id = %(id)s AND ((paused_at IS NOT NULL) <> %(is_paused)s OR (paused_at IS NULL AND problem IS NOT NULL))
+-- Resuming a failing source ends its lease too, and with it the wait for the next try. Both acknowledge a problem.
+UPDATE webhook_sources
+   SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, problem = NULL, shared_at = NULL, {end_lease}
+ WHERE id = %(id)s AND ((paused_at IS NOT NULL) <> %(is_paused)s OR problem IS NOT NULL)
 
 -- name: lock
 -- Locks a source that is about to be removed. Taking the lock waits for any worker that is storing the source's refused rows.
@@ -61,7 +62,8 @@ UPDATE webhook_sources s
   FROM free WHERE s.id = free.id
 RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema, s.keep_seconds, s.problem,
           date_part('epoch', fencepost_now() - s.caught_up_at) AS caught_up_ago,
-          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint, free.deletions
+          date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint, free.deletions,
+          date_part('epoch', fencepost_now() - s.shared_at) AS shared_ago
 
 -- name: renew
 -- Renews leases and stores their relays' reports, whose times are given as seconds ago. What a relay does not know yet
@@ -71,7 +73,7 @@ WITH reports AS MATERIALIZED (
     SELECT r.*, (%(problems)s::text[])[r.place] AS problem, (%(warnings)s::text[])[r.place] AS warnings
       FROM jsonb_to_recordset(%(reports)s::jsonb) AS r(
                place integer, id uuid, token bigint, backlog bigint, lag float8, read_ago float8, caught_up_ago float8,
-               caught_up_by_source float8, checkpoint jsonb, deletions jsonb, backoff float8)
+               caught_up_by_source float8, checkpoint jsonb, deletions jsonb, shared_ago float8, backoff float8)
 ),
 locked AS MATERIALIZED (
     SELECT r.* FROM reports r CROSS JOIN webhook_sources s
@@ -84,7 +86,7 @@ renewed AS (
        SET lease_expires_at = t.now + %(lease)s + make_interval(secs => r.backoff),
            worker_id = CASE WHEN r.backoff = 0 THEN s.worker_id END,
            problem = r.problem, warnings = coalesce(string_to_array(r.warnings, chr(10)), s.warnings),
-           checkpoint = r.checkpoint,
+           checkpoint = r.checkpoint, shared_at = t.now - make_interval(secs => r.shared_ago),
            deletions = CASE WHEN %(lease)s = interval '0' THEN jsonb_build_object(r.token, r.deletions) END,
            backlog = coalesce(r.backlog, s.backlog), lag_seconds = coalesce(r.lag, s.lag_seconds),
            read_at = coalesce(t.now - make_interval(secs => r.read_ago), s.read_at),

@@ -224,3 +224,31 @@ def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, rela
         records.conn.execute(f"UPDATE webhook_events SET erased_at = {time}")
         records.conn.execute(f"UPDATE webhook_tenants SET removed_at = {time}")
         assert len(records.conn.execute("TABLE webhook_source_erasures").fetchall()) == queued
+
+
+def test_a_tenant_whose_rows_a_trigger_keeps_is_not_called_erased(app, ours, relay, fencepost):
+    app.conn.execute(
+        "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
+        "CREATE TRIGGER keep BEFORE DELETE ON fencepost_outbox FOR EACH ROW EXECUTE FUNCTION keep()"
+    )
+    app.insert(tenant="acme")
+    remove(fencepost)
+    ours.drain(relay)
+    assert progress(fencepost) == ("removing", ["billing"])
+    app.conn.execute("DROP TRIGGER keep ON fencepost_outbox")
+    ours.tidy(relay)
+    assert (app.count(), progress(fencepost)) == (0, ("removed", []))
+
+
+def test_erasing_a_direct_event_deletes_a_kept_row_that_repeats_it(
+    app, ours, relay, fencepost, records
+):
+    id_ = records.value(
+        "SELECT webhook_publish('invoice.paid', '{}'::bytea, idempotency_key => 'k')"
+    )
+    ours.fan_out()
+    app.insert(idempotency_key="k")
+    ours.drain(relay)
+    fencepost.run("event", "erase", id_, "--yes")
+    ours.tidy(relay)
+    assert (app.count(), ours.refused()) == (0, [])

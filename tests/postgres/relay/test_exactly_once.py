@@ -99,12 +99,30 @@ def test_a_row_with_an_id_from_long_ago_is_found_by_a_sweep(app, ours, relay):
 
 def test_ids_may_start_again(app, ours, relay):
     before = read_on(ours, relay, app)
-    app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+    app.conn.execute("ALTER SEQUENCE fencepost_outbox_id_seq RESTART")
     first = app.insert()
     ours.tidy(relay)
     second = app.insert()
     relay()
     assert ours.event_ids() == [*before, first, second]
+
+
+def test_order_holds_after_the_table_is_truncated(app, ours, relay):
+    before = read_on(ours, relay, app)
+    app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
+    after = [app.insert() for _ in range(5)]
+    ours.drain(relay)
+    assert ours.event_ids() == [*before, *after]
+
+
+def test_a_key_that_a_producer_holds_is_waited_for_without_a_connection(app, ours, relay, records):
+    id_ = app.insert(idempotency_key="k")
+    with records.conn.transaction(force_rollback=True):
+        records.conn.execute("SELECT webhook_publish('a.b', '{}'::bytea, idempotency_key => 'k')")
+        assert relay() > 0
+        assert (app.count(), relay.current_status().problem) == (1, None)
+    ours.drain(relay)
+    assert ours.event_ids() == [id_]
 
 
 def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
@@ -166,6 +184,16 @@ def test_a_failover_is_noticed_while_no_row_comes(app, ours, keeping, records):
     lose_events(records, [lost], since=before)
     ours.tidy(keeping)
     assert ours.event_ids() == [lost]
+
+
+def test_an_event_that_is_made_again_keeps_its_time(app, ours, keeping, records):
+    lost = app.insert(published_at="yesterday")
+    ours.drain(keeping)
+    published_at = ours.event(lost).created_at
+    lose_events(records, [lost], since=published_at - timedelta(hours=1))
+    app.insert()
+    ours.drain(keeping)
+    assert abs(ours.event(lost).created_at - published_at) < timedelta(minutes=1)
 
 
 def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, keeping, records):

@@ -135,3 +135,15 @@ def test_a_discard_spares_a_huge_row_that_got_its_id_in_a_restore(app, ours, rel
     ours.decide(refusals.discard_refused_source_rows, ids=[first])
     ours.tidy(relay)
     assert (len(ours.refused()), app.count()) == (1, 1)
+
+
+def test_a_failover_requeues_only_what_it_lost_also_an_oversized_row(app, ours, records):
+    ours.add(app.url, keep_seconds=600)
+    id_ = app.insert("1")
+    app.insert(huge("a"))
+    ours.drain(relay := ours.relay())
+    app.conn.execute("UPDATE fencepost_outbox SET payload = '2' WHERE payload = '1'")
+    records.conn.execute("DELETE FROM webhook_source_refusals")
+    records.conn.execute("UPDATE webhook_source_marks SET server = 'former', relayed_at = NULL")
+    ours.tidy(relay)
+    assert (ours.event_ids(), [row.code for row in ours.refused()]) == ([id_], ["too_large"])

@@ -95,6 +95,7 @@ PROBLEMS = {
         USING (tenant IN (SELECT 'x\n`''' FROM pg_am) OR id < 0)""",
 }
 WARNINGS = {
+    "caches ids": f"ALTER SEQUENCE {T}_id_seq CACHE 20",
     "no time zone": f"{ALTER} ALTER published_at TYPE timestamp(3)",
     "subscription is text": f"{ALTER} ALTER subscription TYPE varchar(255)",
     "encrypted is text": f"{ALTER} ALTER encrypted TYPE text",

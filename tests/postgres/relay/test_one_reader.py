@@ -122,10 +122,28 @@ def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay, en
 
     second.close()
     successor.close()
-    ours.drain(last := ours.take_over(successor))
+    ours.report(successor)
+    Commands(environ, ours.url).run("source", "edit", "billing", "--keep-seconds", "600")
+    ours.drain(last := ours.relay())
     assert "something else" in last.current_status().problem
     Commands(environ, staging.url).run("source", "edit", "billing", "--keep-seconds", "600")
     assert staging.source().has_given_way
+    Commands(environ, staging.url).run("source", "pause", "billing")
+    assert staging.source().is_up
+
+
+def test_an_upgrade_does_not_hand_the_table_to_one_that_was_upgraded_first(
+    app, ours, staging, environ
+):
+    ours.add(app.url)
+    ours.conn.execute("UPDATE webhook_sources SET read_at = now()")
+    with psycopg.connect(app.url, application_name="fencepost relay"):
+        added = Commands(environ, staging.url).run("source", "add", "billing", app.url)
+    assert "a relay of Fencepost 0.5.0" in added.stderr
+    staging.drain(second := staging.relay())
+    ours.drain(first := ours.relay())
+    beat(staging, second)
+    assert (first.is_lost, second.is_lost) == (False, True)
 
 
 def test_a_worker_that_slept_for_a_day_does_not_oust_its_replacement(app, ours, staging):
@@ -189,7 +207,10 @@ def test_rows_that_were_deleted_while_it_was_stopped_are_reported(
         job.conn.execute("UPDATE fencepost_outbox SET payload = '1'")
         job.conn.execute("DELETE FROM fencepost_outbox WHERE %s", (is_deleted,))
     eventually(lambda: app.conn.execute(DELETED).fetchone() == (1 + is_deleted,))
-    ours.drain(successor := ours.take_over(relay))
+    app.conn.execute("ALTER TABLE fencepost_outbox RENAME TO away")
+    ours.drain(failing := ours.take_over(relay))
+    app.conn.execute("ALTER TABLE away RENAME TO fencepost_outbox")
+    ours.drain(successor := ours.take_over(failing))
     assert bool(successor.current_status().problem) == is_deleted
 
 

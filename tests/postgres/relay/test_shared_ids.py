@@ -175,7 +175,7 @@ def test_another_source_may_take_the_id_just_before_the_write(
 
 
 def test_a_new_sources_backlog_is_not_scanned_for_kept_rows(app, ours, monkeypatch):
-    monkeypatch.delattr(finished, "requeue_relayed_since")
+    monkeypatch.delattr(finished, "read_rows_relayed_since")
     ours.add(app.url)
     id_ = app.insert()
     ours.drain(ours.relay())

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import socket
 import uuid
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
 
+from fencepost.health.alerts import AlertKind, find_source_breaches
 from fencepost.relay.sources import SourceSettings, SourceState
 from fencepost.store.relay.outbox import MAX_BATCH_ROWS, outbox_table_ddl
 from fencepost.store.relay.visits import visit_sources
@@ -195,3 +197,9 @@ def test_a_command_does_not_wait_for_a_source_that_hangs():
         url = f"postgresql://127.0.0.1:{silent.getsockname()[1]}/shop"
         found = visit_sources([SourceSettings(name="shop", url=url)], pytest.fail, seconds=0.1)
     assert str(found["shop"]) == "it has not answered for 0.1 s"
+
+
+def test_a_source_that_is_behind_stays_so_through_a_failure(app, ours):
+    source = replace(ours.add(app.url), reported_lag=600, problem="it is too slow")
+    kinds = {each.kind for each in find_source_breaches(source)}
+    assert kinds == {AlertKind.SOURCE_FAILING, AlertKind.SOURCE_BEHIND}

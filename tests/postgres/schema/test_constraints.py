@@ -189,7 +189,6 @@ REFUSED: Final = [
         for column, id_, purpose in (("id", "'a b'", "'payloads'"), ("purpose", "'a'", "'x'"))
     ),
     Refused("node_name_is_plain", "INSERT INTO webhook_nodes (name, address) VALUES ('B', '')"),
-    Refused("tenant_or_event", "INSERT INTO webhook_source_erasures (source) VALUES ('a')"),
     Refused("resident_state_known", "INSERT INTO webhook_residents VALUES ('a', 'lost')"),
     Refused(
         "this_node_has_one_row",
