@@ -70,13 +70,15 @@ class ChangeTally:
         self._recent: deque[tuple[float, int]] = deque()
         self.ceiling = math.inf
 
-    def shows_others(self, *, total: int, ours: int, now: float) -> bool:
+    def shows_others(
+        self, *, total: int, ours: int, now: float, busy_since: float = math.inf
+    ) -> bool:
         """Note both counts, and return whether others have changed more rows."""
         has_grown = total - ours > self.ceiling
         if has_grown:
             self.ceiling = math.inf
             self._excused -= 1
         self._recent.append((now, ours))
-        while self._recent[0][0] <= now - _STATISTICS_DELAY_SECONDS:
+        while self._recent[0][0] <= min(now, busy_since) - _STATISTICS_DELAY_SECONDS:
             self.ceiling = min(self.ceiling, total - self._recent.popleft()[1])
         return has_grown and self._excused < 0

@@ -190,7 +190,7 @@ class Source:
         if not self.is_being_read and self.unread_seconds >= _MAX_WORKER_REPORT_AGE_SECONDS:
             return f"at least {self.backlog:,}" if self.backlog else "unknown"
         if self.backlog > MAX_EXACT_BACKLOG_COUNT:
-            return f"about {self.backlog:,}"
+            return f"up to {self.backlog:,}"
         return f"{self.backlog:,}"
 
 

@@ -47,6 +47,7 @@ class TableClaim:
         self._deletions = ChangeTally()
         self._updates = ChangeTally()
         self._rows_changed: Counter[str] = Counter()
+        self._run: str
         self._run, self._deletions.ceiling = lease.deletions or ("", math.inf)
         self._since: int | None = None
         self._first_look: int | None = None
@@ -108,9 +109,11 @@ class TableClaim:
         with self._db.borrow() as conn:
             reader, stored_since = readers.read_standing(conn, self._lease, seen.table)
         self._our_readers.add(reader)
+        others = [badge for badge in seen.badges if badge.reader not in self._our_readers]
+        if any(badge.since == stored_since for badge in others):  # we are its copy
+            stored_since = None
         since = min(self._since or stored_since or seen.now, seen.now)
         ours = Badge(since, reader, seen.table, seen.now)
-        others = [badge for badge in seen.badges if badge.reader not in self._our_readers]
         rivals = [badge for badge in others if badge.alive_at > first_look]
         if any(badge < ours for badge in rivals):
             self._give_way()
@@ -135,19 +138,20 @@ class TableClaim:
         lingers = self._is_pooled and (self._since is None or not self.is_granted or has_reason)
         if lingers:
             self._lingered_at = self._clock()
+        busy_since = readers.read_pool_busy_since(outbox) if self._is_pooled else math.inf
         seen = readers.look(outbox, lingers=lingers)
-        self._compare_statistics(seen)
+        self._compare_statistics(seen, busy_since)
         return seen
 
-    def _compare_statistics(self, seen: readers.Sighting) -> None:
+    def _compare_statistics(self, seen: readers.Sighting, busy_since: float) -> None:
         if seen.run != self._run:  # another server or table has other statistics
             self._deletions.ceiling = math.inf
         self._run = seen.run
         ours = self._rows_changed
-        seconds = seen.now / 1000
-        if self._deletions.shows_others(total=seen.deleted, ours=ours["DELETE"], now=seconds):
+        times = {"now": seen.now / 1000, "busy_since": busy_since}
+        if self._deletions.shows_others(total=seen.deleted, ours=ours["DELETE"], **times):
             self._shared_at = self._clock()
-        if self._updates.shows_others(total=seen.updated, ours=ours["UPDATE"], now=seconds):
+        if self._updates.shows_others(total=seen.updated, ours=ours["UPDATE"], **times):
             self._updated_at = self._clock()
 
     def _give_way(self) -> None:

@@ -108,13 +108,13 @@ def check_anonymous_roles(table: Table) -> Iterator[Finding]:
         ]
         if not grants:
             continue
-        roles = list_names([_role_name(grant.role) for grant in grants])
+        roles = list_names([role_name(grant.role) for grant in grants])
         message = f"{roles} can {_VERBS[privilege]} rows, and so {harm}"
         grantees = {name for grant in grants for name in grant.grantees if name in ANONYMOUS_ROLES}
         if not grantees:
             yield Finding(f"{message}; revoke the membership that gives this right")
             continue
-        names = ", ".join(map(_role_name, sorted(grantees)))
+        names = ", ".join(map(role_name, sorted(grantees)))
         rights = "DELETE, TRUNCATE, TRIGGER" if privilege == "DELETE" else privilege
         yield Finding(
             f"{message}; first grant {privilege} to the logins that need it",
@@ -130,9 +130,9 @@ def describe_access(table: Table) -> str:
         for grant in table.grants:
             rows = _allowed_rows(table, grant) if grant.privilege == privilege else "none"
             if rows == "some":
-                names.append(f"{_role_name(grant.role)} (as policies allow)")
+                names.append(f"{role_name(grant.role)} (as policies allow)")
             elif rows == "all":
-                names.append(_role_name(grant.role))
+                names.append(role_name(grant.role))
         verbs_by_roles[list_names(names) or "no role"].append(verb)
     parts = [f"{roles} can {' or '.join(verbs)}" for roles, verbs in verbs_by_roles.items()]
     return f"besides superusers and the relay's login, {'; '.join(parts)}"
@@ -153,5 +153,6 @@ def _allowed_rows(table: Table, grant: Grant) -> Literal["all", "some", "none"]:
     return "all" if "true" in permissive and restrictive <= {"true"} else "some"
 
 
-def _role_name(role: str) -> str:
+def role_name(role: str) -> str:
+    """Return a role as SQL names it."""
     return "PUBLIC" if role == "public" else quote_name(role)

@@ -55,7 +55,17 @@ class Hazard(NamedTuple):
     The kinds ``deletes`` and ``updates`` are publications of a table without a replica identity.
     """
 
-    kind: Literal["unlogged", "cache", "trigger", "rule", "deletes", "updates"]
+    kind: Literal[
+        "unlogged",
+        "cache",
+        "cascade",
+        "reference",
+        "grant",
+        "trigger",
+        "rule",
+        "deletes",
+        "updates",
+    ]
     schema: str
     table: str
     name: str

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from fencepost.relay.inspection.access import check_anonymous_roles, check_policies, check_rights
+from fencepost.relay.inspection.access import (
+    check_anonymous_roles,
+    check_policies,
+    check_rights,
+    role_name,
+)
 from fencepost.relay.inspection.columns import check_columns
 from fencepost.relay.inspection.facts import (
     Finding,
@@ -61,6 +66,15 @@ def _check_hazard(hazard: Hazard, login: str) -> Iterator[Finding]:
         case "cache":
             message = f"the sequence {name} caches ids, so rows can be late and out of order"
             yield Finding(message, f"ALTER SEQUENCE {quote_name(hazard.schema)}.{name} CACHE 1")
+        case "cascade" | "reference":
+            stops = hazard.kind == "cascade"
+            effect = "would delete your rows with" if stops else "can prevent the removal of"
+            message = f"the foreign key {name} {effect} relayed ones; make it ON DELETE SET NULL"
+            yield Finding(message, stops=stops)
+        case "grant":
+            role = role_name(hazard.name)
+            message = f"{role} has rights on the partition {table}, which bypass the table's own"
+            yield Finding(message, f"REVOKE ALL ON {table} FROM {role}")
         case "deletes" | "updates":
             yield Finding(
                 f"the publication {name} makes {hazard.kind} fail: {table} has no replica identity",

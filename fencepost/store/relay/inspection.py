@@ -29,13 +29,15 @@ def read_table(run: RunStatement, schema: str, *, with_all_roles: bool) -> Table
     if not found:
         return None
     oid = found[0]["oid"]
-    names = None if with_all_roles else list(ANONYMOUS_ROLES)
+    anonymous = list(ANONYMOUS_ROLES)
+    names = None if with_all_roles else anonymous
+    hazards = _fetch(run, _SQL.list_hazards, oid=oid, anonymous=anonymous)
     return Table(
         **found[0],
         schema=schema,
         columns={row["name"]: Column(**row) for row in _fetch(run, _SQL.list_columns, oid=oid)},
         policies=[Policy(**row) for row in _fetch(run, _SQL.list_policies, oid=oid)],
-        hazards=[Hazard(**row) for row in _fetch(run, _SQL.list_hazards, oid=oid)],
+        hazards=[Hazard(**row) for row in hazards],
         grants=[Grant(**row) for row in _fetch(run, _SQL.list_grants, oid=oid, names=names)],
     )
 

@@ -1,7 +1,15 @@
 -- What a source's catalog says about its outbox table. No statement reads a row of that table.
 
 -- name: read_write_mode
-SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::boolean
+-- ALTER DATABASE and ALTER ROLE reach only new sessions, so their settings are read too. A URL's option overrides them.
+SELECT pg_is_in_recovery(),
+       current_setting('transaction_read_only')::boolean
+       OR (SELECT split_part(setting, '=', 2)::boolean
+                  AND (SELECT source <> 'client' FROM pg_settings WHERE name = 'default_transaction_read_only')
+             FROM pg_db_role_setting s, unnest(s.setconfig) setting
+            WHERE s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+              AND s.setrole IN (0, quote_ident(session_user)::regrole::oid) AND starts_with(setting, 'default_transaction_read_only=')
+            ORDER BY s.setrole DESC, s.setdatabase DESC LIMIT 1) IS TRUE
 
 -- name: parts
 -- The table, with its partitions and children.
@@ -53,6 +61,16 @@ SELECT h.kind, (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) AS 
        SELECT 'cache', (SELECT relname::text FROM pg_class WHERE oid = s.seqrelid), ''
          FROM pg_depend d JOIN pg_sequence s ON s.seqrelid = d.objid AND d.classid = 'pg_class'::regclass
         WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid AND s.seqcache > 1
+        UNION ALL
+       SELECT CASE k.confdeltype WHEN 'c' THEN 'cascade' ELSE 'reference' END, k.conname::text, ''
+         FROM pg_depend d JOIN pg_constraint k ON k.oid = d.objid AND d.classid = 'pg_constraint'::regclass
+        WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid AND d.refobjsubid = k.confkey[1]
+          AND k.confrelid = c.oid AND k.conparentid = 0 AND k.confdeltype IN ('a', 'r', 'c')
+        UNION ALL
+       SELECT DISTINCT 'grant', r.name, ''
+         FROM aclexplode(c.relacl) g,
+              LATERAL (SELECT CASE g.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(g.grantee)::text END) r(name)
+        WHERE c.oid <> %(oid)s::oid AND r.name = ANY (%(anonymous)s::text[])
         UNION ALL
        SELECT 'trigger', t.tgname::text, pg_get_triggerdef(t.oid) FROM pg_trigger t
         WHERE t.tgrelid = c.oid AND t.tgtype & 3 = 3 AND t.tgtype & 24 > 0

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import psycopg
@@ -56,6 +58,14 @@ def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
         if badge and badge.table == table and badge.alive_at <= now and badge.seconds_left(now) > 0
     ]
     return Sighting(table, run, now, deleted, updated, badges, ("fencepost relay",) in names)
+
+
+def read_pool_busy_since(outbox: SourceOutboxTable) -> float:
+    """Return when the oldest transaction in our pool began, on the source's clock."""
+    with suppress(psycopg.errors.InsufficientPrivilege):
+        ((since,),) = outbox.run_statement(_SQL.read_pool_busy_since)
+        return since or math.inf
+    return math.inf
 
 
 def wear(outbox: SourceOutboxTable, badge: Badge) -> None:

@@ -22,6 +22,10 @@ SELECT t.oid::bigint, concat_ws(' ', date_part('epoch', pg_postmaster_start_time
  CROSS JOIN LATERAL (SELECT t.oid UNION SELECT relid::oid FROM pg_partition_tree(t.oid)) p
  GROUP BY t.oid
 
+-- name: read_pool_busy_since
+-- A backend reports our changes to the statistics only once its next client's transaction has ended.
+SELECT date_part('epoch', min(xact_start)) FROM pg_stat_activity WHERE datname = current_database() AND usename = session_user
+
 -- name: show_badge_in_pool
 SELECT pg_sleep(3)
 
@@ -44,7 +48,7 @@ SELECT {reader} AS reader,
             THEN s.reader_since
             -- A worker of 0.5.0 has read it until now.
             WHEN s.reader IS NULL AND s.read_at >= fencepost_now() - make_interval(secs => %(lapse)s)
-            THEN (date_part('epoch', greatest(s.created_at, pg_postmaster_start_time())) * 1000)::bigint END AS since
+            THEN (date_part('epoch', s.created_at) * 1000)::bigint END AS since
   FROM webhook_sources s
  WHERE s.id = %(source_id)s
    AND s.fencing_token = %(fencing_token)s                              -- guard: a predecessor would pass for a rival

@@ -84,6 +84,7 @@ PROBLEMS = {
     "tenant is bigint": f"{ALTER} ALTER tenant TYPE bigint USING 7",
     "published_at is bigint": f"{ALTER} DROP published_at, ADD published_at int8 DEFAULT 1.7e12",
     "lacks the columns": f"{ALTER} DROP refs, DROP event_id",
+    'RENAME "eventType"': f'{ALTER} RENAME event_type TO "eventType"',
     "look relayed": f"{ALTER} DROP relayed_at, ADD relayed_at timestamptz DEFAULT now()",
     "one UUIDv7": f"{ALTER} DROP event_id, ADD event_id uuid DEFAULT '{'01907000' + '7' * 24}'",
     "does not number": f"{ALTER} DROP id, DROP event_id, ADD id int DEFAULT 0, ADD event_id uuid",
@@ -214,6 +215,29 @@ def test_the_advice_leaves_visitors_no_way_to_change_a_row(shop):
         "SELECT has_table_privilege(%s, %s, 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, TRIGGER')"
     )
     assert shop.run(rights, (shop.anon, T)).fetchone() == (False,)
+
+
+def test_rights_on_a_partition_are_named(shop):
+    shop.run(f"CREATE TABLE part () INHERITS ({T}); GRANT ALL ON part TO {shop.anon}")
+    assert "on the partition" in shop.findings()[0]
+    shop.follow_advice()
+
+
+def test_a_foreign_key_that_would_delete_the_applications_rows_stops_the_relay(shop, app):
+    app.insert()
+    shop.run(f"CREATE TABLE invoices (event bigint REFERENCES {T} ON DELETE CASCADE)")
+    assert "would delete your rows" in shop.start().current_status().problem
+    assert app.count() == 1
+
+
+def test_a_database_that_is_read_only_for_new_sessions_is_left(shop, app, ours):
+    relay = shop.start()
+    shop.run(f"ALTER DATABASE {app.conn.info.dbname} SET default_transaction_read_only = on")
+    ours.tidy(relay)
+    assert "read-only" in relay.current_status().problem
+    shop.run(f"ALTER ROLE {shop.login} SET default_transaction_read_only = off")
+    ours.tidy(relay)
+    assert relay.current_status().problem is None
 
 
 def test_a_new_policy_fails_the_next_read(shop):

@@ -15,6 +15,7 @@ import pytest
 
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.relay.readers import BADGE_SECONDS, Badge, ChangeTally
+from fencepost.store.queries import load_named_statements
 from fencepost.store.relay import readers, sources
 from fencepost.store.relay.outbox import SourceOutboxTable, outbox_table_ddl
 from support.commands import Commands
@@ -322,3 +323,27 @@ def test_statistics_show_another_reader_within_a_minute_and_never_us(theirs, del
         for now in range(0, 60, 2)
     ]
     assert any(shown) == bool(theirs)
+
+
+def test_our_deletions_that_a_busy_pool_reports_late_are_not_anothers():
+    tally = ChangeTally()
+    for now in range(0, 60, 2):
+        assert not tally.shows_others(total=0, ours=min(now, 6), now=now, busy_since=6)
+    assert not tally.shows_others(total=6, ours=6, now=60)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_of_two_copies_from_before_an_upgrade_the_later_gives_way(app, ours, staging, order):
+    for side in (ours, staging):
+        side.add(app.url)
+        side.conn.execute("UPDATE webhook_sources SET read_at = now(), created_at = '2020-01-01'")
+
+    def read_reader(side):
+        sql = load_named_statements("relay/readers.sql")
+        return side.conn.execute(
+            sql.list_readers.format(reader=sql.reader), {"names": ["billing"]}
+        ).fetchone()
+
+    earlier, later = sorted((ours, staging), key=read_reader)[::order]
+    earlier.drain(first := earlier.relay())
+    assert_gives_way(app, earlier, first, later)
