@@ -103,13 +103,14 @@ class SourceEraser:
             is_kept = row.relayed_at is not None
             created_again_at = successors.get(row.tenant or "", math.inf)
             is_removed = row.tenant in tenants and (row.relayed_at or math.inf) <= created_again_at
+            is_repeat = (row.tenant, row.idempotency_key) in keys
             if identity.is_stored:
                 is_erased = (row.tenant, identity.id) in events
-            else:  # a kept row may have been changed, or its event may have expired
-                is_erased = is_kept and (row.tenant, row.event_id) in events
+            else:  # a kept row may be a repeat, be changed, or have outlived its event
+                is_erased = is_kept and (is_repeat or (row.tenant, row.event_id) in events)
             if is_erased or (is_kept and is_removed):
                 certain.append(row)
-            elif is_removed or (row.tenant, row.idempotency_key) in keys:
+            elif is_removed or is_repeat:
                 likely.append(row)
         self._postpone(self._writer.held)
         return certain, likely

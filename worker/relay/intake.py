@@ -47,6 +47,10 @@ _CHANGED_REASON: Final = (
     "it is marked as relayed, but no event has this content, so it may have been changed since;"
     " a retry sends it"
 )
+_UNDATED_REASON: Final = (
+    "it may belong to a discard of unsent events, which its published_at cannot tell; a retry sends"
+    " it"
+)
 _PREDECESSOR_REASON: Final = (
     "it may have been written before its tenant was removed and created again; a retry sends it"
 )
@@ -153,8 +157,6 @@ class SourceEventWriter:
         self._lease = lease
         self._requeue_relayed_rows = unmark
         self._fleet = Fleet()
-        self._visited_nodes: set[str | None] = set()
-        self._is_new_source = False
 
     def check_lease_and_node_data_loss(self) -> datetime:
         """Check the lease, and whether a node has lost events. Return our database's time.
@@ -395,16 +397,11 @@ class SourceEventWriter:
         """
         with self._use_node_connection(name) as conn:
             mark = intake.store_fencing_token_on_node(conn, self._lease)
-        is_first_visit = name not in self._visited_nodes
-        self._visited_nodes.add(name)
         if mark.is_intact:
             return
-        if name is None and is_first_visit:
-            self._is_new_source = mark.is_new
-        has_nothing_to_lose = self._is_new_source and is_first_visit and mark.is_new
         # Rows that were kept before the source was added are not ours to have lost.
         since = mark.relayed_at or self._read_facts_from_owner_node(()).added_at
-        has_requeued = not has_nothing_to_lose and self._requeue_relayed_rows(since)
+        has_requeued = self._requeue_relayed_rows(since)
         with self._use_node_connection(name) as conn:
             intake.let_node_accept_events(conn, self._lease, mark)
         if has_requeued:
@@ -490,7 +487,7 @@ def _has_foreign_mark(row: Row, prepared: OwnerFactsForBatch) -> bool:
 
 
 def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBatch) -> None:
-    """Refuse a row that may have been sent, or be a removed tenant's. An operator decides."""
+    """Refuse a row that may have been sent, erased or discarded. An operator decides."""
     if identity.is_doubtful:
         raise RowRefusedError(RefusalCode.KEY_REUSED, _DOUBTFUL_REASON)
     if _has_foreign_mark(row, prepared):
@@ -502,6 +499,9 @@ def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBat
     created_again_at = prepared.removals.get(row.tenant or "")
     if created_again_at and (row.undated_since or row.inserted or math.inf) < created_again_at:
         raise RowRefusedError(RefusalCode.INVALID, _PREDECESSOR_REASON)
+    discarded_until = prepared.discarded_until.get(row.event_type, -math.inf)
+    if row.undated_since is not None and row.undated_since < discarded_until <= row.published:
+        raise RowRefusedError(RefusalCode.INVALID, _UNDATED_REASON)
 
 
 def _check_repeat(row: Row, objection: RowRefusedError | None) -> None:

@@ -12,7 +12,6 @@ from fencepost.relay.cursor import ID_BELOW_ALL_ROWS, Checkpoint
 from fencepost.relay.rows import Row
 from fencepost.relay.times import LocalAndSourceTime
 from fencepost.relay.turns import Track, Turns
-from fencepost.store.lists import read_database_time
 from fencepost.store.relay import finished
 from fencepost.store.relay.outbox import OutboxReadParams, OutboxReadResult
 from fencepost.store.relay.sources import (
@@ -223,6 +222,7 @@ class SourceReader:
         """Requeue the rows relayed after ``since`` whose event or refusal is missing."""
         after: int | None = ID_BELOW_ALL_ROWS
         total = 0
+        oversized_from = max(_ROW_OVERHEAD_BYTES, MAX_SOURCE_ROW_READ_BYTES)
         self.checkpoint = None
         for track in (self._turns.main, *self._turns.sides):
             track.cursor.restart_from_beginning()
@@ -239,20 +239,11 @@ class SourceReader:
                 if not identity.is_stored and (identity.id == row.event_id or row.is_left)
             ]
             with self.source.borrow_outbox() as outbox:
-                total += finished.requeue_rows(outbox, lost)
+                total += finished.requeue_rows(outbox, lost, oversized_from=oversized_from)
             after = read.stopped_at
         if total:
-            self._rewind_caught_up(since)
+            self.caught_up = None  # or those rows would count as published after it
         return total > 0
-
-    def _rewind_caught_up(self, to: datetime) -> None:
-        """Let requeued rows keep their times, although later reads have found no row waiting."""
-        with self._context.db.borrow() as conn:
-            then = self._clock() - (read_database_time(conn) - to).total_seconds()
-        if self.caught_up and then < self.caught_up.ours:
-            self.caught_up = LocalAndSourceTime(
-                then, then + self.caught_up.theirs - self.caught_up.ours
-            )
 
     def _forget_position(self) -> None:
         """Reset the cursor: a new connection may reach a restored database with lower ids."""

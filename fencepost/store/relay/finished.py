@@ -59,9 +59,13 @@ def read_rows_relayed_since(
     return replace(read_rows(outbox, params, ids), scanned_to=marked[-1][0])
 
 
-def requeue_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> int:
-    """Have rows relayed again, and return their number."""
-    return len(outbox.run_statement(_SQL.unmark, **_row_id_params(rows))) if rows else 0
+def requeue_rows(outbox: SourceOutboxTable, rows: Sequence[Row], *, oversized_from: int) -> int:
+    """Have rows relayed again, and return their number. We mark no smaller row as oversized."""
+    if not rows:
+        return 0
+    ids = array_literal([row.id for row in rows])
+    left_ids = array_literal([row.id for row in rows if row.size > oversized_from])
+    return len(outbox.run_statement(_SQL.unmark, ids=ids, left_ids=left_ids))
 
 
 def read_rows_relayed_before(

@@ -22,7 +22,9 @@ SELECT id::bigint,
  ORDER BY o.id LIMIT %(limit)s
 
 -- name: last_scanned
-SELECT (SELECT o.id::bigint FROM {table} o WHERE o.id > %(after)s::bigint ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1)
+SELECT CASE WHEN max(id)::numeric - min(id) >= %(max_scanned)s
+            THEN (SELECT o.id::bigint FROM {table} o WHERE o.id > %(after)s::bigint ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1) END
+  FROM {table} WHERE id > %(after)s::bigint
 
 -- name: expired
 SELECT * FROM {table} o
@@ -46,6 +48,7 @@ UPDATE {table} SET relayed_at = %(at)s::timestamptz
 SELECT id::bigint
   FROM (SELECT id, relayed_at FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(max_scanned)s) o
  WHERE relayed_at > %(since)s::timestamptz
+   AND (relayed_at < now() + interval '2 days' OR relayed_at = 'infinity')   -- guard: the mark is the application's own
  ORDER BY o.id LIMIT %(limit)s
 
 -- name: read_rows

@@ -54,6 +54,7 @@ class OwnerFactsForBatch:
         homes: the node of each tenant that does not live on the owner.
         removals: for each tenant that was ever removed, when it was created again, on our
             monotonic clock, or None if it is still removed.
+        discarded_until: by type of the rows without a time, where its last discard ends.
     """
 
     now: datetime
@@ -62,6 +63,7 @@ class OwnerFactsForBatch:
     taken: Collection[UUID]
     homes: Mapping[str, str]
     removals: Mapping[str, float | None]
+    discarded_until: Mapping[str, float]
     is_fleet: bool
 
 
@@ -76,18 +78,31 @@ def read_facts_from_owner_node(
     """Read what the owner node knows about a batch of outbox rows. Raises SourceLeaseLostError."""
     codec = python_codec_for(conn.info.parameter_status("server_encoding") or "UTF8")
     by_tenant = {row.tenant: row for row in rows}
-    types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows}
+    types = {row.event_type[:_MAX_EVENT_TYPE_LENGTH] for row in rows if row.event_type.isascii()}
+    undated_types = {row.event_type for row in rows if row.undated_since is not None}
     params = lease.fencing_sql_params | {
         "ids": encode_uuid_array(row.event_id for row in rows),
         "tenants": encode_text_array(tenant_if_valid(row, codec) for row in by_tenant.values()),
-        "types": encode_text_array(name for name in types if name.isascii()),
+        "types": encode_text_array(types),
+        "undated_types": encode_text_array(types & undated_types),
         "environment": environment,
     }
     asked_at = clock()  # a later time would discard rows from just after a tenant's creation
     results = fetch_all_with_raw_cursor(conn, _OWNER_NODE_FACTS_SQL, params, tuple_row)
     if not results:
         raise SourceLeaseLostError
-    now, max_bytes, require_sealed, added_at, taken, homes, removals, schemas, is_fleet = results[0]
+    (
+        now,
+        max_bytes,
+        require_sealed,
+        added_at,
+        taken,
+        homes,
+        removals,
+        schemas,
+        discards,
+        is_fleet,
+    ) = results[0]
     return OwnerFactsForBatch(
         now=now,
         rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
@@ -98,6 +113,7 @@ def read_facts_from_owner_node(
             tenant: None if age is None else asked_at - age
             for tenant, age in (removals or {}).items()
         },
+        discarded_until={name: asked_at - age for name, age in (discards or {}).items()},
         is_fleet=is_fleet,
     )
 
@@ -131,7 +147,6 @@ class NodeRecordOfSource(NamedTuple):
 
     server: str
     is_intact: bool
-    is_new: bool
     relayed_at: datetime | None
 
 

@@ -10,6 +10,9 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
           FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant WHERE r.tenant = ANY (%(tenants)s)),
        (SELECT json_object_agg(t.name, t.schema::text) FROM webhook_event_types t
          WHERE t.name = ANY (%(types)s) AND t.validation = 'refuse'),
+       (SELECT json_object_agg(t.name, date_part('epoch', fencepost_now() - r.until) ORDER BY r.until)
+          FROM unnest(%(undated_types)s::text[]) t(name)
+          JOIN webhook_discard_rules r ON r.state <> 'CANCELLED' AND fencepost_is_held(t.name, r.patterns)),
        EXISTS (SELECT FROM webhook_nodes)
   FROM webhook_sources s CROSS JOIN webhook_publish_settings p
  WHERE s.id = %(source_id)s
@@ -63,7 +66,7 @@ INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(sourc
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
    AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
-RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.server IS NULL AS is_new, m.relayed_at
+RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.relayed_at
 
 -- name: confirm_server
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s

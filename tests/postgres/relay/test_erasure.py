@@ -249,6 +249,7 @@ def test_erasing_a_direct_event_deletes_a_kept_row_that_repeats_it(
     ours.fan_out()
     app.insert(idempotency_key="k")
     ours.drain(relay)
+    records.conn.execute("UPDATE webhook_publish_settings SET require_sealed = true")
     fencepost.run("event", "erase", id_, "--yes")
     ours.tidy(relay)
     assert (app.count(), ours.refused()) == (0, [])

@@ -190,10 +190,19 @@ def test_an_event_that_is_made_again_keeps_its_time(app, ours, keeping, records)
     lost = app.insert(published_at="yesterday")
     ours.drain(keeping)
     published_at = ours.event(lost).created_at
-    lose_events(records, [lost], since=published_at - timedelta(hours=1))
+    lose_events(records, [lost], since=published_at + timedelta(hours=1))
     app.insert()
     ours.drain(keeping)
     assert abs(ours.event(lost).created_at - published_at) < timedelta(minutes=1)
+
+
+def test_a_restore_from_before_the_first_lease_is_made_up(app, ours, keeping, records):
+    lost = app.insert()
+    ours.drain(keeping)
+    lose_events(records, [lost], since=None)
+    records.conn.execute("DELETE FROM webhook_source_marks")
+    ours.drain(ours.take_over(keeping))
+    assert ours.event_ids() == [lost]
 
 
 def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, keeping, records):

@@ -140,10 +140,11 @@ def test_a_discard_spares_a_huge_row_that_got_its_id_in_a_restore(app, ours, rel
 def test_a_failover_requeues_only_what_it_lost_also_an_oversized_row(app, ours, records):
     ours.add(app.url, keep_seconds=600)
     id_ = app.insert("1")
-    app.insert(huge("a"))
+    oversized = app.insert(huge("a"))
     ours.drain(relay := ours.relay())
     app.conn.execute("UPDATE fencepost_outbox SET payload = '2' WHERE payload = '1'")
     records.conn.execute("DELETE FROM webhook_source_refusals")
     records.conn.execute("UPDATE webhook_source_marks SET server = 'former', relayed_at = NULL")
+    records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 1000000")
     ours.tidy(relay)
-    assert (ours.event_ids(), [row.code for row in ours.refused()]) == ([id_], ["too_large"])
+    assert ours.event_ids() == [id_, oversized]

@@ -347,3 +347,10 @@ def test_of_two_copies_from_before_an_upgrade_the_later_gives_way(app, ours, sta
     earlier, later = sorted((ours, staging), key=read_reader)[::order]
     earlier.drain(first := earlier.relay())
     assert_gives_way(app, earlier, first, later)
+
+
+def test_a_relay_that_has_lost_its_lease_does_not_renew_its_badge(ours, relay, monkeypatch):
+    ours.take_over(relay)
+    monkeypatch.setattr(readers, "wear", lambda *_: pytest.fail("it would pass for a rival"))
+    beat(ours, relay)
+    assert relay.is_lost

@@ -15,7 +15,7 @@ from fencepost.relay.identity import derive_id
 from fencepost.relay.rows import Row
 from fencepost.store.configuration import keys
 from fencepost.store.connections import connect
-from fencepost.store.relay import finished, intake, refusals
+from fencepost.store.relay import intake, refusals
 from support.relay import Application, Relaying
 from support.waiting import eventually
 
@@ -172,14 +172,6 @@ def test_another_source_may_take_the_id_just_before_the_write(
         monkeypatch.setattr(module, write, after_the_other)
         send(bodies[1])
     assert len([*ours.event_ids(), *ours.refused(), *ours.refused("shop")]) == 2
-
-
-def test_a_new_sources_backlog_is_not_scanned_for_kept_rows(app, ours, monkeypatch):
-    monkeypatch.delattr(finished, "read_rows_relayed_since")
-    ours.add(app.url)
-    id_ = app.insert()
-    ours.drain(ours.relay())
-    assert ours.event_ids() == [id_]
 
 
 @pytest.mark.parametrize(

@@ -133,3 +133,18 @@ def test_a_row_that_appears_among_kept_rows_is_found(app, ours, keeping, restart
         keeping.close()
     ours.tidy(ours.take_over(keeping) if restarts else keeping)
     assert len(ours.event_ids()) == 1
+
+
+def test_a_row_that_a_policy_hid_between_two_inspections_is_found(app, ours, keeping):
+    app.conn.execute(
+        "ALTER TABLE fencepost_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;"
+        "CREATE POLICY p ON fencepost_outbox USING (true) WITH CHECK (true)"
+    )
+    ours.tidy(keeping)
+    write_and_await_statistics(app, "UPDATE fencepost_outbox SET relayed_at = NULL WHERE id = 7")
+    for condition in ("id <> 7", "true"):
+        app.conn.execute(f"ALTER POLICY p ON fencepost_outbox USING ({condition})")
+        ours.clock.skipped += 6
+        ours.drain(keeping)
+    ours.tidy(keeping)
+    assert len(ours.event_ids()) == 1

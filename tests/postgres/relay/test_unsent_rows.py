@@ -52,3 +52,14 @@ def test_a_listener_does_not_hear_a_discarded_row(app, ours, relay, environ):
     right = app.insert()
     ours.drain(relay)
     assert [event.id for event in read_new_events(ours.conn, position).events] == [right]
+
+
+def test_a_row_without_a_time_that_a_discard_may_cover_is_refused(app, ours, relay, environ):
+    app.conn.execute("ALTER TABLE fencepost_outbox ALTER published_at TYPE timestamp")
+    doubtful = app.insert()
+    other = app.insert(event_type="order.paid")
+    Commands(environ, ours.url).run(*DISCARD, "--yes")
+    ours.drain(relay)
+    later = app.insert()
+    ours.drain(relay)
+    assert (ours.event_ids(), [row.id for row in ours.refused()]) == ([other, later], [doubtful])
