@@ -185,7 +185,7 @@ def relay(python: str, args: argparse.Namespace) -> Figures:
     """Publish through a source, and verify the data. The baseline must be 0.5.0 or later."""
     plan = BenchmarkPlan(workers=args.workers, seconds=args.seconds, deliveries=args.deliveries)
     with temporary_database(plan, say=log, python=python) as db:
-        # 0.5.0 can take more than a minute to begin reading 100 sources.
+        # 0.5.0 opens a connection for nearly every source, and the server has a limit.
         runs, relayed = run_relay_benchmark(db, plan, source_count=20)
         db.run_fencepost_cli("verify", "--all")
     return figures_of_runs(runs, "relay-") | {

@@ -96,7 +96,7 @@ def run_relay_benchmark(
 @contextmanager
 def _running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Connection[Any]]]:
     """Start the application's server, and yield its URL and a superuser's connection."""
-    with EmbeddedServer(db.folder / "source") as server:
+    with EmbeddedServer(db.folder / "source", configuration={"max_connections": "400"}) as server:
         preallocate_wal(server.superuser_url())
         with connect_without_role(server.url()) as conn:
             conn.execute(_SQL.create_application)

@@ -22,9 +22,9 @@ SELECT id::bigint,
  ORDER BY o.id LIMIT %(limit)s
 
 -- name: last_scanned
-SELECT CASE WHEN max(id)::numeric - min(id) >= %(max_scanned)s
+SELECT CASE WHEN (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id DESC LIMIT 1)::numeric
+                 - (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT 1) >= %(max_scanned)s
             THEN (SELECT o.id::bigint FROM {table} o WHERE o.id > %(after)s::bigint ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1) END
-  FROM {table} WHERE id > %(after)s::bigint
 
 -- name: expired
 SELECT * FROM {table} o
