@@ -41,7 +41,7 @@ CREATE TRIGGER webhook_durable BEFORE INSERT ON webhook_events FOR EACH STATEMEN
 ALTER TABLE webhook_events ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_events_references BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW EXECUTE FUNCTION webhook_erase_references();
 CREATE TRIGGER webhook_events_shared BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN ((fencepost_tenant() IS NOT NULL)) EXECUTE FUNCTION webhook_keep_shared_payload();
-CREATE TRIGGER webhook_events_sources AFTER UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN (((new.relayed_at IS NOT NULL) AND (new.erased_at IS NOT NULL) AND (old.erased_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
+CREATE TRIGGER webhook_events_sources AFTER UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN (((new.erased_at IS NOT NULL) AND (old.erased_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
 GRANT SELECT ON TABLE webhook_events TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_events TO fencepost_dashboard;
 GRANT UPDATE (erased_at)

@@ -4,6 +4,8 @@
 --   caught_up_at  the last read that left no row behind; no later row is taken for older
 --   clock_ahead   of the source's clock at that read, in seconds
 --   reader_since  since when it reads its table, in ms on the source's clock; valid for the database and table in reader
+--   deletions     by fencing token, the table's count of deleted rows when that holder stopped
+--   shared_at     when another reader of its table was last noticed
 --   checkpoint    where the next holder starts, so that it need not scan the kept rows
 CREATE TABLE webhook_sources (
     id uuid NOT NULL,
@@ -26,7 +28,9 @@ CREATE TABLE webhook_sources (
     checkpoint jsonb,
     warnings text[] DEFAULT '{}'::text[] NOT NULL,
     reader text,
-    reader_since bigint
+    reader_since bigint,
+    deletions jsonb,
+    shared_at timestamp with time zone
 );
 ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT source_name_is_unique UNIQUE (name);
@@ -34,7 +38,7 @@ ALTER TABLE ONLY webhook_sources
     ADD CONSTRAINT webhook_sources_pkey PRIMARY KEY (id);
 GRANT SELECT,INSERT,DELETE,UPDATE ON TABLE webhook_sources TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_sources TO fencepost_worker;
-GRANT UPDATE (paused_at, worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead, checkpoint, warnings, reader, reader_since)
+GRANT UPDATE (paused_at, worker_id, fencing_token, lease_expires_at, problem, backlog, lag_seconds, read_at, caught_up_at, clock_ahead, checkpoint, warnings, reader, reader_since, deletions, shared_at)
     ON TABLE webhook_sources TO fencepost_worker;
 
 
@@ -61,8 +65,8 @@ CREATE TABLE webhook_source_erasures (
     source text NOT NULL COLLATE pg_catalog."C",
     tenant text COLLATE pg_catalog."C",
     event uuid,
-    queued_at timestamp with time zone DEFAULT fencepost_now() NOT NULL,
-    CONSTRAINT tenant_or_event CHECK (((tenant IS NULL) <> (event IS NULL)))
+    idempotency_key text,
+    queued_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
 );
 ALTER TABLE ONLY webhook_source_erasures
     ADD CONSTRAINT webhook_source_erasures_pkey PRIMARY KEY (id);
@@ -80,7 +84,12 @@ BEGIN
     IF TG_TABLE_NAME = 'webhook_tenants' THEN
         INSERT INTO webhook_source_erasures (source, tenant) SELECT s.name, NEW.id FROM webhook_sources s;
     ELSIF NOT EXISTS (SELECT FROM webhook_erasures q WHERE q.event_id = NEW.id) THEN   -- or its tenant's entry covers it
-        INSERT INTO webhook_source_erasures (source, event) VALUES (substring(NEW.node FROM '[a-z0-9_-]*$'), NEW.id);
+        -- Any source may keep a row that repeats a key. A node knows the event's own source by name, and the others by id.
+        INSERT INTO webhook_source_erasures (source, tenant, event, idempotency_key)
+        SELECT s.source, NEW.tenant, NEW.id, OLD.idempotency_key
+          FROM (SELECT substring(NEW.node FROM '[a-z0-9_-]*$') WHERE NEW.relayed_at IS NOT NULL
+                UNION ALL
+                SELECT m.source_id::text FROM webhook_source_marks m WHERE OLD.idempotency_key <> NEW.id::text) s(source);
     END IF;
     RETURN NULL;
 END $_$;
@@ -134,44 +143,51 @@ CREATE FUNCTION webhook_relay_events(event_ids uuid[], event_types text[], conte
 #variable_conflict use_variable
 DECLARE
     max_bytes CONSTANT integer := (SELECT s.max_payload_bytes FROM webhook_publish_settings s);
-    taken integer[] := '{}';
-    picked record;
+    taken integer[] := ARRAY(SELECT generate_series(1, cardinality(event_ids)));
 BEGIN
-    FOR n IN 1 .. cardinality(event_ids) LOOP
-        -- A tenant that is moving has its keys on the new node before its events.
-        IF EXISTS (SELECT FROM webhook_events e WHERE e.id = event_ids[n])
-           OR (SELECT (k.event_id, k.key, k.tenant) = (event_ids[n], idempotency_keys[n], tenants[n])
-                 FROM webhook_tenant_idempotency_keys k
-                WHERE (k.key, k.tenant) >= (idempotency_keys[n], tenants[n]) ORDER BY k.key, k.tenant LIMIT 1) THEN
-            RETURN QUERY SELECT n, true, (SELECT k.mac FROM webhook_tenant_idempotency_keys k
-                                           WHERE k.key = idempotency_keys[n] AND k.tenant = tenants[n]), NULL::text;
-            CONTINUE;
-        END IF;
-        refusal := coalesce(
-            fencepost_event_fault(event_types[n], content_types[n], idempotency_keys[n], payload_bytes[n], max_bytes, false),
-            fencepost_address_fault(tenants[n], subscriptions[n], NULL));
-        IF refusal IS NULL THEN
-            taken := taken || n;
-        ELSE
-            place := n;
-            RETURN NEXT;
-        END IF;
+    FOR place, is_alike, first_mac, refusal IN
+        WITH faults AS MATERIALIZED (
+            SELECT * FROM (SELECT a.*, fencepost_address_fault(a.tenant, a.subscription, NULL) AS fault
+                             FROM (SELECT DISTINCT * FROM unnest(tenants, subscriptions)) a(tenant, subscription) OFFSET 0) a
+             WHERE a.fault IS NOT NULL
+        ),
+        checked AS (
+            -- A tenant that is moving has its keys on the new node before its events.
+            SELECT r.n, r.key, r.tenant,
+                   ((SELECT true FROM webhook_events e WHERE e.id = r.id)
+                    OR (SELECT (k.event_id, k.key, k.tenant) = (r.id, r.key, r.tenant) FROM webhook_tenant_idempotency_keys k
+                         WHERE (k.key, k.tenant) >= (r.key, r.tenant) ORDER BY k.key, k.tenant LIMIT 1)) IS TRUE AS is_stored,
+                   coalesce(fencepost_event_fault(r.type, r.content_type, r.key, r.size, max_bytes, false),
+                            (SELECT f.fault FROM faults f
+                              WHERE (f.tenant, f.subscription) IS NOT DISTINCT FROM (r.tenant, r.subscription))) AS fault
+              FROM unnest(event_ids, event_types, content_types, idempotency_keys, payload_bytes, tenants, subscriptions)
+                   WITH ORDINALITY AS r(id, type, content_type, key, size, tenant, subscription, n)
+            OFFSET 0
+        )
+        SELECT c.n, c.is_stored, (SELECT k.mac FROM webhook_tenant_idempotency_keys k WHERE k.key = c.key AND k.tenant = c.tenant),
+               CASE WHEN NOT c.is_stored THEN c.fault END
+          FROM checked c WHERE c.is_stored OR c.fault IS NOT NULL
+    LOOP
+        taken := array_remove(taken, place);
+        RETURN NEXT;
     END LOOP;
     IF taken = '{}' THEN
         RETURN;
+    ELSIF cardinality(taken) < cardinality(event_ids) THEN
+        SELECT array_agg(event_ids[n]), array_agg(event_types[n]), array_agg(content_types[n]), array_agg(idempotency_keys[n]),
+               array_agg(payload_bytes[n]), array_agg(key_ids[n]), array_agg(sealed[n]), array_agg(macs[n]), array_agg(tenants[n]),
+               array_agg(subscriptions[n]), array_agg(sealed_refs[n]), array_agg(published_at[n]), array_agg(traceparents[n])
+          INTO event_ids, event_types, content_types, idempotency_keys,
+               payload_bytes, key_ids, sealed, macs, tenants,
+               subscriptions, sealed_refs, published_at, traceparents
+          FROM unnest(taken) n;
     END IF;
 
-    SELECT array_agg(event_ids[n]) AS ids, array_agg(event_types[n]) AS types, array_agg(content_types[n]) AS content_types,
-           array_agg(idempotency_keys[n]) AS keys, array_agg(payload_bytes[n]) AS sizes, array_agg(key_ids[n]) AS key_ids,
-           array_agg(sealed[n]) AS payloads, array_agg(macs[n]) AS macs, array_agg(tenants[n]) AS tenants,
-           array_agg(subscriptions[n]) AS subscriptions, array_agg(sealed_refs[n]) AS refs,
-           array_agg(published_at[n]) AS times, array_agg(traceparents[n]) AS traces
-      INTO picked FROM unnest(taken) n;
     FOR place, is_alike, first_mac, refusal IN
         SELECT taken[t.place], t.is_alike, t.first_mac, t.refusal
           FROM fencepost_take_in_for(
-                   picked.ids, picked.types, picked.content_types, picked.keys, picked.sizes, '{}', picked.key_ids, picked.payloads,
-                   picked.macs, at_node, picked.tenants, picked.subscriptions, '{}', picked.refs, false, picked.times, picked.traces) t
+                   event_ids, event_types, content_types, idempotency_keys, payload_bytes, '{}', key_ids, sealed,
+                   macs, at_node, tenants, subscriptions, '{}', sealed_refs, false, published_at, traceparents) t
          WHERE t.is_duplicate OR t.refusal IS NOT NULL
     LOOP
         IF refusal IS NOT NULL THEN   -- a removal has committed since the check, and nothing was written
