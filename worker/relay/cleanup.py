@@ -9,13 +9,9 @@ from typing import Final
 from fencepost.relay.cursor import ID_BELOW_ALL_ROWS
 from fencepost.relay.rows import Row
 from fencepost.store.relay import finished, refusals
-from fencepost.store.relay.sources import (
-    SourceLease,
-)
+from fencepost.store.relay.sources import SourceLease
 from fencepost.worker.relay.eraser import SourceEraser
-from fencepost.worker.relay.intake import (
-    SharedRelayResources,
-)
+from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.reader import SourceReader
 
 _RETENTION_RESCAN_EVERY_SECONDS: Final = 30.0

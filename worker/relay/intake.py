@@ -132,8 +132,8 @@ class SourceEventWriter:
     """Writes the events of one source, under one lease.
 
     Args:
-        unmark: requeues the kept rows that were relayed after a given time, and returns whether
-            there were any.
+        unmark: requeues the kept rows that were relayed after a given time and lost, and returns
+            whether there were any.
 
     Attributes:
         held: the tenants whose node did not accept a row, with that node's name. While a tenant is
@@ -500,7 +500,7 @@ def _check_not_in_doubt(row: Row, identity: Identity, prepared: OwnerFactsForBat
     if created_again_at and (row.undated_since or row.inserted or math.inf) < created_again_at:
         raise RowRefusedError(RefusalCode.INVALID, _PREDECESSOR_REASON)
     discarded_until = prepared.discarded_until.get(row.event_type, -math.inf)
-    if row.undated_since is not None and row.undated_since < discarded_until <= row.published:
+    if row.undated_since is not None and row.undated_since < discarded_until:
         raise RowRefusedError(RefusalCode.INVALID, _UNDATED_REASON)
 
 

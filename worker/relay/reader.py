@@ -14,9 +14,7 @@ from fencepost.relay.times import LocalAndSourceTime
 from fencepost.relay.turns import Track, Turns
 from fencepost.store.relay import finished
 from fencepost.store.relay.outbox import OutboxReadParams, OutboxReadResult
-from fencepost.store.relay.sources import (
-    SourceLease,
-)
+from fencepost.store.relay.sources import SourceLease
 from fencepost.store.sending.fanout import has_ordered_global_subscription
 from fencepost.worker.relay.intake import (
     MAX_BATCH_CHECK_SECONDS,

@@ -16,18 +16,11 @@ import psycopg
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, FencepostError
-from fencepost.store.relay.sources import (
-    RelayStatus,
-    SourceLease,
-    SourceLeaseLostError,
-)
+from fencepost.store.relay.sources import RelayStatus, SourceLease, SourceLeaseLostError
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.relay.claim import ClaimPendingError
 from fencepost.worker.relay.cleanup import SourceCleanup
-from fencepost.worker.relay.intake import (
-    NodeLostEventsError,
-    SharedRelayResources,
-)
+from fencepost.worker.relay.intake import NodeLostEventsError, SharedRelayResources
 from fencepost.worker.relay.link import AbortableConnection
 from fencepost.worker.relay.reader import SourceReader
 from fencepost.worker.relay.source import LoginRefusedError

@@ -113,7 +113,7 @@ def read_facts_from_owner_node(
             tenant: None if age is None else asked_at - age
             for tenant, age in (removals or {}).items()
         },
-        discarded_until={name: asked_at - age for name, age in (discards or {}).items()},
+        discarded_until={name: clock() - age for name, age in (discards or {}).items()},
         is_fleet=is_fleet,
     )
 

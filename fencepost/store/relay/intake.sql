@@ -12,7 +12,8 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
          WHERE t.name = ANY (%(types)s) AND t.validation = 'refuse'),
        (SELECT json_object_agg(t.name, date_part('epoch', fencepost_now() - r.until) ORDER BY r.until)
           FROM unnest(%(undated_types)s::text[]) t(name)
-          JOIN webhook_discard_rules r ON r.state <> 'CANCELLED' AND fencepost_is_held(t.name, r.patterns)),
+          JOIN webhook_discard_rules r ON r.state <> 'CANCELLED' AND r.until <= fencepost_now()
+                                      AND fencepost_is_held(t.name, r.patterns)),
        EXISTS (SELECT FROM webhook_nodes)
   FROM webhook_sources s CROSS JOIN webhook_publish_settings p
  WHERE s.id = %(source_id)s

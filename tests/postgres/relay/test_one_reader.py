@@ -185,10 +185,15 @@ def test_one_that_got_into_the_pool_during_a_deploy_gives_way(app, ours, staging
         first.close()
         staging.add(url)
         staging.tidy(second := staging.relay())
-        with running(staging, second):
-            (successor := ours.take_over(first))()
+        successor = ours.take_over(first)
+
+        def connect_once():
+            successor()
             successor.close()
-            eventually(lambda: second.is_lost)
+            return second.is_lost
+
+        with running(staging, second):
+            eventually(connect_once)
         second.close()
 
 

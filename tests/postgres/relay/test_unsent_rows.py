@@ -4,6 +4,7 @@ import pytest
 
 from fencepost.store.history.listen import read_new_events
 from support.commands import Commands
+from support.factories import pass_time
 
 DISCARD = ("dlq", "discard", "--unsent", "--event-type", "invoice.*", "--from", "-1h")
 
@@ -54,12 +55,15 @@ def test_a_listener_does_not_hear_a_discarded_row(app, ours, relay, environ):
     assert [event.id for event in read_new_events(ours.conn, position).events] == [right]
 
 
-def test_a_row_without_a_time_that_a_discard_may_cover_is_refused(app, ours, relay, environ):
+def test_a_row_without_a_time_that_a_discard_may_cover_is_refused(
+    app, ours, relay, environ, records
+):
     app.conn.execute("ALTER TABLE fencepost_outbox ALTER published_at TYPE timestamp")
     doubtful = app.insert()
     other = app.insert(event_type="order.paid")
     Commands(environ, ours.url).run(*DISCARD, "--yes")
     ours.drain(relay)
+    pass_time(records.conn, 60)
     later = app.insert()
     ours.drain(relay)
     assert (ours.event_ids(), [row.id for row in ours.refused()]) == ([other, later], [doubtful])
