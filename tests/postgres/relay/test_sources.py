@@ -148,7 +148,7 @@ def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_pub
     app, ours, admin, is_analysed_empty, monkeypatch
 ):
     monkeypatch.setattr(type(ours.clock), "__call__", lambda clock: clock.skipped)
-    rows = 20 * MAX_BATCH_ROWS
+    rows = 60 * MAX_BATCH_ROWS
     if is_analysed_empty:
         app.insert_many(200)
         app.conn.execute("DELETE FROM fencepost_outbox")
@@ -168,7 +168,7 @@ def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_pub
         )
     assert len(ours.event_ids()) == rows
     assert scanned <= 400  # the preparation above
-    assert entries < 20 * rows
+    assert entries < 30 * rows  # about 21 for each row, and 76 if every read began at the start
 
 
 @pytest.mark.programs
