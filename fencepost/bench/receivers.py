@@ -165,10 +165,15 @@ class RecordingReceiver:
 
 @contextmanager
 def recording_receiver(*, is_down: bool) -> Iterator[RecordingReceiver]:
-    """Run a receiver in a thread. Stop its workers before the block ends."""
+    """Run a receiver in a thread."""
     receiver = RecordingReceiver(is_down)
+    transports: list[asyncio.BaseTransport] = []
 
     class Protocol(responder.FixedResponseProtocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            super().connection_made(transport)
+            transports.append(transport)
+
         def _handle_request(self, request: bytes) -> bytes:
             return receiver.answer(request)
 
@@ -184,7 +189,9 @@ def recording_receiver(*, is_down: bool) -> Iterator[RecordingReceiver]:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         server.close()
-        loop.run_until_complete(asyncio.sleep(0))  # closes the connections that have just ended
+        for transport in transports:
+            transport.close()
+        loop.run_until_complete(asyncio.sleep(0))  # closes their sockets
         loop.close()
 
 

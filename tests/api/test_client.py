@@ -203,7 +203,10 @@ def use_tenants(fencepost, tenant):
     assert "/portal/login/" in tenants.portal_link(tenant, read_only=True)["url"]
     assert tenants.end_sessions(tenant) == tenants.end_sessions(tenant)
     tenants.delete(tenant)
-    assert tenants.get(tenant).items() >= {"tenant": tenant, "state": "removed"}.items()
+    shown = tenants.get(tenant)
+    unread = [source["name"] for source in fencepost.sources.list()]  # no relay confirms an erasure
+    assert (shown["tenant"], shown["awaited_sources"]) == (tenant, unread)
+    assert shown["state"] == ("removing" if unread else "removed")
 
 
 @pytest.mark.parametrize("tenant", ["..", "a/pause", " %2F?#'é "])
