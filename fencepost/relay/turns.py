@@ -92,7 +92,7 @@ class Turns:
         return bool(busy)
 
     def set_slow_tenant_aside(self, track: Track, tenant: str, *, until: float) -> None:
-        """Give a tenant a track of its own, and the main track the time ``until``."""
+        """Move a tenant to its own track. The main track keeps its turn up to ``until``."""
         if self._split(track, {tenant}):
             self._is_sides_turn = False
             self._main_until = until

@@ -81,7 +81,7 @@ class Relay:
         self._next_login_at = -math.inf
         self._failures = 0
         self._is_aborted = False
-        # A hand-over does not begin the backoff anew. An edit does, since it clears the problem.
+        # A handover does not reset the backoff. An edit does, since it clears the problem.
         self._refused_logins = len(_LOGIN_PAUSES) if lease.problem else 0
 
     def __call__(self) -> float:

@@ -100,7 +100,7 @@ class Table(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """What is wrong, the SQL that mends it, and whether the relay stops until then."""
+    """What is wrong, the SQL that fixes it, and whether the relay stops until then."""
 
     message: str
     sql: str = ""

@@ -172,7 +172,7 @@ def test_a_table_made_from_a_model_is_relayed_after_the_advice(shop, app, tool):
     ],
     ids=["rule", "view", "read-only", "forced"],
 )
-def test_what_no_statement_can_safely_mend_is_explained(shop, change, said):
+def test_what_no_statement_can_safely_fix_is_explained(shop, change, said):
     shop.run(change.format(shop.login))
     assert said in shop.inspect().problem
 
