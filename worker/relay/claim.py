@@ -80,7 +80,7 @@ class TableClaim:
 
     def count_known_deletions(self) -> tuple[str, float] | None:
         """Return the server's run, and the most deletions that its statistics may show by now."""
-        known = self._deletions.ceiling + self._rows_changed["DELETE"]
+        known = self._known_deletions
         return (self._run, known) if math.isfinite(known) else None
 
     def start_on(self, outbox: SourceOutboxTable) -> None:
@@ -88,7 +88,7 @@ class TableClaim:
         self.is_granted = False
         self._first_look = None
         self._is_pooled = is_through_pooler(outbox.conn)
-        known = self._deletions.ceiling + self._rows_changed["DELETE"]
+        known = self._known_deletions
         self._rows_changed = outbox.rows_changed
         excused = int(outbox.conn.info.server_version < _PUNCTUAL_STATISTICS_VERSION)
         self._deletions = ChangeTally(excused=excused)
@@ -130,6 +130,10 @@ class TableClaim:
         self._since = ours.since
         self._renewed_at = self._clock()
         self.is_granted = True
+
+    @property
+    def _known_deletions(self) -> float:
+        return self._deletions.ceiling + self._rows_changed["DELETE"]
 
     def _look(self, outbox: SourceOutboxTable) -> readers.Sighting:
         # Lingering delays rows, so a relay that is under way needs a reason.
