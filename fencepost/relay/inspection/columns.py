@@ -76,6 +76,8 @@ def explain_type(table: Table, name: str) -> Finding:
         _TYPES[name] == "bytea" and column.type == "text"
     )
     message = f"{name} is {column.type}, and must be {_TYPES[name]} in the table and your model"
+    if name == "payload" and column.type == "oid":
+        message += "; first stop the producers that use @Lob, or a number is sent as their payload"
     return Finding(message, _change_type(table, column), stops=not is_tolerated)
 
 
@@ -133,7 +135,8 @@ def _check_id(table: Table) -> Iterator[Finding]:
         is_distinct = id_.is_unique or (has_event_ids and not event_id.has_constant_default)
         yield Finding(
             "the database does not number id, so rows can be out of order, or unread if they have"
-            " none; make it an identity column in your model",
+            " none; make it an identity column in your model, and first stop the producers that"
+            " number rows, or their ids collide with the database's",
             _number_rows(table),
             stops=not is_distinct,
         )
