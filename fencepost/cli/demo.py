@@ -32,9 +32,10 @@ from fencepost.cli.session import audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
-from fencepost.demo import customers, outage, setup, shop, takeover
+from fencepost.demo import customers, outage, retry, setup, shop, takeover
 from fencepost.demo.customers import (
     DOWN_ENDPOINT,
+    FLAKY_ENDPOINT,
     RETURNING_ENDPOINT,
     SLOW_ENDPOINT,
     TENANTS_WITH_PORTAL_LINKS,
@@ -248,7 +249,7 @@ class LiveDemo:
         self._started_at = read_database_time(self._connection_for_db_role())
         self._scenario_factories: list[Callable[[], Generator[None, None, None]]] = [
             self._publish_traffic,
-            self._announce_successful_retry,
+            self._demonstrate_retry,
             lambda: self._demonstrate_lease_takeover(environ),
             lambda: self._publish_on_outage_toggle(receivers),
             lambda: self._demonstrate_outage(receivers),
@@ -289,9 +290,7 @@ class LiveDemo:
 
     def _publish_traffic(self) -> Generator[None, None, None]:
         due = time.monotonic()
-        for tenant in itertools.chain(
-            TENANTS_WITH_PORTAL_LINKS[::-1], customers.weighted_tenant_sequence()
-        ):
+        for tenant in itertools.chain([DOWN_ENDPOINT.tenant], customers.weighted_tenant_sequence()):
             while time.monotonic() < due:
                 yield
             due = (
@@ -308,12 +307,11 @@ class LiveDemo:
                 yield
             self._publish_event(DOWN_ENDPOINT.tenant)
 
-    def _announce_successful_retry(self) -> Generator[None, None, None]:
-        while True:
-            delivery = self._find_recent_delivery(State.DELIVERED, 2)
-            if delivery and delivery.tenant != SLOW_ENDPOINT.tenant:
-                break
-            yield
+    def _demonstrate_retry(self) -> Generator[None, None, None]:
+        delivery = yield from retry.run_retry_scenario(
+            self._connection_for_db_role,
+            publish=partial(self._publish_event, FLAKY_ENDPOINT.tenant),
+        )
         self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
 
     def _demonstrate_outage(self, receivers: ReceiverServer) -> Generator[None, None, None]:

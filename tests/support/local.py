@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -43,7 +44,8 @@ class Command:
         def has_ended_or_said() -> bool:
             return self.process.poll() is not None or re.search(pattern, self.output) is not None
 
-        eventually(has_ended_or_said, within=within)
+        with suppress(AssertionError):  # the assertion below shows the output
+            eventually(has_ended_or_said, within=within)
         if self.process.poll() is not None:
             self._reader.join()
         found = re.search(pattern, self.output)
