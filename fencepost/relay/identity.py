@@ -141,6 +141,27 @@ class StoredRefusal:
         return _match_by_time(row, self.published) if is_gone else Match.UNKNOWN
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredKey:
+    """An idempotency key that is in use, with the fingerprint and address of its event."""
+
+    event_id: UUID
+    mac: bytes | None
+    subscription: UUID | None
+
+    def is_repeated_by(self, row: Row, keyring: Keyring) -> bool:
+        """Return whether a decrypted row is known to have that event's content."""
+        bodies = _bodies(row)
+        if self.mac is None or len(bodies) != 1 or row.subscription != self.subscription:
+            return False
+        types = {"event_type": row.event_type, "content_type": _content_type(row)}
+        with suppress(*_UNREADABLE, UnicodeError):
+            return events.matches_idempotency_fingerprint(
+                keyring, self.mac, payload=bodies[0], **types
+            )
+        return False
+
+
 def digest(row: Row) -> bytes:
     """Hash a row's content. Ids are derived from this, so it must never change."""
     bodies = _bodies(row)
@@ -161,8 +182,11 @@ def compute_mac(row: Row, keyring: Keyring) -> bytes:
 
 
 def _fields(row: Row) -> tuple[object, ...]:
-    content_type = events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
-    return row.tenant, row.event_type, content_type, row.subscription
+    return row.tenant, row.event_type, _content_type(row), row.subscription
+
+
+def _content_type(row: Row) -> str:
+    return events.JSON_CONTENT_TYPE if row.content_type is None else row.content_type
 
 
 def _bodies(row: Row) -> list[bytes]:

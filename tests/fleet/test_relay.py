@@ -126,6 +126,21 @@ def test_a_row_whose_event_is_still_on_the_former_node_is_recognised(fleet, app,
     assert [node.value("SELECT count(*) FROM webhook_events") for node in fleet] == [1, 0]
 
 
+def test_a_row_that_shares_the_id_of_a_moving_event_waits_to_be_compared(fleet, app, ours):
+    ours.add(app.url)
+    relay = ours.relay()
+    id_ = app.insert(tenant="acme")
+    settle(ours, app, relay)
+    fleet.b.rows("DELETE FROM webhook_tenant_outbox")
+    with closing(TenantMover(fleet.a.url, in_schema="public", actor="test")) as mover:
+        for steps, _ in enumerate(mover.move_tenant("acme", "a"), 1):
+            app.insert(tenant="acme", event_id=id_, refs=f'{{"order": "{steps}"}}')
+            ours.clock.skipped += 0.2
+            ours.drain(relay)
+    settle(ours, app, relay)
+    assert (len(waiting(fleet.a, "acme")), ours.refused()) == (steps, [])
+
+
 def test_what_one_node_has_lost_is_relayed_again(fleet, app, ours):
     ours.add(app.url, keep_seconds=600)
     relay = ours.relay()

@@ -70,8 +70,8 @@ class SourceEraser:
         deleted = certain.copy()
         if likely:
             outcome = self._writer.write_rows_as_events(likely)
-            self._reader.remove_relayed_rows(outcome, is_kept=False)
             done = {row.id for row in outcome.relayed_or_refused_rows}
+            self._reader.remove_relayed_rows(replace(outcome, to_erase=done), is_kept=False)
             self._postpone({row.tenant for row in likely if row.id not in done})
             deleted += [row for row in outcome.relayed_or_refused_rows if not row.is_left]
         if certain:

@@ -19,6 +19,7 @@ from fencepost.connections import as_wrong_node_error
 from fencepost.errors import NodeUnreachableError
 from fencepost.publish import NewEvent, Producer
 from fencepost.relay import rows as rules
+from fencepost.relay.identity import StoredKey
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError
 from fencepost.store.connections import connect
 from fencepost.store.fleet import Fleet, Node, read_fleet
@@ -58,6 +59,11 @@ _FOREIGN_MARK_REASON: Final = (
     "its relayed_at was not set by this source's relay, so it may have been sent from elsewhere;"
     " a retry sends it"
 )
+_CHANGEABLE_RULES: Final = {
+    RefusalCode.TOO_LARGE,
+    RefusalCode.NOT_ENCRYPTED,
+    RefusalCode.SCHEMA_MISMATCH,
+}
 _INVALID_ROW_ERRORS: Final = (
     psycopg.DataError,
     psycopg.IntegrityError,
@@ -95,7 +101,7 @@ class BatchWriteResult:
     Attributes:
         done: the rows whose event or refusal is committed, grouped by the time of the write on the
             clock of the node that stored it.
-        to_erase: the ids of removed tenants' rows, which no source keeps.
+        to_erase: the ids of the rows that no source may keep, such as a removed tenant's.
         cut_at: the index of the first row that was not looked at, if schema checks took too long.
         slowest_tenant: the tenant whose checks took longest in a batch that was cut.
     """
@@ -319,11 +325,15 @@ class SourceEventWriter:
             if writes.skipped and row.event_id in writes.skipped:
                 at, objection = writes.skipped.pop(row.event_id)
                 _check_repeat(row, objection)
-                writes.committed[row.event_id] = at or prepared.now
+                if not self._hold_if_event_is_moving(row, prepared):
+                    writes.committed[row.event_id] = at or prepared.now
                 return None
             content = rules.validate_row(row, prepared.rules)
         except RowRefusedError as error:
-            writes.refused.append((row, error))
+            if error.code in _CHANGEABLE_RULES and self._is_kept_repeat(row, prepared):
+                writes.committed[row.event_id] = prepared.now
+            elif row.tenant not in self.held:
+                writes.refused.append((row, error))
             return None
         event = NewEvent(
             row.event_type,
@@ -335,6 +345,33 @@ class SourceEventWriter:
             row.subscription,
         )
         return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.traceparent)
+
+    def _hold_if_event_is_moving(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+        """Hold a row's tenant while its id belongs to an event that no node can show to compare."""
+        if prepared.is_fleet and row.tenant is not None:
+            key = self._read_key(row, prepared)
+            if key and key.event_id == row.event_id:
+                self.held[row.tenant] = prepared.homes.get(row.tenant)
+        return row.tenant in self.held
+
+    def _is_kept_repeat(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
+        """Return whether a kept row repeats a key. It made no event, so later rules spare it."""
+        if row.relayed_at is None or row.idempotency_key is None:
+            return False
+        key = self._read_key(row, prepared)
+        return key is not None and key.is_repeated_by(row, self._context.producer.keyring)
+
+    def _read_key(self, row: Row, prepared: OwnerFactsForBatch) -> StoredKey | None:
+        """Read a row's idempotency key from its tenant's node, or hold the tenant."""
+        node = prepared.homes.get(row.tenant or "")
+        try:
+            with self._use_node_connection(node) as conn:
+                return intake.read_key(conn, row)
+        except NodeUnreachableError:
+            self.held[row.tenant or ""] = node
+        except (UnicodeError, psycopg.DataError):  # our encoding cannot have such a key
+            pass
+        return None
 
     def _publish_to_node(
         self, name: str | None, batch: Sequence[ValidatedOutboxRow], writes: _Writes

@@ -121,24 +121,20 @@ class SourceReader:
 
         A row that was too large to copy is always marked and never deleted here.
         """
-        with self.source.borrow_outbox() as outbox:
-            finished.mark_relayed(
-                outbox, [row for row in outcome.relayed_or_refused_rows if row.is_left], None
-            )
-        if not is_kept:
-            with self.source.borrow_outbox() as outbox:
-                finished.delete_rows(
-                    outbox, [row for row in outcome.relayed_or_refused_rows if not row.is_left]
-                )
-            return
         for at, rows in outcome.done.items():
             copied = [row for row in rows if not row.is_left]
-            erased = [row for row in copied if row.id in outcome.to_erase]
-            kept = [row for row in copied if row.id not in outcome.to_erase]
+            others = [row for row in copied if row.id not in outcome.to_erase]
+            if len(copied) < len(rows):
+                with self.source.borrow_outbox() as outbox:
+                    finished.mark_relayed(outbox, [row for row in rows if row.is_left], None)
+            if erased := [row for row in copied if row.id in outcome.to_erase]:
+                with self.source.borrow_outbox() as outbox:
+                    finished.erase_rows(outbox, erased)
             with self.source.borrow_outbox() as outbox:
-                finished.delete_rows(outbox, erased)
-            with self.source.borrow_outbox() as outbox:
-                finished.mark_relayed(outbox, kept, at)
+                if is_kept:
+                    finished.mark_relayed(outbox, others, at)
+                else:
+                    finished.delete_rows(outbox, others)
 
     def _sweep_if_due(self) -> None:
         with self.source.borrow_outbox() as outbox:

@@ -13,6 +13,7 @@ from psycopg import Connection, errors
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.lists import fetch_all, fetch_column
 from fencepost.store.queries import load_named_statements
+from fencepost.store.relay.finished import find_scan_end
 from fencepost.store.relay.outbox import (
     MAX_BATCH_ROWS,
     SourceOutboxTable,
@@ -79,7 +80,7 @@ class Candidates(NamedTuple):
 def find_rows(outbox: SourceOutboxTable, erasures: Sequence[Erasure], *, after: int) -> Candidates:
     """Look through the next rows of the table."""
     ((encoding,),) = outbox.run_statement(_SQL.read_encoding)
-    ((last, count),) = outbox.run_statement(_SQL.measure_step, after=after, limit=ROWS_PER_STEP)
+    last = find_scan_end(outbox, after=after, max_scanned=ROWS_PER_STEP)
     codec = python_codec_for(encoding)
     tenants = [each.tenant for each in erasures if each.tenant and not each.event]
     keys = [each.idempotency_key for each in erasures if each.idempotency_key]
@@ -97,4 +98,4 @@ def find_rows(outbox: SourceOutboxTable, erasures: Sequence[Erasure], *, after: 
     )
     if len(found) == MAX_BATCH_ROWS:
         return Candidates(dict(found), found[-1][0])
-    return Candidates(dict(found), last if count == ROWS_PER_STEP else None)
+    return Candidates(dict(found), last)

@@ -33,12 +33,10 @@ SELECT current_setting('server_encoding')
 -- row, and then only its millisecond is known. An oversized row is deleted with its refusal.
 SELECT o.id, CASE WHEN NOT {is_waiting} THEN date_part('epoch', o.relayed_at) END
   FROM {table} o
- WHERE o.id > %(after)s::bigint AND o.id <= %(last)s::bigint AND o.relayed_at IS DISTINCT FROM 'infinity'
+ WHERE o.id > %(after)s::bigint AND (o.id <= %(last)s::bigint OR %(last)s::bigint IS NULL)
+   AND o.relayed_at IS DISTINCT FROM 'infinity'
    AND (convert_to(o.tenant, %(encoding)s) IN (SELECT unnest(%(tenants)s::bytea[]))
         OR convert_to(o.idempotency_key, %(encoding)s) IN (SELECT unnest(%(keys)s::bytea[]))
         OR substring(uuid_send(o.event_id::uuid) FOR 6) IN (SELECT unnest(%(id_times)s::bytea[]))
         OR greatest(floor(date_part('epoch', o.published_at) * 1000), 0) IN (SELECT unnest(%(milliseconds)s::float8[])))
  ORDER BY o.id LIMIT %(limit)s
-
--- name: measure_step
-SELECT max(id), count(*) FROM (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT %(limit)s) o

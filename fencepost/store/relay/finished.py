@@ -54,9 +54,8 @@ def read_rows_relayed_since(
     scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
     marked = outbox.run_statement(_SQL.list_marked, since=since, limit=MAX_BATCH_ROWS, **scan)
     ids = [id_ for (id_,) in marked]
-    if len(ids) < MAX_BATCH_ROWS:
-        marked = outbox.run_statement(_SQL.last_scanned, **scan)
-    return replace(read_rows(outbox, params, ids), scanned_to=marked[-1][0])
+    scanned_to = ids[-1] if len(ids) == MAX_BATCH_ROWS else find_scan_end(outbox, **scan)
+    return replace(read_rows(outbox, params, ids), scanned_to=scanned_to)
 
 
 def requeue_rows(outbox: SourceOutboxTable, rows: Sequence[Row], *, oversized_from: int) -> int:
@@ -78,9 +77,7 @@ def read_rows_relayed_before(
     )
     expired = {id_: relayed_at for id_, relayed_at in kept if relayed_at is not None}
     read = outbox.read_batch(_expand(_SQL.expired), read_params, ids=array_literal(expired))
-    scanned_to = None
-    if len(kept) < MAX_BATCH_ROWS:
-        ((scanned_to,),) = outbox.run_statement(_SQL.last_scanned, **scan)
+    scanned_to = None if len(kept) == MAX_BATCH_ROWS else find_scan_end(outbox, **scan)
     rows = [replace(row, relayed_at=expired[row.id]) for row in read.rows]
     return replace(read, rows=rows, scanned_to=scanned_to)
 
@@ -90,6 +87,13 @@ def read_oversized_row(
 ) -> OutboxReadResult:
     """Read a row that was left in the source because it was too large to copy."""
     return outbox.read_batch(_SQL.oversized, reading, id=id_)
+
+
+def find_scan_end(outbox: SourceOutboxTable, *, after: int, max_scanned: int) -> int | None:
+    """Return the last of the next ``max_scanned`` ids, or None if they reach the table's end."""
+    last: int | None
+    ((last,),) = outbox.run_statement(_SQL.find_scan_end, after=after, max_scanned=max_scanned)
+    return last
 
 
 def _delete(outbox: SourceOutboxTable, statement: LiteralString, rows: Sequence[Row]) -> None:

@@ -21,7 +21,7 @@ SELECT id::bigint,
  WHERE {is_kept}
  ORDER BY o.id LIMIT %(limit)s
 
--- name: last_scanned
+-- name: find_scan_end
 SELECT CASE WHEN (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id DESC LIMIT 1)::numeric
                  - (SELECT id FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT 1) >= %(max_scanned)s
             THEN (SELECT o.id::bigint FROM {table} o WHERE o.id > %(after)s::bigint ORDER BY o.id OFFSET %(max_scanned)s - 1 LIMIT 1) END

@@ -14,7 +14,7 @@ from psycopg.rows import TupleRow, class_row, tuple_row
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
 from fencepost.publish import NewEvent, Producer, SealedEvent
-from fencepost.relay.identity import StoredEvent, StoredRefusal
+from fencepost.relay.identity import StoredEvent, StoredKey, StoredRefusal
 from fencepost.relay.rows import (
     EventValidationRules,
     RefusalCode,
@@ -140,6 +140,12 @@ def read_sealed(conn: Connection[Any], stored: StoredEvent | StoredRefusal) -> b
     statement = _SQL.read_payload if isinstance(stored, StoredEvent) else _SQL.read_refusal
     sealed: bytes | None = fetch_value(conn, statement, {"id": stored.id})
     return sealed
+
+
+def read_key(conn: Connection[Any], row: Row) -> StoredKey | None:
+    """Return a row's idempotency key, if it is in use. Without a key, its id serves as one."""
+    params = {"tenant": row.tenant, "key": row.idempotency_key or str(row.event_id)}
+    return fetch_one(conn, StoredKey, _SQL.read_key, params)
 
 
 class NodeRecordOfSource(NamedTuple):

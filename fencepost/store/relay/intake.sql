@@ -52,6 +52,12 @@ SELECT (SELECT sealed FROM webhook_payloads WHERE event_id = %(id)s)
 -- name: read_refusal
 SELECT (SELECT sealed FROM webhook_source_refusals WHERE id = %(id)s)
 
+-- name: read_key
+SELECT k.event_id, k.mac, (SELECT e.only_subscription_id FROM webhook_events e WHERE e.id = k.event_id) AS subscription
+  FROM (SELECT event_id, mac FROM webhook_idempotency_keys WHERE key = %(key)s AND %(tenant)s::text IS NULL
+         UNION ALL
+        SELECT event_id, mac FROM webhook_tenant_idempotency_keys WHERE key = %(key)s AND tenant = %(tenant)s) k
+
 -- name: server
 -- Identifies the PostgreSQL server's current run. The value changes with every restart, failover and restore, any of which may lose
 -- commits.

@@ -253,3 +253,20 @@ def test_erasing_a_direct_event_deletes_a_kept_row_that_repeats_it(
     fencepost.run("event", "erase", id_, "--yes")
     ours.tidy(relay)
     assert (app.count(), ours.refused()) == (0, [])
+
+
+@pytest.mark.parametrize("is_scanned", [True, False], ids=["by the scan", "as a new row"])
+def test_a_waiting_row_is_erased_durably(app, ours, relay, fencepost, monkeypatch, is_scanned):
+    app.conn.execute(
+        "CREATE TABLE commits (setting text);"
+        "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " INSERT INTO public.commits VALUES (current_setting('synchronous_commit'));"
+        " RETURN NULL; END $$;"
+        "CREATE TRIGGER note AFTER DELETE ON fencepost_outbox FOR EACH ROW EXECUTE FUNCTION note()"
+    )
+    if not is_scanned:
+        monkeypatch.setattr(erasures, "list_queued", lambda *_: [])
+    app.insert(tenant="acme")
+    remove(fencepost)
+    ours.tidy(relay)
+    assert app.conn.execute("TABLE commits").fetchall() == [("local",)]

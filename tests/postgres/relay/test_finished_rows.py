@@ -148,3 +148,16 @@ def test_a_failover_requeues_only_what_it_lost_also_an_oversized_row(app, ours, 
     records.conn.execute("UPDATE webhook_publish_settings SET max_payload_bytes = 1000000")
     ours.tidy(relay)
     assert ours.event_ids() == [id_, oversized]
+
+
+@pytest.mark.parametrize("tenant", [None, "acme"])
+def test_a_stricter_rule_spares_a_kept_repeat_unless_it_was_changed(app, ours, records, tenant):
+    ours.add(app.url, keep_seconds=600)
+    first, _, changed = (app.insert(idempotency_key="k", tenant=tenant) for _ in range(3))
+    ours.drain(relay := ours.relay())
+    app.conn.execute("UPDATE fencepost_outbox SET payload = '[]' WHERE event_id = %s", [changed])
+    records.conn.execute("UPDATE webhook_publish_settings SET require_sealed = true")
+    pass_time(records.conn, 601)
+    ours.tidy(relay)
+    assert [row.id for row in ours.refused()] == [changed]
+    assert (ours.event_ids(), app.count()) == ([first], 0)
