@@ -830,6 +830,20 @@ FAULTS: Final = [
         ("tests/postgres/relay/test_shared_ids.py",),
     ),
     Fault(
+        "a row passes as a repeat of an event that is moving",
+        "worker/relay/intake.py",
+        "if key and key.event_id == row.event_id:",
+        "if False:",
+        ("tests/fleet/test_relay.py",),
+    ),
+    Fault(
+        "a changed kept row passes as a repeat",
+        "worker/relay/intake.py",
+        " and key.is_repeated_by(row, self._context.producer.keyring)",
+        "",
+        ("tests/postgres/relay/test_finished_rows.py",),
+    ),
+    Fault(
         "a row that cannot be compared is sent",
         "worker/relay/intake.py",
         "if identity.is_doubtful:",
