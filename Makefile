@@ -63,7 +63,7 @@ PLAYWRIGHT := chromium libatomic1
 # What targets need of the machine. Each names needs.X first, so that it is checked before any long step.
 NEEDS.test := $(PLAYWRIGHT) loopback
 NEEDS.browser := $(PLAYWRIGHT) curl
-NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pgbouncer php-cli postfix postgresql-client ruby systemd tinyproxy-bin
+NEEDS.slow := $(PLAYWRIGHT) curl default-jdk-headless git iproute2 micromamba pgbouncer php-cli postfix postgresql-client ruby systemd tini tinyproxy-bin
 NEEDS.wire := apache2-bin curl haproxy nginx-light nodejs
 NEEDS.browsers := firefox-esr webkit2gtk-driver xvfb
 NEEDS.pg15 := $(if $(wildcard $(PG15_BIN)/postgres),,postgresql-15)
