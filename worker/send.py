@@ -24,7 +24,6 @@ from fencepost.deliveries.retry import (
 )
 from fencepost.deliveries.states import Cause, State
 from fencepost.encryption.keyring import Keyring
-from fencepost.events import extract_trace_id
 from fencepost.logs import LogLineBatch
 from fencepost.models import AttemptResult, ErrorClass, FailureSubcategory, Lease, OutgoingRequest
 from fencepost.store.history.deliveries import seal_response
@@ -33,6 +32,7 @@ from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.store.sending.workers import EndpointSlowdownCause
 from fencepost.subscriptions import chat, templates
 from fencepost.subscriptions.request import build_request_headers
+from fencepost.traces import extract_trace_id
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.prepare import (

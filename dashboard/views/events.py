@@ -45,7 +45,6 @@ from fencepost.errors import (
     KeyUnavailableError,
     UndecryptableError,
 )
-from fencepost.events import extract_trace_id
 from fencepost.local import practice
 from fencepost.models import source_name_from_event_host
 from fencepost.store.history import deliveries, events
@@ -53,6 +52,7 @@ from fencepost.store.history.event_log import build_logged_events, explain_unsen
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.sending.bodies import list_filter_rejections
 from fencepost.store.sending.refused_rows import read_refusals_of_row
+from fencepost.traces import extract_trace_id
 
 blueprint = Blueprint("events", __name__)
 

@@ -33,7 +33,6 @@ from fencepost.errors import (
     SettingsError,
     UndecryptableError,
 )
-from fencepost.events import extract_trace_id
 from fencepost.files import FileTooLargeError, read_all_within_limit
 from fencepost.models import source_name_from_event_host
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
@@ -48,6 +47,7 @@ from fencepost.store.history.events import (
     read_payload_check_failure,
 )
 from fencepost.store.sending.bodies import list_filter_rejections
+from fencepost.traces import extract_trace_id
 
 _MAX_NDJSON_LINES: Final = 100_000
 

@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 from uuid import UUID
 
-from fencepost import events
+from fencepost import events, traces
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
 from fencepost.subscriptions.headers import HeaderNameAndValue
 from fencepost.subscriptions.options import SendingOptions
@@ -76,7 +76,7 @@ def build_request_headers(
         delivery_headers.append((names.tenant, quote(tenant, safe=_TENANT_HEADER_SAFE_CHARS)))
     if traceparent:
         delivery_headers.append(
-            (events.TRACEPARENT_HEADER, events.child_traceparent(traceparent, delivery_id, attempt))
+            (traces.TRACEPARENT_HEADER, traces.traceparent_to_send(traceparent))
         )
     # Drop any of Fencepost's headers whose name a custom or signature header already uses.
     if custom or names != DEFAULT_CONVENTIONS.header_names:

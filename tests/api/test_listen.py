@@ -269,7 +269,7 @@ def test_requests_are_a_workers_but_for_their_secret(
     sent, expected = ({k.lower(): v for k, v in each.headers} for each in (ours, theirs))
     assert sent.keys() == expected.keys()
     assert {name for name in sent if sent[name] != expected[name]} - {"webhook-timestamp"} == {
-        "host", "webhook-signature", "fencepost-delivery", "traceparent", "x-key",
+        "host", "webhook-signature", "fencepost-delivery", "x-key",
     }  # fmt: skip
     assert len(api.get(f"/deliveries?tenant={tenant}")["data"]) == 1
     again = CliRunner().invoke(cli, ["listen", "--print-secret", "--url", site, "--token", token])

@@ -14,7 +14,6 @@ from flask.testing import FlaskClient
 from werkzeug.test import TestResponse
 
 from fencepost.deliveries.states import Cause, State
-from fencepost.events import child_traceparent
 from fencepost.models import RECEIVER_CLOSED_EARLY_REASON
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.dashboard import portal_client
@@ -61,7 +60,7 @@ def test_the_trace_that_it_carried_on_is_told(
 ) -> None:
     event = records.value("UPDATE webhook_events SET traceparent = %s RETURNING id", VALID[0])
     sent = dict(ask("/attempts/1").json["headers"])  # type: ignore[index]
-    assert sent["traceparent"] == child_traceparent(VALID[0], delivery, 1)
+    assert sent["traceparent"] == VALID[0]
     assert TRACE in viewer.get(f"/events/{event}").text
 
 

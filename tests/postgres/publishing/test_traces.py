@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
-from uuid import UUID
 
 import psycopg
 import pytest
@@ -120,10 +119,7 @@ def test_each_attempt_carries_it_on(
         first, second = receiver.wait_for(2)
         db.execute("SELECT webhook_publish('a.b', '{}')")
         *_, untraced = receiver.wait_for(4)
-    half = UUID(first.header("fencepost-delivery")).int % 2**64
-    assert [got.header("traceparent") for got in (first, second)] == [
-        f"00-{TRACE}-{half + attempt:016x}-01" for attempt in (1, 2)
-    ]
+    assert [got.header("traceparent") for got in (first, second)] == [TRACED, TRACED]
     assert "traceparent" not in {name.lower() for name, _ in untraced.headers}
     lines = "\n".join(record.getMessage() for record in caplog.records).splitlines()
     assert [line.rpartition(" trace_id=")[2] for line in lines] == [TRACE, TRACE, "None", "None"]
