@@ -343,6 +343,11 @@ class Settings:
         default="",
         shown="the request's address, or `FENCEPOST_BIND`",
     )
+    portal_only: bool = declare_setting(
+        read.parse_bool,
+        "`1` makes a dashboard serve only the portal, the customers' API and the probes",
+        default="0",
+    )
     portal_name: str = declare_setting(
         read.parse_display_label, "your company's name in the portal", default=""
     )
