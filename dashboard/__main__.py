@@ -25,6 +25,7 @@ from gunicorn import util
 from gunicorn.app.base import BaseApplication
 from gunicorn.arbiter import Arbiter
 from gunicorn.glogging import Logger
+from gunicorn.workers import base
 from gunicorn.workers.gthread import TConn, ThreadWorker
 
 from fencepost import logs
@@ -109,6 +110,16 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn has no types
         super().setup(cfg)
         self.error_log.handlers.clear()
         self.error_log.propagate = True
+
+
+class HeartbeatInMemory(base.WorkerTmp):  # type: ignore[misc]  # gunicorn has no types
+    """The file that a process touches to show that it is alive. On Linux it needs no folder."""
+
+    def __init__(self, cfg: object) -> None:
+        try:
+            self._tmp = os.fdopen(os.memfd_create("heartbeat"), "w+b", 0)
+        except (AttributeError, OSError):
+            super().__init__(cfg)
 
 
 class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
@@ -253,6 +264,7 @@ class GunicornApplication(BaseApplication):  # type: ignore[misc]  # gunicorn ha
 
     def run(self) -> None:
         """Serve until signalled."""
+        base.WorkerTmp = HeartbeatInMemory
         GunicornMaster(self, self._startup).run()
 
     def load(self) -> Flask:

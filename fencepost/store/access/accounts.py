@@ -62,6 +62,7 @@ _SSO_AUDIT_ACTOR_NAME: Final = "single sign-on"  # the audit log's actor for cha
 INVITATION_LIFETIME: Final = timedelta(days=1)
 
 _TOKEN_PATTERN: Final = re.compile(r"fp_([0-9a-f]{32})_([A-Za-z0-9_-]{43})")
+_GIVEN_TOKEN_PATTERN: Final = re.compile(r"[!-~]{32,512}")  # a value of FENCEPOST_ADMIN_TOKEN
 _MAX_TOKEN_LIFETIME: Final = timedelta(days=MAX_TOKEN_LIFETIME_DAYS)
 
 
@@ -299,6 +300,22 @@ def create_token(
     return token, f"fp_{token.id.hex}_{secret}"
 
 
+def add_given_token(conn: Connection[Any], name: str, text: str, *, actor: str) -> bool:
+    """Make a secret from the settings an admin's token. Return False if it ever was one."""
+    require_transaction(conn)
+    params = {"name": name, "secret_hash": token_hash_of(text, "admin"), "actor": actor}
+    query = _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.add_given_token)
+    if token := fetch_one(conn, ApiToken, query, params):
+        _audit_token_change(conn, token, actor, "token.create", {})
+    return token is not None
+
+
+def find_given_token(conn: Connection[Any], text: str) -> ApiToken | None:
+    """Return the token that ``add_given_token`` made of a secret, even if it is revoked."""
+    query = _compose_token_query(_UNBOUND_TOKENS_TABLE, _SQL.find_given_token)
+    return fetch_one(conn, ApiToken, query, {"secret_hash": token_hash_of(text, "admin")})
+
+
 def _require_any_customer_scope(scopes: Collection[str]) -> None:
     if set(scopes).isdisjoint(CUSTOMER_SCOPES):
         needed = ", ".join(CUSTOMER_SCOPES)
@@ -328,18 +345,22 @@ def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
     updated at most once a minute; the caller commits.
     """
     match = _TOKEN_PATTERN.fullmatch(text)
-    if match is None:
+    if match is None and not _GIVEN_TOKEN_PATTERN.fullmatch(text):
         return None
     hashes = {
-        "secret_hash": hash_session_token(match[2]),
+        "secret_hash": token_hash_of(text, "admin"),
         "customer_hash": token_hash_of(text, CUSTOMER_ROLE),
     }
-    return _fetch_token(conn, _SQL.read_token, {"id": UUID(match[1]), **hashes})
+    return _fetch_token(conn, _SQL.read_token, {"id": match and UUID(match[1]), **hashes})
 
 
 def token_hash_of(text: str, role: str) -> bytes:
-    """Return the hash under which a valid token is stored."""
-    return _hash_api_token_secret(text.split("_", 2)[2], role)
+    """Return the hash under which a valid token is stored. ``Bearer`` may precede it."""
+    text = text.rsplit(maxsplit=1)[-1]
+    if match := _TOKEN_PATTERN.fullmatch(text):
+        return _hash_api_token_secret(match[2], role)
+    # The prefix keeps the secret part of an ordinary token from passing as a given one.
+    return hash_session_token(f"given {text}")
 
 
 def _hash_api_token_secret(secret: str, role: str) -> bytes:

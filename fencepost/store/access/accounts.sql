@@ -53,6 +53,15 @@ VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %
         least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
 RETURNING {columns}
 
+-- name: add_given_token
+INSERT INTO {tokens} (id, name, secret_hash, role, created_by)
+VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, 'admin', %(actor)s)
+ON CONFLICT (secret_hash) DO NOTHING
+RETURNING {columns}
+
+-- name: find_given_token
+SELECT {columns} FROM {tokens} WHERE secret_hash = %(secret_hash)s
+
 -- name: lock_token
 -- Lock a token while it creates a child token. A concurrent revocation then waits, and so lists the new child in the audit log.
 SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
@@ -78,7 +87,8 @@ t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT {columns}
       FROM {tokens} k CROSS JOIN t
-     WHERE k.secret_hash IN (%(secret_hash)s, %(customer_hash)s) AND k.id = %(id)s
+     WHERE k.secret_hash IN (%(secret_hash)s, %(customer_hash)s)
+       AND (%(id)s::uuid IS NULL OR k.id = %(id)s)   -- the text of a given token has no id
        AND k.revoked_at IS NULL AND (k.expires_at IS NULL OR k.expires_at > t.now)
 ),
 used AS (
