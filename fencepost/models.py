@@ -365,6 +365,7 @@ class Event:
     sealed_by: str | None
     only_subscription_id: UUID | None
     traceparent: str | None
+    tracestate: str | None
     erased_at: datetime | None
     created_at: datetime
     is_fanned_out: bool  # True even if no subscription matched

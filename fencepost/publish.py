@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any, ClassVar, Final, NamedTuple, Self
 from uuid import UUID
 
-from fencepost import connections, events
+from fencepost import connections, events, traces
 from fencepost.catalogue import json_schemas
 from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import AnyConnection, StatementGenerator
@@ -37,6 +37,7 @@ from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.queries import load_named_statements
+from fencepost.traces import Trace
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ def publish(
     refs: Mapping[str, events.IdLike] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
+    tracestate: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
     """Publish an event in the caller's transaction.
@@ -93,9 +95,10 @@ def publish(
             for ``*`` get both.
         refs: Up to 10 names and values to find the event by, such as ``{"order": 4711}``.
         subscription: Deliver only to the subscription with this id, whatever its event types.
-        traceparent: The W3C trace context to propagate, for this event and later ones in the
-            transaction. Defaults to the current OpenTelemetry span, then to the transaction's
-            ``fencepost.traceparent`` setting.
+        traceparent: The W3C trace context to propagate. If it is absent or invalid, that of the
+            current OpenTelemetry span applies, then the transaction's ``fencepost.traceparent``.
+            Without ``FENCEPOST_OUTBOX``, later events in the transaction inherit it.
+        tracestate: The vendors' entries that go with the argument ``traceparent``.
         producer: Keys and limits. Defaults to this process's settings, which are read once.
 
     Returns:
@@ -122,7 +125,7 @@ def publish(
     body = encode_payload(payload, content_type)
     event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _given_or_current_traceparent(traceparent)
+    trace = _given_or_current_trace(traceparent, tracestate)
     if producer.to_outbox:
         return connections.run_statements(_write_to_outbox(event, producer, trace), run)
     producer = _load_keys_and_get_producer(
@@ -145,6 +148,7 @@ async def apublish(
     refs: Mapping[str, events.IdLike] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
+    tracestate: str | None = None,
     producer: Producer | None = None,
 ) -> UUID:
     """Publish an event in the caller's transaction, on an asynchronous connection.
@@ -160,7 +164,7 @@ async def apublish(
     body = encode_payload(payload, content_type)
     event = make_event(event_type, body, content_type, idempotency_key, tenant, refs, subscription)
     document = producer.check(event)
-    trace = _given_or_current_traceparent(traceparent)
+    trace = _given_or_current_trace(traceparent, tracestate)
     if producer.to_outbox:
         return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
@@ -179,13 +183,13 @@ def publish_event_batch(
     connection: AnyConnection,
     events: Sequence[NewEvent],
     *,
-    traceparent: str | None = None,
+    trace: Trace | None = None,
     producer: Producer | None = None,
 ) -> list[Published]:
     """Publish a batch in few round trips, and return one result per event, in order.
 
-    Events that share an idempotency key are published once. ``traceparent`` is neither validated
-    nor taken from OpenTelemetry. With several events, errors include the 1-based position.
+    Events that share an idempotency key are published once. ``trace`` is not taken from
+    OpenTelemetry. With several events, errors include the 1-based position.
 
     Raises:
         IdempotencyConflictError: Earlier events may already be in the transaction, so roll it back.
@@ -195,17 +199,17 @@ def publish_event_batch(
     run = _make_statement_runner(connection, producer)
     if producer.to_outbox:
         _validate_events(events, producer, run)
-        steps = (_write_to_outbox(event, producer, traceparent) for event in events)
+        steps = (_write_to_outbox(event, producer, trace) for event in events)
         return [Published(connections.run_statements(each, run), duplicate=False) for each in steps]
     producer = _load_keys_and_get_producer(
         producer, run, connections.database_cache_key(connection)
     )
     _validate_events(events, producer, run)
-    return _write_events(events, producer, run, traceparent)
+    return _write_events(events, producer, run, trace)
 
 
-BatchWriter = Callable[[AnyConnection, str | None], list["Published"]]
-"""Writes validated events, given a connection to the same database and the ``traceparent``."""
+BatchWriter = Callable[[AnyConnection, Trace | None], list["Published"]]
+"""Writes validated events, given a connection to the same database and their trace."""
 
 
 def validate_event_batch(
@@ -215,8 +219,8 @@ def validate_event_batch(
     run = _make_statement_runner(connection, producer)
     ready = _load_keys_and_get_producer(producer, run, connections.database_cache_key(connection))
     _validate_events(events, ready, run)
-    return lambda later, traceparent: _write_events(
-        events, ready, _make_statement_runner(later, ready), traceparent
+    return lambda later, trace: _write_events(
+        events, ready, _make_statement_runner(later, ready), trace
     )
 
 
@@ -224,7 +228,7 @@ def _write_events(
     events: Sequence[NewEvent],
     producer: Producer,
     run: connections.StatementRunner,
-    traceparent: str | None,
+    trace: Trace | None,
 ) -> list[Published]:
     use_simple_sql = all(map(_can_use_simple_sql, events))
     # A large batch takes several statements, so check all its tenants and subscriptions before
@@ -242,7 +246,7 @@ def _write_events(
         batch = [
             producer.seal(event) for event in events[start : start + _MAX_EVENTS_PER_STATEMENT]
         ]
-        results = run(statement, _sql_params_for_batch(batch, producer, traceparent))
+        results = run(statement, _sql_params_for_batch(batch, producer, trace))
         _raise_if_event_refused(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
             try:
@@ -349,7 +353,7 @@ def publish_internal_events(
 
 
 def _write_to_outbox(
-    event: NewEvent, producer: Producer, traceparent: str | None
+    event: NewEvent, producer: Producer, trace: Trace | None
 ) -> StatementGenerator[UUID]:
     if producer.keyring.seals_with_kms_key:
         raise SettingsError(
@@ -372,7 +376,7 @@ def _write_to_outbox(
         "content_type": event.content_type,
         "idempotency_key": event.idempotency_key,
         "subscription": event.subscription,
-        "traceparent": traceparent,
+        "traceparent": trace and trace.for_outbox(),
         "encrypted": outbox_rows.encrypt_payload_and_refs(row, producer.keyring),
     }
     yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.insert, producer.schema), parameters
@@ -619,10 +623,10 @@ def _can_use_simple_sql(event: NewEvent) -> bool:
 
 
 def _build_publish_statement(
-    event: NewEvent, producer: Producer, traceparent: str | None
+    event: NewEvent, producer: Producer, trace: Trace | None
 ) -> tuple[str, connections.NamedSqlParameters]:
     statement = _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_for
-    parameters = _sql_params_for_event(producer.seal(event), producer, traceparent)
+    parameters = _sql_params_for_event(producer.seal(event), producer, trace)
     return _qualify_sql_with_schema(statement, producer.schema), parameters
 
 
@@ -638,16 +642,24 @@ def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 
             pass
 
 
-def _given_or_current_traceparent(traceparent: str | None) -> str | None:
-    if traceparent is None:
-        return events.current_traceparent()
-    traceparent = events.require_str_argument("traceparent", traceparent)
-    events.check_traceparent(traceparent)
-    return traceparent
+def _given_or_current_trace(traceparent: str | None, tracestate: str | None) -> Trace | None:
+    trace = traces.parse(traceparent, tracestate)
+    if traceparent and not trace:
+        _warn_once_of_invalid_trace()
+    return trace or traces.current()
+
+
+@cache
+def _warn_once_of_invalid_trace() -> None:
+    log.warning("A traceparent was ignored: it must be a str like 00-traceid-parentid-flags.")
+
+
+def _trace_params(trace: Trace | None) -> Mapping[str, object]:
+    return {"traceparent": trace and trace.parent, "tracestate": trace and trace.state}
 
 
 def _sql_params_for_event(
-    sealed: SealedEvent, producer: Producer, traceparent: str | None = None
+    sealed: SealedEvent, producer: Producer, trace: Trace | None = None
 ) -> Mapping[str, object]:
     return {
         "event_id": sealed.id,
@@ -662,12 +674,12 @@ def _sql_params_for_event(
         "refs": sealed.refs,
         "subscription": sealed.event.subscription,
         "node": producer.node,
-        "traceparent": traceparent,
+        **_trace_params(trace),
     }
 
 
 def _sql_params_for_batch(
-    batch: Sequence[SealedEvent], producer: Producer, traceparent: str | None = None
+    batch: Sequence[SealedEvent], producer: Producer, trace: Trace | None = None
 ) -> Mapping[str, object]:
     return {
         "event_ids": [sealed.id for sealed in batch],
@@ -681,7 +693,7 @@ def _sql_params_for_batch(
         "refs": [sealed.refs or b"" for sealed in batch],
         **_tenant_and_subscription_params([sealed.event for sealed in batch]),
         "node": producer.node,
-        "traceparent": traceparent,
+        **_trace_params(trace),
     }
 
 

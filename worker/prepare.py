@@ -11,6 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost import traces
 from fencepost.caches import put_with_eviction
 from fencepost.deliveries.masking import CredentialMask, credentials_in_request
 from fencepost.deliveries.retry import escape_and_truncate
@@ -103,7 +104,7 @@ class PreparedDelivery:
     endpoint: DecryptedEndpoint
     content_type: str
     body: bytes = field(repr=False)
-    traceparent: str | None = None
+    trace: traces.Trace | None = None
     named_tenant: str | None = None  # the event's tenant, if the subscription is for every tenant
     # The values for the subscription's header templates.
     header_parts: Mapping[str, str] | None = field(default=None, repr=False)
@@ -462,9 +463,8 @@ class DeliveryPreparer:
                     event_type=claimed.event_type,
                 )
                 payload.sealed = b""
-            return PreparedDelivery(
-                claimed, endpoint, payload.content_type, payload.opened, payload.traceparent
-            )
+            trace = traces.parse(payload.traceparent, payload.tracestate)
+            return PreparedDelivery(claimed, endpoint, payload.content_type, payload.opened, trace)
         except (KeyUnavailableError, UndecryptableError) as error:
             return self._settlement_for_decryption_error(claimed, error)
         except InvalidInputError as error:

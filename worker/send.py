@@ -116,7 +116,7 @@ def build_signed_request(
             token=claimed.lease.fencing_token,
             signed=(timestamp, signature),
             tenant=prepared.named_tenant,
-            traceparent=prepared.traceparent,
+            trace=prepared.trace,
             custom=custom,
         ),
         body=prepared.body,
@@ -460,7 +460,7 @@ class AttemptLogBuffer:
         """Buffer an attempt's log line, which contains no URL path, payload or secret."""
         claimed = sent.prepared.claimed
         lease = claimed.lease
-        traceparent = sent.prepared.traceparent
+        trace = sent.prepared.trace
         self._lines.append(
             (
                 lease.delivery_id,
@@ -474,7 +474,7 @@ class AttemptLogBuffer:
                 settlement.error,
                 settlement.latency_ms,
                 settlement.was_aborted,
-                traceparent and extract_trace_id(traceparent),
+                trace and extract_trace_id(trace.parent),
             )
         )
 

@@ -12,7 +12,7 @@ from werkzeug.datastructures import MultiDict
 
 from fencepost import events as payloads
 from fencepost import operations as ops
-from fencepost import shapes
+from fencepost import shapes, traces
 from fencepost.dashboard import idempotency
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
@@ -56,6 +56,10 @@ _FORM_MEDIA_TYPES: Final = frozenset({"application/x-www-form-urlencoded", "mult
 _EVENT_ID_PATTERN: Final = re.compile(
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(/|$)", re.IGNORECASE
 )
+_TRACE_HEADERS: Final = {
+    traces.TRACEPARENT_HEADER: shapes.TraceParent,
+    traces.TRACESTATE_HEADER: shapes.TraceState,
+}
 
 
 @blueprint.get("/events")
@@ -113,17 +117,14 @@ def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
 @accepts_query_parameters(shapes.PublishQuery)
 @documents_raw_body(
     {payloads.JSON_CONTENT_TYPE: Any, "*/*": shapes.Opaque},
-    headers={
-        "Idempotency-Key": shapes.IdempotencyKey,
-        payloads.TRACEPARENT_HEADER: shapes.TraceParent,
-    },
+    headers={"Idempotency-Key": shapes.IdempotencyKey, **_TRACE_HEADERS},
 )
 def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
     """Publish one event. The body is its payload, byte for byte.
 
     ``Content-Type`` defaults to ``application/json``. JSON sent with a form content type, as by
     ``curl -d``, is also treated as ``application/json``. ``Idempotency-Key`` makes retries safe,
-    and ``traceparent`` is propagated to deliveries. The 202 is sent after the commit. A payload
+    and the trace context is propagated to deliveries. The 202 is sent after the commit. A payload
     that its type's schema refuses gets a 422 with the code ``schema_mismatch``.
     """
     refuse_delivery_loop()
@@ -137,15 +138,14 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
         raise ProblemError(400, "The body is empty; send the payload in it.", code="empty_body")
     content_type = correct_curl_content_type(content_type, body)
     event = NewEvent(event_type, body, content_type, key, *envelope)
+    trace = traces.from_headers(request.headers.get)
 
     def publish_on_tenant_node(homes: ops.publishing.NodeByTenant) -> Published:
         with (
             fleet.using_node(homes[event.tenant]),
             request_transaction(timeout=ops.batches.PUBLISH_STATEMENT_TIMEOUT) as conn,
         ):
-            return publish_event_batch(
-                conn, [event], traceparent=_read_traceparent(), producer=producer
-            )[0]
+            return publish_event_batch(conn, [event], trace=trace, producer=producer)[0]
 
     published = ops.publishing.publish_on_tenant_nodes(ctx, [event.tenant], publish_on_tenant_node)
     return _published_event_json(published), 202
@@ -156,7 +156,7 @@ def publish_event(event_type: str) -> AcceptedResponse[shapes.Published]:
 @accepts_query_parameters(shapes.PublishQuery)
 @documents_raw_body(
     dict.fromkeys(sorted(NDJSON_MEDIA_TYPES), shapes.Batch),
-    headers={payloads.TRACEPARENT_HEADER: shapes.TraceParent},
+    headers=_TRACE_HEADERS,
 )
 def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     """Publish up to 1,000 events atomically, one JSON object per line.
@@ -182,7 +182,8 @@ def publish_batch() -> AcceptedResponse[shapes.PublishedBatch]:
     entries = parse_event_lines(read_body(settings.max_batch_bytes), settings.max_payload_bytes)
     if not entries:
         raise ProblemError(400, "The body is empty; send one event a line.", code="empty_body")
-    published = ops.batches.publish_batch(ctx, entries, envelope, _read_traceparent())
+    trace = traces.from_headers(request.headers.get)
+    published = ops.batches.publish_batch(ctx, entries, envelope, trace)
     return {"events": [_published_event_json(each) for each in published]}, 202
 
 
@@ -236,12 +237,6 @@ def _validated_content_type() -> str:
     except InvalidInputError as error:
         raise ProblemError(415, str(error), field="Content-Type") from None
     return value
-
-
-def _read_traceparent() -> str | None:
-    """Return the ``traceparent`` header, or None if it is invalid, as W3C Trace Context asks."""
-    value = request.headers.get(payloads.TRACEPARENT_HEADER, "")
-    return value if payloads.is_traceparent(value) else None
 
 
 def _published_event_json(published: Published) -> shapes.Published:

@@ -20,7 +20,7 @@ from flask import g
 from itsdangerous import BadData, URLSafeSerializer
 from psycopg import Connection
 
-from fencepost import events, shapes
+from fencepost import events, shapes, traces
 from fencepost.dashboard.access import cursors
 from fencepost.dashboard.api.requests import accepts_json_body
 from fencepost.dashboard.api.routes import blueprint
@@ -300,6 +300,6 @@ def _first_attempt_headers(
         token=1,
         signed=None,
         tenant=event.tenant if tenant == events.TENANT_WILDCARD else None,
-        traceparent=event.traceparent,
+        trace=traces.parse(event.traceparent, event.tracestate),
     )
     return dict(headers)

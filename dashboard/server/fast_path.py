@@ -37,7 +37,7 @@ from werkzeug.datastructures import MultiDict
 from werkzeug.exceptions import HTTPException
 from werkzeug.http import http_date
 
-from fencepost import events
+from fencepost import events, traces
 from fencepost.dashboard.api import errors
 from fencepost.dashboard.api.events import (
     check_event_type_in_path,
@@ -160,9 +160,7 @@ def parse_publish_request(
         event = NewEvent(head.event_type, body, content_type, key, tenant, refs or None)
     except (InvalidInputError, ForbiddenError, HTTPException, LookupError):
         return None
-    trace = head.headers.get(events.TRACEPARENT_HEADER)
-    traceparent = trace if trace and events.is_traceparent(trace) else None
-    return HttpPublishRequest(actor.id, event, traceparent)
+    return HttpPublishRequest(actor.id, event, traces.from_headers(head.headers.get))
 
 
 @lru_cache(maxsize=4096)

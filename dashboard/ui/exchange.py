@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from fencepost import traces
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.header_parts import render_masked_headers
@@ -190,7 +191,7 @@ def _rebuild_request_headers(
         # Pass the event's tenant only if the subscription is for all tenants ("*"), as its
         # deliveries have no tenant of their own.
         tenant=None if delivery.tenant else event.tenant,
-        traceparent=event.traceparent,
+        trace=traces.parse(event.traceparent, event.tracestate),
         custom=[
             *_masked_secret_headers(subscription, CREDENTIAL_MASK),
             *render_masked_headers(

@@ -10,7 +10,7 @@ from typing import Any, Self, Unpack
 from urllib.parse import quote
 
 from fencepost import events as payloads
-from fencepost import shapes
+from fencepost import shapes, traces
 from fencepost.client import resources
 from fencepost.client.connection import (
     API_PATH_PREFIX,
@@ -99,6 +99,7 @@ class Fencepost:
         headers = {
             "Content-Type": event.content_type,
             "Idempotency-Key": _given_or_new_idempotency_key(event),
+            **_trace_headers(),
         }
         path = f"{API_PATH_PREFIX}/events/{quote(event.event_type)}"
         response = self._api.send_with_retries(
@@ -112,7 +113,7 @@ class Fencepost:
     ) -> list[shapes.Published]:
         """Atomically publish up to 1,000 ``NewEvent`` objects or ``(type, payload)`` pairs."""
         body = "\n".join(map(_encode_batch_line, events)).encode()
-        headers = {"Content-Type": _NDJSON_CONTENT_TYPE}
+        headers = {"Content-Type": _NDJSON_CONTENT_TYPE, **_trace_headers()}
         response = self._api.send_with_retries(
             "POST", f"{API_PATH_PREFIX}/events", data=body, headers=headers
         )
@@ -224,6 +225,11 @@ class Fencepost:
             return self._api.send_with_retries("GET", path).ok
         except (NoAnswerError, UnavailableError):
             return False
+
+
+def _trace_headers() -> dict[str, str]:
+    trace = traces.current()
+    return trace.headers() if trace else {}
 
 
 def _given_or_new_idempotency_key(event: NewEvent) -> str:

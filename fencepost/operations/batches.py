@@ -16,6 +16,7 @@ from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.publish import BatchWriter, NewEvent, Published, validate_event_batch
 from fencepost.store.fleet import Node
+from fencepost.traces import Trace
 
 PUBLISH_STATEMENT_TIMEOUT: Final = "15s"
 """The timeout for publishing a batch, which may wait for others with the same idempotency keys."""
@@ -66,11 +67,11 @@ def publish_batch(
     ctx: OperationContext,
     entries: Sequence[ParsedEventLine],
     address: EventRoutingAndRefs,
-    traceparent: str | None = None,
+    trace: Trace | None = None,
 ) -> list[Published]:
     """Publish all entries or none. ``address`` applies to every line."""
     events = [_event_from_line(ctx, entry, address) for entry in entries]
-    publish = partial(_publish_across_nodes, ctx, entries, events, traceparent)
+    publish = partial(_publish_across_nodes, ctx, entries, events, trace)
     return publish_on_tenant_nodes(ctx, {each.tenant for each in events}, publish)
 
 
@@ -107,7 +108,7 @@ def _publish_across_nodes(
     ctx: OperationContext,
     entries: Sequence[ParsedEventLine],
     events: Sequence[NewEvent],
-    traceparent: str | None,
+    trace: Trace | None,
     homes: NodeByTenant,
 ) -> list[Published]:
     """Publish in nested transactions, one per node, so that all nodes write before any commits."""
@@ -141,7 +142,7 @@ def _publish_across_nodes(
     def publish_in_nested_transactions(node: Node | None, *inner: Node | None) -> None:
         with transaction_on(node) as conn:
             write = writers.get(node) or validate(node, conn)
-            published = write(conn, traceparent)
+            published = write(conn, trace)
             if inner:
                 publish_in_nested_transactions(*inner)
         committed.update(zip(indexes_by_node[node], published, strict=True))

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost import events
+from fencepost import events, traces
 from fencepost.catalogue import json_schemas
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, KeyUnavailableError, UndecryptableError
@@ -132,7 +132,7 @@ class ValidatedRow(NamedTuple):
     content_type: str
     idempotency_key: str
     refs: Mapping[str, str] | None
-    traceparent: str | None
+    trace: traces.Trace | None
 
 
 def validate_row(row: Row, rules: EventValidationRules) -> ValidatedRow:
@@ -184,7 +184,7 @@ def _validate_fields(row: Row, rules: EventValidationRules) -> ValidatedRow:
     if row.plaintext_payload is None or has_both_payloads:
         raise InvalidInputError("payload", "a row must have either payload or binary_payload")
     events.check_payload(row.plaintext_payload, content_type, max_bytes=rules.max_payload_bytes)
-    trace = events.trim_traceparent_if_valid(row.traceparent)
+    trace = traces.from_outbox(row.traceparent)
     return ValidatedRow(
         row.plaintext_payload, content_type, idempotency_key, parse_refs(row.refs), trace
     )

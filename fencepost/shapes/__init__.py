@@ -143,6 +143,7 @@ __all__ = [
     "TokenWish",
     "TokenWithText",
     "TraceParent",
+    "TraceState",
     "Trail",
     "Trial",
     "TrialRequest",

@@ -92,6 +92,13 @@ TraceParent: TypeAlias = Annotated[
         examples=["00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"],
     ),
 ]
+TraceState: TypeAlias = Annotated[
+    str,
+    Meta(
+        description="the vendors' entries that go with `traceparent`; invalid ones are dropped",
+        examples=["ot=th:8,shop=eu"],
+    ),
+]
 Opaque: TypeAlias = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]
 Batch: TypeAlias = Annotated[
     str,

@@ -34,7 +34,7 @@ def build_request_headers(
     token: int | str,
     signed: tuple[int, Sequence[HeaderNameAndValue]] | None,
     tenant: str | None = None,
-    traceparent: str | None = None,
+    trace: traces.Trace | None = None,
     custom: Sequence[HeaderNameAndValue] = (),
 ) -> tuple[HeaderNameAndValue, ...]:
     """Return all headers but ``Host``, ``Content-Length`` and ``Connection``, in their order.
@@ -51,7 +51,7 @@ def build_request_headers(
         token: the lease's fencing token.
         signed: the timestamp and the signature's headers, or None to leave them out.
         tenant: the event's tenant, given only if the subscription is for all tenants (``*``).
-        traceparent: the event's trace context. A custom header of that name replaces it.
+        trace: the event's trace context. Other headers of the same names replace it.
         custom: the subscription's own headers.
     """
     headers = [
@@ -74,14 +74,21 @@ def build_request_headers(
         delivery_headers.append((names.test, "true"))
     if tenant is not None:
         delivery_headers.append((names.tenant, quote(tenant, safe=_TENANT_HEADER_SAFE_CHARS)))
-    if traceparent:
-        delivery_headers.append(
-            (traces.TRACEPARENT_HEADER, traces.traceparent_to_send(traceparent))
-        )
     # Drop any of Fencepost's headers whose name a custom or signature header already uses.
     if custom or names != DEFAULT_CONVENTIONS.header_names:
         used_names = {name.lower() for name, _ in (*headers, *custom)}
         delivery_headers = [
             header for header in delivery_headers if header[0].lower() not in used_names
         ]
+    if trace:
+        delivery_headers += _trace_headers(trace, (*headers, *delivery_headers, *custom))
     return (*headers, *delivery_headers, *custom)
+
+
+def _trace_headers(
+    trace: traces.Trace, others: Sequence[HeaderNameAndValue]
+) -> list[HeaderNameAndValue]:
+    used_names = {name.lower() for name, _ in others}
+    if traces.TRACEPARENT_HEADER in used_names:  # the event's tracestate is of another trace
+        return []
+    return [(name, value) for name, value in trace.headers().items() if name not in used_names]

@@ -24,6 +24,7 @@ from fencepost.store.access import accounts
 from fencepost.store.history import events
 from fencepost.store.publishing.publish import HttpPublishRequest
 from fencepost.store.sending import workers
+from fencepost.traces import Trace
 from support.factories import describe
 from support.waiting import eventually
 
@@ -99,7 +100,8 @@ def caller(request, site, owner):
         {"headers": {"Content-Type": "application/x-www-form-urlencoded"}},
         {"headers": {"traceparent": TRACE, "Connection": "Close"}},
         {"headers": {"traceparent": f"01{TRACE[2:]}-more"}},
-        {"headers": {"traceparent": "invalid"}},
+        {"headers": {"traceparent": "invalid", "tracestate": "a=1"}},
+        {"headers": {"traceparent": TRACE, "TraceState": "a=1 2, invalid,b=3"}},
     ],
 )
 def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts):
@@ -261,8 +263,16 @@ def test_the_short_path_knows_every_header_that_the_view_reads(environment, role
         "connection",
         "idempotency-key",
         "traceparent",
+        "tracestate",
     }
     assert headers - handled <= {"cookie", "x-forwarded-for", "x-forwarded-port"}  # no effect here
+
+
+def test_repeated_tracestate_headers_are_joined(caller, owner):
+    headers = {"traceparent": TRACE, "tracestate": "a=1,b=ü", "TraceState": "c=3"}
+    _, _, event = caller.post(headers=headers)
+    found = owner.execute("SELECT tracestate FROM webhook_events WHERE id = %s", (event["id"],))
+    assert found.fetchone() == ("a=1,c=3",)
 
 
 # Shared commits
@@ -291,7 +301,7 @@ def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner)
         call._replace(event=NewEvent("a.b", b"{")),
         keyed,
     ]
-    calls = [keyed, *bad, call._replace(traceparent=TRACE)]
+    calls = [keyed, *bad, call._replace(trace=Trace(TRACE))]
     first, *skipped, last = eventually(lambda: any(ids := committer.publish(calls)) and ids)
     assert skipped == [None] * len(bad)
     rows = owner.execute(

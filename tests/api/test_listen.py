@@ -255,7 +255,7 @@ def test_requests_are_a_workers_but_for_their_secret(
         arguments = ["--subscription", "orders", "--forward-to", f"{local.port}/hooks"]
         arguments += ["--header", "Host: shop.test"]
         with listening(site, token, log, *arguments, "--header", "X-Key: mine") as secret:
-            trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+            trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "a=1"}
             for body in (b'{"n": 1}', b'{"n": 2}'):
                 event = api.publish(f"a.b?tenant={tenant}", body, headers=trace)["id"]
             (theirs,), (ours,) = real.wait_for(1), local.wait_for(1)
@@ -268,6 +268,7 @@ def test_requests_are_a_workers_but_for_their_secret(
         Webhook(sub["secret"]).verify(ours.body, dict(ours.headers))
     sent, expected = ({k.lower(): v for k, v in each.headers} for each in (ours, theirs))
     assert sent.keys() == expected.keys()
+    assert trace.items() <= sent.items()
     assert {name for name in sent if sent[name] != expected[name]} - {"webhook-timestamp"} == {
         "host", "webhook-signature", "fencepost-delivery", "x-key",
     }  # fmt: skip

@@ -56,11 +56,13 @@ def test_an_attempt_is_told_without_secrets(ask: Ask, delivery: UUID) -> None:
 
 
 def test_the_trace_that_it_carried_on_is_told(
-    ask: Ask, records: Records, delivery: UUID, viewer: FlaskClient
+    ask: Ask, records: Records, viewer: FlaskClient
 ) -> None:
-    event = records.value("UPDATE webhook_events SET traceparent = %s RETURNING id", VALID[0])
+    event = records.value(
+        "UPDATE webhook_events SET traceparent = %s, tracestate = 'a=1' RETURNING id", VALID[0]
+    )
     sent = dict(ask("/attempts/1").json["headers"])  # type: ignore[index]
-    assert sent["traceparent"] == VALID[0]
+    assert (sent["traceparent"], sent["tracestate"]) == (VALID[0], "a=1")
     assert TRACE in viewer.get(f"/events/{event}").text
 
 

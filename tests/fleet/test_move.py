@@ -27,6 +27,7 @@ from support import factories
 from support.commands import Commands
 from support.moves import track
 from support.receiver import Answer, Receiver
+from support.samples import VALID
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -559,3 +560,12 @@ def test_the_owner_takes_back_its_parcels_from_a_lost_node(fleet, tenant):
     give_up(fleet, "b")
     assert contents(fleet.a, tenant) == before
     check(fleet)
+
+
+def test_an_event_keeps_its_trace(fleet, tenant):
+    fill(fleet, tenant, fleet.a)
+    trace = (VALID[0], "a=1")
+    fleet.a.rows("UPDATE webhook_events SET traceparent = %s, tracestate = %s RETURNING id", *trace)
+    move(fleet, tenant, "b")
+    query = "SELECT traceparent, tracestate FROM webhook_events WHERE tenant = %s"
+    assert fleet.b.rows(query, tenant) == [trace] * 6

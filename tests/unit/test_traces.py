@@ -1,41 +1,52 @@
-"""A trace is carried on as W3C Trace Context has it."""
-
-from __future__ import annotations
-
-from uuid import UUID
+"""The rules of W3C Trace Context."""
 
 import pytest
 
-from fencepost.errors import InvalidInputError
-from fencepost.events import check_traceparent, child_traceparent, extract_trace_id
+from fencepost import traces
+from fencepost.traces import Trace
 from support.samples import INVALID, TRACE, VALID
 
-DELIVERY = UUID("01936b2c-7a10-7000-8000-5f0c1f2a9b3d")
+PARENT = VALID[0]
+
+
+def entries(count, length=1):
+    return ",".join(f"k{n}={'v' * length}" for n in range(count))
 
 
 @pytest.mark.parametrize("value", VALID)
-def test_a_valid_one_is_accepted(value: str) -> None:
-    check_traceparent(value)
-    assert extract_trace_id(value) == TRACE
+def test_a_valid_parent_is_accepted(value):
+    assert traces.parse(value) == traces.from_outbox(value) == Trace(value[:55])
+    assert traces.extract_trace_id(value) == TRACE
 
 
-@pytest.mark.parametrize("value", INVALID)
-def test_an_invalid_one_is_refused(value: str) -> None:
-    with pytest.raises(InvalidInputError, match="W3C") as caught:
-        check_traceparent(value)
-    assert caught.value.field == "traceparent"
-
-
-def test_each_attempt_has_a_parent_id_of_its_own_in_the_same_trace() -> None:
-    first, second = (child_traceparent(VALID[0], DELIVERY, attempt) for attempt in (1, 2))
-    assert first == f"00-{TRACE}-80005f0c1f2a9b3e-01"
-    assert second == f"00-{TRACE}-80005f0c1f2a9b3f-01"
+@pytest.mark.parametrize("value", [*INVALID, None, 7.5])
+def test_an_invalid_parent_is_ignored_with_its_state(value):
+    assert traces.parse(value, "a=1") is None
 
 
 @pytest.mark.parametrize(
-    ("flags", "sent"), [("00", "00"), ("01", "01"), ("02", "00"), ("ff", "01")]
+    ("flags", "sent"), [("00", "00"), ("01", "01"), ("02", "02"), ("ff", "03")]
 )
-def test_only_the_flag_that_version_00_knows_is_carried_on(flags: str, sent: str) -> None:
-    assert child_traceparent(f"cc-{TRACE}-b7ad6b7169203331-{flags}", DELIVERY, 1).endswith(
-        f"-{sent}"
-    )
+def test_it_is_sent_in_version_00_with_the_known_flags(flags, sent):
+    assert Trace(f"cc{PARENT[2:-2]}{flags}").headers() == {"traceparent": PARENT[:-2] + sent}
+
+
+STATES = {
+    "order": ("z=1,7@a=x:y;z,a_-*/= 1", "z=1,7@a=x:y;z,a_-*/= 1"),
+    "white space": (" a=1 ,,\t, b=2\t", "a=1,b=2"),
+    "empty": (" , ", None),
+    "no text": (b"a=1", None),
+    "invalid entries": ("A=1,@b=1,c,d=,e==,f=ü,g=1\n,h=\0,i=\udc80,j =1,k=1", "k=1"),
+    "repeated key": ("a=1,b=2,a=3", "a=1,b=2"),
+    "longest entry": (f"{'k' * 256}={'v' * 256}",) * 2,
+    "longer entries": (f"{'k' * 257}=1,a={'v' * 257}", None),
+    "too many": (entries(33), entries(32)),
+    "long ones go first": (f"a={'v' * 200},{entries(11, 100)}", entries(9, 100)),
+    "huge": ("a=1," * 3000, None),
+}
+
+
+@pytest.mark.parametrize("name", STATES)
+def test_a_state_keeps_its_valid_entries(name):
+    given, kept = STATES[name]
+    assert traces.parse(PARENT, given) == Trace(PARENT, kept)

@@ -344,7 +344,7 @@ class SourceEventWriter:
             content.refs,
             row.subscription,
         )
-        return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.traceparent)
+        return ValidatedOutboxRow(row, producer.seal(event, row.event_id), content.trace)
 
     def _hold_if_event_is_moving(self, row: Row, prepared: OwnerFactsForBatch) -> bool:
         """Hold a row's tenant while its id belongs to an event that no node can show to compare."""

@@ -4,7 +4,7 @@
 -- An event is fanned out exactly if it has no outbox row: the fan-out deletes that row in the statement that creates the
 -- deliveries.
 e.id, e.event_type, e.content_type, e.payload_bytes, e.idempotency_key, e.node, e.sealed_by,
-e.only_subscription_id, e.traceparent, e.erased_at, e.created_at, e.tenant,
+e.only_subscription_id, e.traceparent, e.tracestate, e.erased_at, e.created_at, e.tenant,
 (SELECT true FROM webhook_outboxes o WHERE o.event_id = e.id LIMIT 1) IS NULL AS is_fanned_out
 
 -- name: get_event

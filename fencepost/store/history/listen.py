@@ -59,6 +59,7 @@ class CommittedEvent:
     created_at: datetime
     content_type: str
     traceparent: str | None
+    tracestate: str | None
     is_for_one: bool
 
 

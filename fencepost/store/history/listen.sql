@@ -27,7 +27,7 @@ AND (SELECT p.is_discarded FROM webhook_published_events p WHERE p.id = e.id) IS
 AND e.created_at > to_timestamp(%(started_at)s) - interval '1 hour'
 
 -- name: read_new
-SELECT e.written_in, e.id, e.event_type, e.tenant, e.created_at, e.content_type, e.traceparent,
+SELECT e.written_in, e.id, e.event_type, e.tenant, e.created_at, e.content_type, e.traceparent, e.tracestate,
        e.only_subscription_id IS NOT NULL AS is_for_one
   FROM (SELECT e.*
           FROM unnest(%(ended)s::bigint[], %(read_to)s::uuid[]) AS t(xid, id)

@@ -29,6 +29,7 @@ from fencepost.store.queries import (
     to_raw_cursor_args,
 )
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.traces import Trace
 
 _SQL = load_named_statements("publishing/publish.sql")
 _CONNS_WITH_PREPARED_PUBLISH: Final[WeakSet[Connection[Any]]] = WeakSet()
@@ -59,7 +60,7 @@ class HttpPublishRequest(NamedTuple):
 
     token_id: UUID
     event: NewEvent
-    traceparent: str | None = None
+    trace: Trace | None = None
 
 
 def publish_http_batch(
@@ -89,7 +90,9 @@ def publish_http_batch(
         "macs": encode_bytea_array([sealed.mac for _, sealed in batch]),
         "tenants": encode_text_array([call.event.tenant for call, _ in batch]),
         "refs": encode_bytea_array([sealed.refs for _, sealed in batch]),
-        "traceparents": encode_text_array([call.traceparent for call, _ in batch]),
+        "traceparents": encode_text_array(
+            [call.trace.as_lines() if call.trace else None for call, _ in batch]
+        ),
     }
     result = _execute_via_libpq(conn, params)
     published_indexes = (result.get_value(0, 1) or b"").split()

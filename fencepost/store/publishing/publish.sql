@@ -34,9 +34,11 @@ SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
 -- name: node
--- The publishing functions' argument "node", which is the producer's host name. It also stores the traceparent in a
--- transaction-local setting: inside an argument, set_config runs before the publishing function does.
-CASE WHEN %(traceparent)s::text IS NULL OR set_config('fencepost.traceparent', %(traceparent)s::text, true) IS NOT NULL
+-- The publishing functions' argument "node", which is the producer's host name. It also stores the trace in
+-- transaction-local settings: inside an argument, set_config runs before the publishing function does.
+CASE WHEN %(traceparent)s::text IS NULL
+       OR set_config('fencepost.traceparent', %(traceparent)s::text, true)
+          || set_config('fencepost.tracestate', coalesce(%(tracestate)s::text, ''), true) IS NOT NULL
      THEN %(node)s::text END
 
 -- name: publish_sealed

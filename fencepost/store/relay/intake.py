@@ -35,6 +35,7 @@ from fencepost.store.queries import (
     load_named_statements,
 )
 from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
+from fencepost.traces import Trace
 
 _SQL: Final = load_named_statements("relay/intake.sql")
 _OWNER_NODE_FACTS_SQL: Final = _SQL.prepare.format(
@@ -191,7 +192,7 @@ class ValidatedOutboxRow(NamedTuple):
 
     row: Row
     sealed: SealedEvent
-    traceparent: str | None
+    trace: Trace | None
 
 
 class NodeCommitResult(NamedTuple):
@@ -226,7 +227,9 @@ def publish_rows(
         "refs": encode_bytea_array(accepted.sealed.refs for accepted in batch),
         "ages": encode_float_array(max(0.0, now - accepted.row.published) for accepted in batch),
         "insert_ages": encode_float_array(now - (each.row.inserted or now) for each in batch),
-        "traceparents": encode_text_array(accepted.traceparent for accepted in batch),
+        "traceparents": encode_text_array(
+            each.trace.as_lines() if each.trace else None for each in batch
+        ),
     }
     results = fetch_all_with_raw_cursor(conn, _PUBLISH_SQL, params, tuple_row)
     if not results:

@@ -3,9 +3,14 @@
 -- name: insert
 -- Producers run this INSERT to publish an event. Their login needs only the INSERT privilege.
 -- The commit must be durable, or a crash could undo a change that was already sent.
+-- A tracestate shares the column traceparent, in the form of Trace.for_outbox.
 INSERT INTO {schema}.fencepost_outbox (event_id, event_type, tenant, content_type, idempotency_key, subscription, traceparent, encrypted)
 VALUES (%(event_id)s::uuid, %(event_type)s::text, %(tenant)s::text, %(content_type)s::text, %(idempotency_key)s::text,
-        %(subscription)s::uuid, coalesce(%(traceparent)s::text, nullif(current_setting('fencepost.traceparent', true), '')),
+        %(subscription)s::uuid,
+        coalesce(%(traceparent)s::text,
+                 'fe' || substring(current_setting('fencepost.traceparent', true) FROM '^00(.{53})$')
+                      || '-' || nullif(current_setting('fencepost.tracestate', true), ''),
+                 nullif(current_setting('fencepost.traceparent', true), '')),
         %(encrypted)s::bytea)
 RETURNING CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END
 
@@ -33,7 +38,7 @@ SELECT set_config('statement_timeout', %(timeout)s, true), set_config('synchrono
 -- name: read
 -- Returns the outbox rows that fit in max_bytes (at least one), or a placeholder row if there are none. The first row also
 -- carries the statement's snapshot and extent. Text is returned as bytes in the server's encoding, because one value that cannot be
--- converted would fail the batch.
+-- converted would fail the batch. A trace is cut off beyond any usable length, so that it cannot make its row too large.
 SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, date_part('epoch', clock_timestamp()),
        CASE WHEN coalesce(r.place, 1) = 1 THEN {extent} END, (SELECT pg_relation_filenode('{table}')),
        r.id::bigint, r.event_id, date_part('epoch', r.published_at), {has_time}, r.size,
@@ -45,7 +50,7 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        CASE WHEN r.fits THEN convert_to(r.content_type, %(encoding)s) END,
        CASE WHEN r.fits THEN convert_to(r.idempotency_key, %(encoding)s) END,
        CASE WHEN r.fits THEN convert_to(r.refs::text, %(encoding)s) END,
-       CASE WHEN r.fits THEN convert_to(r.traceparent, %(encoding)s) END
+       CASE WHEN r.fits THEN convert_to(left(r.traceparent, 9000), %(encoding)s) END
   FROM (SELECT) one
   LEFT JOIN (
        SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before,
@@ -54,7 +59,8 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
                            + coalesce(octet_length(o.encrypted), 0) + coalesce(octet_length(o.event_type), 0)
                            + coalesce(octet_length(o.tenant), 0)
                            + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
-                           + coalesce(octet_length(o.refs::text), 0) + coalesce(octet_length(o.traceparent), 0) AS size
+                           + coalesce(octet_length(o.refs::text), 0)
+                           + least(coalesce(octet_length(o.traceparent), 0), 9000) AS size
                  FROM ({rows}
                       ) o) o
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s

@@ -74,6 +74,7 @@ class OutboxRow:
     tenant: str | None
     created_at: datetime
     traceparent: str | None
+    tracestate: str | None
     payload: bytes | None = field(repr=False)
     key_id: str | None
     stored: bytes | None = field(repr=False)
@@ -414,6 +415,7 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
         row.content_type,
         is_erased=False,
         traceparent=row.traceparent,
+        tracestate=row.tracestate,
         sealed=row.stored or None,
         size=row.stored_size or 0,
     )

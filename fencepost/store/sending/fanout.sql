@@ -64,7 +64,7 @@ SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {is_ready}
 -- Adds to each outbox row what the fan-out needs to know of its event. A large payload is returned empty, and read later if the
 -- batch needs it.
 WITH {held}
-SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent,
+SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
        p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END, length(p.sealed),
        r.clear, r.sealed, e.is_keyed, e.is_for_one,
@@ -76,7 +76,7 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
   FROM ({rows}) o
   -- OFFSET 0 forces a lookup by key for each row. Otherwise the planner may hash whole tables.
  CROSS JOIN LATERAL (
-       SELECT e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent,
+       SELECT e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
               e.idempotency_key IS NOT NULL AS is_keyed, e.only_subscription_id IS NOT NULL AS is_for_one
          FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
   LEFT JOIN LATERAL (SELECT p.key_id, p.sealed FROM webhook_payloads p WHERE p.event_id = o.event_id OFFSET 0) p ON true

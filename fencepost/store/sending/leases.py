@@ -779,6 +779,7 @@ class SealedPayload:
     content_type: str
     is_erased: bool
     traceparent: str | None
+    tracestate: str | None
     sealed: bytes | None = field(repr=False)
     size: int = 0
     opened: bytes | None = field(default=None, repr=False)

@@ -810,7 +810,7 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
 
 -- name: read_payloads
-SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent,
+SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
        CASE WHEN length(p.sealed) > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END, coalesce(length(p.sealed), 0)
   FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_events e ON e.id = i.id

@@ -381,7 +381,7 @@ def test_a_key_from_the_sql_function_holds_here_too(url: str) -> None:
             publish(conn, "order.paid", b"[10]", idempotency_key="k")
 
 
-@pytest.mark.parametrize("name", ["event_type", "content_type", "idempotency_key", "traceparent"])
+@pytest.mark.parametrize("name", ["event_type", "content_type", "idempotency_key"])
 def test_an_argument_that_is_no_string_is_named(url, name):
     arguments: dict[str, Any] = {"event_type": "a.b", "payload": {}, name: 7.5}
     with (

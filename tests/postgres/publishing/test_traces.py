@@ -14,7 +14,6 @@ from psycopg import Connection
 
 from fencepost import publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import InvalidInputError
 from fencepost.publish import Producer
 from fencepost.worker.worker import Worker
 from support import doors
@@ -45,6 +44,14 @@ def traces(db: Connection[Any]) -> list[str | None]:
     return [row[0] for row in rows]
 
 
+def states(db):
+    rows = db.execute(
+        "SELECT e.tracestate FROM webhook_outbox o JOIN webhook_events e ON e.id = o.event_id"
+        " ORDER BY o.id"
+    )
+    return [row[0] for row in rows]
+
+
 @pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
 def test_a_trace_holds_for_what_follows_in_the_transaction(
     db: Connection[Any], db_url: str, keyring: Keyring, name: str
@@ -56,11 +63,31 @@ def test_a_trace_holds_for_what_follows_in_the_transaction(
         transaction.publish("a.b", {}, producer=producer)
         transaction.execute(f"SET LOCAL fencepost.traceparent = '{TRACED}'")
         transaction.publish("a.b", {}, producer=producer)
-        with pytest.raises(InvalidInputError, match="traceparent"):
-            transaction.publish("a.b", {}, producer=producer, traceparent=INVALID[-1])
+        transaction.publish("a.b", {}, producer=producer, traceparent=INVALID[-1])
     with doors.DOORS[name](db_url) as transaction:
         transaction.publish("a.b", {}, producer=producer)
-    assert traces(db) == [None, OTHER, OTHER, TRACED, None]
+    assert traces(db) == [None, OTHER, OTHER, TRACED, TRACED, None]
+
+
+@pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
+def test_a_tracestate_stays_with_its_parent(db, db_url, keyring, name):
+    with doors.DOORS[name](db_url) as transaction:
+        for trace in (
+            {"traceparent": 7.5, "tracestate": "a=0"},
+            {"traceparent": TRACED, "tracestate": "a=1,b=\0"},
+            {},
+            {"traceparent": OTHER},
+        ):
+            transaction.publish("a.b", {}, producer=Producer(keyring), **trace)
+    assert states(db) == [None, "a=1", "a=1", None]
+
+
+def test_the_database_keeps_a_tracestate_printable_and_bounded(db):
+    for value in ("a=1,\tb=2", "", "a=1\r\nb: 2", "a=1\n", "a=ü", "a=1," * 3000):
+        with db.transaction():
+            db.execute("SELECT set_config('fencepost.tracestate', %s, true)", (value,))
+            db.execute("SELECT webhook_publish('a.b', '{}')")
+    assert states(db) == ["a=1,\tb=2", *[None] * 4, "a=1," * 2048 + "a"]
 
 
 def test_the_span_of_opentelemetry_is_carried_on_by_itself(
@@ -85,7 +112,9 @@ def test_a_producer_may_be_upgraded_before_the_schema(
     with fresh_database("template0") as url:
         migrate_as(of_release(release, environ(url)), tmp_path / "migrate.log")
         with psycopg.connect(url) as conn:
-            assert publish(conn, "a.b", {}, producer=Producer(keyring), traceparent=TRACED)
+            assert publish(
+                conn, "a.b", {}, producer=Producer(keyring), traceparent=TRACED, tracestate="a=1"
+            )
 
 
 def test_the_database_takes_what_is_valid_and_ignores_the_rest(db: Connection[Any]) -> None:
@@ -115,11 +144,13 @@ def test_each_attempt_carries_it_on(
         subscribe(db, endpoint_keyring, receiver.url, backoff_base_seconds=0.01)
         with db.transaction():
             db.execute(f"SET LOCAL fencepost.traceparent = '{TRACED}'".encode())
+            db.execute("SET LOCAL fencepost.tracestate = 'a=1, invalid'")
             db.execute("SELECT webhook_publish('a.b', '{}')")
         first, second = receiver.wait_for(2)
         db.execute("SELECT webhook_publish('a.b', '{}')")
         *_, untraced = receiver.wait_for(4)
     assert [got.header("traceparent") for got in (first, second)] == [TRACED, TRACED]
+    assert [got.header("tracestate") for got in (first, second)] == ["a=1", "a=1"]
     assert "traceparent" not in {name.lower() for name, _ in untraced.headers}
     lines = "\n".join(record.getMessage() for record in caplog.records).splitlines()
     assert [line.rpartition(" trace_id=")[2] for line in lines] == [TRACE, TRACE, "None", "None"]
@@ -133,6 +164,7 @@ def test_a_header_that_a_subscription_sets_itself_is_sent_alone(
         subscribe(db, endpoint_keyring, receiver.url, headers={"TraceParent": OTHER})
         with db.transaction():
             db.execute(f"SET LOCAL fencepost.traceparent = '{TRACED}'".encode())
+            db.execute("SET LOCAL fencepost.tracestate = 'a=1, invalid'")
             db.execute("SELECT webhook_publish('a.b', '{}')")
         (got,) = receiver.wait_for(1)
-    assert [value for name, value in got.headers if name.lower() == "traceparent"] == [OTHER]
+    assert [value for name, value in got.headers if name.lower().startswith("trace")] == [OTHER]
