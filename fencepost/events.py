@@ -1,4 +1,4 @@
-"""Validation and encoding of events: types, payloads, idempotency keys, globs and traces."""
+"""Validation and encoding of events: types, payloads, idempotency keys and globs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ MAX_EVENT_TYPE_LENGTH: Final = 128
 IDEMPOTENCY_KEY_PATTERN: Final = r"^[!-~]{1,255}$"
 TYPE_GLOB_PATTERN: Final = r"^[A-Za-z0-9_:*-]+([./][A-Za-z0-9_:*-]+)*$"
 MAX_GLOB_LENGTH: Final = MAX_EVENT_TYPE_LENGTH  # characters in an event type glob (invoice.*)
-TRACEPARENT_HEADER: Final = "traceparent"
 MAX_TENANT_LENGTH: Final = 128
 TENANT_WILDCARD: Final = "*"
 MAX_REFS_PER_EVENT: Final = 10
@@ -63,13 +62,6 @@ _CHARSET_REGEX: Final = re.compile(r'; *charset="?([^;"]*)', re.IGNORECASE)
 _JSON_STRING_REGEX: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)', re.DOTALL)
 _NON_BRACKET_BYTES: Final = bytes(set(range(256)) - set(b"[]{}"))
 _DEPTH_CHANGE_BY_BRACKET: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
-
-_TRACEPARENT_LENGTH: Final = 55
-_TRACEPARENT_REGEX: Final = re.compile(
-    # A version 00 traceparent must end after its flags. Extra fields of later versions are ignored.
-    r"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?=-|\Z)"
-)
-_LOW_64_BITS_MASK: Final = 2**64 - 1
 
 
 class InvalidJsonError(InvalidInputError):
@@ -479,50 +471,3 @@ def glob_to_sql_like(glob: str) -> str:
     The fan-out query, not the pattern, stops ``*`` from matching ``fencepost.*`` events.
     """
     return re.sub(r"\*+", "%", glob.replace("_", r"\_"))
-
-
-def is_traceparent(value: str) -> bool:
-    """Return whether a header value is valid (W3C Trace Context, level 1, section 3.2)."""
-    return _TRACEPARENT_REGEX.match(value) is not None
-
-
-def trim_traceparent_if_valid(value: str | None) -> str | None:
-    """Return the part of a ``traceparent`` that we propagate, or None if it is not valid."""
-    return value[:_TRACEPARENT_LENGTH] if value and is_traceparent(value) else None
-
-
-def check_traceparent(value: str) -> None:
-    """Raise InvalidInputError unless the value is a valid ``traceparent``."""
-    if not is_traceparent(value):
-        raise InvalidInputError(
-            TRACEPARENT_HEADER, "traceparent must be 00-traceid-parentid-flags (W3C Trace Context)"
-        )
-
-
-def current_traceparent() -> str | None:
-    """Return the current OpenTelemetry span as a ``traceparent``, if there is one."""
-    if "opentelemetry.trace" not in sys.modules:
-        return None
-    from opentelemetry.trace.propagation.tracecontext import (  # noqa: PLC0415 - optional
-        TraceContextTextMapPropagator,
-    )
-
-    headers: dict[str, str] = {}
-    TraceContextTextMapPropagator().inject(headers)
-    return headers.get(TRACEPARENT_HEADER)
-
-
-def extract_trace_id(traceparent: str) -> str:
-    """Return the 32-digit trace id."""
-    return traceparent[3:35]
-
-
-def child_traceparent(traceparent: str, delivery_id: UUID, attempt: int) -> str:
-    """Return the ``traceparent`` for one attempt: the same trace with a new parent-id.
-
-    The parent-id is the last 16 digits of the delivery id (random, with the top bit set) plus the
-    attempt number, so a span can be traced back to its delivery.
-    """
-    parent_id = (delivery_id.int & _LOW_64_BITS_MASK) + attempt
-    is_sampled = int(traceparent[_TRACEPARENT_LENGTH - 1], 16) & 1  # W3C's "sampled" flag
-    return f"00-{extract_trace_id(traceparent)}-{parent_id:016x}-0{is_sampled}"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
-from fencepost import __version__, events
+from fencepost import __version__, events, traces
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.headers import check_name
 
@@ -88,7 +88,7 @@ class InstallationConventions:
                 if name != self.event_type_header:
                     check_name("header_prefix", name)
         if self.event_type_header:
-            other_headers = list(self.header_names._replace(event_type=events.TRACEPARENT_HEADER))
+            other_headers = list(self.header_names._replace(event_type=traces.TRACEPARENT_HEADER))
             check_name("event_type_header", self.event_type_header, taken=other_headers)
         check_signature_and_templates(
             self.fill_signature_defaults({}), self.header_templates, taken=self.header_names
