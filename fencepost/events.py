@@ -8,8 +8,8 @@ import json
 import re
 import sys
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from datetime import date, time, timedelta
 from decimal import ROUND_05UP, Context, Decimal
 from enum import Enum
@@ -17,8 +17,9 @@ from itertools import accumulate
 from typing import Any, Final, NoReturn, TypeAlias
 from uuid import UUID
 
+from fencepost import aliases
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import InvalidInputError
+from fencepost.errors import InvalidInputError, PayloadMismatchError
 from fencepost.text import escape_to_one_line
 
 IdLike: TypeAlias = str | int | UUID | Enum
@@ -196,7 +197,9 @@ def check_tenant_id(tenant: object) -> str:
 
 
 def check_refs(refs: object) -> dict[str, str]:
-    """Return valid references as text. Errors are logged, so they never quote a reference."""
+    """Return valid references as text, without blank ones. Errors never quote a reference."""
+    if isinstance(refs, Mapping):
+        refs = {name: value for name, value in refs.items() if not _is_blank(value)}
     if not isinstance(refs, Mapping) or len(refs) > MAX_REFS_PER_EVENT:
         raise InvalidInputError(
             "refs", f"refs must map at most {MAX_REFS_PER_EVENT} names to values"
@@ -217,6 +220,11 @@ def check_refs(refs: object) -> dict[str, str]:
             )
         checked[name] = value
     return checked
+
+
+def _is_blank(value: object) -> bool:
+    value = unwrap_enum_or_lazy_string(value)
+    return value is None or (isinstance(value, str) and not value.strip())
 
 
 def parse_refs(pairs: Iterable[str]) -> dict[str, str]:
@@ -289,7 +297,8 @@ def encode_payload(payload: object, content_type: str) -> bytes:
 
     A ``str`` becomes a JSON string, so pass serialized JSON as bytes. Lone surrogates are escaped.
     UUIDs, decimals and lazy strings become strings, dates, times and durations become ISO 8601,
-    enum members become their values, and dataclasses and Pydantic models become objects.
+    enum members become their values, and dataclasses, Pydantic models and msgspec structs become
+    objects.
     """
     if isinstance(payload, bytes | bytearray | memoryview):
         return bytes(payload)
@@ -305,13 +314,46 @@ def encode_payload(payload: object, content_type: str) -> bytes:
             " Pass the object itself, or the text's .encode().",
             stacklevel=3,
         )
+    text, models = _dump_json(payload)
+    for model, sent in models:
+        aliases.warn_once(model, sent, stacklevel=3)
+    return text.encode("utf-8", "backslashreplace")
+
+
+@contextmanager
+def advising_on_aliases(payload: object) -> Iterator[None]:
+    """Add to a PayloadMismatchError how to send the payload's aliases, if it has unused ones."""
+    try:
+        yield
+    except PayloadMismatchError as error:
+        if isinstance(payload, bytes | bytearray | memoryview):
+            raise
+        _, models = _dump_json(payload)
+        for model, sent in models:
+            if advice := aliases.advice(model, sent):
+                raise PayloadMismatchError(error.field, f"{error}. {advice}") from None
+        raise
+
+
+def _dump_json(payload: object) -> tuple[str, list[tuple[object, object]]]:
+    """Return compact JSON, and each model in the payload with the value that it became."""
+    models: list[tuple[object, object]] = []
+
+    def convert(value: object) -> object:
+        if hasattr(type(value), "__struct_fields__") and (msgspec := sys.modules.get("msgspec")):
+            return msgspec.to_builtins(value, enc_hook=convert)
+        sent = _to_json_value(value)
+        if isinstance(sent, dict | list):
+            models.append((value, sent))
+        return sent
+
     try:
         text = json.dumps(
             payload,
             ensure_ascii=False,
             allow_nan=False,
             separators=(",", ":"),
-            default=_to_json_value,
+            default=convert,
         )
     except RecursionError:
         raise InvalidInputError("payload", _JSON_TOO_DEEP_MESSAGE) from None
@@ -322,7 +364,7 @@ def encode_payload(payload: object, content_type: str) -> bytes:
             "payload",
             f"the payload is not JSON serializable: {reason}; convert it first",
         ) from None
-    return text.encode("utf-8", "backslashreplace")
+    return text, models
 
 
 def _is_json_object_or_array_text(text: str) -> bool:

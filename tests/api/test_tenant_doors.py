@@ -120,7 +120,7 @@ def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings
     [
         "tenant=", "tenant", "tenant=+", "tenant=*", "tenant=a&tenant=b", "tenant=a%0A",
         "tenant=M%FCller", "tenant=" + "a" * 129, "tenant_name=a", "Tenant=a", "subscription=",
-        "subscription=orders", "ref=4711", "ref=a:", "ref=a:1&ref=a:2", "refs=a:1",
+        "subscription=orders", "ref=4711", "ref=:1", "ref=a:1&ref=a:2", "refs=a:1",
     ],
 )  # fmt: skip
 def test_a_mistaken_parameter_publishes_nothing(api, count_events, query):
