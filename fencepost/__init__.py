@@ -24,6 +24,7 @@ from fencepost.errors import (
 )
 
 if TYPE_CHECKING:
+    from fencepost.producer import configure  # noqa: TC004 - see _ModuleWithLazyPublish
     from fencepost.publish import apublish, publish  # noqa: TC004 - see _ModuleWithLazyPublish
 
 __all__ = [
@@ -42,17 +43,21 @@ __all__ = [
     "WrongNodeError",
     "__version__",
     "apublish",
+    "configure",
     "publish",
 ]
+
+_LAZY_MODULES = {"apublish": "publish", "configure": "producer", "publish": "publish"}
 
 
 class _ModuleWithLazyPublish(ModuleType):
     """Imports ``publish`` on first use, which saves receivers and supervising processes 25 MB."""
 
     def __getattr__(self, name: str) -> object:
-        if name not in {"apublish", "publish"}:
+        if name not in _LAZY_MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return vars(self).setdefault(name, getattr(import_module("fencepost.publish"), name))
+        module = import_module(f"fencepost.{_LAZY_MODULES[name]}")
+        return vars(self).setdefault(name, getattr(module, name))
 
     def __setattr__(self, name: str, value: object) -> None:
         # Do not let an import of the submodule `publish` replace the function `publish`.

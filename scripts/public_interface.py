@@ -17,7 +17,7 @@ from fencepost.settings import SETTING_DEFINITIONS
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 SNAPSHOT: Final = ROOT / "tests/public_interface.txt"
-MODULES: Final = ("", ".client", ".producer", ".receiver", ".shapes", ".testing")
+MODULES: Final = ("", ".alembic", ".client", ".producer", ".receiver", ".shapes", ".testing")
 
 
 def promised() -> set[str]:

@@ -714,15 +714,9 @@ def check_database_tls(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 
 def check_schema_encoding_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
-    if others := database_checks.list_non_fencepost_tables(conn):
-        yield DoctorFinding(
-            "warning",
-            "schema",
-            f"it is shared with other tables ({', '.join(others)}): the application's generated"
-            " migrations may drop Fencepost's",
-            "give a new installation a schema of its own with FENCEPOST_SCHEMA=webhooks; for one in"
-            " use, exclude its tables (docs/guides/production.md)",
-        )
+    if shared := database_checks.describe_shared_schema(conn):
+        fix = database_checks.SHARED_SCHEMA_ADVICE
+        yield DoctorFinding("warning", "schema", f"it {shared}", fix)
     encoding = conn.info.parameter_status("server_encoding")
     if encoding not in {"UTF8", "SQL_ASCII"}:
         yield DoctorFinding(

@@ -29,6 +29,20 @@ _HIGHEST_BATCH_LIMIT_ENV: Final = {
     ENV_PREFIX + "MAX_BATCH_BYTES": str(2**30),
 }
 
+_overrides: dict[str, str] = {}
+
+
+def override_producer_settings(**values: object) -> None:
+    """Use these values in place of the environment's, or raise SettingsError."""
+    global _overrides  # noqa: PLW0603 - replaced whole, so that no thread sees half of them
+    texts = {
+        ENV_PREFIX + name.upper(): text
+        for name, value in values.items()
+        if value is not None and (text := str(value).strip())
+    }
+    Settings.load(texts | _HIGHEST_BATCH_LIMIT_ENV)
+    _overrides = texts
+
 
 def load_producer_settings(environ: Mapping[str, str] = os.environ) -> Settings:
     """Return the settings that a producer uses, and defaults for the rest. Raises SettingsError."""
@@ -37,13 +51,13 @@ def load_producer_settings(environ: Mapping[str, str] = os.environ) -> Settings:
         environ,
         names=names,
         secrets=[entry.name for entry in SETTING_DEFINITIONS if entry.is_secret],
-        unused=names - PRODUCER_SETTING_NAMES - {_DATABASE_URL_ENV_VAR},
+        unused=(names - PRODUCER_SETTING_NAMES - {_DATABASE_URL_ENV_VAR}) | set(_overrides),
     )
     if errors := [error for error in gathered.errors if _error_concerns_producer(error)]:
         raise SettingsError("\n".join(errors))
     texts = {name: text for name, text in gathered.texts.items() if name in PRODUCER_SETTING_NAMES}
     return replace(
-        Settings.load(texts | _HIGHEST_BATCH_LIMIT_ENV),
+        Settings.load(texts | _overrides | _HIGHEST_BATCH_LIMIT_ENV),
         is_embedded=_DATABASE_URL_ENV_VAR not in gathered.texts,
     )
 

@@ -13,6 +13,7 @@ from psycopg.rows import class_row
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
+from fencepost.text import escape_to_one_line
 
 _SQL = load_named_statements("installation/checks.sql")
 
@@ -22,6 +23,11 @@ MAX_INDEX_BLOAT_BYTES: Final = 64 * 1024**2
 """The bytes of bloat tolerated in an index of any size."""
 MAX_RETAINED_WAL_BYTES: Final = 1024**3
 """The bytes of WAL that a replication slot may retain while its standby restarts."""
+SHARED_SCHEMA_ADVICE: Final = (
+    "give a new installation a schema of its own with FENCEPOST_SCHEMA=webhooks; for one in use,"
+    " exclude its tables, in Alembic with fencepost.alembic.without_fencepost"
+    " (docs/guides/production.md)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +168,17 @@ def list_expiring_certificates(
 def list_non_fencepost_tables(conn: Connection[Any]) -> list[str]:
     """Return the names of up to three tables in our schema that are not ours."""
     return [name for (name,) in conn.execute(_SQL.other_tables)]
+
+
+def describe_shared_schema(conn: Connection[Any]) -> str | None:
+    """Return a warning if the application's migrations may drop our tables."""
+    others = list_non_fencepost_tables(conn)
+    if not others or fetch_value(conn, _SQL.is_migrated_by_django):
+        return None
+    return (
+        f"is shared with other tables ({escape_to_one_line(', '.join(others))}):"
+        " the application's generated migrations may drop Fencepost's"
+    )
 
 
 def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable]:

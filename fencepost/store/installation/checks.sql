@@ -92,6 +92,10 @@ SELECT format('%I.%I', n.nspname, c.relname)
  ORDER BY c.relname
  LIMIT 3;
 
+-- name: is_migrated_by_django
+-- Django drops no table that it does not know.
+SELECT to_regclass('django_migrations') IS NOT NULL AND to_regclass('alembic_version') IS NULL;
+
 -- name: crowded_tables
 -- Autovacuum starts at 1 percent dead rows for deliveries and 20 percent for most other tables, so 50 percent means that it is far
 -- behind.

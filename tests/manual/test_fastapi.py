@@ -1,0 +1,59 @@
+"""The guide for FastAPI and Flask, typed into an empty directory."""
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.commands import Terminal, steps
+from support.manual import OUTSIDE, guide
+from support.ports import free_port
+from support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+SPAN = re.compile(r"trace (\w{32}) span (\w{16}) parent (\w{16}) (.+)\n")
+WITHOUT_OUR_SETTINGS = re.compile(r"^(?=alembic |pytest$|python |uvicorn )", re.MULTILINE)
+
+
+def ancestors(output, name):
+    """Return the names of the exported spans above those with this name."""
+    spans = {(trace, id_): (parent, title) for trace, id_, parent, title in SPAN.findall(output)}
+    found = []
+    for (trace, _), (parent, title) in spans.items():
+        above = parent
+        while title == name and (trace, above) in spans:
+            above, ancestor = spans[trace, above]
+            found.append(ancestor)
+    return found
+
+
+def test_an_application_gets_from_uv_add_to_a_signed_event_in_one_trace(
+    wheel, place, tmp_path, fresh_database
+):
+    ports = {"8000": str(free_port()), "8080": str(free_port())}
+    page = re.sub("8000|8080", lambda port: ports[port[0]], guide("fastapi"))
+    page = page.replace("path/to/fencepost", str(wheel))
+    *until_delivered, (stop, _) = steps(WITHOUT_OUR_SETTINGS.sub("FENCEPOST_CONFIG= ", page))
+    (tmp_path / "uv").symlink_to(Path(sys.executable).with_name("uv"))
+    environ = {name: text for name, text in OUTSIDE.items() if not name.startswith("PYT")} | {
+        "FENCEPOST_BIND": f"127.0.0.1:{ports['8080']}",
+        "PATH": f"{tmp_path}{os.pathsep}{OUTSIDE['PATH']}",
+        "UV_CONSTRAINT": OUTSIDE["PIP_CONSTRAINT"],
+        "UV_HTTP_TIMEOUT": "300",
+        "UV_PYTHON": sys.executable,
+        "UV_SYSTEM_CERTS": "1",
+    }
+    with fresh_database("template0") as url, fresh_database("template0") as test_url:
+        environ |= {"DATABASE_URL": url, "TEST_DATABASE_URL": test_url}
+        with Terminal(place, environ, name="fastapi") as terminal:
+            for commands, shown in until_delivered:
+                terminal.type(commands)
+                eventually(lambda shown=shown: terminal.shows(shown), within=120)
+            eventually(lambda: "POST /invoices" in ancestors(terminal.output, "POST /hooks"))
+            terminal.type(stop)
+            assert "To send aliases" not in terminal.output
+    (migration,) = place.glob("migrations/versions/*.py")
+    assert re.findall(r"drop_table\('(\w+)", migration.read_text()) == ["invoices"]  # its downgrade
