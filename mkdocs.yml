@@ -27,6 +27,7 @@ nav:
       - Build:
           - guides/publishing.md
           - guides/django.md
+          - guides/fastapi.md
           - guides/testing.md
           - guides/receiving.md
           - guides/listen.md

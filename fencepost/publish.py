@@ -68,7 +68,7 @@ def publish(
     content_type: str = JSON_CONTENT_TYPE,
     idempotency_key: events.IdLike | None = None,
     tenant: events.IdLike | None = None,
-    refs: Mapping[str, events.IdLike] | None = None,
+    refs: Mapping[str, events.IdLike | None] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     tracestate: str | None = None,
@@ -132,7 +132,8 @@ def publish(
         producer, run, connections.database_cache_key(connection)
     )
     if not producer.catalogue.is_known_valid(event, document):
-        connections.run_statements(producer.catalogue.check(event), run)
+        with events.advising_on_aliases(payload):
+            connections.run_statements(producer.catalogue.check(event), run)
     (row,) = run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 
@@ -145,7 +146,7 @@ async def apublish(
     content_type: str = JSON_CONTENT_TYPE,
     idempotency_key: events.IdLike | None = None,
     tenant: events.IdLike | None = None,
-    refs: Mapping[str, events.IdLike] | None = None,
+    refs: Mapping[str, events.IdLike | None] | None = None,
     subscription: UUID | str | None = None,
     traceparent: str | None = None,
     tracestate: str | None = None,
@@ -174,7 +175,8 @@ async def apublish(
     producer = await connections.run_statements_async(
         _producer_for_database(producer, database), run
     )
-    await producer.catalogue.check_without_blocking(event, document, run)
+    with events.advising_on_aliases(payload):
+        await producer.catalogue.check_without_blocking(event, document, run)
     (row,) = await run(*_build_publish_statement(event, producer, trace))
     return producer.read_result(event, row).id
 

@@ -15,9 +15,9 @@ from uuid import UUID
 
 from fencepost import connections
 from fencepost.connections.on_django import IGNORE_TEST_ATOMIC_ENV_VAR
-from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.keyring import TEST_KEYS, TEST_KEYS_ADVICE, Keyring
 from fencepost.encryption.references import unseal_refs
-from fencepost.errors import SchemaError
+from fencepost.errors import KeyUnavailableError, SchemaError
 from fencepost.events import (
     JSON_CONTENT_TYPE,
     IdLike,
@@ -26,14 +26,14 @@ from fencepost.events import (
     is_application_json,
 )
 from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
-from fencepost.relay.rows import Row, decrypt_payload_and_refs
+from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, decrypt_payload_and_refs
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.publishing import testing as store
 from fencepost.store.queries import load_named_statements
 
 __all__ = ["KEYS", "PublishedEvent", "apublished", "install", "published", "reset"]
 
-KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
+KEYS: Final = TEST_KEYS
 """The value that ``install`` sets ``FENCEPOST_KEYS`` to. This key is public."""
 
 _SQL: Final = load_named_statements("publishing/publish.sql")
@@ -59,7 +59,7 @@ def install(connection: connections.AnyConnection, *, strict: bool = False) -> N
 
     The schema is committed on a separate connection. Call this once per process, before publishing.
     Calling it again is harmless. With ``FENCEPOST_OUTBOX=1``, it creates only ``fencepost_outbox``,
-    and only if your migrations have not.
+    and only if your migrations have not. Keys given to ``fencepost.configure`` stay in force.
 
     Args:
         connection: Any connection that ``publish`` accepts, or one of asyncpg or async psycopg.
@@ -134,18 +134,24 @@ def _read_published_events(
 ) -> connections.StatementGenerator[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant_id(tenant)}
-    if producer.to_outbox:
-        rows = yield (
-            _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.list_published, producer.schema),
-            parameters,
-        )
-        return [_decrypt_outbox_row(row, producer.keyring) for row in rows]
-    rows = yield _qualify_sql_with_schema(_SQL.read_published, producer.schema), parameters
-    return [_decrypt_event_row(row, producer.keyring) for row in rows]
+    statement = _SOURCE_OUTBOX_SQL.list_published if producer.to_outbox else _SQL.read_published
+    decrypt = _decrypt_outbox_row if producer.to_outbox else _decrypt_event_row
+    rows = yield _qualify_sql_with_schema(statement, producer.schema), parameters
+    try:
+        return [event for row in rows if (event := decrypt(row, producer.keyring))]
+    except (KeyUnavailableError, RowRefusedError) as error:
+        if isinstance(error, RowRefusedError) and error.code != RefusalCode.KEY_MISSING:
+            raise
+        raise KeyUnavailableError(
+            f"This database has events under a key that the tests lack. {TEST_KEYS_ADVICE}"
+        ) from error
 
 
-def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent:
+def _decrypt_event_row(row: Sequence[Any], keyring: Keyring) -> PublishedEvent | None:
+    """Return the event, or None if its payload was erased or has expired."""
     event_type, content_type, id_, plaintext, sealed, refs, sealed_refs, tenant, subscription = row
+    if sealed is None and plaintext is None:
+        return None
     event_id = UUID(id_)
     if sealed is None:
         payload = bytes(plaintext)

@@ -17,7 +17,7 @@ from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaErr
 from fencepost.local.postgres import ensure_database_running
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet
-from fencepost.store.installation import environment
+from fencepost.store.installation import checks, environment
 from fencepost.store.publishing import publish
 from fencepost.store.schema import current_revision, migrate
 
@@ -124,6 +124,10 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
             require_sealed=settings.require_sealed,
             max_payload_bytes=settings.max_payload_bytes,
         )
+        if shared := checks.describe_shared_schema(conn):
+            print_to_stderr(
+                f"Warning: the schema {settings.schema} {shared}; {checks.SHARED_SCHEMA_ADVICE}"
+            )
         if settings.environment:
             _register_environment_name(conn, settings.environment)
     return revision

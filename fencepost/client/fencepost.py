@@ -73,7 +73,7 @@ class Fencepost:
         content_type: str = payloads.JSON_CONTENT_TYPE,
         idempotency_key: payloads.IdLike | None = None,
         tenant: payloads.IdLike | None = None,
-        refs: Mapping[str, payloads.IdLike] | None = None,
+        refs: Mapping[str, payloads.IdLike | None] | None = None,
         subscription: ResourceId | None = None,
     ) -> shapes.Published:
         """Publish an event. It is committed when this returns.

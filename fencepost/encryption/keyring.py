@@ -35,6 +35,11 @@ _MIN_DISTINCT_KEY_BYTES: Final = 8
 
 For 32 random bytes, the odds of that are 1 in 10^37.
 """
+TEST_KEYS: Final = "tests:ZmVuY2Vwb3N0IHRlc3RzOiBub3QgYSBzZWNyZXQgLi4="
+TEST_KEYS_ADVICE: Final = (
+    "Give the tests their own database, or their own schema: FENCEPOST_SCHEMA=webhooks_test. Or"
+    " pass the workers' keys to fencepost.configure(keys=...); they then send what tests commit."
+)
 _DUPLICATE_KEY_ID_SUFFIX: Final = " (another)"
 _T = TypeVar("_T")
 
@@ -133,6 +138,11 @@ class Keyring:
             if _labelled_key_check_value(purpose, *first) in worker_checks:
                 others = [key for key in self._keys if key != first]
                 return type(self)([first, *others], self.wrapped, setting=self._setting)
+        if self._local_sealing_key in ParsedKeySetting.parse(TEST_KEYS, name=self._setting).keys:
+            raise KeyUnavailableError(
+                "A worker has run on this database, and lacks the key that testing.install() sets."
+                f" {TEST_KEYS_ADVICE}"
+            )
         our_key_id = self._local_sealing_key[0]
         worker_key_ids = sorted(
             {check.split(":")[1] for check in worker_checks if check.startswith(purpose)}

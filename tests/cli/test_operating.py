@@ -2,41 +2,42 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
-
 import psycopg
 import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
+from fencepost.alembic import without_fencepost
 from support.commands import findings, make_healthy
 from support.doors import engine_url
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/production.md").read_text(encoding="utf-8")
-
-
-def block(language: str, holding: str) -> str:
-    """Return the block of code that has these words."""
-    blocks = re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
-    (found,) = (text for text in blocks if holding in text)
-    return str(found)
-
 
 @pytest.mark.slow
-@pytest.mark.parametrize("include_schemas", [False, True])
-def test_alembic_with_the_recipe_changes_only_the_applications_tables(db_url, include_schemas):
-    models = sa.MetaData()
+@pytest.mark.parametrize(("include_schemas", "schema"), [(False, None), (True, "public")])
+def test_alembic_changes_only_the_applications_tables(db_url, include_schemas, schema):
+    models = sa.MetaData(schema=schema)
+    options = {"include_name": without_fencepost([models]), "include_schemas": include_schemas}
     sa.Table("webhook_notes", models, sa.Column("id", sa.Integer))
-    env = {"target_metadata": models}
-    exec(block("python", "def include_name"), env)  # noqa: S102 - the page's code
-    options = {"include_name": env["include_name"], "include_schemas": include_schemas}
+    if include_schemas:
+        sa.Table("webhook_events", models, sa.Column("id", sa.Integer), schema="shop")
     with sa.create_engine(engine_url(db_url), poolclass=sa.NullPool).begin() as conn:
+        conn.exec_driver_sql("CREATE SCHEMA shop")
         models.create_all(conn)
         conn.exec_driver_sql("CREATE TABLE obsolete (id int)")
         changes = compare_metadata(MigrationContext.configure(conn, opts=options), models)
     assert [(change, table.name) for change, table in changes] == [("remove_table", "obsolete")]
+
+
+@pytest.mark.slow
+def test_migrating_warns_of_a_shared_schema_unless_it_is_djangos(fencepost, superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        conn.execute('CREATE TABLE "orders\x1b[2J" ()')
+        warning = fencepost.run("migrate").stderr
+        assert "without_fencepost" in warning
+        assert "\x1b" not in warning
+        conn.execute("CREATE TABLE django_migrations ()")
+        assert "shared" not in fencepost.run("migrate").stderr
 
 
 def test_the_doctor_warns_of_a_schema_shared_with_the_application(fencepost, superuser_url):
