@@ -10,10 +10,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
-from fencepost.encryption import sealing
+from fencepost.encryption import generated, sealing
 from fencepost.encryption.kms import (
     SETTING_NAME_BY_PURPOSE,
     KeyPurpose,
@@ -363,14 +364,14 @@ class ParsedKeySetting:
 
     @classmethod
     def parse(cls, text: str, *, name: str) -> Self:
-        """Parse ``id:base64key`` and ``aws-kms:<key id>`` entries, separated by commas or newlines.
+        """Parse a list of ``id:base64key``, ``aws-kms:<key id>`` and generated secrets.
 
         Raise SettingsError with one line per problem. Messages never include a key.
         """
         keys: list[tuple[str, bytes]] = []
         kms_keys: list[str] = []
         errors = []
-        entries = _KEY_LIST_SEPARATOR_PATTERN.split(text.strip())
+        entries = _split_key_list(text)
         for position, entry in enumerate(entries, start=1):
             try:
                 if entry.startswith(AWS_KMS_PREFIX):
@@ -384,6 +385,22 @@ class ParsedKeySetting:
         return cls(keys, tuple(kms_keys), entries[0].startswith(AWS_KMS_PREFIX))
 
 
+def _split_key_list(text: str) -> list[str]:
+    """Split at commas and newlines. A line that is one generated secret keeps its commas."""
+    lines = [line.strip() for line in text.strip().split("\n")]
+    entries = []
+    for is_secret, group in groupby(lines, _is_punctuated_secret):
+        if is_secret:
+            entries += list(group)
+        else:
+            entries += _KEY_LIST_SEPARATOR_PATTERN.split("\n".join(group))
+    return entries
+
+
+def _is_punctuated_secret(line: str) -> bool:
+    return generated.PUNCTUATED_SECRET_PATTERN.fullmatch(line) is not None
+
+
 def _add_kms_key(kms_key: str, position: int, kms_keys: list[str]) -> None:
     if not _KMS_KEY_ID_PATTERN.fullmatch(kms_key):
         raise ValueError(
@@ -394,17 +411,38 @@ def _add_kms_key(kms_key: str, position: int, kms_keys: list[str]) -> None:
     kms_keys.append(kms_key)
 
 
-def _add_local_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
+def _key_from_generated_secret(text: str) -> tuple[str, bytes]:
+    """Derive an id and a key. Stored data depends on both, so this must never change."""
+    key = _decode_key(text)
+    if len(key) != sealing.KEY_BYTES:
+        key = sealing.hmac_sha256(b"fencepost.generated-key.v1", text.encode())  # HKDF-Extract
+    return f"k{sealing.key_check_value(key)[:4].hex()}", key
+
+
+def _decode_key(encoded: str) -> bytes:
+    try:
+        return base64.b64decode(encoded, validate=True)
+    except ValueError:
+        return b""
+
+
+def _read_local_key(entry: str, position: int) -> tuple[str, bytes]:
+    if generated.looks_random(entry):
+        return _key_from_generated_secret(entry)
+    if generated.GENERATED_SECRET_PATTERN.fullmatch(entry):
+        raise ValueError(f"entry {position} is not random enough: {generated.GENERATING_ADVICE}")
     key_id, colon, encoded = entry.partition(":")
     if not colon or not sealing.KEY_ID_PATTERN.fullmatch(key_id):
         raise ValueError(
             f"entry {position} must be id:base64key, the id made of 1 to"
-            f" {sealing.MAX_KEY_ID_LENGTH} letters, digits, _ and -"
+            f" {sealing.MAX_KEY_ID_LENGTH} letters, digits, _ and -; or a generated secret of at"
+            " least 32 letters and digits"
         )
-    try:
-        key = base64.b64decode(encoded, validate=True)
-    except ValueError:
-        key = b""
+    return key_id, _decode_key(encoded)
+
+
+def _add_local_key(entry: str, position: int, keys: list[tuple[str, bytes]]) -> None:
+    key_id, key = _read_local_key(entry, position)
     if len(key) != sealing.KEY_BYTES:
         problem = f"must be base64 of exactly {sealing.KEY_BYTES} bytes"
     elif len(set(key)) < _MIN_DISTINCT_KEY_BYTES:

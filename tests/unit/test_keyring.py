@@ -64,7 +64,6 @@ def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
     ("text", "fault"),
     [
         ("", "entry 1 must be id:base64key"),
-        (KEY, "entry 1 must be id:base64key"),
         (f":{KEY}", "entry 1 must be id:base64key"),
         (f"a b:{KEY}", "entry 1 must be id:base64key"),
         (f"é:{KEY}", "entry 1 must be id:base64key"),
