@@ -15,6 +15,7 @@ from fencepost.cli.session import Session, open_cli_connection, settings_for_nod
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import ensure_database_running
+from fencepost.operations import first_access
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet
 from fencepost.store.installation import checks, environment
@@ -44,15 +45,23 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     FENCEPOST_REQUIRE_SEALED and FENCEPOST_MAX_PAYLOAD_BYTES in the database. Safe to rerun. Workers
     and dashboards of the previous release keep working during the upgrade.
 
+    Adds the user of FENCEPOST_ADMIN_PASSWORD and the token FENCEPOST_ADMIN_TOKEN, if they are new.
+
     The database user must own the database, and may need CREATEROLE the first time.
     """
-    with ensure_database_running(Settings.load(program="migrate")) as settings:
+    configured = Settings.load(program="migrate")
+    if configured.platform:
+        # A failed release step keeps the old processes running, so check the new ones' settings.
+        Settings.load(require=("keys", "endpoint_keys", "secret_key"))
+    with ensure_database_running(configured) as settings:
         fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
         if all_nodes and fleet:
             _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
+            set_up_first_access(settings)
             return
         revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
-    click.echo(f"The schema {settings.schema} is at {revision}.")
+        click.echo(f"The schema {settings.schema} is at {revision}.")
+        set_up_first_access(settings)
     for name, node_revision in revisions.items():
         if name != fleet.connected_node.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.connected_node.is_owner else ""
@@ -131,6 +140,20 @@ def migrate_and_store_settings(settings: Settings, *, despite_subscribers: bool 
         if settings.environment:
             _register_environment_name(conn, settings.environment)
     return revision
+
+
+def set_up_first_access(settings: Settings) -> None:
+    """Add the administrator and the token that the settings hold, and say what happened."""
+    if not (settings.admin_password or settings.admin_token):
+        return
+    with (
+        open_cli_connection(settings, "owner") as conn,
+        closing(Session(conn, settings, "owner")) as db,
+    ):
+        if settings.admin_password:
+            click.echo(first_access.ensure_admin(db, settings.admin_name, settings.admin_password))
+        if settings.admin_token:
+            click.echo(first_access.ensure_token(db, settings.admin_token))
 
 
 def _register_environment_name(conn: Connection[Any], name: str) -> None:

@@ -21,6 +21,7 @@ from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.models import DEFAULT_RETENTION
 from fencepost.settings import database_files
 from fencepost.settings import values as read
+from fencepost.settings.platform import read_platform_values
 from fencepost.settings.secrets import (
     has_embedded_database,
     missing_secret_advice,
@@ -63,7 +64,7 @@ _SENSITIVE_FIELDS_BY_PROGRAM: Final[Mapping[ProcessKind, Collection[str]]] = {
         "database_url", "replica_url", "keys", "endpoint_keys", "outgoing_proxy", "smtp_url",
     ),
     "command": ("database_url", "replica_url", "keys", "endpoint_keys"),
-    "migrate": ("database_url",),
+    "migrate": ("database_url", "admin_password", "admin_token"),
 }  # fmt: skip
 """The secret settings that each program reads. Its OS user may be unable to read other secrets."""
 
@@ -79,6 +80,12 @@ class Settings:
         "the PostgreSQL database (15 or later) that your application publishes from",
         shown="embedded PostgreSQL in `FENCEPOST_HOME`",
         secret=True,
+    )
+    platform: bool = declare_setting(
+        read.parse_bool,
+        "`1` reads the `DATABASE_URL` and `PORT` of a [hosting platform](../guides/platforms.md),"
+        " and trusts its router",
+        default="0",
     )
     replica_url: str | None = declare_setting(
         read.parse_database_url,
@@ -102,7 +109,8 @@ class Settings:
     )
     keys: str | None = declare_setting(
         read.encryption_keys_parser("FENCEPOST_KEYS"),
-        "payload keys, comma-separated `id:base64key` or `aws-kms:<key id>`; the first encrypts",
+        "payload keys, comma-separated: `id:base64key`, `aws-kms:<key id>` or a generated secret;"
+        " the first encrypts",
         shown=_GENERATED_KEY_HELP_TEXT,
         secret=True,
     )
@@ -116,6 +124,21 @@ class Settings:
         read.parse_secret_key,
         "signs cookies and cursors",
         shown=_GENERATED_KEY_HELP_TEXT,
+        secret=True,
+    )
+    admin_name: str = declare_setting(
+        read.parse_printable_line, "the name of the first administrator", default="admin"
+    )
+    admin_password: str | None = declare_setting(
+        read.parse_printable_line,
+        "`migrate` adds that user with this password, unless the name is taken",
+        shown="none",
+        secret=True,
+    )
+    admin_token: str | None = declare_setting(
+        read.parse_given_token,
+        "a generated secret, which `migrate` makes an admin's API token, once",
+        shown="none",
         secret=True,
     )
     require_sealed: bool = declare_setting(
@@ -383,7 +406,7 @@ class Settings:
     )
     dashboard_url: str = declare_setting(
         read.parse_base_url,
-        "where operators reach the dashboard, for links in their e-mail",
+        "where operators reach the dashboard, for links in their e-mail; its host is trusted",
         default="",
     )
     public_docs: bool = declare_setting(
@@ -476,6 +499,8 @@ class Settings:
                 texts.get(entry.name, entry.default), errors
             )
         values["is_embedded"] = ENV_PREFIX + "DATABASE_URL" not in texts
+        if values["platform"] and values["bind"]:
+            values |= read_platform_values(environ, texts, values["bind"], errors)
         if not values["is_embedded"]:
             unset = (name for name in sorted(require) if ENV_PREFIX + name.upper() not in texts)
             errors += [
@@ -675,8 +700,9 @@ def _fill_derived_defaults(values: dict[str, Any]) -> None:
     """Fill in the defaults that depend on other settings or on the machine."""
     if not values["trusted_hosts"]:
         values["trusted_hosts"] = _url_hosts_for_bind_host(values["bind"].host)
-    if host := urlsplit(values["public_url"]).hostname:
-        values["trusted_hosts"] += (bracket_if_ipv6(host),)
+    for url in (values["public_url"], values["dashboard_url"]):
+        if host := urlsplit(url).hostname:
+            values["trusted_hosts"] += (bracket_if_ipv6(host),)
     values["outgoing_proxy_bypass"] = values["outgoing_proxy_bypass"] or ()
     if values["node_name"] is None:
         values["node_name"] = _sanitized_hostname()

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
+from fencepost.encryption.generated import GENERATING_ADVICE, looks_random
 from fencepost.encryption.keyring import ParsedKeySetting
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.subscriptions import signing, templates
@@ -168,6 +169,15 @@ def parse_secret_key(text: str) -> str:
     """Parse a secret that is long enough to sign with."""
     if len(text) < MIN_SECRET_KEY_LENGTH or not text.isascii() or not text.isprintable():
         raise ValueError(f"must be at least {MIN_SECRET_KEY_LENGTH} visible ASCII characters")
+    return text
+
+
+def parse_given_token(text: str) -> str:
+    """Validate a generated secret that is to become an API token."""
+    if re.match(r"fp_[0-9a-f]{32}_", text):
+        raise ValueError(f"must be a new secret, not a token of Fencepost: {GENERATING_ADVICE}")
+    if not looks_random(text):
+        raise ValueError(f"must be a long random secret: {GENERATING_ADVICE}")
     return text
 
 

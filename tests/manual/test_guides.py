@@ -19,6 +19,7 @@ WITH_A_RIG_OF_THEIR_OWN = {
     "production": "manual/test_production.py",
     "single-sign-on": "manual/test_production.py",
     "maintenance": "manual/test_production.py",
+    "platforms": "manual/test_platforms.py",
     "relay": "manual/test_relay.py",
     "fleet": "manual/test_fleet.py",
     "containers": "deploy/test_containers.py",

@@ -80,7 +80,9 @@ def test_every_flag_takes_the_usual_words():
     assert flags
     for value, words in ((True, "1 true True YES on"), (False, "0 false FALSE no Off")):
         for word in words.split():
-            settings = Settings.load({each.name: word for each in flags})
+            settings = Settings.load(
+                {each.name: word for each in flags} | {"DATABASE_URL": "postgres://db/app"}
+            )
             assert {getattr(settings, each.field_name) for each in flags} == {value}
 
 
@@ -94,7 +96,7 @@ def test_words_may_have_any_case():
 @pytest.mark.parametrize(
     ("program", "needs"),
     [
-        ("migrate", "DATABASE_URL"),
+        ("migrate", "DATABASE_URL ADMIN_PASSWORD ADMIN_TOKEN"),
         ("command", "DATABASE_URL KEYS ENDPOINT_KEYS"),
         ("worker", "DATABASE_URL KEYS ENDPOINT_KEYS OUTGOING_PROXY SMTP_URL"),
         ("dashboard", "DATABASE_URL REPLICA_URL KEYS ENDPOINT_KEYS SECRET_KEY OIDC_CLIENT_SECRET"),

@@ -1,0 +1,30 @@
+"""The variables of a hosting platform, which count only with ``FENCEPOST_PLATFORM=1``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from fencepost.settings.values import ListenAddress, integer_parser, parse_database_url
+
+
+def read_platform_values(
+    environ: Mapping[str, str], given: Collection[str], bind: ListenAddress, errors: list[str]
+) -> dict[str, Any]:
+    """Return the settings that the platform decides. ``given`` names those that the user set."""
+    values: dict[str, Any] = {"is_embedded": False}
+    if "FENCEPOST_PROXY_HOPS" not in given:
+        values["proxy_hops"] = 1
+    if "FENCEPOST_DATABASE_URL" not in given:
+        try:
+            values["database_url"] = parse_database_url(environ.get("DATABASE_URL", "").strip())
+        except ValueError as error:
+            errors.append(f"DATABASE_URL: {error}; or set FENCEPOST_DATABASE_URL")
+    host = bind.host if "FENCEPOST_BIND" in given else "0.0.0.0"  # noqa: S104  # for the router
+    # PORT beats the port of FENCEPOST_BIND, which our container image sets.
+    port = environ.get("PORT", "").strip() or str(bind.port)
+    try:
+        values["bind"] = ListenAddress(host, integer_parser(0, 65535)(port))
+    except ValueError as error:
+        errors.append(f"PORT: {error}")
+    return values

@@ -1,0 +1,73 @@
+"""The first administrator and token, which ``migrate`` takes from secrets."""
+
+import hashlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+from fencepost.cli.migrate import set_up_first_access
+from fencepost.cli.session import Session
+from fencepost.store.access.accounts import authenticate_token
+from support.waiting import LIMIT
+
+pytestmark = pytest.mark.slow
+
+TOKEN = hashlib.sha256(b"first").hexdigest()
+SECRETS = {"admin_password": "the first password", "admin_token": TOKEN}
+
+
+@pytest.fixture
+def db(superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        yield conn
+
+
+def rows(db):
+    tables = ("webhook_users", "webhook_api_tokens", "webhook_operator_actions")
+    return [db.execute(f"SELECT * FROM {table} ORDER BY id").fetchall() for table in tables]
+
+
+def test_a_repeat_undoes_no_change(fencepost, db):
+    fencepost.run("migrate", **SECRETS)
+    assert authenticate_token(db, TOKEN).role == "admin"
+    fencepost.run("user", "set-password", "admin", "--password-stdin", stdin="a better password")
+    fencepost.run("user", "add", "dana", "--role", "admin", "--password-stdin", stdin="x" * 12)
+    fencepost.run("user", "disable", "admin")
+    fencepost.run("token", "revoke", "FENCEPOST_ADMIN_TOKEN")
+    before = rows(db)
+
+    assert "was revoked" in fencepost.run("migrate", **SECRETS).stdout
+    assert rows(db) == before
+    assert authenticate_token(db, TOKEN) is None
+
+    again = SECRETS | {"admin_name": "rescue", "admin_token": TOKEN[::-1]}
+    assert fencepost.run("migrate", **again).stdout.count("Added") == 2
+    assert authenticate_token(db, TOKEN[::-1])
+
+
+def test_concurrent_runs_add_one_of_each(settings, db_url, db, monkeypatch):
+    both_found_nothing = threading.Barrier(2, timeout=LIMIT)
+    begin = Session.audited_transaction
+
+    def begin_together(*args):
+        both_found_nothing.wait()
+        return begin(*args)
+
+    monkeypatch.setattr(Session, "audited_transaction", begin_together)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(set_up_first_access, [settings(db_url, **SECRETS)] * 2))
+    assert [len(each) for each in rows(db)] == [1, 1, 2]
+
+
+def test_an_ordinary_token_is_not_a_given_one(fencepost, db):
+    text = fencepost.run("token", "create", "shop", "--role", "viewer").stdout.strip()
+    assert authenticate_token(db, text[-43:]) is None
+    assert "new secret" in fencepost.run("migrate", status=2, admin_token=text).stderr
+
+
+def test_a_bad_secret_fails_the_release(fencepost):
+    short = fencepost.run("migrate", status=2, admin_password="short")
+    assert "FENCEPOST_ADMIN_PASSWORD" in short.stderr
+    assert "FENCEPOST_KEYS" in fencepost.run("migrate", status=2, platform=1, keys=None).stderr
