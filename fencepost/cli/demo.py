@@ -44,6 +44,7 @@ from fencepost.demo.customers import (
 from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
+from fencepost.local.home import prepare_home
 from fencepost.local.ports import LastUsedPortFile
 from fencepost.local.processes import ProcessSpec, argv_to_run_module
 from fencepost.models import Delivery
@@ -91,6 +92,7 @@ def demo_command(seconds: float | None) -> None:
     """
     print_to_stderr("Starting; the first run takes a few seconds longer.")
     home = Settings.load(os.environ).home
+    prepare_home(home)
     with run_receivers(home / "demo.json") as receivers:
         port = LastUsedPortFile(home / "shop_port").choose_free_port(_find_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since

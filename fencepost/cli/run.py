@@ -22,13 +22,14 @@ import click
 from psycopg import Connection
 
 from fencepost.access.accounts import hash_random_password
-from fencepost.cli.migrate import migrate_and_store_settings
+from fencepost.cli.migrate import migrate_and_store_settings, set_up_first_access
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import ConflictError, FencepostError, NotFoundError, SettingsError
 from fencepost.local import practice
+from fencepost.local.home import prepare_home
 from fencepost.local.postgres import EmbeddedServer, ensure_database_running
 from fencepost.local.processes import (
     ProcessSpec,
@@ -59,6 +60,7 @@ _SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
 _READY_POLL_INTERVAL_SECONDS: Final = 0.1
 ADMIN_USERNAME: Final = "admin"
 _PRINTED_API_TOKEN_LIFETIME: Final = timedelta(days=1)
+_LAPTOP_ENVIRONMENTS: Final = frozenset({"", "dev", "development", "local", "test"})
 
 
 class ServiceStartError(FencepostError):
@@ -117,7 +119,9 @@ def start_and_stop_services(
     _check_address_free(configured)
     with StopSignalListener() as stop, ensure_database_running(configured) as settings:
         migrate_and_store_settings(settings)
+        set_up_first_access(settings)
         if logs is not None:
+            prepare_home(settings.home)
             logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         programs = [
             ProcessSpec(
@@ -236,7 +240,7 @@ def _is_dashboard_ready(settings: Settings) -> bool:
     "--show-logs/--no-show-logs",
     default=None,
     help="Print the dashboard's and the worker's logs, or write them to FENCEPOST_HOME/logs."
-    " Default: files in a terminal, printed otherwise.",
+    " Default: files in a terminal that is not a server's, printed otherwise.",
 )
 def up_command(*, show_logs: bool | None) -> None:
     """Run the database, the dashboard and a worker together.
@@ -245,13 +249,16 @@ def up_command(*, show_logs: bool | None) -> None:
     it first. Prints the dashboard's URL, a one-time admin login link, an API token and the
     embedded database's URL. The dashboard offers a practice receiver, which runs on loopback.
 
+    On a server it makes no link or token, and runs no practice receiver. It is on a server with
+    FENCEPOST_PLATFORM, or a FENCEPOST_ENVIRONMENT other than dev, development, local and test.
+
     Crashed processes are restarted; Ctrl-C or SIGTERM stops everything. You can run other commands
     from any shell with the same settings.
     """
+    settings = Settings.load(os.environ)
     if show_logs is None:
         # Without a terminal, print the logs, so that a script or service manager can collect them.
-        show_logs = not sys.stderr.isatty()
-    settings = Settings.load(os.environ)
+        show_logs = _is_server(settings) or not sys.stderr.isatty()
     logs = None if show_logs else settings.home / "logs"
     _check_address_free(settings)
     with (
@@ -260,18 +267,45 @@ def up_command(*, show_logs: bool | None) -> None:
     ):
         if services is None:
             return
-        issue_and_print_credentials(services, token_name="up")  # noqa: S106 - its name, not its text
+        if _is_server(settings):
+            _print_how_to_log_in(services)
+        else:
+            issue_and_print_credentials(services, token_name="up")  # noqa: S106 - a name
         if logs is not None:
             click.echo(f"Logs       {logs}  (--show-logs prints them here)")
         click.echo("Ctrl-C stops everything.\n")
         keep_services_running(services)
 
 
+def _is_server(settings: Settings) -> bool:
+    return settings.platform or settings.environment.lower() not in _LAPTOP_ENVIRONMENTS
+
+
+def _print_how_to_log_in(services: RunningServices) -> None:
+    """Print no secret, since a server's output is kept. Revoke the token of an earlier start."""
+    with open_cli_connection(services.settings, "dashboard") as conn, conn.transaction():
+        fleet = read_fleet(conn)
+        if not fleet or fleet.connected_node.is_owner:
+            _revoke_printed_tokens(conn, "up")
+    click.echo(
+        f"\nDashboard  {services.settings.dashboard_url or services.dashboard_browser_url}\n"
+        "Log in     with a password; FENCEPOST_ADMIN_PASSWORD adds the first user,"
+        " and `fencepost user link NAME` prints a link"
+    )
+
+
+def _revoke_printed_tokens(conn: Connection[Any], name: str) -> None:
+    for old in list_tokens(conn, max_bound=0):
+        if old.name == name and old.revoked_at is None:
+            with suppress(NotFoundError):  # a concurrent start has just revoked it
+                revoke_token(conn, old.id, actor=audit_actor_name())
+
+
 @contextmanager
 def _run_practice_receiver(settings: Settings) -> Iterator[Mapping[str, str]]:
     """Run the practice receiver, and yield the environment that lets workers reach it."""
     name = "FENCEPOST_PRACTICE_PORT"
-    is_off = name in os.environ and not settings.practice_port
+    is_off = (name in os.environ or _is_server(settings)) and not settings.practice_port
     if is_off or settings.outgoing_proxy:  # a proxy cannot reach a receiver on our loopback
         yield os.environ
         return
@@ -300,7 +334,7 @@ def worker_command(processes: int, transport: str | None, name: str | None) -> N
     """Run workers that send deliveries.
 
     On SIGTERM or Ctrl-C, workers finish the requests in flight and release their other leases. A
-    second signal exits immediately; other workers take over when the leases expire.
+    second Ctrl-C exits immediately; other workers take over when the leases expire.
 
     Multiple processes serve metrics on consecutive ports, starting at FENCEPOST_WORKER_BIND.
     """
@@ -389,9 +423,7 @@ def _issue_and_print_admin_access(
                 actor=actor,
             )
         link = issue_audited_login_link(conn, admin.id, actor=actor, life=LOGIN_LINK_LIFETIME)
-        for old in list_tokens(conn):
-            if old.name == token_name and old.tenant is None and old.revoked_at is None:
-                revoke_token(conn, old.id, actor=actor)
+        _revoke_printed_tokens(conn, token_name)
         _, token = create_token(
             conn, token_name, role="admin", life=_PRINTED_API_TOKEN_LIFETIME, actor=actor
         )

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
-from fencepost.errors import DatabaseUnavailableError
+from fencepost.errors import DatabaseUnavailableError, SettingsError
+from fencepost.local.home import prepare_home
 
 T = TypeVar("T")
 
@@ -19,7 +20,7 @@ _CANDIDATE_PORTS: Final = range(15432, 15932)  # below the ephemeral ports of ou
 
 @dataclass(frozen=True, slots=True)
 class LastUsedPortFile:
-    """The file that remembers a port."""
+    """The file in ``FENCEPOST_HOME`` that remembers a port."""
 
     path: Path
 
@@ -37,8 +38,9 @@ class LastUsedPortFile:
                 listener = listen(port)
             except (OSError, OverflowError):
                 continue
-            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.path.write_text(f"{port}\n", "ascii")
+            with suppress(OSError, SettingsError):  # the port works without being remembered
+                prepare_home(self.path.parent)
+                self.path.write_text(f"{port}\n", "ascii")
             return listener
         raise DatabaseUnavailableError(
             f"no port from {_CANDIDATE_PORTS[0]} to {_CANDIDATE_PORTS[-1]} is free"

@@ -33,6 +33,7 @@ from psycopg import sql
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
+from fencepost.local.home import prepare_home, unwritable_home_error
 from fencepost.local.ports import LOOPBACK_HOST, LastUsedPortFile
 from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings import Settings
@@ -134,10 +135,7 @@ class EmbeddedServer:
                 )
         except PermissionError as error:
             self.stop()
-            raise SettingsError(
-                f"FENCEPOST_HOME: {error.filename}: {error.strerror}; give this user a folder "
-                "of its own, or run as the folder's owner"
-            ) from error
+            raise unwritable_home_error(error.filename, error.strerror) from error
         except BaseException:
             self.stop()
             raise
@@ -260,13 +258,7 @@ def _make_private_folder(home: Path) -> None:
             f"FENCEPOST_HOME: {str(home)!r} contains a comma, a quote or another character that "
             "PostgreSQL cannot have in a path; choose another folder"
         )
-    try:
-        # Under root, the server runs as another user, who must be able to traverse the folder.
-        mode = 0o711 if os.geteuid() == 0 else 0o700
-        home.mkdir(mode=mode, parents=True)
-    except FileExistsError:
-        if not home.is_dir():
-            raise SettingsError(f"FENCEPOST_HOME: {home} is not a folder") from None
+    prepare_home(home)
     status = home.stat()
     if status.st_uid not in {os.geteuid(), 0} or status.st_mode & 0o002:
         raise SettingsError(

@@ -21,6 +21,8 @@ import requests
 
 from fencepost.demo.customers import ENDPOINTS
 from fencepost.local.postgres import EmbeddedServer
+from fencepost.store.access.accounts import authenticate_token, create_token
+from support.hosting import read_only_variables
 from support.local import Command, processes_of, wait_until_nothing_runs
 from support.ports import free_port
 from support.waiting import eventually
@@ -62,6 +64,13 @@ def get(url: str, path: str, token: str | None = None) -> tuple[int, bytes]:
     return answer.status, body
 
 
+def staged_by_git(folder: Path) -> str:
+    """Return what ``git add .`` would stage in a new repository."""
+    return subprocess.check_output(
+        ["sh", "-c", "git init --quiet && git add --dry-run ."], cwd=folder, text=True
+    )
+
+
 @pytest.mark.versions
 def test_up_runs_everything_mends_it_and_leaves_nothing(
     environ_of_home: dict[str, str], home: Path
@@ -91,6 +100,18 @@ def test_up_runs_everything_mends_it_and_leaves_nothing(
     assert up.end() == 0
     wait_until_nothing_runs(home)
     assert "Traceback" not in up.output
+    assert staged_by_git(home.parent) == ""
+
+
+def test_up_on_a_server_writes_no_file_and_prints_no_secret(environ, db_url, records, tmp_path):
+    with records.conn.transaction():
+        _, printed_earlier = create_token(records.conn, "up", role="admin", actor="test")
+    settings = environ(db_url, bind=f"127.0.0.1:{free_port()}", environment="production")
+    up = Command(settings | read_only_variables(tmp_path), "up")
+    up.says("Ctrl-C stops everything")
+    assert up.end() == 0
+    assert not re.search("fp_|/login/", up.output)
+    assert authenticate_token(records.conn, printed_earlier) is None
 
 
 def test_up_that_is_killed_takes_everything_with_it(
@@ -197,6 +218,7 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     assert not re.search("LEASED|ATTEMPTED", told[0]), "it was counted before the worker was done"
     assert len(re.findall(r"endpoints: [1-9]\d* of its own, 0 of others", demo.output)) == 2
     wait_until_nothing_runs(home)
+    assert staged_by_git(home.parent) == ""
     again = Command(environ_of_home, "demo", "--seconds", "1")
     again.says(f"is up; break it at {receivers}\n")
     again.says(re.search(r"Embedded +\S+", demo.output)[0])
