@@ -5,7 +5,9 @@ gunicorn's master only supervises, so it imports neither the application nor the
 
 from __future__ import annotations
 
+import io
 import logging
+import mmap
 import os
 import pickle
 import resource
@@ -112,14 +114,26 @@ class GunicornLogger(Logger):  # type: ignore[misc]  # gunicorn has no types
         self.error_log.propagate = True
 
 
-class HeartbeatInMemory(base.WorkerTmp):  # type: ignore[misc]  # gunicorn has no types
-    """The file that a process touches to show that it is alive. On Linux it needs no folder."""
+class HeartbeatInMemory:
+    """A process's heartbeat, in memory that it shares with the master.
 
-    def __init__(self, cfg: object) -> None:
-        try:
-            self._tmp = os.fdopen(os.memfd_create("heartbeat"), "w+b", 0)
-        except (AttributeError, OSError):
-            super().__init__(cfg)
+    It replaces gunicorn's temporary file, which needs a writable folder.
+    """
+
+    def __init__(self, _cfg: object) -> None:
+        self._time = memoryview(mmap.mmap(-1, 8)).cast("d")
+        self._time[0] = float("inf")  # as with gunicorn's file, loading has no time limit
+        self._file = io.FileIO(os.devnull)  # gunicorn expects a file to configure and close
+        self.fileno = self._file.fileno
+        self.close = self._file.close
+
+    def notify(self) -> None:
+        """Record that the process is alive."""
+        self._time[0] = time.monotonic()
+
+    def last_update(self) -> float:
+        """Return the time of the last heartbeat."""
+        return self._time[0]
 
 
 class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
