@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 import unicodedata
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -48,8 +50,47 @@ def escape_multiline_text(text: str) -> str:
     )
 
 
+def escape_each_line(text: str) -> str:
+    """Escape text for a terminal, where a carriage return could overwrite a line."""
+    return escape_multiline_text(text).replace("\r", _WHITESPACE_ESCAPES["\r"])
+
+
 def _escape_character(match: re.Match[str]) -> str:
     return _WHITESPACE_ESCAPES.get(match[0]) or f"\\u{ord(match[0]):04x}"
+
+
+def quote_name(name: str) -> str:
+    """Return an SQL identifier that is safe to print on one line, between backticks."""
+    return _quote(name, '"')
+
+
+def quote_text(text: str) -> str:
+    """Like ``quote_name``, for a string constant."""
+    return _quote(text, "'")
+
+
+def _quote(text: str, mark: str) -> str:
+    text = text.replace(mark, 2 * mark)
+    escaped = "".join(c if c.isprintable() and c not in "`\\" else f"\\+{ord(c):06X}" for c in text)
+    return f"{mark}{text}{mark}" if escaped == text else f"U&{mark}{escaped}{mark}"
+
+
+def requote(sql: str) -> str:
+    """Put SQL that PostgreSQL printed on one line, with its names and strings safe to print."""
+
+    def rewrite(match: re.Match[str]) -> str:
+        mark = match[0][0]
+        return " " if mark.isspace() else _quote(match[0][1:-1].replace(2 * mark, mark), mark)
+
+    return re.sub(r"""(?:'[^']*')+|(?:"[^"]*")+|\s+""", rewrite, sql)
+
+
+def quote_for_shell(text: str) -> str:
+    """Return one word of a command that we advise, which is safe to print."""
+    if escape_to_one_line(text) == text:
+        return shlex.quote(text)
+    octal = "".join(f"\\{byte:03o}" for byte in os.fsencode(text))
+    return f"$'{octal}'"
 
 
 def mask_url_path(path: str) -> str:

@@ -15,6 +15,7 @@ from fencepost import __version__
 from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.systemd import SystemdNotifier
+from fencepost.text import escape_each_line
 
 _NULL_LOG_HANDLER: Final = logging.NullHandler()
 
@@ -148,13 +149,14 @@ class RootGroup(GroupWithExamples):
 
 def _exit_with_error(message: str, status: int) -> NoReturn:
     SystemdNotifier().report_fatal_error(
-        "\n".join(f"fencepost: {line}" for line in message.splitlines())
+        "\n".join(f"fencepost: {line}" for line in escape_each_line(message).splitlines())
     )
     sys.exit(status)
 
 
 def _error_as_one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+    """Join an error's lines. Other spaces stay, since they may be in a name that advice quotes."""
+    return " ".join(filter(None, map(str.strip, str(error).split("\n"))))
 
 
 def _describe_database_error(error: psycopg.Error) -> str:

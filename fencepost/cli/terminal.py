@@ -13,7 +13,12 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from fencepost.text import escape_multiline_text, escape_to_one_line, format_timestamp
+from fencepost.text import (
+    escape_each_line,
+    escape_multiline_text,
+    escape_to_one_line,
+    format_timestamp,
+)
 
 CallableT = TypeVar("CallableT", bound=Callable[..., Any])
 # A progress callback; takes the number of items done so far.
@@ -94,7 +99,9 @@ def print_table_with_tenant_column(
 def print_name_value_lines(facts: Mapping[str, object]) -> None:
     """Print one name and value per line, skipping values that are None."""
     texts = {
-        name: format_one_line_value(value) for name, value in facts.items() if value is not None
+        escape_to_one_line(name): format_one_line_value(value)
+        for name, value in facts.items()
+        if value is not None
     }
     width = max(map(len, texts), default=0)
     for name, text in texts.items():
@@ -116,7 +123,7 @@ def format_one_line_value(value: object) -> str:
 
 def print_to_stderr(line: str) -> None:
     """Print a status message to stderr, keeping stdout clean for scripts."""
-    click.echo(line, err=True)
+    click.echo(escape_each_line(line), err=True)
 
 
 def require_typed_confirmation(action: str, answer: str, *, yes: bool, hint: str = "") -> None:
@@ -125,7 +132,8 @@ def require_typed_confirmation(action: str, answer: str, *, yes: bool, hint: str
         return
     if not sys.stdin.isatty():
         raise click.UsageError(f"no terminal to ask on: {hint} add --yes".replace("  ", " "))
-    typed = click.prompt(f"Type {answer} to {action}", err=True)
+    answer = escape_to_one_line(answer)
+    typed = click.prompt(f"Type {answer} to {escape_to_one_line(action)}", err=True)
     if str(typed).strip() != answer:
         raise click.ClickException(f"{typed!r} is not {answer}; nothing was changed")
 

@@ -25,6 +25,7 @@ from fencepost.store.schema import (
     connect_with_migration_lock,
     head_revision,
 )
+from fencepost.text import escape_to_one_line, requote
 
 
 @click.command(
@@ -59,7 +60,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
                 return
             if not force:
                 uninstall.require_installation_unused(conn, schema)
-            name = conn.info.dbname
+            name = escape_to_one_line(conn.info.dbname)
         require_typed_confirmation("drop all of this", name, yes=yes)
         with connect_with_migration_lock(
             settings.database_url or "", schema, ddl.TOTAL_LOCK_RETRY_TIME
@@ -85,12 +86,13 @@ def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObje
 def _print_objects_to_drop(
     conn: Connection[Any], schema: str, objects: Sequence[SchemaObject], *, with_names: bool
 ) -> None:
-    click.echo(f"In the schema {schema} of the database {conn.info.dbname}, this drops:")
+    database = escape_to_one_line(conn.info.dbname)
+    click.echo(f"In the schema {schema} of the database {database}, this drops:")
     for kind in uninstall.OBJECT_KIND_DROP_ORDER:
         addresses = [each.address for each in objects if each.kind == kind]
         click.echo(f"  {len(addresses)} {kind.lower()}s")
         if with_names:
-            click.echo("\n".join(f"    {address}" for address in addresses))
+            click.echo("\n".join(f"    {requote(address)}" for address in addresses))
     for name in sorted({schema, views_of(schema)} - {"public"}):
         click.echo(f"  the schema {name}, if it is empty then")
     click.echo(f"  the roles {', '.join(uninstall.ALL_ROLES)}, if nothing else uses them")

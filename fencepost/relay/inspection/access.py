@@ -12,10 +12,8 @@ from fencepost.relay.inspection.facts import (
     Policy,
     Table,
     list_names,
-    quote_name,
-    quote_text,
-    requote,
 )
+from fencepost.text import quote_name, quote_text, requote
 
 ANONYMOUS_ROLES: Final = ("public", "anon", "anonymous", "web_anon", "authenticated")
 """PUBLIC, and the usual names of the roles that a database's HTTP API gives to its visitors."""

@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from fencepost.relay.inspection.facts import Column, Finding, Table, list_names, quote_name
+from fencepost.relay.inspection.facts import Column, Finding, Table, list_names
+from fencepost.text import quote_name
 
 _TYPES: Final = {
     "id": "bigint",

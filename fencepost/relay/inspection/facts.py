@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
+from fencepost.text import quote_name
+
 MAX_NAMES: Final = 10
 """A finding lists at most this many roles or schemas."""
 
@@ -109,32 +111,6 @@ class Finding(NamedTuple):
     def __str__(self) -> str:
         """Return the message, followed by its SQL."""
         return f"{self.message}; run there: `{self.sql}`" if self.sql else self.message
-
-
-def quote_name(name: str) -> str:
-    """Return an SQL identifier that is safe to print on one line, between backticks."""
-    return _quote(name, '"')
-
-
-def quote_text(text: str) -> str:
-    """Like ``quote_name``, for a string constant."""
-    return _quote(text, "'")
-
-
-def _quote(text: str, mark: str) -> str:
-    text = text.replace(mark, 2 * mark)
-    escaped = "".join(c if c.isprintable() and c not in "`\\" else f"\\+{ord(c):06X}" for c in text)
-    return f"{mark}{text}{mark}" if escaped == text else f"U&{mark}{escaped}{mark}"
-
-
-def requote(sql: str) -> str:
-    """Put SQL that PostgreSQL printed on one line, with its names and strings safe to print."""
-
-    def rewrite(match: re.Match[str]) -> str:
-        mark = match[0][0]
-        return " " if mark.isspace() else _quote(match[0][1:-1].replace(2 * mark, mark), mark)
-
-    return re.sub(r"""(?:'[^']*')+|(?:"[^"]*")+|\s+""", rewrite, sql)
 
 
 def list_names(names: Sequence[str]) -> str:

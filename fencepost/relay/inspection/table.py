@@ -16,10 +16,8 @@ from fencepost.relay.inspection.facts import (
     Hazard,
     Table,
     list_names,
-    quote_name,
-    quote_text,
-    requote,
 )
+from fencepost.text import quote_name, quote_text, requote
 
 
 def check_table(table: Table) -> Iterator[Finding]:

@@ -39,6 +39,7 @@ from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import holds, unsent
+from fencepost.text import quote_name
 
 _SQL: Final = load_named_statements("fleet/membership.sql")
 _NODE_NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,29}")
@@ -313,7 +314,7 @@ def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connec
         raise SettingsError(
             f"the owner refuses replication to the login {owner.info.user!r}"
             f" ({_error_first_line(error).rpartition('FATAL:')[2].strip()}); it needs a free"
-            f" max_wal_senders, and: ALTER ROLE {owner.info.user} REPLICATION"
+            f" max_wal_senders, and: ALTER ROLE {quote_name(owner.info.user)} REPLICATION"
         ) from error
 
 
@@ -596,7 +597,7 @@ def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
         if time.monotonic() > deadline:
             raise ConflictError(
                 f"a server still uses the slot {slot}; stop it, or run on the owner as an"
-                f" administrator: GRANT pg_signal_backend TO {owner.info.user}"
+                f" administrator: GRANT pg_signal_backend TO {quote_name(owner.info.user)}"
             )
         threading.Event().wait(0.05)
 

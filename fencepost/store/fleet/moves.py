@@ -16,7 +16,6 @@ command that ran a move has died, workers undo or finish the move.
 
 from __future__ import annotations
 
-import shlex
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,6 +45,7 @@ from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.sending import bulk, holds, leases, unsent
 from fencepost.store.statistics import rollups
+from fencepost.text import quote_for_shell
 
 _SQL: Final = load_named_statements("fleet/moves.sql")
 _LIST_PENDING_DELIVERIES_SQL: Final = _SQL.list_backlog.format(
@@ -167,10 +167,13 @@ class UnfinishedMove:
         """One line for an operator, with the command that finishes an interrupted move."""
         if self.is_running:
             return f"Tenant {self.tenant!r} is moving from node {self.source} to {self.target}."
+        tenant = quote_for_shell(self.tenant)
+        target = f"--to {self.target or 'NODE'}"
+        arguments = f"{target} -- {tenant}" if self.tenant.startswith("-") else f"{tenant} {target}"
         return (
             f"The move of tenant {self.tenant!r} was interrupted, which can hold up its webhooks."
             " Unless a worker ends it within a minute,"
-            f" run: fencepost tenant move {shlex.quote(self.tenant)} --to {self.target or 'NODE'}"
+            f" run: fencepost tenant move {arguments}"
         )
 
 

@@ -16,6 +16,7 @@ from psycopg import Connection, errors, sql
 
 from fencepost.errors import SchemaError
 from fencepost.store.connections import views_of
+from fencepost.text import requote
 
 NON_TENANT_ROLES: Final = (
     "fencepost_owner",
@@ -77,7 +78,9 @@ def create_roles_and_schemas(conn: Connection[Any], schema: str) -> None:
     ]
     if any(step.is_required for step in failed_steps):
         rights = "; ".join(dict.fromkeys(step.right for step in failed_steps if step.right))
-        statements = " ".join(f"{step.statement.as_string(conn)};" for step in failed_steps)
+        statements = " ".join(
+            f"{requote(step.statement.as_string(conn))};" for step in failed_steps
+        )
         advice = _NO_CREATEROLE_ADVICE if "CREATEROLE" in rights else ""
         raise SchemaError(
             f"The login {login!r} may not prepare this database. It lacks: {rights}.{advice}"

@@ -12,10 +12,10 @@ import pytest
 
 from fencepost.operations.sources import inspect_sources
 from fencepost.relay.inspection import access
-from fencepost.relay.inspection.facts import quote_name
 from fencepost.relay.sources import SourceSettings
 from fencepost.store.relay import inspection
 from fencepost.store.relay.outbox import outbox_table_ddl
+from fencepost.text import quote_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 
