@@ -35,6 +35,7 @@ from fencepost.shapes import convert
 from fencepost.store.configuration import subscriptions
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
+from fencepost.subscriptions.urls import url_warnings
 
 
 @blueprint.get("/subscriptions")
@@ -232,4 +233,5 @@ def _subscription_response(sub: Subscription) -> shapes.Subscription:
     if sub.is_stopped:
         held = ops.pauses.count_held_by_subscription(ctx, sub)
         document["waiting"] = convert.waiting_deliveries_json(held)
-    return {**document, "warnings": list(unknown_pattern_warnings(sub.event_types).values())}
+    typos = unknown_pattern_warnings(sub.event_types).values()
+    return {**document, "warnings": [*typos, *url_warnings(url)]}

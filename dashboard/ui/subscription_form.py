@@ -20,8 +20,8 @@ from fencepost.models import Subscription
 from fencepost.store.configuration.subscriptions import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
-from fencepost.subscriptions.options import OPTIONS_BY_NAME, OptionDefinition
-from fencepost.subscriptions.spec import BACKOFF_FIELDS
+from fencepost.subscriptions.defaults import for_form
+from fencepost.subscriptions.options import BACKOFF_FIELDS, OPTIONS_BY_NAME, OptionDefinition
 
 _OPTIONS_SHOWN_IN_FORM: Final = {
     name: option for name, option in OPTIONS_BY_NAME.items() if option.form
@@ -105,7 +105,6 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
         else subscription.name,
         "url": url,
         "headers": "\n".join(f"{name}: {CREDENTIAL_MASK}" for name in subscription.header_names),
-        "header_templates": "\n".join(subscription.header_templates),
         "client_secret": None,
         "parameters": "\n".join(map("=".join, (values.get("parameters") or {}).items())),
     }
@@ -113,26 +112,22 @@ def saved_form_values(subscription: Subscription) -> dict[str, str]:
         values |= {"transform_kind": subscription.transform, "transform": None}
     elif subscription.transform:
         values["transform_kind"] = "expression"
-    return {name: _format_field_value(value) for name, value in values.items()}
+    return {name: _format_field_value(name, value) for name, value in values.items()}
 
 
 def default_form_values() -> dict[str, str]:
     """Return a new subscription's form values, from the installation's default settings."""
-    conventions = ctx.settings.conventions
-    values = {name: _format_field_value(value) for name, value in conventions.signature.items()}
-    return values | {
-        "header_templates": "\n".join(conventions.header_templates),
-        "http_method": conventions.http_method,
-        "off_when_gone": _format_field_value(conventions.off_when_gone),
-    }
+    values = for_form(ctx.settings.conventions)
+    return {name: _format_field_value(name, value) for name, value in values.items()}
 
 
-def _format_field_value(value: object) -> str:
+def _format_field_value(name: str, value: object) -> str:
     match value:
         case float():
             return f"{value:g}"
         case tuple():
-            return " ".join(map(str, value))
+            separator = "\n" if OPTIONS_BY_NAME[name].kind.written_as == "lines" else " "
+            return separator.join(map(str, value))
         case _:
             return "1" if value is True else str(value or "")
 

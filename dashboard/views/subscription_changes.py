@@ -36,6 +36,7 @@ from fencepost.store.sending.bodies import ExpressionTrialResult
 from fencepost.store.statistics import backlog
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.options import SubscriptionOptions
+from fencepost.subscriptions.urls import url_warnings
 
 _SECRET_OVERLAP_CHOICES: Final = {"0": "now", "3600": "in an hour", "86400": "in a day"}
 _MAX_EVENTS_SCANNED_FOR_SAMPLE: Final = 25
@@ -126,7 +127,8 @@ def rotate_secret(subscription_id: str) -> Response:
         "subscriptions/secret.html",
         subscription=subscription,
         secret=secret,
-        stops=_SECRET_OVERLAP_CHOICES[seconds],
+        # A typed secret may be one that it has already, and then no overlap begins.
+        stops=None if typed_secret else _SECRET_OVERLAP_CHOICES[seconds],
         stops_at=subscriptions.read_old_secrets_expiry(current_request_connection(), id_),
     )
 
@@ -208,6 +210,7 @@ def add() -> Response:
         subscription=subscription,
         secret=secret,
         is_new=True,
+        url_warnings=url_warnings(request.form.get("url")),
         status=201,
     )
 
@@ -299,6 +302,7 @@ def _render_subscription_form(
         fixed_tenant=g.actor.tenant or (current and current.tenant),
         faults=form.error_message_by_input(fault) if fault else {},
         schemes=schemes,
+        usual=form.default_form_values(),
         usual_scheme=ctx.settings.conventions.default_signature_scheme,
         presets=list(RETRY_PRESETS),
         usual_deadline=process_services().settings.deadline_seconds,

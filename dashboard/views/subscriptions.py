@@ -81,6 +81,7 @@ from fencepost.store.statistics.figures import (
     read_rollup_checksum,
 )
 from fencepost.store.statistics.trends import read_backlog_trend
+from fencepost.subscriptions.urls import url_warnings
 
 blueprint = Blueprint("subscriptions", __name__)
 
@@ -580,6 +581,7 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
             ctx, read_backlog_trend, id_, tenant=g.actor.tenant
         )
         backlog_in_words = trend.size_and_trend_sentence
+    whole_url = endpoint_url_if_admin(id_)
     has_key_pair = subscription.signature_scheme == "ed25519"
     return {
         "subscription": subscription,
@@ -589,7 +591,8 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "last_success_at": streaks()[id_].last_success_at,
         "slowdown": slowdown,
         "backlog_in_words": backlog_in_words,
-        "whole_url": endpoint_url_if_admin(id_),
+        "whole_url": whole_url,
+        "url_warnings": url_warnings(whole_url),
         "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
         "knows_pauser": not fleet.fleet_nodes()
         or fleet.fleet_nodes().owner.name not in fleet.sorted_omitted_node_names(),

@@ -22,7 +22,7 @@ from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
 from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
 from fencepost.operations.configuration.applying import Plan, precheck_filters_and_transforms
-from fencepost.operations.configuration.exporting import export_sections
+from fencepost.operations.configuration.exporting import describe_left_behind, export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
 from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.sources import inspect_sources
@@ -108,6 +108,8 @@ def apply_command(
     for source, found in inspect_sources(plan.changed_sources, sources).items():
         for line in describe_inspection(source, found):
             print_to_stderr(line)
+    for warning in plan.warnings:
+        print_to_stderr(f"Warning: {warning}")
     for added, twin in plan.likely_renames:
         print_to_stderr(
             escape_to_one_line(
@@ -161,10 +163,14 @@ def _print_plan_json(plan: Plan, *, dry_run: bool) -> None:
 def export_command(tenant: str | None, seal_for: str | None) -> None:
     """Print the configuration as a file for `fencepost apply`.
 
-    Secrets are masked. Applying a masked value keeps the stored one.
+    Secrets are masked. Applying a masked value keeps the stored one. With --seal-for, the file
+    also has the pauses, and every option for which the target may have another default.
     """
     recipient = None if seal_for is None else RecipientPublicKey.parse(seal_for.strip())
     with open_snapshot_session(require=("endpoint_keys",) if recipient else ()) as db:
         sections = export_sections(db, tenant, recipient)
+        if recipient:
+            for warning in describe_left_behind(db, tenant):
+                print_to_stderr(f"Warning: {warning}")
     for chunk in iter_config_file_chunks(sections):
         click.echo(chunk, nl=False)

@@ -60,6 +60,7 @@ from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.options import SubscriptionOptions
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
+from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import format_count_with_noun, format_timestamp
 
 _CLEARABLE_FIELDS: Final = [
@@ -136,6 +137,7 @@ def add(*, if_missing: bool, as_json: bool, **options: object) -> None:
             {"id": added.id, "name": added.name, "tenant": added.tenant, label: secret}
         )
         print_to_stderr(f"Give the {label} to the receiver now.")
+    _warn_of_url(fields["url"])
     _warn_certificate_expiry([added])
 
 
@@ -203,6 +205,7 @@ def edit(
         print_to_stderr(
             "The receiver needs the new key: see `fencepost subscription reveal-secret`."
         )
+    _warn_of_url(fields.get("url"))
     _warn_certificate_expiry([sub])
 
 
@@ -297,6 +300,11 @@ def try_(
         print_to_stderr("No recent event has these types and this tenant.")
 
 
+def _warn_of_url(url: str | None) -> None:
+    for warning in url_warnings(url):
+        print_to_stderr(f"Warning: {warning}")
+
+
 def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
     now = datetime.now(UTC)
     for sub in subs:
@@ -312,8 +320,9 @@ def _warn_certificate_expiry(subs: Iterable[Subscription]) -> None:
 def _subscription_as_json(db: Session, sub: Subscription) -> Mapping[str, object]:
     """Return the subscription as the API shows it, with its URL masked since scripts log output."""
     diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
-    warnings = unknown_event_type_warnings(db.conn, sub.event_types)
-    return {**subscription_json(sub, diagnosis=diagnosis), "warnings": list(warnings.values())}
+    typos = unknown_event_type_warnings(db.conn, sub.event_types).values()
+    warnings = [*typos, *url_warnings(_unmasked_url(db, sub.id))]
+    return {**subscription_json(sub, diagnosis=diagnosis), "warnings": warnings}
 
 
 def _print_existing_subscription(existing: Subscription, json_object: Mapping[str, object]) -> None:
@@ -390,6 +399,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
         diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
+    _warn_of_url(url)
     json_object = subscription_json(sub, url=url, diagnosis=diagnosis)
     if as_json:
         deliveries = {state.value: count for state, count in counts.items()}
@@ -505,7 +515,8 @@ def rotate(
     """Create a new signing secret, or set the given one, and print it once.
 
     During the overlap, both secrets sign. The headers of github, shopify and custom hold one
-    signature, so there the old secret signs until the overlap ends.
+    signature, so there the old secret signs until the overlap ends, and going back to it cancels
+    the rotation. Giving the current secret again starts no new overlap.
     """
     with open_session(require=("endpoint_keys",)) as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
@@ -515,14 +526,15 @@ def rotate(
             timedelta(hours=overlap_hours),
             secret=fields_from_options(options).get("secret"),
         )
+        stops_at = store.read_old_secrets_expiry(db.conn, sub.id)
         json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
         print_json({**json_object, "secret": secret})
     else:
         click.echo(secret)
-    if sub.signs_with_one_secret and overlap_hours:
+    if sub.signs_with_one_secret and stops_at:
         print_to_stderr(
-            f"The old secret signs for {overlap_hours:g} more hours, then this one. Let the"
+            f"The old secret signs until {format_timestamp(stops_at)}, then this one. Let the"
             " receiver accept both; `fencepost subscription revoke-secret` switches at once."
         )
 

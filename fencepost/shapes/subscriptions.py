@@ -275,7 +275,7 @@ class Rotation(TypedDict, total=False):
             extra_json_schema={"default": signing.DEFAULT_ROTATION_OVERLAP.total_seconds()},
         ),
     ]
-    secret: Annotated[str, Meta(description="the new secret; generated if omitted")]
+    secret: Annotated[str, Meta(description="the secret to use; generated if omitted")]
 
 
 class TestEvent(TypedDict, total=False):
@@ -382,7 +382,7 @@ class Subscription(TypedDict):
     warnings: NotRequired[
         Annotated[
             list[str],
-            Meta(description="event types that the catalogue lacks; only for one subscription"),
+            Meta(description="unknown event types, or a placeholder in the URL; not in lists"),
         ]
     ]
     paused_reason: str | None

@@ -13,6 +13,7 @@ from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.headers import check_name
 
 DEFAULT_HEADER_PREFIX: Final = "Fencepost-"
+DEFAULT_SIGNATURE_HEADER: Final = f"{DEFAULT_HEADER_PREFIX}Signature"
 RETRY_PRESET_NAMES: Final = ("standard-webhooks", "three-days")
 
 FENCEPOST_EVENT_PREFIX_PATTERN: Final = re.compile(r"^fencepost(?=[.](test|endpoint[.]))")
@@ -137,8 +138,7 @@ class InstallationConventions:
             fields.setdefault("standard_signature", True)
         fields["signature_scheme"] = requested_scheme or self.default_signature_scheme
         uses_fencepost_header = (
-            signing.signature_format_from_fields(fields).header
-            == f"{DEFAULT_HEADER_PREFIX}Signature"
+            signing.signature_format_from_fields(fields).header == DEFAULT_SIGNATURE_HEADER
         )
         if (
             self.has_custom_header_prefix

@@ -36,6 +36,7 @@ MAX_RATE_PER_SECOND: Final = 10_000
 MIN_ATTEMPT_DEADLINE_SECONDS: Final = 0.1
 MAX_ATTEMPT_DEADLINE_SECONDS: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
+BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 
 _HIGHEST_HTTP_STATUS: Final = 599
 _PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
@@ -268,6 +269,10 @@ class OptionDefinition:
     Attributes:
         flag: the command-line flag, if it differs from the name.
         by_customers: the portal and customers' tokens may set it.
+        has_setting: the installation's setting of the same name is its default. See ``defaults``.
+        unless: that setting does not apply to a subscription that sets one of these options.
+        not_for_chat: nor to chat services and the operator's alerts, whose receivers were not
+            built for this installation.
         since: the migration that added it, if the previous release lacks it. Older workers skip a
             subscription that sets it to anything but the default.
     """
@@ -278,9 +283,16 @@ class OptionDefinition:
     _: KW_ONLY
     flag: str = ""
     by_customers: bool = False
+    has_setting: bool = False
+    unless: tuple[str, ...] = ()
+    not_for_chat: bool = False
     since: str | None = None
     name: str = ""
     default: Any = None
+
+    def asks_for_default(self, value: object) -> bool:
+        """Return whether a value is null, unless the option can be unset: null then unsets it."""
+        return value is None and self.default is not None
 
     def validate_or_default_if_none(self, value: object) -> Any:  # noqa: ANN401 - the field's type
         """Return a validated value in its stored form, or the option's default for None."""
@@ -297,23 +309,24 @@ class SendingOptions:
 
     signature_scheme: Annotated[str, OptionDefinition(
         ChoiceType(signing.SIGNATURE_SCHEMES),
-        "How requests are signed.", FormFieldLayout(), by_customers=True,
+        "How requests are signed.", FormFieldLayout(), by_customers=True, has_setting=True,
     )] = "standard"
     signature_header: Annotated[str | None, OptionDefinition(
         TextType(), "The signature's header, if the scheme allows a choice.", FormFieldLayout(),
+        has_setting=True,
     )] = None
     signature_algorithm: Annotated[str | None, OptionDefinition(
         ChoiceType(signing.HMAC_ALGORITHMS), "The hash of a custom signature; sha256 if unset.",
-        FormFieldLayout("custom", "Algorithm", "default: sha256"),
+        FormFieldLayout("custom", "Algorithm", "default: sha256"), has_setting=True,
     )] = None
     signature_encoding: Annotated[str | None, OptionDefinition(
         ChoiceType(signing.SIGNATURE_ENCODINGS), "How a custom signature is written; hex if unset.",
-        FormFieldLayout("custom", "Encoding", "default: hex"),
+        FormFieldLayout("custom", "Encoding", "default: hex"), has_setting=True,
     )] = None
     signature_prefix: Annotated[str | None, OptionDefinition(
         RegexTextType(signing.SIGNATURE_PREFIX_PATTERN, "up to 32 ASCII characters"),
         "Text in front of a custom signature, such as 'sha256='.",
-        FormFieldLayout("custom", "Prefix", "none"),
+        FormFieldLayout("custom", "Prefix", "none"), has_setting=True,
     )] = None
     signature_content: Annotated[str | None, OptionDefinition(
         RegexTextType(
@@ -321,21 +334,22 @@ class SendingOptions:
             "body, or timestamp, a separator and body, as in timestamp.body",
         ),
         "What a custom signature covers; the body if unset.",
-        FormFieldLayout("custom", "What is signed", "body, or timestamp.body"),
+        FormFieldLayout("custom", "What is signed", "body, or timestamp.body"), has_setting=True,
     )] = None
     signature_timestamp_header: Annotated[str | None, OptionDefinition(
         TextType(), "The header for the timestamp of a custom signature.",
-        FormFieldLayout("custom", "Timestamp's header", "none"),
+        FormFieldLayout("custom", "Timestamp's header", "none"), has_setting=True,
     )] = None
     standard_signature: Annotated[bool, OptionDefinition(
         BooleanType(),
         "Send the signature of Standard Webhooks too, so that the receiver can move to it.",
-        FormFieldLayout(), by_customers=True,
+        FormFieldLayout(), by_customers=True, has_setting=True,
     )] = False
     retry_preset: Annotated[str | None, OptionDefinition(
         ChoiceType(RETRY_PRESET_NAMES),
         "A named retry schedule. A new subscription gets the installation's, unless it sets"
         " attempts, delays or ordered.", FormFieldLayout(),
+        has_setting=True, unless=(*BACKOFF_FIELDS, "ordered"),
     )] = None
     max_attempts: Annotated[int, OptionDefinition(
         NumberType(1, MAX_ATTEMPTS_UPPER_BOUND, is_whole=True),
@@ -396,11 +410,12 @@ class SendingOptions:
     )] = None
     header_templates: Annotated[Sequence[str], OptionDefinition(
         HeaderTemplatesType(), "Headers whose values have parts, such as 'X-Event: {event.type}'.",
-        FormFieldLayout(), flag="--header-template",
+        FormFieldLayout(), flag="--header-template", has_setting=True,
     )] = ()
     http_method: Annotated[str, OptionDefinition(
         ChoiceType(HTTP_METHODS), "The method of its requests.",
         FormFieldLayout("request", "Method"), by_customers=True,
+        has_setting=True, not_for_chat=True,
     )] = "POST"
 
     @property
@@ -442,7 +457,7 @@ class SubscriptionOptions(SendingOptions):
     )] = False
     off_when_gone: Annotated[bool, OptionDefinition(
         BooleanType(), "Let a 410 turn it off, instead of pausing it.",
-        FormFieldLayout("success", "A 410 turns it off"),
+        FormFieldLayout("success", "A 410 turns it off"), has_setting=True,
     )] = False
 # fmt: on
 
@@ -484,6 +499,8 @@ def options_as_markdown() -> str:
         if default not in (None, ""):
             default_text = default if isinstance(default, str) else str(default).lower()
             sentences.append(f"Default: `{default_text.removesuffix('.0')}`.")
+        if option.has_setting:
+            sentences.append(f"`FENCEPOST_{name.upper()}` sets [the default](#defaults).")
         if option.by_customers:
             sentences.append("*Customers may set it.*")
         lines.append(f"| `{name}`<br>`{option.flag}` | {' '.join(sentences)} |")

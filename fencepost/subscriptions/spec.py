@@ -13,7 +13,7 @@ from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.expressions.sandbox import ExpressionKind
 from fencepost.expressions.saving import check_expression
 from fencepost.models import Subscription
-from fencepost.subscriptions import chat, signing, templates
+from fencepost.subscriptions import chat, defaults, signing, templates
 from fencepost.subscriptions.conventions import (
     DEFAULT_CONVENTIONS,
     InstallationConventions,
@@ -29,6 +29,7 @@ from fencepost.subscriptions.credentials import (
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.headers import check_custom_headers, is_valid_name
 from fencepost.subscriptions.options import (
+    BACKOFF_FIELDS,
     MAX_SUBSCRIPTION_NAME_LENGTH,
     MIN_ATTEMPT_DEADLINE_SECONDS,
     OPTIONS_BY_NAME,
@@ -51,8 +52,6 @@ WRITABLE_FIELDS: Final = (
 
 MAX_CUSTOMER_ATTEMPT_SECONDS: Final = 30
 """The longest deadline that a tenant may set. A request holds a slot and delays worker restarts."""
-
-BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +78,8 @@ class SubscriptionChange:
     oauth2: OAuth2Client | EllipsisType | None = ...
     """``...`` if unchanged, None to remove the client. A masked field keeps its stored value."""
     client_certificate: ClientCertificate | EllipsisType | None = ...
+    secret: str | None = field(default=None, repr=False)
+    """The signing secret to use if the new scheme needs another kind, or None to generate it."""
 
 
 def parse_subscription_spec(
@@ -91,16 +92,11 @@ def parse_subscription_spec(
     The retry preset defaults to the installation's, unless a backoff field or ``ordered`` is set:
     in an ordered subscription, one failing event would block later events for days.
     """
-    values = dict(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")))
+    values = defaults.fill(_check_field_names(fields, (*WRITABLE_FIELDS, "secret")), conventions)
     name = _parse_subscription_name(values.get("name"))
     tenant_rules = rules.for_subscription_tenant(parse_subscription_tenant(values.get("tenant")))
     endpoint = check_url_rejecting_masked(values.get("url"), tenant_rules)
-    if "retry_preset" not in values and not any(map(values.get, (*BACKOFF_FIELDS, "ordered"))):
-        values = {**values, "retry_preset": conventions.retry_preset}
     values = {**values, **_parse_signature_and_templates(values, None, conventions)}
-    for option_name in ("http_method", "off_when_gone"):
-        if values.get(option_name) is None:
-            values[option_name] = getattr(conventions, option_name)
     terms = _parse_options(values, SubscriptionOptions(name=name), rules)
     headers = _parse_custom_headers(values.get("headers"), terms)
     secret = values.get("secret")
@@ -138,7 +134,9 @@ def parse_subscription_change(
     Omitted fields, masked URLs and masked header values are kept, and null restores the default.
     ``headers`` replaces all headers. Changing a backoff field clears the preset.
     """
-    values = _check_field_names(fields, WRITABLE_FIELDS)
+    values = defaults.fill(
+        _check_field_names(fields, WRITABLE_FIELDS), conventions, current.options
+    )
     name = _parse_subscription_name(values["name"]) if "name" in values else current.name
     tenant = _parse_tenant_change(values.get("tenant", current.tenant), current.tenant)
     endpoint = None
@@ -330,9 +328,9 @@ def _parse_signature_and_templates(
     values: Mapping[str, Any], old: Subscription | None, conventions: InstallationConventions
 ) -> dict[str, Any]:
     """Return all ``SIGNATURE_OPTION_NAMES``, and the header templates, which may sign too."""
-    stored_lines = old and old.header_templates
-    lines = values.get(templates.TEMPLATES_OPTION_NAME, stored_lines)
-    lines = conventions.header_templates if lines is None else templates.check_templates(lines)
+    lines = old.header_templates if old else ()
+    if templates.TEMPLATES_OPTION_NAME in values:
+        lines = templates.check_templates(values[templates.TEMPLATES_OPTION_NAME])
     fields = _parse_signature_fields(values, old, conventions)
     if old is None or fields != _stored_signature_fields(old) or lines != old.header_templates:
         check_signature_and_templates(fields, lines)
@@ -358,16 +356,19 @@ def _parse_signature_fields(
     requested_fields = {
         name: OPTIONS_BY_NAME[name].validate_or_default_if_none(values[name])
         for name in signing.SIGNATURE_OPTION_NAMES
-        if name in values
+        if name in values and not OPTIONS_BY_NAME[name].asks_for_default(values[name])
     }
-    if values.get("signature_scheme") is None:
-        requested_fields.pop("signature_scheme", None)
     if old is None:
         return conventions.fill_signature_defaults(requested_fields)
     stored = _stored_signature_fields(old)
     scheme = requested_fields.get("signature_scheme", conventions.default_signature_scheme)
     if "signature_scheme" not in values or scheme == old.signature_scheme:
-        return stored | requested_fields
+        # A field that is cleared gets what it would in a new subscription with this scheme.
+        as_new = conventions.fill_signature_defaults(
+            requested_fields | {"signature_scheme": old.signature_scheme}
+        )
+        changed = [name for name in stored if values.get(name, stored[name]) != stored[name]]
+        return stored | {name: as_new.get(name, OPTIONS_BY_NAME[name].default) for name in changed}
     if former_fields := (old.former_signatures or {}).get(scheme):
         return dict(former_fields) | requested_fields
     inherited_names = ["standard_signature"]

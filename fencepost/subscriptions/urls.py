@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from typing import Final
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import idna
 from urllib3.util import Url, parse_url
@@ -28,6 +28,8 @@ _HOST_AND_PORT_PATTERN: Final = re.compile(
 _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _MASKED_URL_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
+# A name in braces. JSON does not match, and a UUID is too long for one part of a name.
+_PLACEHOLDER_PATTERN: Final = re.compile(r"\{ *[$.]*[A-Za-z_][\w-]{0,30}([.\[|][^{}]{1,80})? *\}")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 # Names such as localhost get fixed addresses without a DNS or hosts-file lookup (RFC 6761). They
@@ -120,6 +122,13 @@ def check_url_rejecting_masked(text: object, rules: EndpointEgressRules) -> Vali
     if _MASKED_URL_PART_PATTERN.search(endpoint.url):
         raise _invalid_url_error("*** stands for a hidden part of a URL; enter the whole URL")
     return endpoint
+
+
+def url_warnings(url: str | None) -> list[str]:
+    """Return the warnings about a valid URL. They quote none of it, since it may hold a token."""
+    if not _PLACEHOLDER_PATTERN.search(unquote(url or "")):
+        return []
+    return ["The URL is sent as typed: a placeholder such as {event.id} is not filled in."]
 
 
 def parse_url_allowing_any_host(text: str) -> ValidatedUrl:

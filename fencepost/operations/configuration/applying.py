@@ -31,12 +31,7 @@ from fencepost.store.configuration import event_types, snapshot, subscriptions, 
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets
 from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
-from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import (
-    DEFAULT_CONVENTIONS,
-    InstallationConventions,
-    check_signature_and_templates,
-)
+from fencepost.subscriptions import defaults
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate
 from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 from fencepost.subscriptions.spec import (
@@ -46,6 +41,7 @@ from fencepost.subscriptions.spec import (
     parse_subscription_spec,
 )
 from fencepost.subscriptions.states import Audience, ChangeCause, SubscriptionState, causes_told_to
+from fencepost.subscriptions.urls import url_warnings
 from fencepost.text import mask_url
 
 _T = TypeVar("_T")
@@ -56,10 +52,11 @@ DEFAULT_TENANT_SETTINGS: Final[Mapping[str, object]] = {
     **_UNSET_TENANT_LIMITS,
     "contacts": [],
     "features": [],
+    "paused": False,
 }
 """A tenant's default settings.
 
-Stored contacts and features change only if the file lists them, as applications set them by API.
+Contacts, features and a pause change only if the file lists them, as applications set them by API.
 """
 _STATE_BY_BOOLEAN_FIELD: Final = {"paused": "paused", "turned_off": "off"}
 """The subscription state that each flag in the file selects."""
@@ -74,6 +71,7 @@ _PLACEHOLDER_BY_INVALID_FIELD: Final = {
 _SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
+_GOING_BACK_NOTE: Final = "this secret is still valid, so the rotation away from it is cancelled"
 _MAX_SHOWN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
@@ -133,6 +131,7 @@ class Plan:
     ) -> None:
         self.changes: list[PlannedChange] = []
         self.unchanged_count = 0
+        self.warnings: list[str] = []
         # The options of each subscription that the plan adds or updates.
         self.changed_options: list[SubscriptionOptions] = []
         self.changed_sources: list[SourceSettings] = []
@@ -283,7 +282,11 @@ class Plan:
             tenant_settings = {
                 name: fields[name] for name in DEFAULT_TENANT_SETTINGS if name in fields
             }
-            return tenant, tenants.validate_tenant_settings(_UNSET_TENANT_LIMITS | tenant_settings)
+            is_paused = tenant_settings.pop("paused", None)
+            if not isinstance(is_paused, bool | None):
+                raise InvalidInputError("paused", "paused must be true or false")
+            checked = tenants.validate_tenant_settings(_UNSET_TENANT_LIMITS | tenant_settings)
+            return tenant, checked if is_paused is None else {**checked, "paused": is_paused}
 
         stored = snapshot.read_all_tenant_settings(self._conn)
         wanted = []
@@ -306,8 +309,16 @@ class Plan:
         for tenant, limits, line in wanted:
             old = stored.get(tenant, DEFAULT_TENANT_SETTINGS)
             details = _format_field_diffs(old, {**old, **limits})
-            run = partial(tenants.update_tenant, self._conn, tenant, limits, actor=self._actor)
+            run = partial(self._update_tenant, tenant, limits)
             self._add_change(PlannedChange("update", "tenant", tenant, None, details, line, run))
+
+    def _update_tenant(self, tenant: str, fields: Mapping[str, Any]) -> None:
+        settings = {name: value for name, value in fields.items() if name != "paused"}
+        tenants.update_tenant(self._conn, tenant, settings, actor=self._actor)
+        if fields.get("paused"):
+            tenants.pause_tenant(self._conn, tenant, actor=self._actor)
+        elif "paused" in fields:
+            tenants.resume_tenant(self._conn, tenant, actor=self._actor)
 
     def _plan_sources(self, *, prune: bool) -> None:
         stored = {source.name: source for source in sources.list_sources(self._conn)}
@@ -465,9 +476,14 @@ class Plan:
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
             self.generated_secret_count += spec.secret is None and changes_key_type
+            is_rotated = spec.secret not in (None, secrets.secret) and not changes_key_type
+            if is_rotated and terms.signs_with_one_secret:
+                valid = subscriptions.read_valid_secrets(self._conn, self._keyring, old).values()
+                details.append(_GOING_BACK_NOTE if spec.secret in valid else _SECRET_OVERLAP_NOTE)
         details += _format_state_flag_diffs(old_state, state)
         if details:
             self.changed_options.append(terms)
+            self.warnings += [f"{terms.name!r}: {each}" for each in url_warnings(spec.endpoint.url)]
         action = "update" if old else "add"
         self._add_change(
             PlannedChange(
@@ -496,55 +512,19 @@ class Plan:
         if oauth2 := fields.get("oauth2"):
             fields["oauth2"] = _unmask_oauth2(oauth2, secrets)
         stored_certificate = _pop_unchanged_certificate(fields, secrets)
-        spec = parse_subscription_spec(
-            fields, self._endpoint_rules, self._conventions_for_entry(old, fields)
-        )
+        conventions = self._ctx.settings.conventions
+        if old:
+            fields, conventions = defaults.keep_stored(fields, conventions, old)
+        spec = parse_subscription_spec(fields, self._endpoint_rules, conventions)
+        if old and not old.signature_header and spec.terms.signature_format == old.signature_format:
+            # An export may name the header that the scheme has anyway, which is no change.
+            spec = replace(spec, terms=replace(spec.terms, signature_header=None))
         if stored_certificate and spec.endpoint.scheme != "https":
             raise InvalidInputError("client_certificate", "client_certificate needs an https URL")
         if section == "alerts" and section_for_subscription(spec.terms.event_types) != section:
             problem = "event_types of alerts begin with fencepost.; move this to subscriptions"
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=stored_certificate or spec.client_certificate)
-
-    def _conventions_for_entry(
-        self, old: Subscription | None, fields: Mapping[str, Any]
-    ) -> InstallationConventions:
-        """Return the defaults for the fields that a subscription's entry omits.
-
-        The installation's defaults are left out where they would change an existing endpoint's
-        requests.
-        """
-        conventions = self._ctx.settings.conventions
-        if old is not None:
-            conventions = replace(
-                conventions,
-                header_templates=conventions.header_templates if old.header_templates else (),
-                off_when_gone=conventions.off_when_gone and old.off_when_gone,
-                http_method=conventions.http_method
-                if old.http_method == conventions.http_method
-                else "POST",
-            )
-            with suppress(InvalidInputError):
-                signature_fields = {
-                    name: OPTIONS_BY_NAME[name].validate_or_default_if_none(fields[name])
-                    for name in signing.SIGNATURE_OPTION_NAMES
-                    if fields.get(name) is not None
-                }
-                if (
-                    check_signature_and_templates(signature_fields, old.header_templates)
-                    == old.signature_format
-                ):
-                    inherited_fields = (
-                        "retry_preset",
-                        "header_templates",
-                        "off_when_gone",
-                        "http_method",
-                    )
-                    return replace(
-                        DEFAULT_CONVENTIONS,
-                        **{name: getattr(conventions, name) for name in inherited_fields},
-                    )
-        return conventions
 
     def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
         added, _ = add_validated_subscription(self._ctx, spec)
@@ -579,7 +559,7 @@ class Plan:
             client_certificate=... if certificate == secrets.client_certificate else certificate,
         )
         if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
-            apply_validated_change(self._ctx, old, change)
+            apply_validated_change(self._ctx, old, replace(change, secret=spec.secret))
         if spec.secret is not None and spec.secret != secrets.secret:
             rotate_to_given_secret(self._ctx, old.id, spec.secret)
         self._set_subscription_state(old, state)
@@ -699,12 +679,9 @@ def _describe_subscription_diff(
 ) -> list[str]:
     """Return the plan's lines that describe the changes to an existing subscription."""
     compared = secrets if spec.secret else replace(secrets, secret="")
-    details = _format_field_diffs(
+    return _format_field_diffs(
         _subscription_fields_to_diff(old.options, secrets.url, compared), new
     )
-    if spec.secret not in (None, secrets.secret) and spec.terms.signs_with_one_secret:
-        details.append(_SECRET_OVERLAP_NOTE)
-    return details
 
 
 def _format_state_flag_diffs(old_state: str, new_state: str) -> list[str]:

@@ -25,9 +25,10 @@ from fencepost.store.configuration.subscriptions import (
 )
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.relay import sources
-from fencepost.subscriptions import signing
-from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.store.sending.holds import list_holds
+from fencepost.subscriptions.conventions import InstallationConventions
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
+from fencepost.subscriptions.defaults import to_spell_out
 from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 
 
@@ -39,10 +40,11 @@ def export_sections(
     for section, fields in _export_subscriptions(ctx, tenant, recipient):
         sections[section].append(fields)
     for id_, limits in snapshot.read_all_tenant_settings(ctx.conn).items():
-        if tenant in (None, id_):
-            sections["tenants"].append(
-                _drop_defaults({"id": id_, **limits}, DEFAULT_TENANT_SETTINGS)
-            )
+        fields = _drop_defaults(limits, DEFAULT_TENANT_SETTINGS)
+        if not recipient:  # a file that is applied again and again must not bring a pause back
+            fields.pop("paused", None)
+        if fields and tenant in (None, id_):
+            sections["tenants"].append({"id": id_, **fields})
     if tenant is not None:
         return {name: items for name, items in sections.items() if items or name == "subscriptions"}
     # Write the section `sources` only if there are sources, because older versions reject it.
@@ -55,6 +57,14 @@ def export_sections(
             _drop_defaults(asdict(event_type) | {"updated_at": None}, type_defaults)
         )
     return sections
+
+
+def describe_left_behind(ctx: OperationContext, tenant: str | None) -> Iterator[str]:
+    """Yield a warning for each hold and each old secret, which no file carries."""
+    for hold in list_holds(ctx.conn):
+        yield f"the hold of {hold.subject} does not move. Start it on the target too."
+    for id_ in snapshot.list_rotating_ids(ctx.conn, tenant):
+        yield f"the old secret of subscription {id_} does not move. Its receiver needs the new one."
 
 
 def _export_subscriptions(
@@ -108,21 +118,8 @@ def _export_subscription(
     terms = {name: getattr(sub, name) for name in OPTIONS_BY_NAME} | {"retry_preset": None}
     leading_fields = {"name": sub.name, "tenant": sub.tenant, "url": sub.endpoint_masked}
     fields = _drop_defaults(leading_fields | terms, defaults)
-    # parse_subscription_spec applies the default retry preset unless one of these fields is given.
-    own_retry_fields = fields.keys() & {
-        "max_attempts",
-        "backoff_base_seconds",
-        "backoff_cap_seconds",
-        "ordered",
-    }
-    implied_presets: set[str | None]
-    if own_retry_fields:
-        implied_presets = {None}
-    else:
-        implied_presets = {DEFAULT_CONVENTIONS.retry_preset, conventions.retry_preset}
-    if {sub.retry_preset} != implied_presets:
-        fields["retry_preset"] = sub.retry_preset
-    fields |= _fields_overriding_defaults(sub, fields, conventions, is_moving=is_moving)
+    entry = {**fields, "event_types": sub.event_types}
+    fields |= to_spell_out(sub, entry, None if is_moving else conventions)
     if is_moving and sub.state == "paused":
         flag = "turned_off" if sub.off_at else "paused"
         fields[flag] = True
@@ -137,35 +134,6 @@ def _export_subscription(
     if sub.certificate_expires_at:
         fields["client_certificate"] = CREDENTIAL_MASK
     return fields
-
-
-def _fields_overriding_defaults(
-    sub: Subscription,
-    fields: Mapping[str, Any],
-    conventions: InstallationConventions,
-    *,
-    is_moving: bool,
-) -> dict[str, Any]:
-    """Return the fields to write out so that ``apply`` does not use the installation's defaults."""
-    overrides: dict[str, Any] = {}
-    signature_fields = {
-        name: fields[name] for name in signing.SIGNATURE_OPTION_NAMES if name in fields
-    }
-    if (
-        signing.signature_format_from_fields(conventions.fill_signature_defaults(signature_fields))
-        != sub.signature_format
-    ):
-        overrides["signature_scheme"] = sub.signature_scheme
-        has_header = signing.option_applies_to_scheme("signature_header", sub.signature_scheme)
-        if is_moving and has_header and sub.signature_format.header:
-            overrides["signature_header"] = sub.signature_format.header
-    if conventions.header_templates and not sub.header_templates:
-        overrides["header_templates"] = []
-    if sub.http_method != conventions.http_method:
-        overrides["http_method"] = sub.http_method
-    if conventions.off_when_gone and not sub.off_when_gone:
-        overrides["off_when_gone"] = False
-    return overrides
 
 
 def _seal_secret_fields(

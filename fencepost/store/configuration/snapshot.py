@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import dict_row
@@ -48,7 +49,7 @@ def read_all_event_types(conn: Connection[Any]) -> list[EventType]:
 
 
 def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
-    """Return the limits, contacts and features of the tenants that have any."""
+    """Return the limits, contacts, features and pause of the tenants that have any."""
     rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
     return {row.pop("id"): row for row in rows}
 
@@ -56,3 +57,8 @@ def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]
 def read_removed_tenant_ids(conn: Connection[Any]) -> set[str]:
     """Return the ids of removed tenants."""
     return {id_ for (id_,) in conn.execute(_SQL.list_removed)}
+
+
+def list_rotating_ids(conn: Connection[Any], tenant: str | None) -> list[UUID]:
+    """Return the ids of the subscriptions, or of one tenant's, with a valid old secret."""
+    return [id_ for (id_,) in conn.execute(_SQL.list_rotating, {"tenant": tenant})]

@@ -10,10 +10,17 @@ SELECT set_config(name, '2min', true)
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost apply ' || current_schema(), 0))
 
 -- name: list_limits
-SELECT id, max_in_flight, rate_limit_per_second, contacts, features
+SELECT id, max_in_flight, rate_limit_per_second, contacts, features, paused_reason IS NOT NULL AS paused
   FROM webhook_tenants
- WHERE max_in_flight IS NOT NULL OR rate_limit_per_second IS NOT NULL OR contacts || features <> '{}'
+ WHERE removed_at IS NULL
+   AND (num_nonnulls(max_in_flight, rate_limit_per_second, paused_reason) > 0 OR contacts || features <> '{}')
  ORDER BY id
 
 -- name: list_removed
 SELECT id FROM webhook_tenants WHERE removed_at IS NOT NULL
+
+-- name: list_rotating
+SELECT DISTINCT s.id
+  FROM webhook_signing_secrets k JOIN webhook_subscriptions s ON s.id = k.subscription_id
+ WHERE k.expires_at > fencepost_now() AND s.removed_at IS NULL AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
+ ORDER BY s.id

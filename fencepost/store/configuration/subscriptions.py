@@ -11,6 +11,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
+from functools import partial
 from types import EllipsisType
 from typing import Any, LiteralString, cast
 from uuid import UUID
@@ -323,7 +324,14 @@ def update_subscription(
     )
     if needs_new_secret:
         overlap = signing.DEFAULT_ROTATION_OVERLAP if old_scheme == "standard" else timedelta(0)
-        rotate_signing_secret(conn, endpoint_keyring, subscription_id, overlap=overlap, actor=actor)
+        rotate_signing_secret(
+            conn,
+            endpoint_keyring,
+            subscription_id,
+            overlap=overlap,
+            actor=actor,
+            secret=change.secret,
+        )
     return updated
 
 
@@ -704,6 +712,8 @@ def rotate_signing_secret(
 
     Without ``secret``, one is generated. The old secret stays valid for ``overlap`` (0 to 30 days).
     At most three secrets are valid at a time; older secrets expire immediately.
+
+    Giving the current secret changes nothing, except that no overlap revokes the old ones.
     """
     if not timedelta(0) <= overlap <= signing.MAX_ROTATION_OVERLAP:
         max_seconds = int(signing.MAX_ROTATION_OVERLAP.total_seconds())
@@ -714,19 +724,59 @@ def rotate_signing_secret(
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.make_ids)
     scheme = sub.signature_scheme
+    valid = {} if secret is None else read_valid_secrets(conn, endpoint_keyring, sub)
     secret = signing.generate_secret(scheme) if secret is None else secret
     secret = signing.parse_signing_secret(secret, scheme)
     templates.check_secret_fits_header(sub.header_templates, secret)
+    replaced = _secrets_replaced_by(secret, valid, sub)
+    if len(replaced) == 1 and next(iter(valid.values())) == secret:
+        if not overlap and len(valid) > 1:
+            revoke_old_secrets(conn, sub.id, actor=actor)
+        return sub, signing.derive_verification_key(secret, scheme)
     params = {
         "id": subscription_id,
         "secret_id": secret_id,
         "secret_sealed": seal_signing_secret(endpoint_keyring, subscription_id, secret_id, secret),
         "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
         "overlap": overlap,
+        "replaced": replaced,
     }
     conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
+
+
+def read_valid_secrets(
+    conn: Connection[Any], keyring: Keyring, sub: Subscription
+) -> dict[UUID, str | None]:
+    """Return the valid signing secrets by id, newest first, in the format of the scheme.
+
+    One that cannot be decrypted is None, so that a rotation can still replace it.
+    """
+    secrets: dict[UUID, str | None] = {}
+    for id_, sealed in conn.execute(_SQL.list_secrets, {"id": sub.id}):
+        try:
+            text = keyring.unseal_with_context(sealed, context=_signing_secret_context(sub.id, id_))
+            secrets[id_] = signing.secret_in_scheme_format(text.decode(), sub.signature_scheme)
+        except (KeyUnavailableError, UndecryptableError):
+            secrets[id_] = None
+    return secrets
+
+
+def _secrets_replaced_by(
+    secret: str, valid: Mapping[UUID, str | None], sub: Subscription
+) -> list[UUID]:
+    """Return the valid secrets that get no overlap when ``secret`` becomes the current one.
+
+    These are its own copies. Where only the oldest signs, they are also all that came after it:
+    one of those would take over when its old copy ends.
+    """
+    key_of = partial(signing.derive_verification_key, scheme=sub.signature_scheme)
+    copies = [id_ for id_, text in valid.items() if text and key_of(text) == key_of(secret)]
+    if not copies or not sub.signs_with_one_secret:
+        return copies
+    ids = list(valid)
+    return ids[: ids.index(copies[-1]) + 1]
 
 
 def reveal_verification_key(

@@ -181,16 +181,19 @@ RETURNING {columns}
 
 -- name: rotate_secret
 -- Add a signing secret. The two newest old secrets stay valid for at most the period `overlap`, and the rest expire now.
+-- Those in `replaced` expire now too, and take neither of the two places.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 old AS MATERIALIZED (
-    SELECT k.id, row_number() OVER (ORDER BY k.created_at DESC, k.id DESC) AS place
+    SELECT k.id, k.id = ANY (%(replaced)s::uuid[]) AS is_replaced,
+           row_number() OVER (ORDER BY k.id = ANY (%(replaced)s::uuid[]), k.created_at DESC, k.id DESC) AS place
       FROM webhook_signing_secrets k CROSS JOIN t
      WHERE k.subscription_id = %(id)s AND (k.expires_at IS NULL OR k.expires_at > t.now)
 ),
 aged AS (
     UPDATE webhook_signing_secrets k
-       SET expires_at = CASE WHEN o.place <= 2 THEN least(k.expires_at, t.now + %(overlap)s) ELSE t.now END
+       SET expires_at = CASE WHEN o.place <= 2 AND NOT o.is_replaced THEN least(k.expires_at, t.now + %(overlap)s)
+                             ELSE t.now END
       FROM old o CROSS JOIN t
      WHERE k.id = o.id
 ),

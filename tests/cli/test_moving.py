@@ -1,0 +1,156 @@
+"""``export`` and ``apply`` carry every option and pause, whatever the installations' defaults."""
+
+import json
+from dataclasses import replace
+from itertools import product
+from random import Random
+
+import psycopg
+import pytest
+import trustme
+
+from fencepost.errors import InvalidInputError
+from fencepost.store.configuration import snapshot
+from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.subscriptions import options, signing
+from fencepost.subscriptions.egress import EndpointEgressRules
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.spec import parse_subscription_spec
+from support.commands import Commands
+
+pytestmark = pytest.mark.slow
+
+INSTALLATIONS = (
+    {},
+    {"header_prefix": "X-Shop-", "signature_scheme": "github", "http_method": "PATCH"},
+    {
+        "signature_scheme": "custom",
+        "signature_header": "X-Acme-Signature",
+        "signature_algorithm": "sha512",
+        "signature_encoding": "base64",
+        "signature_prefix": "acme=",
+        "signature_content": "timestamp.body",
+        "signature_timestamp_header": "X-Acme-Time",
+        "standard_signature": True,
+        "header_templates": "X-Acme-Event: {event.type}",
+        "http_method": "PUT",
+        "off_when_gone": True,
+        "retry_preset": "standard-webhooks",
+    },
+)
+SAMPLES = {
+    options.BooleanType: lambda _: [True, False],
+    options.ChoiceType: lambda option: option.kind.values,
+    options.NumberType: lambda option: [option.kind.lowest or 0.5, 20, option.kind.highest],
+    options.TextType: lambda option: [option.flag.strip("-"), "007", "no"],
+    options.RegexTextType: lambda _: ["body", "v0:timestamp:body"],
+    options.MediaTypeOptionType: lambda _: ["application/cloudevents+json"],
+    options.HttpStatusSetType: lambda option: [[option.kind.lowest], [404, 409], [503]],
+    options.EventTypePatternsType: lambda _: [["a.*", "b"], ["fencepost.*"]],
+    options.HeaderTemplatesType: lambda _: [[], ["X-Id: {event.id}"]],
+    options.CelExpressionType: lambda option: [
+        "payload.a" if option.name == "filter" else "slack",
+        "payload.b",
+    ],
+    options.CaCertificatesType: lambda _: [trustme.CA().cert_pem.bytes().decode()],
+}
+"""Values for each type of option."""
+
+
+def random_entry(random, conventions, share, **fixed):
+    """Give a share of the options a value, and drop those that conflict."""
+    fields = {
+        name: random.choice(SAMPLES[type(option.kind)](option))
+        for name, option in OPTIONS_BY_NAME.items()
+        if random.random() < share
+    }
+    while True:
+        try:
+            parse_subscription_spec(fields | fixed, EndpointEgressRules(), conventions)
+        except InvalidInputError as error:
+            if fields.pop(error.field, None) is None:
+                return random_entry(random, conventions, share + 0.1, **fixed)
+        else:
+            return fields | fixed | random.choice([{}, {"paused": True}, {"turned_off": True}])
+
+
+def stored(url, keyring):
+    with psycopg.connect(url) as conn:
+        subs = {
+            sub.name: (
+                replace(sub.options, signature_header=sub.signature_format.header),
+                sub.shown_state,
+                read_subscription_secrets(conn, keyring, sub.id),
+            )
+            for sub in snapshot.read_all_subscriptions(conn)
+        }
+        tenants = "SELECT id, paused_reason IS NULL, max_in_flight FROM webhook_tenants ORDER BY id"
+        return subs, conn.execute(tenants).fetchall()
+
+
+def test_the_options_with_a_setting_are_those_that_are_tried():
+    declared = {name for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
+    assert declared == INSTALLATIONS[-1].keys()
+
+
+def test_every_option_and_pause_arrives(
+    fencepost, db_url, environ, settings, fresh_database, endpoint_keyring
+):
+    random = Random(1)
+    for number, chosen in enumerate(INSTALLATIONS):
+        conventions = settings(**chosen).conventions
+        entries = [
+            random_entry(
+                random,
+                conventions,
+                share,
+                name=f"{number} {scheme} {share}",
+                url="https://a.example/",
+                tenant=random.choice([None, "*", "acme"]),
+                signature_scheme=scheme,
+            )
+            for scheme, share in product(signing.SIGNATURE_SCHEMES, (0.1, 0.8))
+        ]
+        file = {"subscriptions": entries, "tenants": [{"id": "other", "max_in_flight": 3}]}
+        fencepost.run("apply", "-f", "-", stdin=json.dumps(file), **chosen)
+    fencepost.run("tenant", "pause", "acme")
+    subs, tenants = stored(db_url, endpoint_keyring)
+    for name in OPTIONS_BY_NAME:
+        assert len({getattr(sub, name) for sub, *_ in subs.values()}) > 1, f"{name} is not tried"
+
+    key = fencepost.run("keys", "public").stdout
+    for number, chosen in enumerate(INSTALLATIONS):
+        moved = fencepost.run("export", "--seal-for", key, **INSTALLATIONS[number - 1]).stdout
+        with fresh_database() as url:
+            Commands(environ, url).run("apply", "-f", "-", stdin=moved, **chosen)
+            assert stored(url, endpoint_keyring) == (subs, tenants)
+        plain = fencepost.run("export", **chosen).stdout
+        assert "paused" not in plain
+        for file in (moved, plain):
+            fencepost.run("apply", "-f", "-", "--exit-code", stdin=file, **chosen)
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 1), (0, 2), (1, 2)])
+def test_other_settings_change_no_endpoint_of_a_file(fencepost, before, after):
+    file = """subscriptions:
+      - {name: a, url: https://a.example/}
+      - {name: b, url: https://b.example/, signature_scheme: stripe}
+    """
+    fencepost.run("apply", "-f", "-", stdin=file, **INSTALLATIONS[before])
+    fencepost.run("apply", "-f", "-", "--exit-code", stdin=file, **INSTALLATIONS[after])
+
+
+def test_a_tenants_pause_changes_only_if_the_file_names_it(fencepost):
+    for text, state in (("true", "paused"), ("null", "paused"), ("false", "active")):
+        fencepost.run("apply", "-f", "-", stdin=f"tenants: [{{id: acme, paused: {text}}}]")
+        assert fencepost.json("tenant", "show", "acme")["state"] == state
+    fencepost.run_quietly("apply", "-f", "-", stdin="tenants: [{id: a, paused: soon}]", status=2)
+
+
+def test_export_names_what_does_not_move(fencepost):
+    id_ = fencepost.json("subscription", "add", "a", "https://a.example/")["id"]
+    fencepost.run("subscription", "rotate-secret", "a")
+    fencepost.run("hold", "start", "--event-type", "invoice.*", "--reason", "a bad release")
+    warnings = fencepost.run("export", "--seal-for", fencepost.run("keys", "public").stdout).stderr
+    assert id_ in warnings
+    assert "invoice.*" in warnings

@@ -1,0 +1,96 @@
+"""Every interface gives a subscription the same defaults, and warns of a placeholder in its URL."""
+
+import pytest
+
+from fencepost.store.access.accounts import create_token
+from fencepost.store.configuration.snapshot import read_all_subscriptions
+from fencepost.subscriptions.options import OPTIONS_BY_NAME
+from fencepost.subscriptions.urls import url_warnings
+from support.commands import Commands
+from support.dashboard import portal_client
+
+URL = "https://a.example/in"
+OURS = {
+    "header_prefix": "X-Acme-",
+    "signature_scheme": "stripe",
+    "standard_signature": True,
+    "header_templates": "X-Event: {event.type}",
+    "http_method": "PUT",
+    "off_when_gone": True,
+}
+
+
+@pytest.fixture
+def app(make_app):
+    return make_app(**OURS)
+
+
+@pytest.fixture
+def call(app, records):
+    with records.conn.transaction():
+        _, token = create_token(records.conn, "a", role="admin", life=None, actor="dana")
+
+    def send(method, path="", **body):
+        headers = {"Authorization": f"Bearer {token}"}
+        url = f"/api/v1/subscriptions{path}"
+        return app.test_client().open(url, method=method, json=body, headers=headers).json
+
+    return send
+
+
+def test_null_means_the_same_when_adding_and_editing(call):
+    nulls = {name: None for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
+    del nulls["retry_preset"]  # null removes a preset
+    usual = call("POST", name="a", url=URL)
+    other = call(
+        "POST",
+        name="b",
+        url=URL,
+        signature_header="X-Sig",
+        standard_signature=False,
+        header_templates=[],
+        http_method="PATCH",
+        off_when_gone=False,
+    )
+    for sub in (
+        call("POST", name="c", url=URL, **nulls),
+        call("PATCH", f"/{other['id']}", **nulls),
+    ):
+        assert {name: sub[name] for name in nulls} == {name: usual[name] for name in nulls}
+
+
+def test_chat_services_and_alerts_get_post(call, admin, post, records):
+    call("POST", name="alert", url=URL, event_types=["fencepost.*"])
+    call("POST", name="chosen", url=URL, transform="slack", http_method="PUT")
+    call("POST", name="usual", url=URL)
+    call("PATCH", "/" + call("POST", name="edited", url=URL)["id"], transform="teams")
+    post(admin, "/subscriptions", name="form", url=URL, transform_kind="slack", http_method="PUT")
+    posting = {
+        sub.name for sub in read_all_subscriptions(records.conn) if sub.http_method == "POST"
+    }
+    assert posting == {"alert", "edited", "form"}
+
+
+@pytest.mark.slow
+def test_every_interface_warns_of_a_placeholder(app, call, admin, post, records, environ, db_url):
+    url = URL + "/{event.id}"
+    fencepost = Commands(environ, db_url)
+    added = call("POST", name="api", url=url)
+    (warning,) = added["warnings"]
+    for shown in (
+        admin.get(f"/subscriptions/{added['id']}?tab=settings").text,
+        post(admin, "/subscriptions", name="form", url=url).text,
+        portal_client(app, records).post("/portal/subscriptions", data={"url": url}).text,
+        fencepost.run("subscription", "add", "cli", url).stderr,
+        fencepost.run("subscription", "edit", "cli", "--url", url).stderr,
+        fencepost.json("subscription", "add", "json", url)["warnings"],
+        fencepost.run("apply", "-f", "-", stdin=f"alerts: [{{name: a, url: '{url}'}}]").stderr,
+    ):
+        assert warning in shown
+
+
+def test_only_a_name_in_braces_is_a_placeholder():
+    for path in ("/{id}", "?a={{%20event.id%20}}", "/${ID}", "/%7Bpayload.a[0]%7D", "/{{.Id}}"):
+        assert url_warnings(URL + path), path
+    for path in ("", "/{}", '?q={"a":1}', "/{a1940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f}"):
+        assert not url_warnings(URL + path), path
