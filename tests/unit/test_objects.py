@@ -69,7 +69,7 @@ def test_a_delivery_shows_numbers_as_numbers() -> None:
 
 
 def test_an_event_has_no_list_until_it_is_fanned_out() -> None:
-    about = (ID, "a.b", "text/plain", 3, None, "n", None, None, None, None, AT)
+    about = (ID, "a.b", "text/plain", 3, None, "n", None, None, None, None, None, AT)
     event = Event(*about, is_fanned_out=False)
     shown = convert.event_json(event, [])
     assert {"id", "event_type", "published_at", "deliveries"} <= shown.keys()
