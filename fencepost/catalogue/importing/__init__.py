@@ -21,6 +21,7 @@ from fencepost.catalogue.importing.payloads import (
     const_value_of_property,
     given_or_schema_example,
 )
+from fencepost.catalogue.importing.privacy import PrivacyMarks
 from fencepost.catalogue.importing.references import DocumentNode, bundle_schema
 from fencepost.catalogue.schema_repairs import repair_schema
 from fencepost.errors import InvalidInputError
@@ -75,9 +76,9 @@ def parse_event_types_file(
     contents = ImportFileContents({}, [], removes_schemas=False)
     size = 0
     names = _EventTypeNameChooser(name_from, contents.warnings)
-    for node, raw_fields in _find_event_types(
-        DocumentNode(document.value, document), names, contents.warnings
-    ):
+    root = DocumentNode(document.value, document)
+    marks = PrivacyMarks(root)
+    for node, raw_fields in _find_event_types(root, names, marks, contents.warnings):
         try:
             fields = _repair_schema_and_validate(raw_fields, contents.warnings)
         except InvalidInputError as error:
@@ -98,6 +99,7 @@ def parse_event_types_file(
             " with messages (AsyncAPI) or `event_types`."
             + "".join(f" {warning}" for warning in contents.warnings[:1]),
         )
+    marks.apply_to(contents)
     names.warn_of_doubtful_names()
     return contents
 
@@ -168,15 +170,15 @@ class _EventTypeNameChooser:
 
 
 def _find_event_types(
-    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+    root: DocumentNode, names: _EventTypeNameChooser, marks: PrivacyMarks, warnings: list[str]
 ) -> EventTypeNodesAndFields:
     if isinstance(root.value, list):
         yield from _read_native_format_types(root)
     elif isinstance(root.value, dict):
         yield from _read_native_format_types(root["event_types"])
-        yield from _read_openapi_types(root, names, warnings)
+        yield from _read_openapi_types(root, names, marks, warnings)
         if root["asyncapi"]:
-            yield from _read_asyncapi_types(root, names, warnings)
+            yield from _read_asyncapi_types(root, names, marks, warnings)
 
 
 def _read_native_format_types(types: DocumentNode) -> EventTypeNodesAndFields:
@@ -195,15 +197,16 @@ def _read_native_format_types(types: DocumentNode) -> EventTypeNodesAndFields:
 
 
 def _read_openapi_types(
-    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+    root: DocumentNode, names: _EventTypeNameChooser, marks: PrivacyMarks, warnings: list[str]
 ) -> EventTypeNodesAndFields:
     fields_by_name = {}
     for link in (root["webhooks"] or root["x-webhooks"]).follow_refs().children():
-        for fields in _openapi_webhook_to_types(link, names, warnings):
+        for fields in _openapi_webhook_to_types(link, names, marks, warnings):
             fields_by_name[str(fields["name"])] = fields
             yield link, fields
-    for link in _openapi_callbacks(root, warnings):
-        for fields in _openapi_webhook_to_types(link, names, warnings):
+    for link, *parents in _openapi_callbacks(root, warnings):
+        for fields in _openapi_webhook_to_types(link, names, marks, warnings):
+            marks.note(fields["name"], *parents)
             # Several OpenAPI operations may share a callback, so yield each event type only once.
             first = fields_by_name.setdefault(str(fields["name"]), fields)
             if first is fields:
@@ -212,14 +215,15 @@ def _read_openapi_types(
                 warnings.append(f"{link}: skipped, because {fields['name']} is described already")
 
 
-def _openapi_callbacks(root: DocumentNode, warnings: list[str]) -> list[DocumentNode]:
-    """Return the callbacks of all operations. An unreadable path only adds a warning."""
+def _openapi_callbacks(root: DocumentNode, warnings: list[str]) -> list[list[DocumentNode]]:
+    """Return each callback with its operation and path. An unreadable path only adds a warning."""
     callbacks = []
     errors = []
     for path in root["paths"].children():
         try:
             for operation in _openapi_operations(path.follow_refs()):
-                callbacks += operation["callbacks"].children()
+                parents = (operation, path, path.follow_refs())
+                callbacks += [[link, *parents] for link in operation["callbacks"].children()]
         except InvalidInputError as error:
             errors.append(error)
     if errors:
@@ -232,7 +236,7 @@ def _openapi_operations(item: DocumentNode) -> list[DocumentNode]:
 
 
 def _openapi_webhook_to_types(
-    link: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+    link: DocumentNode, names: _EventTypeNameChooser, marks: PrivacyMarks, warnings: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Yield the fields of a path item, or of a callback, which has path items by their URLs."""
     items = _openapi_path_items(link)
@@ -254,6 +258,7 @@ def _openapi_webhook_to_types(
             raise link.make_error(
                 f"{_NO_TYPE_NAME_MESSAGE}; give it an operationId or x-fencepost: {{name: ...}}"
             )
+        marks.note(name, link, link.follow_refs(), item, operation, body)
         example = media["example"] or media["examples"].first_child().follow_refs()["value"]
         yield {
             "name": name,
@@ -292,7 +297,7 @@ class _AsyncApiOperation:
 
 
 def _read_asyncapi_types(
-    root: DocumentNode, names: _EventTypeNameChooser, warnings: list[str]
+    root: DocumentNode, names: _EventTypeNameChooser, marks: PrivacyMarks, warnings: list[str]
 ) -> EventTypeNodesAndFields:
     read_operations = {"2": _asyncapi_v2_operations, "3": _asyncapi_v3_operations}.get(
         str(root["asyncapi"].value).split(".")[0]
@@ -307,22 +312,29 @@ def _read_asyncapi_types(
         if has_sending_operation and not operation.is_sending:
             warnings.append(f"{operation.node}: skipped, because it is received rather than sent")
             continue
-        for message, fields in _asyncapi_operation_to_types(operation, names, warnings):
+        for message, fields in _asyncapi_operation_to_types(operation, names, marks, warnings):
             if (fields["name"], message.path) not in seen_messages:
                 seen_messages.add((fields["name"], message.path))
                 yield message, fields
 
 
 def _asyncapi_operation_to_types(
-    operation: _AsyncApiOperation, names: _EventTypeNameChooser, warnings: list[str]
+    operation: _AsyncApiOperation,
+    names: _EventTypeNameChooser,
+    marks: PrivacyMarks,
+    warnings: list[str],
 ) -> EventTypeNodesAndFields:
     """Yield an operation's messages. Unnamed ones become one type, named after the operation."""
     unnamed = []
+    parents = [operation.node, operation.channel]
+    with suppress(InvalidInputError):  # nothing else needs an operation's traits
+        parents.append(_merge_traits(operation.node))
     for link in operation.messages:
-        message = _merge_message_traits(link.follow_refs())
+        message = _merge_traits(link.follow_refs())
         fields = _asyncapi_message_to_fields(message, operation, warnings)
         candidates = _message_name_candidates(link, message, operation)
         if name := names.choose_name(message, candidates, fields["schema"]):
+            marks.note(name, link, message, *parents)
             yield message, {"name": name, **fields}
         else:
             unnamed.append((message, fields))
@@ -333,6 +345,7 @@ def _asyncapi_operation_to_types(
     name = next((key for key in keys if re.fullmatch(EVENT_TYPE_PATTERN, key)), None)
     if not name:
         raise message.make_error(f"{_NO_TYPE_NAME_MESSAGE}; give it a `name`")
+    marks.note(name, *(each for each, _ in unnamed), *parents)
     if others:
         warnings.append(
             f"{operation.node}: {len(unnamed)} messages have no `name`, so all become {name}"
@@ -381,11 +394,11 @@ def _asyncapi_v3_operations(root: DocumentNode) -> Iterator[_AsyncApiOperation]:
         )
 
 
-def _merge_message_traits(message: DocumentNode) -> DocumentNode:
+def _merge_traits(node: DocumentNode) -> DocumentNode:
     inherited: dict[str, Any] = {}
-    for trait in message["traits"].children():
+    for trait in node["traits"].children():
         inherited |= trait.follow_refs().as_mapping()
-    return replace(message, value=inherited | message.as_mapping())
+    return replace(node, value=inherited | node.as_mapping())
 
 
 def _message_name_candidates(

@@ -75,7 +75,7 @@ def parse_json_or_yaml(text: str) -> object:
     """Parse one document, or raise a ValueError that says where it is wrong."""
     with _raise_as_parse_errors(text):
         if text.lstrip()[:1] in {"{", "["}:
-            return _parse_json(text)
+            return parse_json(text)
         return _YamlValueBuilder(text).build_document()
 
 
@@ -111,7 +111,8 @@ def _raise_as_parse_errors(text: str) -> Iterator[None]:
         raise ParseError(line, f"invalid YAML: {error.reason}") from None
 
 
-def _parse_json(text: str) -> object:
+def parse_json(text: str) -> object:
+    """Parse JSON without duplicate keys, or raise a ValueError that says what is wrong."""
     try:
         return json.loads(text, object_pairs_hook=_dict_with_unique_keys)
     except json.JSONDecodeError as error:
@@ -123,6 +124,8 @@ def _parse_json(text: str) -> object:
         with suppress(yaml.YAMLError):
             _YamlValueBuilder(text).build_document()  # YAML's parser can name the duplicate's line
         raise
+    except ValueError:
+        raise ValueError("a number has thousands of digits; put it in quotes") from None
 
 
 def _dict_with_unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:

@@ -1,0 +1,53 @@
+"""What a document hides from other tools' readers is private here, or named in a warning."""
+
+import pytest
+
+from fencepost.catalogue.importing import parse_event_types_file
+
+OPERATION = "webhooks: {a: {post: {MARK}}}"
+PLACES = [
+    OPERATION,
+    "webhooks: {a: {MARK, post: {}}}",
+    "webhooks: {a: {MARK, $ref: '#/item'}}\nitem: {post: {}}",
+    "webhooks: {a: {post: {tags: [s, t]}}}\ntags: [{name: t, MARK}]",
+    "paths: {/p: {post: {MARK, callbacks: {a: {url: {post: {}}}}}}}",
+    "asyncapi: 2.6.0\nchannels: {a: {MARK, subscribe: {message: {}}}}",
+    "asyncapi: 2.6.0\nchannels: {a: {subscribe: {traits: [{MARK}], message: {}}}}",
+    "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {MARK}}}}",
+]
+
+
+def read(document, mark):
+    contents = parse_event_types_file(document.replace("MARK", mark).encode())
+    fields = contents.types["a"]
+    return (fields.get("internal"), fields.get("feature")), " ".join(contents.warnings)
+
+
+@pytest.mark.parametrize("document", PLACES)
+def test_a_mark_counts_wherever_it_covers_the_type(document):
+    privacy, warnings = read(document, "x-internal: true")
+    assert privacy == (True, None)
+    assert "a: it is marked x-internal" in warnings
+
+
+@pytest.mark.parametrize(
+    ("mark", "privacy"),
+    [
+        ("x-hidden: yes", (True, None)),
+        ("x-internal: false", (None, None)),
+        ("x-svix-feature-flags: []", (None, None)),
+        ("x-svix-feature-flags: [beta]", (False, "beta")),
+        ("x-svix-feature-flag: beta", (False, "beta")),
+        ("x-svix-feature-flags: [beta, eu]", (True, None)),
+        ("x-svix-feature-flags: [{a: b}]", (True, None)),
+        ("x-svix-feature-flag: beta, x-internal: true", (True, None)),
+        ("x-internal: true, x-fencepost: {internal: false, feature: null}", (False, None)),
+    ],
+)
+def test_a_mark_sets_the_privacy(mark, privacy):
+    assert read(OPERATION, mark)[0] == privacy
+
+
+def test_a_marked_property_is_named():
+    document = "event_types: {a: {schema: {properties: {cost: {MARK}}}}}"
+    assert "its schema has a part marked x-internal" in read(document, "x-internal: true")[1]
