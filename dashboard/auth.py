@@ -34,6 +34,7 @@ from fencepost.dashboard.runtime import (
     is_public_docs_request,
     login_cookie_attributes,
     prefixed_cookie_name,
+    process_services,
     request_id,
 )
 from fencepost.dashboard.server import admission, keys
@@ -65,6 +66,11 @@ _MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
 _VIEW_ROLE_ATTRIBUTE: Final = "required_role"
 _VIEW_IN_PORTAL_ATTRIBUTE: Final = "in_portal"
 NO_LOGIN_REQUIRED: Final = "public"
+PROBE_ROUTES: Final = frozenset({"health.healthz", "health.readyz"})
+_PUBLIC_HOST_ROUTES: Final = frozenset(
+    {*PROBE_ROUTES, *customers.PORTAL_ROUTE_BY_API_ROUTE, "api.list_public_keys", "assets.robots"}
+)
+"""What a dashboard with FENCEPOST_PORTAL_ONLY serves outside the portal."""
 
 _IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
 _AUDIT_ACTION_NAME_OVERRIDES: Final = {
@@ -218,9 +224,20 @@ def init_app(app: Flask) -> None:
     """Authorize every request before its view runs."""
     app.url_map.converters["tenant"] = TenantConverter
     app.before_request(_set_audit_request_id_and_ip)
+    if app.extensions["fencepost"].settings.portal_only:
+        app.before_request(_hide_operator_routes)
     app.before_request(_check_route_is_served_here)
     app.before_request(authorize_request)
     app.before_request(_redirect_to_session_url)
+
+
+def _hide_operator_routes() -> Response | None:
+    if is_portal_request() or request.endpoint in _PUBLIC_HOST_ROUTES:
+        return None
+    if request.blueprint == "api":
+        raise NotFound("This host has no such route.")
+    # Answer in plain text: the error page has the operators' navigation and Fencepost's name.
+    return Response("There is nothing at this address.\n", 404, mimetype="text/plain")
 
 
 def _check_route_is_served_here() -> None:
@@ -497,6 +514,8 @@ def _actor_from_bearer_token(header: str) -> Actor | None:
     with request_transaction() as conn:  # reading a token also writes the time of its last use
         token = accounts.authenticate_token(conn, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
+        return None
+    if process_services().settings.portal_only and token.role != CUSTOMER_ROLE:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
     role = Role.ADMIN if token.role == CUSTOMER_ROLE else Role(token.role)

@@ -212,11 +212,25 @@ def install_trusted_host_check(app: Flask, trusted: tuple[str, ...]) -> None:
 
     @app.before_request
     def refuse_untrusted_host() -> None:
+        if _is_probe_or_scrape():
+            return
         host = request.host
         is_address = re.sub(r":\d+$", "", host).lower() in addresses
         # Guard against an empty list of names, which Werkzeug takes to mean "trust any host".
         if not is_address and not (names and host_is_trusted(host, names)):
             raise SecurityError(f"host {host!r} is not trusted")
+
+
+def _is_probe_or_scrape() -> bool:
+    """Return whether a load balancer or Prometheus may be calling, by this machine's address.
+
+    The host check protects cookies and links. These requests use no cookie, and get no link.
+    """
+    if is_portal_request():
+        return False
+    if request.endpoint == "health.metrics":
+        return "Authorization" in request.headers
+    return request.endpoint in auth.PROBE_ROUTES
 
 
 def mount_portal(app: Flask, cookie_prefix: str) -> None:

@@ -320,7 +320,7 @@ def test_the_address_that_it_listens_on_is_answered_to_and_no_other(
     app = make_app(bind=bind)
 
     def status(host):  # older versions of the test client refuse to send a malformed host
-        request = create_environ("/healthz", headers={"Host": host})
+        request = create_environ("/robots.txt", headers={"Host": host})
         return app.response_class.from_app(app, request, buffered=True).status_code
 
     own = "[::1]:8080" if bind == "[::]:8080" else bind
