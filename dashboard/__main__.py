@@ -5,6 +5,7 @@ gunicorn's master only supervises, so it imports neither the application nor the
 
 from __future__ import annotations
 
+import atexit
 import io
 import logging
 import mmap
@@ -141,6 +142,11 @@ class Worker(ThreadWorker):  # type: ignore[misc]  # gunicorn has no types
 
     _last_heartbeat_at = 0.0
 
+    def init_signals(self) -> None:
+        """Finish open requests on SIGINT too. On a second one, the master sends SIGQUIT."""
+        super().init_signals()
+        signal.signal(signal.SIGINT, self.handle_exit)
+
     def run(self) -> None:
         """Serve until told to stop."""
         from fencepost.dashboard.server.fast_path import PublishFastPath
@@ -244,6 +250,10 @@ class GunicornMaster(Arbiter):  # type: ignore[misc]  # gunicorn has no types
             if 0 < self._workers_loading <= loaded:
                 self._systemd.set_status(f"Serving on {self._bind}", "READY=1")
             self._workers_loading -= loaded
+
+    def handle_int(self) -> None:
+        """Finish open requests, which gunicorn would cut: Fly stops programs with SIGINT."""
+        self.handle_term()
 
     def halt(self, reason: str | None = None, exit_status: int = 0) -> None:
         """Stop the processes and exit."""
@@ -403,6 +413,8 @@ def main() -> int:
         SystemdNotifier().report_fatal_error(f"fencepost dashboard: {error}")
         return 2 if isinstance(error, SettingsError) else 1
     finally:
+        # Python drops its handlers as it exits, and a repeated SIGTERM would then kill it.
+        atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
         processes.flush_or_discard_stderr()
     return 0
 

@@ -23,6 +23,7 @@ from typing import Final, NoReturn
 _REPLY_TIMEOUT_SECONDS: Final = 60.0
 _LOW_PRIORITY_NICENESS: Final = 10
 _LENGTH_PREFIX_BYTES: Final = 4
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _FAILURE_KIND_BY_SIGNAL: Final = {
     -signal.SIGPROF: "slow",
     -signal.SIGABRT: "memory",
@@ -67,7 +68,7 @@ class ChildProcess(_Channel):
         niceness = _LOW_PRIORITY_NICENESS if is_gentle else 0
         own_socket, child_socket = socket.socketpair()
         child_socket.settimeout(None)  # the application may have set a default
-        with own_socket, child_socket:
+        with own_socket, child_socket, _blocking_stop_signals():
             self._process = subprocess.Popen(  # noqa: S603 - our own program
                 [_find_python(), "-P", "-m", module, *map(str, (*arguments, niceness))],
                 stdin=child_socket.fileno(),
@@ -94,6 +95,16 @@ class ChildProcess(_Channel):
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             return self._process.wait()
+
+
+@contextmanager
+def _blocking_stop_signals() -> Iterator[None]:
+    """Block stop signals in this thread. A child inherits that, and survives them as it loads."""
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
 def _find_python() -> str:
@@ -132,7 +143,7 @@ def serve_from_forks(
     ``encode_failure`` of ``slow`` or ``memory``.
     """
     # Ignore the stop signals: a parent that is shutting down still needs this process's results.
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     # We inherit the signals that the parent ignores or blocks, and the limits need these two.
     for number in (signal.SIGPROF, signal.SIGCHLD):

@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Final, Self
 
 from fencepost.local import tether
-from fencepost.local.signals import call_on_sighup
+from fencepost.local.signals import SignalSafeEvent, call_on_sighup
 
 MAX_RESTART_DELAY_SECONDS: Final = 30.0  # the longest wait before restarting a crashed program
 _UPTIME_TO_RESET_BACKOFF_SECONDS: Final = 60.0  # uptime after which the restart backoff resets
@@ -47,45 +47,57 @@ class ProcessSpec:
 
 
 class StopSignalListener:
-    """Context manager that turns SIGTERM, SIGINT and SIGHUP into an event to wait for."""
+    """Context manager that turns SIGTERM, SIGINT and SIGHUP into an ``event`` to wait for.
 
-    def __init__(self) -> None:
-        self._first_request = threading.Event()
-        self._second_request = threading.Event()
+    Only a SIGINT during the stop is urgent. Platforms send SIGTERM to every process, and parents
+    such as tini pass theirs on, so one request to stop can arrive many times.
+    """
+
+    def __init__(self, *, on_urgent: Callable[[], object] = lambda: None) -> None:
+        self.event: Final = SignalSafeEvent()
+        self._on_urgent = on_urgent
+        self._is_urgent = False
         self._exit = ExitStack()
 
     def __enter__(self) -> Self:
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._exit.callback(signal.signal, number, signal.signal(number, self._on_signal))
+        self._later_sigterm = signal.getsignal(signal.SIGTERM)
+        signal.signal(signal.SIGTERM, self._on_sigterm)
+        previous = signal.signal(signal.SIGINT, self._on_sigint)
+        self._exit.callback(signal.signal, signal.SIGINT, previous)
         self._exit.enter_context(call_on_sighup(self.request_stop))
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
+        signal.signal(signal.SIGTERM, self._later_sigterm)
         self._exit.close()
 
-    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
+    def _on_sigterm(self, _number: int, _frame: FrameType | None) -> None:
+        self._later_sigterm = signal.SIG_IGN  # a late repeat must not interrupt the exit
+        self.request_stop()
+
+    def _on_sigint(self, _number: int, _frame: FrameType | None) -> None:
         if self.is_stop_requested:
-            self._second_request.set()
-        else:
-            self._first_request.set()
+            self._is_urgent = True
+            self._on_urgent()
+        self.request_stop()
 
     @property
     def is_stop_requested(self) -> bool:
         """Whether a stop was requested."""
-        return self._first_request.is_set()
+        return self.event.is_set()
 
     @property
     def was_signalled_twice(self) -> bool:
-        """Whether a stop was requested twice."""
-        return self._second_request.is_set()
+        """Whether SIGINT arrived after a stop was requested."""
+        return self._is_urgent
 
     def request_stop(self) -> None:
         """Request a stop without a signal."""
-        self._first_request.set()
+        self.event.set()
 
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for a stop request, and return whether there was one."""
-        return self._first_request.wait(seconds)
+        return self.event.wait(seconds)
 
 
 @dataclass(slots=True)
@@ -96,10 +108,10 @@ class _SupervisedProcess:
     crashes: int = 0
     due_at: float = 0.0
 
-    def terminate(self) -> None:
-        """Request a graceful stop. A second call makes the program exit immediately."""
+    def send_signal(self, number: signal.Signals) -> None:
+        """Signal the program, but not its children."""
         if self.process is not None:
-            self.process.terminate()
+            self.process.send_signal(number)
 
     def exit_status(self) -> int | None:
         """Return the exit status, or None while running. Kills any children left behind."""
@@ -171,11 +183,11 @@ class Supervisor:
     def stop(self, patience: float, *, is_urgent: Callable[[], bool] = lambda: False) -> None:
         """Stop all programs, killing any that remain after ``patience`` seconds.
 
-        ``is_urgent`` is polled. Once it is true, they get a second signal to exit immediately.
+        ``is_urgent`` is polled. Once it is true, they get SIGINT, to exit immediately.
         """
         live = [running for running in self._supervised if running.process is not None]
         for running in live:
-            running.terminate()
+            running.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + patience
         escalated = False
         tick = threading.Event()
@@ -184,7 +196,7 @@ class Supervisor:
                 escalated = True
                 deadline = min(deadline, time.monotonic() + _GRACE_AFTER_2ND_SIGNAL_SECONDS)
                 for running in live:
-                    running.terminate()
+                    running.send_signal(signal.SIGINT)
             if time.monotonic() >= deadline:
                 break
             tick.wait(0.05)

@@ -4,9 +4,41 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from queue import Empty, SimpleQueue
 from types import FrameType
+
+
+class SignalSafeEvent(threading.Event):
+    """An event that a signal handler may set, and that stays set.
+
+    A plain event deadlocks if the handler interrupts code that holds its lock, such as the handler
+    of the signal before. ``SimpleQueue.put`` is reentrant.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_set = False
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
+
+    def is_set(self) -> bool:
+        """Return whether it was set."""
+        return self._is_set
+
+    def set(self) -> None:
+        """Wake all that wait."""
+        self._is_set = True
+        self._wakeups.put(None)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until it is set or the time is up, and return whether it was set."""
+        if not self._is_set:
+            with suppress(Empty):
+                self._wakeups.get(timeout=timeout and max(0, timeout))
+                self._wakeups.put(None)  # for the next thread that waits
+        return self._is_set
 
 
 def interrupt_on_signals() -> None:

@@ -231,7 +231,7 @@ def test_a_drain_ends_with_0_and_a_second_signal_leaves_at_once(
         second.wait_for(1)
         b.send(signal.SIGTERM)
         eventually(lambda: "worker.draining" in b.log.read_text())
-        b.send(signal.SIGTERM)
+        b.send(signal.SIGINT)
         assert b.wait(10) == 1
     books.check()
 

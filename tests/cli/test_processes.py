@@ -90,9 +90,10 @@ def test_what_does_not_stop_is_killed_with_its_children(bench: Bench) -> None:
 def test_an_urgent_stop_asks_again(bench: Bench) -> None:
     bench.add(
         "slow",
-        "import signal, os\nasked = []\n"
-        "def on(*_):\n    os._exit(0) if asked else asked.append(print('asked', flush=True))\n"
-        "signal.signal(15, on)\nprint(os.getpid(), flush=True)\nwhile True: signal.pause()",
+        "import signal, os, time\n"
+        "signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'asked'))\n"
+        "signal.signal(signal.SIGINT, lambda *_: os._exit(0))\n"
+        "print(os.getpid(), flush=True)\nwhile True: time.sleep(0.05)",
     )
     supervisor = bench.start()
     (pid,) = bench.ids("slow")
@@ -147,16 +148,22 @@ def test_programs_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
     eventually(lambda: not is_alive(pid))
 
 
-def test_a_signal_is_something_to_wait_for_and_the_second_is_urgent() -> None:
+def test_a_repeated_sigterm_is_one_request_and_a_further_sigint_is_urgent(request) -> None:
     before = signal.getsignal(signal.SIGTERM)
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
     with StopSignalListener() as stop:
         assert not stop.wait(0)
-        threading.Timer(0.01, os.kill, (os.getpid(), signal.SIGTERM)).start()
-        assert stop.wait(20)
-        assert not stop.was_signalled_twice
-        os.kill(os.getpid(), signal.SIGINT)
-        assert stop.was_signalled_twice
     assert signal.getsignal(signal.SIGTERM) is before
+    with StopSignalListener() as stop:
+        sender = threading.Timer(0.01, os.kill, (os.getpid(), signal.SIGTERM))
+        sender.start()
+        assert stop.wait(20)
+        sender.join()
+        signal.raise_signal(signal.SIGTERM)
+        assert not stop.was_signalled_twice
+        signal.raise_signal(signal.SIGINT)
+        assert stop.was_signalled_twice
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
 
 def test_exits_in_words() -> None:
