@@ -14,7 +14,7 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from fencepost.errors import InvalidInputError, OverloadedError
-from fencepost.text import check_single_line_text
+from fencepost.text import check_single_line_text, escape_to_one_line
 
 USER_ROLES: Final = ("viewer", "operator", "admin")
 """Each role includes the permissions of those before it."""
@@ -65,6 +65,19 @@ def check_user_name(name: object) -> str:
     return check_single_line_text(
         unicodedata.normalize("NFKC", line), field="name", max_length=MAX_ACCOUNT_NAME_LENGTH
     )
+
+
+def fit_display_name(name: str | None) -> str | None:
+    """Return any name as one short line without control characters, or None if that is blank.
+
+    An application's users choose these names, and none of them may cost a user the portal.
+    """
+    line = " ".join((name or "").split())
+    controls = {ord(each): None for each in set(line) if escape_to_one_line(each) != each}
+    line = line.translate(controls).strip()
+    if len(line) > MAX_PORTAL_DISPLAY_NAME_LENGTH:
+        return line[: MAX_PORTAL_DISPLAY_NAME_LENGTH - 1] + "…"
+    return line or None
 
 
 def normalize_user_name(name: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import (
     Annotated,
+    Final,
     Literal,
     NotRequired,
     TypeAlias,
@@ -21,6 +22,8 @@ from fencepost.models import MAX_TENANT_CONTACTS, MAX_TENANT_FEATURES
 from fencepost.shapes.common import LINE, Count, Moment, TenantId
 from fencepost.shapes.event_types import Feature
 from fencepost.shapes.subscriptions import Backlogged, HealthProblems, HealthWord, Limits
+
+_LABEL: Final = f"ignored if blank, and cut to {MAX_PORTAL_DISPLAY_NAME_LENGTH} characters"
 
 Address: TypeAlias = Annotated[
     str, Meta(examples=["ops@example.com"], extra_json_schema={"format": "email"})
@@ -96,8 +99,10 @@ class PortalUser(TypedDict, total=False):
 class PortalTerms(PortalUser, total=False):
     """Whom a portal link is for, and its rights and lifetimes."""
 
-    user_name: Annotated[HostName, Meta(description="for the audit log; needs `user`")]
-    tenant_name: Annotated[HostName, Meta(description="shown in place of the tenant's id")]
+    user_name: Annotated[str | None, Meta(description=f"for the audit log; needs `user`; {_LABEL}")]
+    tenant_name: Annotated[
+        str | None, Meta(description=f"shown in place of the tenant's id; {_LABEL}")
+    ]
     return_url: Annotated[
         str, Meta(description="where the portal leads back to; on one of its listed origins")
     ]

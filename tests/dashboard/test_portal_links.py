@@ -40,11 +40,32 @@ def test_the_scope_makes_links_and_nothing_else(api):
         ("return_url", "javascript:alert(1)"),
         ("return_url", "https://app.example.test/\nSet-Cookie: a"),
         ("user", "a\x00b"),
-        ("tenant_name", "x" * 129),
+        ("user", " "),
+        ("user", "x" * 129),
     ],
 )
 def test_bad_terms_are_refused(api, field, value):
     assert api.post("/tenants/acme/portal-link", json={field: value}, status=422)["field"] == field
+
+
+def test_no_label_stops_a_link(api, records):
+    for user, (given, kept) in enumerate([
+        (None, None), ("", None), (" \t\x1b", None), ("x" * 128, "x" * 128),
+        ("é" * 5000, "é" * 127 + "…"), ("\u2068Dana\u2069\nKim\x07", "Dana Kim"),
+    ]):  # fmt: skip
+        terms = {"user": str(user), "user_name": given, "tenant_name": given, "return_url": ""}
+        api.post("/tenants/acme/portal-link", json=terms)
+        query = (
+            "SELECT host_user_name, tenant_name FROM webhook_tenant_sessions WHERE host_user = %s"
+        )
+        assert records.conn.execute(query, [str(user)]).fetchone() == (kept, kept)
+    api.post("/tenants/acme/portal-link", json={"user_name": ""})
+
+
+def test_a_blank_reason_stops_no_action(app, records):
+    admin = Api(app.test_client(), {"admin": records.token("admin")})
+    records.subscription(tenant="acme")
+    admin.post("/tenants/acme/pause", json={"reason": " "})
 
 
 def test_the_audit_log_names_the_user_whose_sessions_can_end_alone(app, records):

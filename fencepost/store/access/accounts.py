@@ -31,6 +31,7 @@ from fencepost.access.accounts import (
     TOKEN_SCOPES,
     USER_ROLES,
     check_user_name,
+    fit_display_name,
     normalize_user_name,
 )
 from fencepost.deliveries.retry import escape_and_truncate
@@ -476,7 +477,10 @@ def make_portal_link(
     """
     require_transaction(conn)
     token = secrets.token_urlsafe(32)
-    names = _validate_user_and_tenant_names(user=user, user_name=user_name, tenant_name=tenant_name)
+    user = _check_portal_user(user)
+    user_name = fit_display_name(user_name)
+    if return_url is not None and not return_url.strip():
+        return_url = None
     if user_name is not None and user is None:
         raise InvalidInputError("user", "user_name needs user, your id for that person")
     if return_url is not None and not is_url_in_origins(return_url, origins):
@@ -486,7 +490,9 @@ def make_portal_link(
             " there, as in https://app.example.com, and restart the dashboard",
         )
     params = {
-        **names,
+        "user": user,
+        "user_name": user_name,
+        "tenant_name": fit_display_name(tenant_name),
         "return_url": return_url,
         "token_hash": hash_session_token(token),
         "tenant": check_tenant_id(tenant),
@@ -501,7 +507,7 @@ def make_portal_link(
     guest_id, expires_at = row
     details: dict[str, object] = {"read_only": read_only, "guest": str(guest_id)}
     if user is not None:
-        details["user"] = names["user"]
+        details["user"] = user
     write_audit_entry(
         conn, actor=actor, action="tenant.portal_link", target=tenant, params=details, affected=1
     )
@@ -513,7 +519,7 @@ def end_portal_sessions(
 ) -> int:
     """End the sessions and unused links of a tenant or one of its users. Return their number."""
     require_transaction(conn)
-    user_params = _validate_user_and_tenant_names(user=user)
+    user_params = {"user": _check_portal_user(user)}
     ended_count = conn.execute(
         _SQL.end_portal_sessions, {"tenant": check_tenant_id(tenant), **user_params}
     ).rowcount
@@ -525,14 +531,11 @@ def end_portal_sessions(
     return ended_count
 
 
-def _validate_user_and_tenant_names(**names: str | None) -> dict[str, str | None]:
-    checked = dict(names)
-    for field_name, text in names.items():
-        if text is not None:
-            checked[field_name] = check_single_line_text(
-                text, field=field_name, max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH
-            )
-    return checked
+def _check_portal_user(user: str | None) -> str | None:
+    """Validate a person's id. It decides whose sessions end, so it is never cut or left out."""
+    if user is None:
+        return None
+    return check_single_line_text(user, field="user", max_length=MAX_PORTAL_DISPLAY_NAME_LENGTH)
 
 
 def end_tenant_access(conn: Connection[Any], tenant: str) -> None:

@@ -39,7 +39,7 @@ CURRENT_HTTP_REQUEST: Final = ContextVar("origin", default=NO_HTTP_REQUEST)
 
 def validate_action_reason(reason: object | None) -> str | None:
     """Validate the optional one-line reason given for an action, or raise InvalidInputError."""
-    if reason is None or reason == "":
+    if reason is None or (isinstance(reason, str) and not reason.strip()):
         return None
     return check_single_line_text(reason, field="reason", max_length=MAX_AUDIT_REASON_LENGTH)
 
