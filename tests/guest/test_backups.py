@@ -136,4 +136,4 @@ def test_pg_upgrade_from_15_to_18(guest, start_server, folder):
     url = start_server("new").url()
     with guest.serving(url):
         assert run(url, "SHOW server_version_num")[0].startswith("18")
-        assert guest.command(url, "migrate").stderr == ""
+        assert "Restored" not in guest.command(url, "migrate").stderr

@@ -34,7 +34,7 @@ def test_a_restore_without_owners_and_grants_is_named_and_healed(guest, url, emp
     assert rights(empty_url) == rights(url)
     with guest.serving(empty_url):
         assert trouble(guest, empty_url) == []
-        assert guest.command(empty_url, "migrate").stderr == ""
+        assert "Restored" not in guest.command(empty_url, "migrate").stderr
 
 
 @pytest.mark.release

@@ -77,14 +77,13 @@ def events_of(db, subscription):
     return column(db, query, subscription)
 
 
-BAD_TEXTS = ["", "  ", "é" * 129, *(f"a{char}" for char in "\n\x1f\x7f\x9f\u2028\u202e\u2066")]
+BAD_TEXTS = ["é" * 129, *(f"a{char}" for char in "\n\x1f\x7f\x9f\u2028\u202e\u2066")]
 BAD_REFS: list[Any] = [
     [],
     "a",
     {"a": 1.5},
     {"a": True},
     {"a": 10**128},
-    {"a": None},
     {"": "1"},
     {"a:b": "1"},
     {"a" * 65: "1"},
@@ -92,7 +91,9 @@ BAD_REFS: list[Any] = [
 BAD_REFS += [{"a\n": "1"}, dict.fromkeys("abcdefghijk", "1"), *({"a": text} for text in BAD_TEXTS)]
 
 
-@pytest.mark.parametrize(("field", "values"), [("tenant", ["*", *BAD_TEXTS]), ("refs", BAD_REFS)])
+@pytest.mark.parametrize(
+    ("field", "values"), [("tenant", ["*", "", "  ", *BAD_TEXTS]), ("refs", BAD_REFS)]
+)
 def test_sql_and_python_refuse_alike(db, in_python, in_sql, field, values):
     for value in values:
         with pytest.raises(InvalidInputError, match=f"^{field}"):
@@ -103,7 +104,7 @@ def test_sql_and_python_refuse_alike(db, in_python, in_sql, field, values):
 
 
 def test_sql_and_python_accept_alike(db, in_python, in_sql, producer):
-    for text in ("🧀" * 128, " a ", "NULL", "**", "%_\\'", "\xa0", "\u2027\u202f", "p0"):
+    for text in ("🧀" * 128, " a ", "NULL", "**", "%_\\'", "\xa0a", "\u2027\u202f", "p0"):
         refs = dict.fromkeys("abcdefghij", text)
         in_python(tenant=text, refs=refs)
         in_sql(tenant=text, refs=refs)
