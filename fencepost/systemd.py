@@ -9,6 +9,7 @@ import sys
 from collections.abc import Mapping
 
 from fencepost import logs
+from fencepost.text import escape_each_line
 
 log = logging.getLogger(__name__)
 
@@ -49,5 +50,6 @@ class SystemdNotifier:
 
     def report_fatal_error(self, message: str) -> None:
         """Report a fatal error on stderr and in the line that ``systemctl status`` shows."""
+        message = escape_each_line(message)
         sys.stderr.write(logs.prefix_priority_if_journald(message, logging.ERROR) + "\n")
         self.set_status(message)

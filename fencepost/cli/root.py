@@ -15,7 +15,6 @@ from fencepost import __version__
 from fencepost.cli.blank_options import refuse_blank_options
 from fencepost.errors import FencepostError, InvalidInputError, SettingsError
 from fencepost.systemd import SystemdNotifier
-from fencepost.text import escape_each_line
 
 _NULL_LOG_HANDLER: Final = logging.NullHandler()
 
@@ -149,7 +148,7 @@ class RootGroup(GroupWithExamples):
 
 def _exit_with_error(message: str, status: int) -> NoReturn:
     SystemdNotifier().report_fatal_error(
-        "\n".join(f"fencepost: {line}" for line in escape_each_line(message).splitlines())
+        "\n".join(f"fencepost: {line}" for line in message.rstrip("\n").split("\n"))
     )
     sys.exit(status)
 

@@ -69,6 +69,9 @@ def test_chat_services_and_alerts_get_post(call, admin, post, records):
         sub.name for sub in read_all_subscriptions(records.conn) if sub.http_method == "POST"
     }
     assert posting == {"alert", "edited", "form"}
+    form = admin.get("/subscriptions/new").text
+    assert 'value="PUT" selected' in form
+    assert "get POST in place of PUT" in form
 
 
 @pytest.mark.slow
