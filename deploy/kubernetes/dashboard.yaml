@@ -44,7 +44,7 @@ spec:
             - name: NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
-            # Extends the ConfigMap's list. Probes and Prometheus use the pod's address as the host.
+            # Extends the ConfigMap's list with the names that callers in the cluster use.
             - name: FENCEPOST_TRUSTED_HOSTS
               value: $(FENCEPOST_TRUSTED_HOSTS),localhost,$(POD_IP),fencepost.$(NAMESPACE),fencepost.$(NAMESPACE).svc,fencepost.$(NAMESPACE).svc.cluster.local
           ports:
