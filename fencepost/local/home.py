@@ -31,7 +31,14 @@ def prepare_home(home: Path) -> None:
     if not os.access(home, os.W_OK, effective_ids=True):
         raise unwritable_home_error(home, "it is read-only, or belongs to another user")
     with suppress(OSError):  # the user's own .gitignore may be read-only, or a link
-        _hide_from_git(home)
+        if not is_open_to_others(home):
+            _hide_from_git(home)
+
+
+def is_open_to_others(home: Path) -> bool:
+    """Return whether the folder is another user's, or anyone's to write. Keys never go there."""
+    status = home.stat()
+    return status.st_uid not in {os.geteuid(), 0} or bool(status.st_mode & 0o002)
 
 
 def unwritable_home_error(path: object, reason: str | None) -> SettingsError:

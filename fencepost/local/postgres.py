@@ -33,7 +33,7 @@ from psycopg import sql
 
 from fencepost.errors import DatabaseUnavailableError, SettingsError
 from fencepost.local import postgres_watch as watch
-from fencepost.local.home import prepare_home, unwritable_home_error
+from fencepost.local.home import is_open_to_others, prepare_home, unwritable_home_error
 from fencepost.local.ports import LOOPBACK_HOST, LastUsedPortFile
 from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings import Settings
@@ -259,8 +259,7 @@ def _make_private_folder(home: Path) -> None:
             "PostgreSQL cannot have in a path; choose another folder"
         )
     prepare_home(home)
-    status = home.stat()
-    if status.st_uid not in {os.geteuid(), 0} or status.st_mode & 0o002:
+    if is_open_to_others(home):
         raise SettingsError(
             f"FENCEPOST_HOME: {home} belongs to another user or others can write to it; "
             "choose another folder, or run as its owner"
