@@ -14,6 +14,7 @@ from fencepost.catalogue.entries import EventType, ImportFileContents, check_eve
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import TENANT_WILDCARD, check_tenant_id
 from fencepost.models import Subscription
+from fencepost.operations.configuration.imported import ImportedSubscriptions, check_import_ids
 from fencepost.operations.configuration.reading import (
     FIELD_TYPES_BY_SECTION,
     ConfigFile,
@@ -27,7 +28,7 @@ from fencepost.operations.subscriptions import (
     rotate_to_given_secret,
 )
 from fencepost.relay.sources import Source, SourceSettings
-from fencepost.store.configuration import event_types, snapshot, subscriptions, tenants
+from fencepost.store.configuration import event_types, imports, snapshot, subscriptions, tenants
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets
 from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
@@ -72,6 +73,9 @@ _SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
 _GOING_BACK_NOTE: Final = "this secret is still valid, so the rotation away from it is cancelled"
+_REUSED_IMPORT_ID_NOTE: Final = (
+    "both URL and secret change; if this is another table's endpoint, give it an id of its own"
+)
 _MAX_SHOWN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
@@ -149,15 +153,16 @@ class Plan:
         self._keyring = ctx.endpoint_keyring
         self._endpoint_rules = ctx.settings.endpoint_url_rules
         self._line_by_entry_key: dict[tuple[str | None, ...], int] = {}
-        entries = (*file.sections.get("subscriptions", ()), *file.sections.get("alerts", ()))
-        self._ids_in_file = {entry.fields.get("id") for entry in entries}
+        self._ids_in_file = {entry.fields.get("id") for entry in file.subscriptions}
         snapshot.take_config_apply_lock(ctx.conn)
         self._removed_tenants = snapshot.read_removed_tenant_ids(ctx.conn)
         if "event_types" in file.sections:
-            self._plan_event_types(prune=prune and tenant is None)
+            self._plan_event_types(prune=prune and tenant is None and not file.is_import)
         if "tenants" in file.sections:
             self._plan_tenants(prune=prune and tenant is None)
-        self._plan_subscriptions(prune=prune, tenant=tenant)
+        subs = snapshot.read_all_subscriptions(ctx.conn)
+        self._imported = ImportedSubscriptions(ctx, file, subs, prune=prune)
+        self._plan_subscriptions(subs, prune=prune, tenant=tenant)
         if "sources" in file.sections:
             self._plan_sources(prune=prune and tenant is None)
         file.raise_if_problems()
@@ -370,26 +375,35 @@ class Plan:
             PlannedChange(action, "source", spec.name, None, details, entry.line, save_source)
         )
 
-    def _plan_subscriptions(self, *, prune: bool, tenant: str | None) -> None:
+    def _plan_subscriptions(
+        self, subs: list[Subscription], *, prune: bool, tenant: str | None
+    ) -> None:
         stored = defaultdict(list)
-        for sub in snapshot.read_all_subscriptions(self._conn):
-            stored[sub.name, sub.tenant].append(sub)
+        matches = self._imported.matches
+        matched = {sub.id for sub in matches.values() if sub}
+        for sub in subs:
+            if sub.id not in matched:
+                stored[sub.name, sub.tenant].append(sub)
         owners: set[str | None] = {None, TENANT_WILDCARD}
         for section in ("subscriptions", "alerts"):
             for entry in self._file.sections.get(section, ()):
                 name = " ".join((entry.fields.get("name") or "").split())
                 owner = entry.fields.get("tenant")
                 owners.add(owner)
-                old = self._pop_matching_subscription(entry, stored[name, owner])
+                if entry in matches:
+                    old = matches[entry]
+                else:
+                    old = self._pop_matching_subscription(entry, stored[name, owner])
                 self._plan_subscription(section, entry, old, has_namesake=bool(stored[name, owner]))
         unlisted = []
-        for sub in (sub for subs in stored.values() for sub in subs):
+        for sub in (sub for namesakes in stored.values() for sub in namesakes):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
             is_covered &= (sub.name, sub.tenant) not in self._file.not_imported
             if (
                 prune
                 and is_covered
                 and section_for_subscription(sub.event_types) in self._file.sections
+                and self._imported.may_prune(sub)
             ):
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
@@ -459,7 +473,7 @@ class Plan:
         new_fields = _subscription_fields_to_diff(terms, spec.endpoint.url, spec)
         old_state = old.shown_state if old else "active"
         state = _wanted_subscription_state(old_state, entry.fields)
-        run: Callable[[], object]
+        run: Callable[[], Subscription]
         if old is None or secrets is None:
             details = _format_field_diffs(
                 _default_subscription_options(terms), new_fields, is_new=True
@@ -472,6 +486,9 @@ class Plan:
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
             details = _describe_subscription_diff(old, secrets, spec, new_fields)
+            is_unlike = spec.endpoint.url != secrets.url and spec.secret != secrets.secret
+            if is_unlike and self._file.is_import and entry.fields.get("import_ids"):
+                details.append(_REUSED_IMPORT_ID_NOTE)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1
@@ -484,12 +501,21 @@ class Plan:
         if details:
             self.changed_options.append(terms)
             self.warnings += [f"{terms.name!r}: {each}" for each in url_warnings(spec.endpoint.url)]
+        if (ids := self._imported.ids_to_save(entry, old)) is not None:
+            run = partial(self._save_as_imported, run, ids)
+            if ids or old:
+                details.append(f"import_ids: {_format_plan_value(ids)}")
         action = "update" if old else "add"
         self._add_change(
             PlannedChange(
                 action, "subscription", terms.name, terms.tenant, details, entry.line, run
             )
         )
+
+    def _save_as_imported(self, save: Callable[[], Subscription], ids: list[str]) -> Subscription:
+        sub = save()
+        imports.save_import_ids(self._conn, sub.id, ids, actor=self._actor)
+        return sub
 
     def _parse_subscription_entry(
         self,
@@ -501,6 +527,7 @@ class Plan:
         """Validate an entry as a new subscription, replacing masked values with the stored ones."""
         fields = {**entry_fields, "secret": entry_fields.get("secret") or None}
         fields.pop("id", None)
+        check_import_ids(fields.pop("import_ids", None) or ())
         for flag in _STATE_BY_BOOLEAN_FIELD:
             if not isinstance(fields.pop(flag, None), bool | None):
                 raise InvalidInputError(flag, f"{flag} must be true or false")
@@ -526,9 +553,10 @@ class Plan:
             raise InvalidInputError("event_types", problem)
         return replace(spec, client_certificate=stored_certificate or spec.client_certificate)
 
-    def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> None:
+    def _insert_subscription(self, spec: SubscriptionSpec, state: str) -> Subscription:
         added, _ = add_validated_subscription(self._ctx, spec)
         self._set_subscription_state(added, state, is_new=True)
+        return added
 
     def _set_subscription_state(
         self, sub: Subscription, state: str, *, is_new: bool = False
@@ -549,7 +577,7 @@ class Plan:
 
     def _update_subscription(
         self, old: Subscription, secrets: SubscriptionSecrets, spec: SubscriptionSpec, state: str
-    ) -> None:
+    ) -> Subscription:
         certificate = spec.client_certificate
         change = SubscriptionChange(
             terms=spec.terms,
@@ -563,6 +591,7 @@ class Plan:
         if spec.secret is not None and spec.secret != secrets.secret:
             rotate_to_given_secret(self._ctx, old.id, spec.secret)
         self._set_subscription_state(old, state)
+        return old
 
 
 def _wanted_subscription_state(state: str, fields: Mapping[str, Any]) -> str:
@@ -679,9 +708,8 @@ def _describe_subscription_diff(
 ) -> list[str]:
     """Return the plan's lines that describe the changes to an existing subscription."""
     compared = secrets if spec.secret else replace(secrets, secret="")
-    return _format_field_diffs(
-        _subscription_fields_to_diff(old.options, secrets.url, compared), new
-    )
+    before = _subscription_fields_to_diff(old.options, secrets.url, compared)
+    return _format_field_diffs({"name": old.name, **before}, {"name": spec.terms.name, **new})
 
 
 def _format_state_flag_diffs(old_state: str, new_state: str) -> list[str]:

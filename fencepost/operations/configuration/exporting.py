@@ -18,7 +18,7 @@ from fencepost.operations.configuration.applying import (
 from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
 from fencepost.operations.context import OperationContext
 from fencepost.relay.sources import Source
-from fencepost.store.configuration import snapshot
+from fencepost.store.configuration import imports, snapshot
 from fencepost.store.configuration.subscriptions import (
     SubscriptionSecrets,
     read_subscription_secrets,
@@ -73,11 +73,14 @@ def _export_subscriptions(
     """Yield each subscription's section and fields, with an id only if its name is not unique."""
     keyring = ctx.endpoint_keyring if recipient else None
     subs = snapshot.read_all_subscriptions(ctx.conn, tenant=tenant)
+    import_ids = imports.read_import_ids(ctx.conn)
     name_counts = Counter((sub.tenant, sub.name) for sub in subs)
     for sub in sorted(subs, key=lambda sub: (sub.tenant or "", sub.name, sub.id)):
         fields = _export_subscription(sub, ctx.settings.conventions, is_moving=bool(recipient))
         if name_counts[sub.tenant, sub.name] > 1:
             fields = {"name": sub.name, "id": str(sub.id), **fields}
+        if sub.id in import_ids:
+            fields["import_ids"] = tuple(import_ids[sub.id])
         if recipient and keyring:
             secrets = read_subscription_secrets(ctx.conn, keyring, sub.id).formatted_for_scheme(
                 sub.signature_scheme

@@ -31,6 +31,7 @@ MAX_CONFIG_FILE_BYTES: Final = 64_000_000
 # `tenant: 007` is not read as a number, nor `name: no` as a boolean.
 _SUBSCRIPTION_FIELD_TYPES: Final[Mapping[str, Any]] = dict.fromkeys(WRITABLE_FIELDS, "text") | {
     "id": "text",
+    "import_ids": "texts",
     "paused": "flag",
     "turned_off": "flag",
     **dict.fromkeys(("url", "secret"), "secret"),
@@ -79,13 +80,15 @@ _MAX_PROBLEMS_SHOWN: Final = 100
 
 NOT_IMPORTED_SECTION: Final = "x-left-out"
 """The section that lists what an import could not migrate. ``--prune`` keeps the listed objects."""
+IMPORT_MARK: Final = "x-imported"
+"""The key that is true in a file that ``fencepost import`` wrote."""
 
 
 class _AlreadyReportedError(Exception):
     """Raised to skip an invalid value, whose problem has already been recorded."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class SectionEntry:
     """One list item in a section. ``lines`` has each key's line number, even for invalid values."""
 
@@ -105,12 +108,20 @@ class ConfigFile:
         # The name or id, and the tenant, of each object that an import from another system could
         # not convert. The file lists them in the section x-left-out.
         self.not_imported: set[tuple[str, str | None]] = set()
+        # The name, tenant and import_ids of the endpoints among them.
+        self.left_out_endpoints: list[tuple[str, str | None, list[str]]] = []
+        self.is_import = False
         self._name = name
         self._folder = folder
         self._unseal = unseal
         self._problems: set[tuple[int, str]] = set()
         self._lines: list[str] = []
         self._read_sections(self._parse_yaml(data))
+
+    @property
+    def subscriptions(self) -> list[SectionEntry]:
+        """The entries of the sections ``subscriptions`` and ``alerts``."""
+        return [*self.sections.get("subscriptions", ()), *self.sections.get("alerts", ())]
 
     def record_problem(self, line: int, problem: object) -> None:
         """Record a problem on a line of the file, to be raised later with all other problems."""
@@ -198,11 +209,10 @@ class ConfigFile:
             example = "subscriptions: [{name: billing, url: https://example.com/hooks}]"
             self.record_problem(1, f"expected sections such as {example}")
             return
+        self.is_import = strip_line_numbers(document.get(IMPORT_MARK)) is True
         for key, items in document.items():
             if key == NOT_IMPORTED_SECTION and isinstance(items, list):
-                self.not_imported = {
-                    _entry_name_and_tenant(item) for item in items if isinstance(item, dict)
-                }
+                self._read_left_out(item for item in items if isinstance(item, dict))
             if key.startswith("x-"):  # x- sections are ignored, so they can hold YAML anchors
                 continue
             if key not in FIELD_TYPES_BY_SECTION:
@@ -216,6 +226,14 @@ class ConfigFile:
             else:
                 entries = (self._parse_entry(key, item) for item in items)
                 self.sections[str(key)] = [entry for entry in entries if entry]
+
+    def _read_left_out(self, items: Iterable[Mapping[str, object]]) -> None:
+        for item in items:
+            name = _unescape(item.get("name", item.get("id")))
+            tenant = _unescape(item.get("tenant", "")) or None
+            self.not_imported.add((name, tenant))
+            if isinstance(ids := item.get("import_ids"), list):
+                self.left_out_endpoints.append((name, tenant, list(map(_unescape, ids))))
 
     def _parse_entry(self, section: ScalarWithLine, item: object) -> SectionEntry | None:
         kinds = FIELD_TYPES_BY_SECTION[section]
@@ -366,12 +384,8 @@ def read_referenced_file(path: Path) -> str:
     return text
 
 
-def _entry_name_and_tenant(item: Mapping[str, object]) -> tuple[str, str | None]:
-    name, tenant = (
-        str(text).replace("$${", "${")
-        for text in (item.get("name", item.get("id")), item.get("tenant", ""))
-    )
-    return name, tenant or None
+def _unescape(text: object) -> str:
+    return str(text).replace("$${", "${")
 
 
 def _unknown_key_message(noun: str, key: str, known_keys: Iterable[str]) -> str:
