@@ -68,7 +68,7 @@ from fencepost.store.sending.workers import (
     list_failing_jobs,
 )
 from fencepost.subscriptions.urls import check_url
-from fencepost.text import format_timestamp
+from fencepost.text import escape_to_one_line, format_timestamp, quote_for_shell
 
 _MAX_HOST_DB_SKEW_SECONDS: Final = 5.0
 _QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
@@ -103,7 +103,8 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
         for finding in findings:
             fix = "" if finding.mend is None else f". Fix: {finding.mend}"
             node = "" if finding.node is None else f"node {finding.node}: "
-            click.echo(f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}")
+            line = f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}"
+            click.echo(escape_to_one_line(line))
     if any(finding.level == "problem" for finding in findings):
         ctx.exit(EXIT_CODE_FAILURE)
 
@@ -281,7 +282,10 @@ def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
                 yield DoctorFinding(
-                    "problem", "keys", f"others can read {path}", f"chmod 600 {path}"
+                    "problem",
+                    "keys",
+                    f"others can read {path}",
+                    f"chmod 600 {quote_for_shell(str(path))}",
                 )
     if not exposed:
         yield DoctorFinding("ok", "keys", f"only the owner can read the secrets in {home}")

@@ -14,6 +14,7 @@ from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
 from fencepost.store.installation.objects import SchemaObject, list_installed_objects
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
+from fencepost.text import requote
 
 _MAX_NAMES_PER_FINDING: Final = 3
 _MIGRATE_COMMAND: Final = "fencepost migrate"
@@ -41,7 +42,7 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
             "rights",
             f"default privileges let {role} read new tables, but not Fencepost's: a pg_dump of the"
             " whole database fails for it",
-            f"if it takes backups: GRANT pg_read_all_data TO {role}",
+            f"if it takes backups: GRANT pg_read_all_data TO {requote(role)}",
         )
     yield from _login_privilege_findings(grants.list_logins(conn, schema, objects))
 
@@ -98,7 +99,9 @@ def _direct_grant_finding(
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
-    return DoctorFinding("warning", "rights", message, f"unless that is intended: {statements}")
+    return DoctorFinding(
+        "warning", "rights", message, f"unless that is intended: {requote(statements)}"
+    )
 
 
 def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:

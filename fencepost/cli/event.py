@@ -47,6 +47,7 @@ from fencepost.store.history.events import (
     read_payload_check_failure,
 )
 from fencepost.store.sending.bodies import list_filter_rejections
+from fencepost.text import quote_for_shell
 from fencepost.traces import extract_trace_id
 
 _MAX_NDJSON_LINES: Final = 100_000
@@ -118,7 +119,7 @@ def _read_refs_or_empty(db: Session, event_id: UUID) -> dict[str, str]:
     except SettingsError:  # no keys are configured: show the event without its references
         return {}
     except (KeyUnavailableError, UndecryptableError) as error:
-        click.echo(f"Warning: its references cannot be read: {error}", err=True)
+        print_to_stderr(f"Warning: its references cannot be read: {error}")
         return {}
 
 
@@ -274,10 +275,10 @@ def _payload_from_data_option(data: str, content_type: str, limit: int) -> bytes
         message = f"the payload is too large: the limit is {limit} bytes"
         raise events.PayloadTooLargeError("payload", message) from None
     if data != "-" and os.path.isfile(data) and not events.looks_like_json(payload):  # noqa: PTH113  # Path raises for long text
-        advice = f"to send the file, write --data @{data}"
+        advice = f"to send the file, write --data @{quote_for_shell(data)}"
         if is_json:
             raise click.BadParameter(f"this is a file's name; {advice}", param_hint="--data")
-        click.echo(f"Warning: the payload is the name of a file; {advice}", err=True)
+        print_to_stderr(f"Warning: the payload is the name of a file; {advice}")
     return payload
 
 

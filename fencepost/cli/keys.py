@@ -14,7 +14,13 @@ from psycopg import Connection
 
 from fencepost.cli.root import GroupWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_session
-from fencepost.cli.terminal import json_option, print_json, print_table, show_progress
+from fencepost.cli.terminal import (
+    json_option,
+    print_json,
+    print_table,
+    print_to_stderr,
+    show_progress,
+)
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.encryption.transfer import RecipientPublicKey
@@ -104,10 +110,10 @@ def list_keys(*, as_json: bool) -> None:
             for line in _key_listing_rows(conns, setting, ring, more_counts.get(setting, {}))
         ]
         for name, why in uncounted.items():
-            click.echo(f"fencepost: source {name} may need any key, since {why}", err=True)
+            print_to_stderr(f"fencepost: source {name} may need any key, since {why}")
         for setting, ring in rings.items():
             if ring.kms_load_error is not None:
-                click.echo(f"fencepost: {setting}: {ring.kms_load_error}", err=True)
+                print_to_stderr(f"fencepost: {setting}: {ring.kms_load_error}")
     if as_json:
         gaps = {"uncounted_sources": list(uncounted)} if uncounted else {}
         print_json({"data": [asdict(line) for line in lines], **gaps})

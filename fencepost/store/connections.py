@@ -20,6 +20,7 @@ from fencepost.connections import as_wrong_node_error
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
 from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
 from fencepost.store.queries import to_json_bytes
+from fencepost.text import quote_name, requote
 
 DatabaseRole = Literal["owner", "worker", "dashboard", "producer"]
 
@@ -183,7 +184,7 @@ def configure_database_session(
             "This database has no Fencepost roles yet; run `fencepost migrate`."
         ) from error
     except psycopg.errors.InsufficientPrivilege as error:
-        advice = f"run as an administrator: GRANT fencepost_{role} TO {conn.info.user}"
+        advice = f"run as an administrator: GRANT fencepost_{role} TO {quote_name(conn.info.user)}"
         if role == "owner":
             advice = f"use the login that migrates. If this one is to migrate, {advice}"
         raise SettingsError(
@@ -329,7 +330,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
                 sql.SQL(", ").join(sql.Literal(value.strip('"')) for value in values),
             )
         )
-    fix_sql = "; ".join(one.as_string(conn) for one in statements)
+    fix_sql = "; ".join(requote(one.as_string(conn)) for one in statements)
     raise SettingsError(
         "The database is reached through a pooler, so each program needs its own login with the"
         " required settings. Connect directly, or run as an administrator:"

@@ -7,6 +7,7 @@ from psycopg import sql
 
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.text import quote_for_shell, quote_name
+from support.commands import findings
 
 NAMES = ("two  spaces", 'it\'s "$HOME" `a` \\', "red\x1b[31m\r\n\u202eé", "user")
 
@@ -30,3 +31,15 @@ def test_postgresql_and_a_shell_read_a_quoted_name_back(conn, name):
     assert conn.execute(f"SELECT 1 AS {quote_name(name)}").description[0].name == name
     command = ["/bin/bash", "-c", f"printf %s {quote_for_shell(name)}"]
     assert subprocess.check_output(command).decode() == name
+
+
+@pytest.mark.slow
+def test_the_doctors_sql_works_for_any_role(fencepost, records):
+    role = quote_name("".join(NAMES))
+    records.conn.execute(f"CREATE ROLE {role}; GRANT SELECT ON webhook_events TO {role}")
+    try:
+        (line,) = (line for line in findings(fencepost) if "REVOKE" in line)
+        assert line.isprintable()
+        records.conn.execute(line[line.index("REVOKE") :])
+    finally:
+        records.conn.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
