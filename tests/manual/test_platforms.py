@@ -1,0 +1,191 @@
+"""The guide to hosting platforms, on an imitation of one."""
+
+import base64
+import hashlib
+import json
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+
+import psycopg
+import pytest
+import requests
+
+from fencepost.receiver import verify
+from support.hosting import Platform, read_only_variables
+from support.manual import guide
+from support.receiver import Answer, Receiver
+from support.waiting import LIMIT, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("template")]  # which creates the roles
+
+PAGE = guide("platforms")
+(PROCFILE,) = re.findall(r'title="Procfile"\n(.*?)```', PAGE, re.DOTALL)
+VARIABLES, PORTAL_VARIABLES = (
+    dict(line.split("=") for line in block.splitlines())
+    for block in re.findall(r"```ini\n(.*?)```", PAGE, re.DOTALL)
+)
+OPS = VARIABLES["FENCEPOST_DASHBOARD_URL"]
+PUBLIC = PORTAL_VARIABLES["FENCEPOST_PUBLIC_URL"]
+
+
+def generate(number, name):
+    """Return a secret in Render's format or Heroku's, in turn."""
+    data = hashlib.sha256(name.encode()).digest()
+    return data.hex() if number % 2 else base64.b64encode(data).decode()
+
+
+SECRETS = {
+    name: generate(number, name)
+    for number, name in enumerate(re.findall(r"^\| `(FENCEPOST_\w+)` \|", PAGE, re.MULTILINE))
+}
+BEARER = {"Authorization": f"Bearer {SECRETS['FENCEPOST_ADMIN_TOKEN']}"}
+DATABASE_PASSWORD = generate(1, "database")
+
+
+@pytest.fixture
+def dba(server):
+    """The superuser, in an empty database whose owner has no other right."""
+    with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as root:
+        root.execute("CREATE ROLE hosted LOGIN")
+        root.execute("CREATE DATABASE hosted OWNER hosted TEMPLATE template0")
+        with psycopg.connect(server.superuser_url("hosted"), autocommit=True) as conn:
+            yield conn
+        root.execute("DROP DATABASE hosted WITH (FORCE)")
+        root.execute("DROP ROLE hosted")
+
+
+@pytest.fixture
+def platform(server, dba, environ, tmp_path):
+    address = server.superuser_url(dba.info.dbname).partition("@")[2]
+    variables = {
+        **environ(bind="127.0.0.1:8080", public_url=PUBLIC, deadline_seconds=LIMIT),
+        **read_only_variables(tmp_path),
+        **VARIABLES,
+        **SECRETS,
+        "DATABASE_URL": f"postgres://hosted:{DATABASE_PASSWORD}@{address}",
+    }
+    with closing(Platform(PROCFILE, variables)) as platform:
+        yield platform
+
+
+class Traffic:
+    """An application that publishes through ``web``, and a customer that can delay its answers."""
+
+    def __init__(self, web):
+        self.web = web
+        self.published = 0
+        self.may_answer = threading.Event()
+        self.may_answer.set()
+        self.is_holding = threading.Event()
+        self._stop = threading.Event()
+
+    def answer(self, _request):
+        if not self.may_answer.is_set():
+            self.is_holding.set()
+            self.may_answer.wait()
+        return Answer()
+
+    def _publish(self):
+        while not self._stop.wait(0.05):
+            eventually(self._publish_next)
+            self.published += 1
+
+    def _publish_next(self):
+        headers = BEARER | {"Idempotency-Key": f"order-{self.published}"}
+        with suppress(requests.ConnectionError):  # the old web process has just stopped listening
+            return self.web.call(
+                "POST", f"{OPS}/api/v1/events/order.paid", headers, json={"order": self.published}
+            ).ok
+        return False
+
+    @contextmanager
+    def flowing(self):
+        with ThreadPoolExecutor(1) as pool:
+            publishing = pool.submit(self._publish)
+            try:
+                yield
+            finally:
+                self._stop.set()
+                self.may_answer.set()
+            publishing.result()
+
+
+def count_delivered(dba):
+    query = "SELECT count(*) FROM webhooks.webhook_deliveries WHERE current_state = 'DELIVERED'"
+    return dba.execute(query).fetchone()[0]
+
+
+def deploy(platform, traffic, old_worker):
+    """Replace both processes while a request is open, and return the new worker."""
+    assert "Added" not in platform.release()
+    old_web = traffic.web
+    traffic.web = platform.start("web")
+    old_worker.says("worker.started")
+    traffic.is_holding.clear()
+    traffic.may_answer.clear()
+    assert traffic.is_holding.wait(LIMIT)
+    old_web.signal_all()
+    old_worker.signal_all()
+    old_worker.says("worker.draining")
+    old_worker.signal_all()
+    worker = platform.start("worker")
+    traffic.may_answer.set()
+    for old in (old_web, old_worker):
+        assert old.wait() == 0, old.output
+    return worker
+
+
+def log_in(web):
+    form = web.call("GET", f"{OPS}/login")
+    fields = dict(re.findall(r'name="(csrf\w*)"\s+value="([^"]+)"', form.text))
+    fields |= {"name": "admin", "password": SECRETS["FENCEPOST_ADMIN_PASSWORD"]}
+    headers = {"Cookie": form.headers["Set-Cookie"].partition(";")[0], "Referer": f"{OPS}/login"}
+    answer = web.call("POST", f"{OPS}/login", headers, data=fields)
+    assert answer.status_code == 303, answer.text
+    assert "Secure" in answer.headers["Set-Cookie"]
+
+
+def visit_portal(platform, web):
+    """Open a link on the public host, and return the link's secret."""
+    portal = platform.start("web", **PORTAL_VARIABLES)
+    link = web.call("POST", f"{OPS}/api/v1/tenants/acme/portal-link", BEARER, json={}).json()["url"]
+    assert link.startswith(f"{PUBLIC}/portal/")
+    assert portal.call("GET", link).ok
+    for host in (PUBLIC, OPS):
+        assert not portal.call("GET", f"{host}/login").ok
+        assert not portal.call("GET", f"{host}/api/v1/subscriptions", BEARER).ok
+    assert portal.end() == 0
+    return link.rpartition("/")[2]
+
+
+@pytest.mark.parametrize("deploys", [2, pytest.param(10, marks=pytest.mark.release)])
+def test_deploys_under_traffic_lose_and_duplicate_nothing(platform, dba, deploys):
+    dba.execute(platform.release(status=1).partition(" first: ")[2])
+    assert platform.release().count("Added") == 2
+    worker = platform.start("worker")
+    traffic = Traffic(platform.start("web"))
+    log_in(traffic.web)
+
+    with Receiver(traffic.answer) as receiver:
+        endpoint = {"name": "orders", "url": receiver.url, "event_types": ["order.*"]}
+        headers = BEARER | {"Idempotency-Key": "orders"}
+        made = traffic.web.call("POST", f"{OPS}/api/v1/subscriptions", headers, json=endpoint)
+        signing_secret = made.json()["secret"]
+        with traffic.flowing():
+            for _ in range(deploys):
+                worker = deploy(platform, traffic, worker)
+        eventually(lambda: count_delivered(dba) >= traffic.published)
+        worker.says("worker.started")
+        assert worker.end() == 0
+
+    orders = sorted(json.loads(each.body)["order"] for each in receiver.requests)
+    assert orders == list(range(traffic.published))
+    print(f"{deploys} deploys, {len(orders)} events")
+    verify(receiver.requests[-1].body, dict(receiver.requests[-1].headers), signing_secret)
+    link_secret = visit_portal(platform, traffic.web)
+    assert traffic.web.end() == 0
+    logs = "".join(dyno.output for dyno in platform.dynos)
+    for secret in (*SECRETS.values(), DATABASE_PASSWORD, signing_secret, link_secret):
+        assert secret not in logs
