@@ -64,7 +64,8 @@ def test_no_label_stops_a_link(api, records):
 
 def test_a_blank_reason_stops_no_action(app, records):
     admin = Api(app.test_client(), {"admin": records.token("admin")})
-    records.subscription(tenant="acme")
+    subscription = records.subscription(tenant="acme")
+    admin.post(f"/subscriptions/{subscription.id}/pause", json={"reason": " "})
     admin.post("/tenants/acme/pause", json={"reason": " "})
 
 

@@ -81,7 +81,8 @@ def launch_options(program: str | None = None) -> dict[str, Any]:
 
 @pytest.fixture(scope="session")
 def browser(playwright: Playwright) -> Iterator[Browser]:
-    found = playwright.chromium.launch(**launch_options(shutil.which(SHELL)))
+    shell = None if os.environ.get("TEST_FULL_CHROMIUM") else shutil.which(SHELL)
+    found = playwright.chromium.launch(**launch_options(shell))
     yield found
     found.close()
 
@@ -152,13 +153,20 @@ _OVERHANGING_LINKS: Final = """[...document.links].filter((link) => {
 another link, which depends on the font."""
 
 
+_PASSWORDS_WITHOUT_USER: Final = """[...document.querySelectorAll(
+  "form:not(:has([autocomplete=username])) [type=password]"
+)].map((input) => `password without a username field: ${input.outerHTML}`)"""
+"""A full Chromium says this on the console. ``SHELL`` has no password manager, and does not."""
+
+
 def violations(page: Page, *, only_colours: bool = False) -> list[str]:
     """Judge a page as it is now; the policy does not concern what a debugger runs."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
         page.evaluate(_CACHE_COLOURS)
     rules = ["color-contrast", "link-in-text-block"] if only_colours else page.evaluate(_ALL_RULES)
-    return page.evaluate(_RUN_AXE, rules) + page.evaluate(_OVERHANGING_LINKS)
+    found = page.evaluate(_RUN_AXE, rules)
+    return found + page.evaluate(_OVERHANGING_LINKS) + page.evaluate(_PASSWORDS_WITHOUT_USER)
 
 
 # What the browser tests promise, by number; a test's mark ``check`` says which it is for.

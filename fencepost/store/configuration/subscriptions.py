@@ -32,7 +32,11 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
 from fencepost.models import Subscription
-from fencepost.store.history.audit import log_single_object_action, require_transaction
+from fencepost.store.history.audit import (
+    log_single_object_action,
+    require_transaction,
+    validate_action_reason,
+)
 from fencepost.store.lists import fetch_column, fetch_page, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import head_revision
@@ -374,7 +378,8 @@ def pause_subscription(
 ) -> Subscription:
     """Hold a subscription's deliveries, and new ones too, until it is resumed."""
     change = find_change(SubscriptionState.PAUSED, cause)
-    return _stop_subscription(conn, subscription_id, change, reason or f"paused by {actor}", actor)
+    why = validate_action_reason(reason) or f"paused by {actor}"
+    return _stop_subscription(conn, subscription_id, change, why, actor)
 
 
 def turn_off_subscription(
@@ -387,7 +392,7 @@ def turn_off_subscription(
 ) -> Subscription:
     """Give a subscription no new events until it is resumed, and hold its waiting deliveries."""
     change = find_change(SubscriptionState.OFF, cause)
-    why = reason or f"turned off by {actor}"
+    why = validate_action_reason(reason) or f"turned off by {actor}"
     return _stop_subscription(conn, subscription_id, change, why, actor)
 
 
