@@ -300,6 +300,7 @@ def limits() -> str:
         "Commands": {
             "File of `apply`": _size(reading.MAX_CONFIG_FILE_BYTES),
             "File of `import csv`": _size(csv.MAX_FILE_BYTES),
+            "Characters in a cell that it reads": csv.MAX_CELL_LENGTH,
             "Lines of `publish --ndjson`, within the size of a batch": event_commands._MAX_NDJSON_LINES,
         },
         "Dashboard": {

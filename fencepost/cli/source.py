@@ -26,16 +26,19 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
+from fencepost.files import read_all_within_limit
 from fencepost.operations.configuration.reading import read_referenced_file
 from fencepost.operations.context import OperationContext
 from fencepost.relay.rows import RefusalCode
 from fencepost.relay.sources import MAX_ROW_RETENTION_SECONDS, SourceSettings, SourceState
 from fencepost.settings import values
+from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
 from fencepost.store.relay.outbox import outbox_table_ddl
 from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.store.relay.refusals import RefusedRowSelection
+from fencepost.subscriptions.credentials import MAX_CREDENTIAL_FILE_BYTES
 from fencepost.text import escape_to_one_line
 
 _SOURCE_NAME_ARGUMENT = click.argument("name")
@@ -149,7 +152,10 @@ def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
     if url is not None:
         raise click.UsageError("give the URL or --url-file, not both")
     try:
-        return sys.stdin.read().strip() if file == "-" else read_referenced_file(Path(file))
+        if file != "-":
+            return read_referenced_file(Path(file))
+        data = read_all_within_limit(sys.stdin.buffer, MAX_CREDENTIAL_FILE_BYTES)
+        return decode_text_file(data).strip()
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--url-file") from None
 

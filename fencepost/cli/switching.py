@@ -182,9 +182,10 @@ def csv(
 ) -> None:
     """Read a table with the columns tenant, url, secret and event_types.
 
-    It may also have name, headers, http_method, signature_scheme, and active or disabled. A value
-    in another column leaves its row out. The signature is the installation's, unless options or the
-    row name another. A secret given as an option is for the rows that have none.
+    With a column id, another import finds each endpoint again, whatever has changed. It may also
+    have name, headers, http_method, signature_scheme, and active or disabled. A value in another
+    column leaves its row out. The signature is the installation's, unless options or the row name
+    another. A secret given as an option is for the rows that have none.
     """
     _check_output_path(output, force=force)
     settings = Settings.load(program="command")

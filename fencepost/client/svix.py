@@ -10,11 +10,13 @@ from urllib.parse import quote
 import requests
 from urllib3.util import Retry
 
+from fencepost.catalogue.importing.parsing import parse_json
 from fencepost.errors import FencepostError
 from fencepost.text import escape_to_one_line, mask_url
 from fencepost.trust.adapter import SystemTrustAdapter
 
 MAX_HTTP_CONNECTIONS: Final = 8
+MAX_ANSWER_BYTES: Final = 64_000_000
 _PAGE_SIZE: Final = 250
 _CONNECT_READ_TIMEOUT_SECONDS: Final = (10, 60)
 
@@ -69,19 +71,21 @@ class SvixClient:
         path = "/api/v1/" + "/".join(quote(each, safe="") for each in segments)
         request_label = f"{mask_url(self._url)}, GET {path}"
         try:
-            response = self._session.get(
+            with self._session.get(
                 self._url + path,
                 params=params,
                 timeout=_CONNECT_READ_TIMEOUT_SECONDS,
                 allow_redirects=False,
-            )
+                stream=True,
+            ) as response:
+                data = _read_answer(response, request_label)
         except (requests.RequestException, ValueError) as error:
             inner: BaseException = error
             while cause := inner.__cause__ or inner.__context__:
                 inner = cause
             raise SvixError(escape_to_one_line(f"{request_label}: no answer: {inner}")) from None
         try:
-            body = response.json()
+            body = parse_json(data.decode("utf-8-sig"))
         except ValueError:
             body = None
         status = response.status_code
@@ -100,11 +104,23 @@ class SvixClient:
     ) -> Iterator[list[dict[str, Any]]]:
         """Yield each page of one of Svix's paginated lists, oldest items first."""
         params |= {"limit": _PAGE_SIZE, "order": "ascending"}
+        seen = {None}
         while True:
             page = self.get(*segments, **params)
             yield page["data"]
             if page["done"]:
                 return
-            if page["iterator"] in (None, params.get("iterator")):
+            if page["iterator"] in seen:
                 raise SvixError(f"the list {'/'.join(segments)} neither ends nor goes on")
+            seen.add(page["iterator"])
             params["iterator"] = page["iterator"]
+
+
+def _read_answer(response: requests.Response, request_label: str) -> bytearray:
+    data = bytearray()
+    for chunk in response.iter_content(1 << 16):
+        data += chunk
+        if len(data) > MAX_ANSWER_BYTES:
+            problem = f"the answer is larger than {MAX_ANSWER_BYTES:,} bytes"
+            raise SvixError(escape_to_one_line(f"{request_label}: {problem}"))
+    return data

@@ -204,6 +204,7 @@ acme,{URL},hush,*
 """
 SAVED = {
     "plain": PLAIN,
+    "in Markdown": f"```csv\n{PLAIN}```\n",
     "by Excel": ("\ufeff" + PLAIN.replace("\n", "\r\n") + ",,,\r\n").replace("007", '="007"'),
     "as Unicode text": PLAIN.replace(",", "\t").replace("paid\t", "paid,").encode("utf-16"),
     "with semicolons": "sep=;\n" + PLAIN.replace(",", ";").replace("paid;", "paid, "),
@@ -398,8 +399,8 @@ def test_options_say_what_the_table_does_not(
     (tmp_path / "secret").write_text("hush\n")
     key = fencepost.run("keys", "public").stdout.strip()
     flags = ("--column=tenant=Shop", "--secret-file=secret", "--blank-means-all", "--seal-for", key)
-    assert "Columns that were not read (id): 1" in from_csv(
-        f"id,shop,url,events\n1,acme,{URL},\n", *flags
+    assert "Columns that were not read (uuid): 1" in from_csv(
+        f"uuid,id,shop,url,events\nu,1,acme,{URL},\n", *flags
     )
     assert b"hush" not in (tmp_path / "imported.yaml").read_bytes()
     fencepost.run("apply", "-f", "imported.yaml")

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.slow
 SECRETS = {"/acme/erp": "s3cr3t", "/acme/crm": 'with, "quotes" é', "/acme/off": "x", "/007": "007"}
 TABLES = """
 CREATE TABLE invoices AS SELECT 7 AS id, false AS paid;
-CREATE TABLE webhook_endpoints (customer_id text, url text, secret text, events text[], active bool)
+CREATE TABLE webhook_endpoints
+    (customer_id text, url text, secret text, events text[], active bool, id serial)
 """
 
 

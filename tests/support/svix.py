@@ -111,7 +111,7 @@ class _Handler(BaseHTTPRequestHandler):
             status, body = 401, {"code": "authentication_failed", "detail": "Invalid token"}
         elif status is None:
             status, body = svix.answer(path, dict(parse_qsl(parts.query)))
-        data = json.dumps(body).encode() if body else b""
+        data = json.dumps(body).encode() if body is not None else b""
         self.send_response(status)
         self.send_header("Content-Length", str(len(data)))
         if status == 429:

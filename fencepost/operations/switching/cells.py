@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
-import yaml
+from fencepost.catalogue.importing.parsing import (
+    ScalarWithLine,
+    parse_json,
+    parse_with_line_numbers,
+)
 
 _BOOLEAN_BY_WORD: Final = {
     **dict.fromkeys(("1", "t", "true", "y", "yes"), True),
@@ -24,19 +27,12 @@ _KEY_VALUE_LIST_PATTERN: Final = re.compile(
 )
 _LIST_OR_MAP_SYNTAX_PATTERN: Final = re.compile(r"""[][{}"'=]|^---""")
 _SERIALIZED_NULL_SPELLINGS: Final = frozenset({"", "~", "null", "NULL", "nil", "None"})
-_MAX_YAML_CELL_LENGTH: Final = 100_000
+_RUBY_CLASS_TAG_PATTERN: Final = re.compile(r"^--- !(ruby/(hash|array)|map|seq)(:[\w:]+)?(?=\s)")
+_NAME_TWICE_MESSAGE: Final = "its headers or event types have a name twice"
 
 
 class AmbiguousCellError(ValueError):
     """A cell is ambiguous. The message quotes no secret."""
-
-
-class _StringOnlyYamlLoader(yaml.BaseLoader):
-    """A YAML loader that reads every scalar as a string, except null."""
-
-    def construct_scalar(self, node: yaml.ScalarNode) -> Any:  # noqa: ANN401
-        is_null = not node.style and node.value in _SERIALIZED_NULL_SPELLINGS
-        return None if is_null else super().construct_scalar(node)
 
 
 def parse_boolean(text: str) -> bool | None:
@@ -53,7 +49,7 @@ def parse_event_types(text: str) -> list[str]:
             return []  # aggregating an outer join without a match gives [null]
         case list(items) if all(isinstance(item, str) for item in items):
             return [item.removeprefix(":") for item in items]
-        case dict(switches) if None not in switches:
+        case dict(switches):
             return _event_types_set_to_true(switches)
         case _:
             raise AmbiguousCellError("its event types are no list, nor names with true or false")
@@ -66,10 +62,8 @@ def parse_headers(text: str) -> dict[str, str]:
     match _parse_structured_cell(text):
         case [] | None:
             return {}
-        case dict(headers) if None not in headers and all(
-            isinstance(value, str) for value in headers.values()
-        ):
-            return {name.removeprefix(":"): value for name, value in headers.items()}
+        case dict(headers) if all(isinstance(value, str) for value in headers.values()):
+            return headers
         case _:
             raise AmbiguousCellError(
                 'its headers are not names with text, such as {"X-Api-Key": "…"}'
@@ -89,7 +83,10 @@ def _split_delimited_text(text: str) -> list[str]:
 
 
 def _event_types_set_to_true(switches: dict[str, object]) -> list[str]:
-    flags = {name.removeprefix(":"): parse_boolean(str(value)) for name, value in switches.items()}
+    flags = {
+        name: parse_boolean(str(value)) if isinstance(value, str | int) else None
+        for name, value in switches.items()
+    }
     if None in flags.values():
         raise AmbiguousCellError("not each of its event types has true or false")
     if flags and not any(flags.values()):
@@ -103,13 +100,50 @@ def _parse_list_item(text: str) -> str | None:
 
 def _parse_structured_cell(text: str) -> object:
     """Parse a cell as JSON, hstore, an array or YAML. If none fits, return the text unchanged."""
-    with suppress(ValueError, RecursionError):
-        return json.loads(text)
     if _KEY_VALUE_LIST_PATTERN.fullmatch(text):
-        return {name: value.strip('"') for name, value in re.findall(_KEY_VALUE_PATTERN, text)}
+        pairs = re.findall(_KEY_VALUE_PATTERN, text)
+        return _mapping_of([(name, value.strip('"')) for name, value in pairs])
+    match parsed := _parse_array_or_document(text):
+        case dict():
+            return _mapping_of(list(parsed.items()))
+        case list():
+            return list(map(_text_or_null, parsed))
+        case _:
+            return _text_or_null(parsed)
+
+
+def _parse_array_or_document(text: str) -> object:
+    with suppress(ValueError):
+        return parse_json(text)
     if _BRACKETED_LIST_PATTERN.fullmatch(text) and not re.search(r": |=>|[\"']:", text):
         return list(map(_parse_list_item, re.findall(_LIST_ITEM_PATTERN, text[1:-1])))
-    if text.startswith(("---", "{")) and len(text) <= _MAX_YAML_CELL_LENGTH:
-        with suppress(yaml.YAMLError, RecursionError):
-            return yaml.load(text, _StringOnlyYamlLoader)  # noqa: S506 - this loader builds no objects
-    return text
+    if not text.startswith(("---", "{")):
+        return text
+    duplicates: list[int] = []
+    try:
+        untagged = _RUBY_CLASS_TAG_PATTERN.sub("---", text)
+        document = parse_with_line_numbers(untagged, lambda line, _: duplicates.append(line))
+    except ValueError:
+        return text
+    if duplicates:
+        raise AmbiguousCellError(_NAME_TWICE_MESSAGE)
+    return document
+
+
+def _mapping_of(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Return a mapping whose names have lost the colon of a Ruby symbol."""
+    mapping = {str(name).removeprefix(":"): _text_or_null(value) for name, value in pairs}
+    if len(mapping) < len(pairs):
+        raise AmbiguousCellError(_NAME_TWICE_MESSAGE)
+    if any(_text_or_null(name) is None for name, _ in pairs):
+        raise AmbiguousCellError("its headers or event types have a name that is null")
+    return mapping
+
+
+def _text_or_null(value: object) -> object:
+    """Read a YAML scalar as text, unless it is null. Any other value stays as it is."""
+    if isinstance(value, str) and re.search("[\ud800-\udfff]", value):
+        raise AmbiguousCellError("its headers or event types have an unpaired surrogate")
+    if not isinstance(value, ScalarWithLine):
+        return value
+    return None if value.is_plain and value in _SERIALIZED_NULL_SPELLINGS else str(value)

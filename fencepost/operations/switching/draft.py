@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -13,7 +12,8 @@ from urllib.parse import unquote_to_bytes, urlsplit
 from fencepost.catalogue.entries import check_event_type_fields
 from fencepost.errors import InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, check_tenant_id
-from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
+from fencepost.operations.configuration.imported import UniqueNames, check_import_ids, url_digest
+from fencepost.operations.configuration.reading import IMPORT_MARK, NOT_IMPORTED_SECTION
 from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.subscriptions import host_of_url
 from fencepost.settings import Settings
@@ -22,12 +22,14 @@ from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
 from fencepost.subscriptions.signing import SignatureFormat
 from fencepost.subscriptions.spec import parse_subscription_spec
 
-_FILE_HEADER_COMMENT: Final = """\
+_FILE_HEADER: Final = f"""\
 # Made by `fencepost import`, for `fencepost apply`. Keep it like a password: it has secrets.
 # `apply` neither adds nor prunes what is under x-left-out. To move such an entry, correct it,
 # delete `from` and `why`, and put it in its section.
+
+{IMPORT_MARK}: true  # so `apply --prune` removes only what was imported
 """
-_PAUSED_AND_OFF_FIELDS: Final = ("paused", "turned_off")
+_FIELDS_BESIDE_SPEC: Final = ("paused", "turned_off", "import_ids")
 _IMPORTED_AS_PAUSED_NOTE: Final = (
     "disabled endpoints, now paused (a pause keeps events, and sends them on resuming; to keep"
     " none, pass --disabled-as-off)"
@@ -53,7 +55,7 @@ class ConfigFileDraft:
         self.signatures: Counter[SignatureFormat] = Counter()
         self._endpoint_rules = settings.endpoint_url_rules
         self._conventions = settings.conventions
-        self._name_counts: Counter[tuple[str | None, str]] = Counter()
+        self._names = UniqueNames()
 
     def record_not_imported(self, source: str, why: str, fields: Mapping[str, Any]) -> None:
         """List an item that cannot be imported, with the reason."""
@@ -82,8 +84,9 @@ class ConfigFileDraft:
         def validate_entry() -> None:
             if "tenant" in entry:
                 check_tenant_id(entry["tenant"])  # refuses "*", which would get all tenants' events
+            check_import_ids(entry["import_ids"])
             spec_fields = {
-                name: value for name, value in entry.items() if name not in _PAUSED_AND_OFF_FIELDS
+                name: value for name, value in entry.items() if name not in _FIELDS_BESIDE_SPEC
             }
             self.signatures[
                 parse_subscription_spec(
@@ -112,25 +115,17 @@ class ConfigFileDraft:
     def _make_unique_name(self, fields: ConfigEntry) -> str:
         """Name a subscription: its given name or else its host, followed by a digest of its URL.
 
-        ``apply`` matches by name. So that another import finds the same subscription, the name
-        must not depend on the other endpoints or their order.
+        An endpoint without an id is found again by this name.
         """
         url = str(fields.get("url"))
         printable = (char if char.isprintable() else " " for char in fields.get("name", ""))
         words = "".join(printable).split()
         label = (" ".join(words) or host_of_url(url))[: MAX_SUBSCRIPTION_NAME_LENGTH - 20].strip()
-        digest = hashlib.sha256(url.encode(errors="replace")).hexdigest()[:6]
-        base_name = name = f"{label} {digest}"
-        tenant = fields.get("tenant")
-        while self._name_counts[tenant, name]:
-            self._name_counts[tenant, base_name] += 1
-            name = f"{base_name} ({self._name_counts[tenant, base_name]})"
-        self._name_counts[tenant, name] = 1
-        return name
+        return self._names.take(fields.get("tenant"), f"{label} {url_digest(url)}")
 
     def iter_yaml_chunks(self, seal: Callable[[str], str] | None = None) -> Iterator[bytes]:
         """Yield the configuration file in chunks. With ``seal``, its secrets are encrypted."""
-        yield _FILE_HEADER_COMMENT.encode()
+        yield _FILE_HEADER.encode()
         for name, entries in self.sections.items():
             # Omit an empty section: `fencepost apply --prune` would remove everything of its kind.
             if entries:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import csv
-import io
 import re
 from collections.abc import Iterator
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import Final
 
 from fencepost.catalogue.importing.parsing import ParseError, decode_utf_8_16_or_32
 from fencepost.errors import SettingsError
 
 _SQL_NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
-_HEADER_DIVIDER_PATTERN: Final = re.compile(r"^-+(\+-+)+\r?$", re.MULTILINE)
-_QUOTED_CELL_PATTERN: Final = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
+_LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
+_HEADER_DIVIDER_PATTERN: Final = re.compile(r"-+\+[-+]+\s*")
+# The repeats are possessive, because `re` otherwise keeps over 100 bytes for each round.
+_QUOTED_CELL_PATTERN: Final = re.compile(r'"([^"\\]*+(?:\\.[^"\\]*+)*+)"', re.DOTALL)
+_TAB_CELL_WITH_QUOTE_PATTERN: Final = re.compile(r'(?<![^\t\r\n])[^\t\r\n"]*+"[^\t\r\n]*')
 _NEEDLESSLY_QUOTED_CELL_PATTERN: Final = re.compile(r'(^|\t)"[^\s",;]+"(\t|\r?$)', re.MULTILINE)
 _BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 
@@ -33,8 +35,9 @@ def read_delimited_rows(
     text: str, delimiter: str, *, is_strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield each row's first line number and its raw cells."""
+    csv.field_size_limit(max(csv.field_size_limit(), len(text)))
     reader = csv.reader(
-        io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=is_strict
+        _iter_lines(text), delimiter=delimiter, skipinitialspace=True, strict=is_strict
     )
     line = 1
     try:
@@ -45,9 +48,14 @@ def read_delimited_rows(
         raise SettingsError(f"line {line}: {error}; a quote may not be closed") from None
 
 
-def is_psql_aligned(text: str) -> bool:
+def _iter_lines(text: str) -> Iterator[str]:
+    return (line[0] for line in _LINE_PATTERN.finditer(text))
+
+
+def is_psql_aligned(text: str, heading_line: int) -> bool:
     """Return whether the text is ``psql``'s aligned output, with dashes under the headings."""
-    return bool(_HEADER_DIVIDER_PATTERN.search(text))
+    below = next(islice(_iter_lines(text), heading_line, None), "")
+    return bool(_HEADER_DIVIDER_PATTERN.fullmatch(below))
 
 
 def read_psql_aligned_rows(text: str) -> Iterator[tuple[int, list[str]]]:
@@ -93,19 +101,24 @@ def convert_mariadb_to_csv(text: str, delimiter: str) -> str | None:
 
     The text counts as MariaDB's only if every cell is quoted, a number or ``\N``.
     """
-    rest = _QUOTED_CELL_PATTERN.sub("", text)
-    if not re.fullmatch(rf"(?:\\N|[-.\d\r\n{re.escape(delimiter)}])*", rest):
-        return None
-    if "\\N" not in rest and '\\"' not in text:
+    between_cells = re.compile(rf"\\N|[-.\d\r\n{re.escape(delimiter)}]+")
+    has_null = False
+    at = 0
+    while at < len(text):
+        cell = _QUOTED_CELL_PATTERN.match(text, at)
+        part = cell or between_cells.match(text, at)
+        has_doubled_quote = cell and text.startswith('"', cell.end())
+        if not part or has_doubled_quote:
+            return None
+        has_null |= text.startswith("\\N", at)
+        at = part.end()
+    if not has_null and '\\"' not in text:
         return None  # possibly plain CSV, where a backslash is not an escape
 
     def quote_as_csv(cell: re.Match[str]) -> str:
         return '"' + _BACKSLASH_ESCAPE_PATTERN.sub(r"\1", cell[1]).replace('"', '""') + '"'
 
-    has_doubled_quotes = any(
-        text.startswith('"', cell.end()) for cell in _QUOTED_CELL_PATTERN.finditer(text)
-    )
-    return None if has_doubled_quotes else _QUOTED_CELL_PATTERN.sub(quote_as_csv, text)
+    return _QUOTED_CELL_PATTERN.sub(quote_as_csv, text)
 
 
 def quotes_are_part_of_values(text: str) -> bool:
@@ -114,13 +127,13 @@ def quotes_are_part_of_values(text: str) -> bool:
     ``COPY`` and the ``mysql`` client quote nothing. A spreadsheet quotes either the cells that need
     it, or all text.
     """
+    rows = read_delimited_rows(text, "\t", is_strict=True)
     try:
-        rows = list(read_delimited_rows(text, "\t", is_strict=True))
+        # A cell with both a tab and a newline suggests that literal quotes in two different rows
+        # were read as a pair, which made one cell of everything between them.
+        if any("\t" in cell and "\n" in cell for _, cells in rows for cell in cells):
+            return True
     except SettingsError:
-        return True
-    # A cell with both a tab and a newline suggests that literal quotes in two different rows were
-    # read as a pair, which made one cell of everything between them.
-    if any("\t" in cell and "\n" in cell for _, cells in rows for cell in cells):
         return True
     are_urls_quoted = re.search(r'(^|\t)"https?://', text, re.MULTILINE)
     return not are_urls_quoted and bool(_NEEDLESSLY_QUOTED_CELL_PATTERN.search(text))
@@ -130,8 +143,6 @@ def escape_literal_quotes(text: str) -> str:
     """Quote the tab-separated cells that contain a quote, so that a CSV reader keeps it."""
 
     def escape_cell_quotes(cell: re.Match[str]) -> str:
-        if '"' not in cell[0]:
-            return cell[0]
         return '"' + cell[0].replace('"', '""') + '"'
 
-    return re.sub(r"[^\t\r\n]+", escape_cell_quotes, text)
+    return _TAB_CELL_WITH_QUOTE_PATTERN.sub(escape_cell_quotes, text)

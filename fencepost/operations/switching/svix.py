@@ -154,15 +154,15 @@ def _read_endpoints(
 def _has_oauth_or_mtls(svix: SvixClient, path: tuple[str, ...]) -> bool | None:
     """Return whether an endpoint has OAuth or mTLS, or None if unknown. The API is undocumented."""
     try:
-        response = svix.get(*path)
+        svix.get(*path)
     except SvixError as error:
         if error.code == "not_found" or "feature" in error.code:
             return False
         if error.status in (*_NO_SUCH_ROUTE_STATUSES, *_ACCESS_DENIED_STATUSES):
             return None
         raise
-    # For mTLS Svix shows only the CA, so any non-empty response means that something is set.
-    return bool(response)
+    # For mTLS Svix shows only the CA, so a client certificate alone gives an empty object.
+    return True
 
 
 def _read_sinks(svix: SvixClient, app: _JsonObject) -> list[_JsonObject] | None:
@@ -264,6 +264,7 @@ def _add_endpoint_to_draft(
     fields = {
         "name": endpoint_fields.get("description") or endpoint_fields.get("uid"),
         "tenant": _tenant_of_app(endpoint.app),
+        "import_ids": [endpoint_fields["id"]],
         "url": endpoint_fields["url"],
         "secret": endpoint.secret,
         "event_types": types if types is None else sorted(types),

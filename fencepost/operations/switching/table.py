@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -25,7 +26,9 @@ from fencepost.operations.switching.rows import (
 from fencepost.subscriptions.signing import option_applies_to_scheme
 
 MAX_FILE_BYTES: Final = 32_000_000
+MAX_CELL_LENGTH: Final = 100_000  # of a column that is read
 HEADING_PATTERN_BY_FIELD: Final = {
+    "id": r"(webhook|endpoint)?(uu)?id",
     "tenant": r"(tenant|customer|account|org|organi[sz]ation|company|client|workspace|team)(id)?",
     "url": r"(webhook|endpoint|target|callback|destination)?ur[li]|endpoint",
     "secret": r"(webhook|signing|shared|hmac)?secret(key)?|(signing|hmac)key",
@@ -44,20 +47,25 @@ _IGNORABLE_COLUMN_PATTERN: Final = re.compile(
     r"|last[a-z]+(at|on)"
 )
 """Headings of columns that cannot affect which events an endpoint gets."""
-_STATUS_HEADING_PATTERN: Final = re.compile(
-    r"status|state|(is)?(deleted|removed|discarded|archived|revoked|disabled|paused|suspended)(at|on)?"
+_ACTIVATION_HEADING_PATTERN: Final = re.compile(
+    r"(is)?(verified|confirmed|activated|approved|enabled|active)(at|on)?"
 )
-"""Status columns, which are ignored if the user has named the active or disabled column."""
-_ACTIVATED_AT_HEADING_PATTERN: Final = re.compile(
-    r"(verified|confirmed|activated|approved|enabled)(at|on)"
-)
+"""Headings of columns in which a blank, too, may keep an endpoint from its events."""
 
 _COLUMN_DELIMITERS: Final = ",;\t|"
 _MAX_ROWS_SEARCHED_FOR_HEADINGS: Final = 20
-# Matches psql's line of dashes under the headings, and its footer such as "(3 rows)".
-_DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)")
+# Matches psql's dashes under the headings, its footer such as "(3 rows)", and a code fence.
+_DIVIDER_OR_FOOTER_PATTERN: Final = re.compile(r"[-+]*|\(\d+ rows?\)|```")
 _TRIMMED_SECRETS_WARNING: Final = (
     "warning: aligned output hides a space at the end of a secret, so --csv is safer for these rows"
+)
+_UNKNOWN_COLUMN_OBSTACLE: Final = (
+    "the column {!r} may affect what it gets; if it does not, pass --ignore-column with"
+    " that heading"
+)
+_SHARED_ID_OBSTACLE: Final = (
+    "another endpoint has the same id; pass --column id=HEADING, with nothing after = if no column"
+    " has the endpoints' ids"
 )
 _ADVICE_BY_MANGLED_VALUE: Final = {
     r"\d([.,]\d+)?E\+\d+": "a spreadsheet has rounded it; save that column as text",
@@ -90,15 +98,15 @@ class _EscapePatternWithWarning(NamedTuple):
     why: str
 
 
-@dataclass
+@dataclass(slots=True)
 class _TableEndpoint:
-    """An endpoint, read from one row or from several that differ only in their event types."""
+    """An endpoint, read from one row or from several that differ only in id and event types."""
 
     line: int
     cells: dict[str, str]  # each cell's text, by field name
     type_cells: list[str] = field(default_factory=list)
-    # Headings of unknown columns that may affect the endpoint.
-    unread: dict[str, None] = field(default_factory=dict)
+    ids: set[str] = field(default_factory=set)
+    obstacles: dict[str, None] = field(default_factory=dict)  # reasons to leave it out, in order
 
 
 def import_from_table(data: bytes, draft: ConfigFileDraft, options: TableImportOptions) -> None:
@@ -112,13 +120,15 @@ def import_from_table(data: bytes, draft: ConfigFileDraft, options: TableImportO
     unknown = _find_unknown_columns(other_columns, options)
     skipped = [each[:60] for at, each in other_columns.items() if each and at not in unknown]
     draft.notes[f"columns that were not read ({', '.join(skipped)})"] = len(skipped)
-    csv_text, escapes = _convert_to_csv(text, delimiter)
+    csv_text, escapes = _convert_to_csv(text, delimiter, start)
     rows = _read_data_rows(csv_text, delimiter, start, headings, column_by_field)
     endpoints = _merge_rows_into_endpoints(rows, column_by_field, unknown)
-    may_trim_secrets = is_psql_aligned(text) and "secret" in column_by_field
+    may_trim_secrets = is_psql_aligned(text, start) and "secret" in column_by_field
     draft.notes[_TRIMMED_SECRETS_WARNING] = len(endpoints) if may_trim_secrets else 0
-    for endpoint in endpoints:
-        _add_endpoint_to_draft(draft, endpoint, options, escapes=escapes)
+    _object_to_shared_ids(endpoints)
+    endpoints.reverse()
+    while endpoints:  # each row's memory is freed for its entry
+        _add_endpoint_to_draft(draft, endpoints.pop(), options, escapes=escapes)
 
 
 def _merge_rows_into_endpoints(
@@ -126,28 +136,47 @@ def _merge_rows_into_endpoints(
     column_by_field: Mapping[str, int],
     unknown: Mapping[int, str],
 ) -> list[_TableEndpoint]:
-    """Turn rows into endpoints, merging the rows that differ only in their event types."""
+    """Turn rows into endpoints, merging the rows that differ only in id and event types."""
     endpoints: dict[tuple[str, ...], _TableEndpoint] = {}
     for line, cells in rows:
         row = {name: cells[column] for name, column in column_by_field.items()}
+        too_long = [name for name, text in row.items() if len(text) > MAX_CELL_LENGTH]
+        row |= {name: row[name][:MAX_CELL_LENGTH] for name in too_long}
+        id_ = row.pop("id", "")
         types = row.pop("event_types", "*")
         key = (*row.values(), types and "some")
         endpoint = endpoints.setdefault(key, _TableEndpoint(line, row))
         endpoint.type_cells.append(types)
-        endpoint.unread |= {
-            heading or f"number {column + 1}": None
+        if id_:
+            endpoint.ids.add(id_)
+        endpoint.obstacles |= {
+            f"{name}: it has over {MAX_CELL_LENGTH:,} characters, and is cut off here": None
+            for name in too_long
+            if name != "name"  # a name is shortened anyway
+        }
+        endpoint.obstacles |= {
+            _UNKNOWN_COLUMN_OBSTACLE.format(heading[:60] or f"number {column + 1}"): None
             for column, heading in unknown.items()
             if cells[column] not in {"", "{}", "[]"}
-            or _ACTIVATED_AT_HEADING_PATTERN.fullmatch(_normalize_heading(heading))
+            or _ACTIVATION_HEADING_PATTERN.fullmatch(_normalize_heading(heading))
         }
     return list(endpoints.values())
 
 
-def _convert_to_csv(text: str, delimiter: str) -> tuple[str, list[_EscapePatternWithWarning]]:
+def _object_to_shared_ids(endpoints: Sequence[_TableEndpoint]) -> None:
+    uses = Counter((each.cells.get("tenant"), id_) for each in endpoints for id_ in each.ids)
+    for each in endpoints:
+        if any(uses[each.cells.get("tenant"), id_] > 1 for id_ in each.ids):
+            each.obstacles[_SHARED_ID_OBSTACLE] = None
+
+
+def _convert_to_csv(
+    text: str, delimiter: str, start: int
+) -> tuple[str, list[_EscapePatternWithWarning]]:
     """Return the text with CSV's quoting, and the warnings for values that stay ambiguous."""
     if converted := convert_mariadb_to_csv(text, delimiter):
         return converted, []
-    if is_psql_aligned(text):
+    if is_psql_aligned(text, start):
         why = "psql may have rewritten it to align it; export with --csv"
         return text, [_EscapePatternWithWarning(r"\\[rx]|\S {2,}\S", why)]
     why = (
@@ -169,13 +198,14 @@ def _read_data_rows(
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the rows below the headings, each with a cell for every heading."""
     lines = split_lines(text)
-    aligned = is_psql_aligned(text)
+    aligned = is_psql_aligned(text, start)
     is_padded = any(each != each.strip() for each in lines[start - 1].split(delimiter))
     rows = (
         read_psql_aligned_rows(text)
         if aligned
         else read_delimited_rows(text, delimiter, is_strict=True)
     )
+    last_needed = max(column for name, column in column_by_field.items() if name != "id")
     for line, raw in rows:
         cells = list(map(cell_value_or_empty, raw))
         if (
@@ -184,7 +214,7 @@ def _read_data_rows(
             or _DIVIDER_OR_FOOTER_PATTERN.fullmatch("".join(cells))
         ):
             continue
-        if any(cells[len(headings) :]) or len(cells) <= max(column_by_field.values()):
+        if any(cells[len(headings) :]) or len(cells) <= last_needed:
             raise _cell_count_error(line, lines[line - 1], delimiter, len(cells), len(headings))
         secret_column = column_by_field.get("secret", -1)
         has_secret = secret_column >= 0 and cells[secret_column]
@@ -273,6 +303,8 @@ def _column_index_by_field(headings: list[str], options: TableImportOptions) -> 
     for name in HEADING_PATTERN_BY_FIELD:
         columns = _find_columns_for_field(name, headings, options)
         chosen_heading = options.columns.get(name)
+        if name == "id" and chosen_heading is None:
+            columns = _rank_id_columns(columns, headings, options)[:1]
         if len(columns) > 1 and name != "name":
             candidates = " and ".join(repr(headings[place]) for place in columns)
             raise SettingsError(
@@ -288,6 +320,15 @@ def _column_index_by_field(headings: list[str], options: TableImportOptions) -> 
     if missing:
         raise _missing_columns_error(missing, headings)
     return column_by_field
+
+
+def _rank_id_columns(
+    columns: list[int], headings: list[str], options: TableImportOptions
+) -> list[int]:
+    """Put ``id`` before ``uuid`` and longer headings, and drop those named for another field."""
+    named = set(map(_normalize_heading, options.columns.values()))
+    free = [column for column in columns if _normalize_heading(headings[column]) not in named]
+    return sorted(free, key=lambda column: len(_normalize_heading(headings[column])))
 
 
 def _missing_columns_error(missing: list[str], headings: list[str]) -> SettingsError:
@@ -307,14 +348,8 @@ def _find_unknown_columns(
     for heading in options.ignored:
         if _normalize_heading(heading) not in present:
             raise SettingsError(f"there is no column {heading!r} to ignore")
-    # If the user has named a field's column, ignore other columns with that field's usual headings.
-    ignored = [
-        _IGNORABLE_COLUMN_PATTERN.pattern,
-        *(HEADING_PATTERN_BY_FIELD[name] for name in options.columns),
-    ]
+    ignored = [_IGNORABLE_COLUMN_PATTERN.pattern]
     ignored += [re.escape(_normalize_heading(heading)) for heading in options.ignored]
-    if {"active", "disabled"} & options.columns.keys():
-        ignored.append(_STATUS_HEADING_PATTERN.pattern)
     return {
         place: heading
         for place, heading in other_columns.items()
@@ -345,6 +380,7 @@ def _add_endpoint_to_draft(
     fields = {
         "name": row.get("name"),
         "tenant": row.get("tenant"),
+        "import_ids": sorted(endpoint.ids),
         "url": row["url"],
         "event_types": None,
         **_fields_for_signature_scheme(options.fields, row.get("signature_scheme", "").lower()),
@@ -370,7 +406,7 @@ def _add_endpoint_to_draft(
 def _event_types_from_cells(cells: Sequence[str], options: TableImportOptions) -> list[str] | None:
     """Return the event types in an endpoint's cells, or None for all types."""
     types = list(
-        dict.fromkeys(name for cell in cells for name in structured.parse_event_types(cell))
+        dict.fromkeys(name for cell in sorted(cells) for name in structured.parse_event_types(cell))
     )
     if not (types or options.blank_means_all):
         raise structured.AmbiguousCellError(
@@ -396,16 +432,15 @@ def _reasons_to_distrust_row(
     endpoint: _TableEndpoint, escapes: Sequence[_EscapePatternWithWarning]
 ) -> Iterator[str]:
     """Yield the reasons to doubt that a row matches what the old sender really uses."""
-    for heading in endpoint.unread:
-        yield (
-            f"the column {heading[:60]!r} may affect what it gets; if it does not, pass"
-            " --ignore-column with that heading"
-        )
+    yield from endpoint.obstacles
     secret = endpoint.cells.get("secret", "")
     if secret != secret.strip():
         yield "its secret begins or ends with a space; keep that if the receiver has it"
-    for name, value in (endpoint.cells | {"event_types": "".join(endpoint.type_cells)}).items():
-        damaged = _ADVICE_BY_MANGLED_VALUE.items() if name in {"tenant", "secret"} else ()
+    cells = endpoint.cells | {"event_types": "".join(endpoint.type_cells)}
+    if endpoint.ids:
+        cells["id"] = min(endpoint.ids)
+    for name, value in cells.items():
+        damaged = _ADVICE_BY_MANGLED_VALUE.items() if name in {"id", "tenant", "secret"} else ()
         reasons = [why for pattern, why in damaged if re.fullmatch(pattern, value)]
         if name != "name":
             reasons += [why for pattern, why in escapes if re.search(pattern, value)]

@@ -1,0 +1,134 @@
+"""Another import finds the subscriptions of the first, whatever has changed in the old sender."""
+
+import itertools
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from support.programs import command_as, of_release
+from support.svix import TOKEN, FakeSvix
+
+pytestmark = pytest.mark.slow
+
+URL = "https://a.example"
+HEADINGS = "id,tenant,url,secret,events"
+ONE = f"1,acme,{URL}/in,one,a"
+TWIN = f"2,acme,{URL}/in,two,b"
+IMPORT = ("import", "csv", "--signature-scheme=github")
+
+
+@pytest.fixture
+def imported(fencepost):
+    def run(rows, *flags, headings=HEADINGS, status=0):
+        table = "\n".join([headings, *rows])
+        file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=table, status=status).stdout
+        return fencepost.run("apply", "-f-", *flags, stdin=file).stdout
+
+    return run
+
+
+@pytest.fixture
+def stored(records):
+    """Return the subscriptions' ids by their event types."""
+    query = """SELECT array_to_string(event_types, ''), id FROM webhook_subscriptions
+                WHERE removed_at IS NULL"""
+    return lambda: dict(records.conn.execute(query).fetchall())
+
+
+ROW = st.tuples(
+    st.sampled_from([f"{URL}/in", "https://A.example/in"]),
+    st.sampled_from(["one", "two"]),
+    st.sampled_from(["a", "b", "b;a", "*"]),
+    st.sampled_from("tf"),
+    st.sampled_from(["", "PUT"]),
+    st.sampled_from(["", "{X-A: b}", "{User-Agent: b}"]),
+)
+TENANTS = itertools.count()
+
+
+@pytest.mark.parametrize("ids", ["123456", "      ", "1 2 3 "], ids=["ids", "none", "some"])
+@settings(max_examples=10, derandomize=True, suppress_health_check=list(HealthCheck))
+@given(cells=st.lists(ROW, min_size=3, max_size=6), data=st.data())
+def test_importing_again_in_any_order_changes_nothing(imported, ids, cells, data):
+    headings = f"{HEADINGS},active,method,headers"
+    tenant = f"t{next(TENANTS)}"
+    rows = [",".join([id_, tenant, *row]) for id_, row in zip(ids, cells, strict=False)]
+    order = data.draw(st.permutations(range(len(rows))))
+    imported(rows, headings=headings)
+    said = imported([rows[at] for at in reversed(order)], "--prune", headings=headings)
+    assert said.startswith("0 added, 0 updated, 0 removed")
+
+
+def test_a_subscription_follows_its_id_to_another_url_and_secret(imported, stored):
+    imported([ONE, TWIN])
+    before = stored()
+    rows = [TWIN, "1,acme,https://b.example/in,new,a"]
+    said = imported(rows, "--prune")
+    assert "0 added, 1 updated, 0 removed" in said
+    assert "another table's endpoint" in said
+    assert stored() == before
+    assert "2 unchanged" in imported(rows, "--prune")
+
+
+def test_a_new_id_does_not_inherit_from_a_deleted_endpoint(imported):
+    imported([ONE])
+    assert "1 added, 0 updated, 1 removed" in imported([TWIN], "--prune")
+
+
+def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
+    second = TWIN.replace("two", "one")
+    imported([ONE, second])
+    before = stored()
+    imported([ONE.replace("/in", "/new"), second], "--prune")
+    assert stored()["b"] == before["ab"]
+
+
+def test_what_version_0_5_imported_is_adopted(imported, stored, environ, db_url, tmp_path):
+    merged = [f"3,acme,{URL}/rows,three,c", f"4,acme,{URL}/rows,three,d"]
+    rows = [ONE, TWIN, *merged, f"5,acme,{URL}/old,five,e", f"6,acme,{URL}/gone,six,f"]
+    table, file = tmp_path / "t.csv", tmp_path / "t.yaml"
+    table.write_text("\n".join([HEADINGS, *rows]))
+    for command in ((*IMPORT, str(table), f"-o{file}"), ("apply", f"-f{file}")):
+        command_as(of_release("0.5.0", environ(db_url)), tmp_path / "log", *command)
+    before = stored()
+    rows = [row.replace("/old", "/new") for row in reversed(rows[:-1])]
+    said = imported(rows)
+    assert "0 added, 4 updated" in said
+    assert "secret" not in said
+    assert stored() == before
+    assert "0 added, 0 updated, 1 removed" in imported(rows, "--prune")
+
+
+def test_pruning_spares_what_was_not_imported_or_is_left_out(imported, stored, fencepost):
+    for tenant, type_ in (("'*'", "x"), ("null", "y"), ("acme", "z")):
+        entry = f"name: sync 202601, tenant: {tenant}, url: '{URL}/in', event_types: {type_}"
+        fencepost.run("apply", "-f-", stdin=f"subscriptions: [{{{entry}}}]")
+    imported([ONE, TWIN, ",acme,https://A.example/gone,three,c"])
+    imported([ONE, f"2,acme,{URL}/new,,b"], "--prune", status=3)
+    assert stored().keys() == set("abxyz")
+
+
+def test_the_ids_survive_export_and_apply(imported, stored, fencepost):
+    imported([ONE, TWIN])
+    key = fencepost.run("keys", "public").stdout.strip()
+    file = fencepost.run("export", "--seal-for", key).stdout
+    fencepost.run("apply", "-f-", "--exit-code", stdin=file)
+    fencepost.run("apply", "-f-", "--prune", "--tenant=acme", stdin="subscriptions: []")
+    assert "2 added" in fencepost.run("apply", "-f-", stdin=file).stdout
+    before = stored()
+    imported([TWIN, f"1,acme,{URL}/new,new,a"], "--prune")
+    assert stored() == before
+    assert "0 added, 1 updated" in fencepost.run("apply", "-f-", stdin=file).stdout
+
+
+def test_an_endpoint_of_svix_is_known_by_its_id(fencepost):
+    fencepost.run("apply", "-f-", stdin="event_types: [name: ours]")
+    for path in ("old", "new"):
+        with FakeSvix() as svix:
+            svix.event_type("theirs")
+            svix.endpoint(svix.app("acme"), f"{URL}/{path}", secret=f"whsec_{path}A")
+            command = ("import", "svix", "--url", svix.url, "--token-file=-", "-o-")
+            file = fencepost.run(*command, stdin=TOKEN).stdout
+        said = fencepost.run("apply", "-f-", "--prune", stdin=file).stdout
+    assert "0 added, 1 updated, 0 removed" in said

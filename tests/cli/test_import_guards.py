@@ -1,0 +1,116 @@
+"""An import waives only what was named, and its parsers have only the limits that we state."""
+
+import tracemalloc
+
+import pytest
+import yaml
+
+from fencepost.client import svix as client
+from support.commands import Commands
+from support.svix import TOKEN, FakeSvix
+
+HEADINGS = "tenant,url,secret,events"
+ROW = "acme,https://a.example/in,hush,a"
+
+
+@pytest.fixture
+def fencepost(environ):
+    return Commands(environ, None)
+
+
+@pytest.fixture
+def from_csv(fencepost):
+    def run(table, *flags, status=0):
+        command = ("import", "csv", "-", "-o-", "--signature-scheme=github", *flags)
+        return fencepost.run_quietly(*command, stdin=table, status=status)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("named", "other", "value"),
+    [
+        ("active=status", "deleted_at", "2026-01-05"),
+        ("disabled=status", "archived", "t"),
+        ("active=status", "enabled", ""),
+        ("tenant=status", "team_id", "7"),
+        ("secret=status", "hmac_key", "k"),
+        ("event_types=status", "topics", "b"),
+        ("headers=", "custom_headers", "{X-A: b}"),
+    ],
+)
+def test_naming_a_column_waives_no_other(from_csv, named, other, value):
+    table = f"{HEADINGS},status,{other}\n{ROW},1,{value}\n"
+    assert f"the column {other!r}" in from_csv(table, "--column", named, status=3).stderr
+
+
+@pytest.mark.parametrize(
+    ("ids", "cause"),
+    [("77", "has the same id"), (["1", "1.2E+15"], "rounded"), (["1", "x" * 201], "at most 200")],
+)
+def test_an_id_that_cannot_tell_endpoints_apart_leaves_its_row_out(from_csv, ids, cause):
+    table = f"id,{HEADINGS}\n{ids[0]},{ROW}\n{ids[1]},{ROW.replace('hush', 'other')}\n"
+    assert cause in from_csv(table, status=3).stderr
+    from_csv(table, "--column=id=")
+
+
+@pytest.mark.parametrize("delimiter", ",\t")
+def test_a_lone_quote_and_long_cells_take_memory_like_the_file(from_csv, delimiter):
+    notes = ['27"', '"a\n--+--\nb"', *["n" * 140_000] * 10]
+    rows = [f"{number}{ROW},{note}" for number, note in enumerate(notes)]
+    table = "\n".join([f"{HEADINGS},notes", *rows]).replace(",", delimiter)
+    from_csv(f"{HEADINGS}\n{ROW}")  # loads the command's modules
+    tracemalloc.start()
+    try:
+        file = from_csv(table, "--ignore-column=notes").stdout
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(yaml.safe_load(file)["subscriptions"]) == len(rows)
+    assert peak < 15 * len(table)
+
+
+ALIASES = "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(22))
+CELLS = {
+    "JSON": ('{"a": false, "a": true}', "a name twice"),
+    "YAML": ("---\na: false\na: true", "a name twice"),
+    "symbol": ("---\n:a: false\na: true", "a name twice"),
+    "hstore": ('"a"=>"false", "a"=>"true"', "a name twice"),
+    "aliases": (f"---\na0: &a0 x\n{ALIASES}", "are no list"),
+    "nesting": ("--- " + "[" * 5000, "are no list"),
+    "tag": ("---\n- !binary YQ", "are no list"),
+    "surrogate": ('["\\ud800"]', "surrogate"),
+    "length": ("a," * 50_001, "over 100,000 characters"),
+}
+
+
+@pytest.mark.parametrize(("cell", "cause"), CELLS.values(), ids=CELLS)
+def test_a_cell_has_the_guards_of_apply(from_csv, cell, cause):
+    quoted = cell.replace('"', '""')
+    assert cause in from_csv(f'{HEADINGS}\n{ROW[:-1]}"{quoted}"\n', status=3).stderr
+
+
+def from_svix(fencepost, svix, status):
+    command = ("import", "svix", "--url", svix.url, "--token-file=-", "-o-")
+    return fencepost.run_quietly(*command, stdin=TOKEN, status=status).stderr
+
+
+@pytest.mark.parametrize("kind", ["mTLS", "OAuth"])
+def test_credentials_of_which_svix_shows_nothing_leave_the_endpoint_out(fencepost, kind):
+    with FakeSvix() as svix:
+        svix.endpoint(svix.app("acme"), "https://a.example/in", **{kind.lower(): {}})
+        assert f"it has {kind}" in from_svix(fencepost, svix, 3)
+
+
+def test_an_endless_list_or_answer_ends_the_import(fencepost, monkeypatch):
+    with FakeSvix() as svix:
+        page = {"data": [], "done": False}
+        svix.answer = lambda *_: (200, page | {"iterator": str(svix.requests % 2)})
+        assert "neither ends nor goes on" in from_svix(fencepost, svix, 1)
+        monkeypatch.setattr(client, "MAX_ANSWER_BYTES", 10)
+        assert "larger than 10 bytes" in from_svix(fencepost, svix, 1)
+
+
+def test_a_url_from_standard_input_has_the_limit_of_a_file(fencepost):
+    said = fencepost.run("source", "add", "a", "--url-file=-", stdin="x" * 2_000_000, status=2)
+    assert "larger than" in said.stderr
