@@ -18,8 +18,8 @@ from fencepost.events import idempotency_fingerprint
 from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.expressions.sandbox import EvaluationJob, FilterNotMatched, InputEvent
 from fencepost.expressions.source import any_expression_reads_refs, find_fields_read
-from fencepost.store.connections import is_through_pooler
 from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
+from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import (
     FanOutLeaseLimits,
@@ -554,7 +554,7 @@ class NotifyListener:
 
     def _set_up_new_connection(self, conn: Connection[Any]) -> None:
         self._test_sent_at = self._test_received_at = -math.inf
-        self._may_listen = not is_through_pooler(conn)
+        self._may_listen = not is_transaction_pooled(conn)
         self._is_listening = False
         if self._connection_count:
             # After a reconnect, also reopen the connection that sends test notifications: the same

@@ -19,6 +19,7 @@ from psycopg.types.numeric import Int8Dumper
 from fencepost.connections import as_wrong_node_error
 from fencepost.errors import DatabaseUnavailableError, SchemaError, SettingsError
 from fencepost.store.encodings import register_replacing_dumpers, unstorable_text_error
+from fencepost.store.pooling import is_transaction_pooled, server_pid
 from fencepost.store.queries import to_json_bytes
 from fencepost.text import quote_name, requote
 
@@ -167,7 +168,7 @@ def configure_database_session(
         "statement_timeout": format_postgres_duration(statement_limit),
         **_SESSION_TIMEOUT_SETTINGS,
     }
-    is_pooled = is_through_pooler(conn)
+    is_pooled = is_transaction_pooled(conn)
     # Behind a pooler, only workers need synchronous_commit on. For the other roles, the
     # webhook_durable triggers make commits durable.
     if role == "worker" or not is_pooled:
@@ -236,9 +237,8 @@ def _set_session_settings(conn: Connection[Any], settings: Mapping[str, str]) ->
 
 
 def is_through_pooler(conn: Connection[Any]) -> bool:
-    """Return whether the connection goes through a pooler, which reports a made-up process id."""
-    row = conn.execute("SELECT pg_backend_pid()").fetchone()
-    return row is not None and row[0] != conn.info.backend_pid
+    """Return whether any pooler or proxy is in between. See also ``is_transaction_pooled``."""
+    return server_pid(conn) != conn.info.backend_pid
 
 
 def views_of(schema: str) -> str:
@@ -332,8 +332,8 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
         )
     fix_sql = "; ".join(requote(one.as_string(conn)) for one in statements)
     raise SettingsError(
-        "The database is reached through a pooler, so each program needs its own login with the"
-        " required settings. Connect directly, or run as an administrator:"
+        "The database is reached through a pooler in transaction mode, so each program needs its"
+        " own login with the required settings. Connect directly, or run as an administrator:"
         f" {fix_sql}; and let the pooler RECONNECT"
     )
 

@@ -28,6 +28,7 @@ from fencepost.store.connections import (
 )
 from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.queries import load_named_statements
 
 DATABASE_ROLES = rights.NON_TENANT_ROLES
@@ -104,10 +105,10 @@ def connect_with_migration_lock(
     with translate_database_errors(), connect_without_role(url) as conn:
         if conn.info.server_version < 150000:  # noqa: PLR2004 - libpq's number for version 15
             raise SchemaError("Fencepost needs PostgreSQL 15 or later.")
-        if connections.is_through_pooler(conn):
+        if is_transaction_pooled(conn):
             raise SchemaError(
-                "A migration cannot run through a pooler; set FENCEPOST_DATABASE_URL to the"
-                " database's own address for it."
+                "A migration cannot run through a pooler in transaction mode; set"
+                " FENCEPOST_DATABASE_URL to the database's own address for it."
             )
         configure_migration_session(conn)
         _take_migration_lock(conn, patience)

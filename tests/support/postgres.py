@@ -219,7 +219,7 @@ def _host(server: EmbeddedServer) -> str:
     return str(psycopg.conninfo.conninfo_to_dict(server.superuser_url())["host"])
 
 
-# PgBouncer in transaction mode
+# PgBouncer
 
 _PORT = 6432
 
@@ -248,7 +248,7 @@ class Pooler:
 
 
 @contextmanager
-def pooling(target: str, *, connections: int) -> Iterator[Pooler]:
+def pooling(target: str, *, connections: int, mode: str = "transaction") -> Iterator[Pooler]:
     """Run a pooler in front of ``target``'s Unix socket, with ``connections`` for each login."""
     program = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
     if program is None:
@@ -269,7 +269,7 @@ auth_file = {folder}/users
 auth_query = SELECT rolname, '' FROM pg_roles WHERE rolname = $1
 auth_user = postgres
 admin_users = console
-pool_mode = transaction
+pool_mode = {mode}
 default_pool_size = {connections}
 max_client_conn = 200
 logfile = {folder}/log
