@@ -21,8 +21,11 @@ from support.installation import Fencepost
 from support.waiting import eventually
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/guides/publishing.md"
+# The trigger's block has its own test, tests/guest/test_recipes.py.
 BLOCKS = re.findall(
-    r"```(python|sql|js|diff)\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL
+    r"```(python|sql|js|diff)\n(?!CREATE FUNCTION)(.*?)```",
+    PAGE.read_text(encoding="utf-8"),
+    re.DOTALL,
 )
 IN_NODE = """
 const client = new (require("pg").Client)(process.argv[1]);
