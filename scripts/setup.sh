@@ -1,8 +1,9 @@
 #!/bin/sh
 # Create or update the virtual environment $1 with an editable Fencepost, the extras $2 and the constraints in $3.
+# Without extras it gets only the build tools.
 set -eu
 cd "$(dirname "$0")/.."
-venv=$1 extras=$2 versions=${3:-constraints.txt}
+venv=$1 extras=${2:-} versions=${3:-constraints.txt}
 
 if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     sh scripts/needs.sh python
@@ -21,6 +22,10 @@ install() {
         return 1
     fi
 }
+if [ -z "$extras" ]; then
+    install hatchling
+    exit
+fi
 echo "Installing fencepost[$extras] into $venv; the first time takes about a minute"
 # Install the pinned build tools first, so the build needs no isolated environment.
 install hatchling editables
