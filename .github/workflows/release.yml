@@ -22,7 +22,7 @@ jobs:
       - run: make dist
       - name: Check that the tag names this version
         run: ls "dist/fencepost-${GITHUB_REF_NAME#v}-py3-none-any.whl"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: dist
           path: dist/
@@ -44,7 +44,7 @@ jobs:
           docker build --file Containerfile --tag "$image" .
           docker run --rm "$image" --version
           docker save --output fencepost-image.tar "$image"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: image-${{ runner.arch }}
           path: fencepost-image.tar
