@@ -107,7 +107,9 @@ def steps(document: str) -> Iterator[tuple[str, str]]:
 class Terminal:
     """A shell that starts in ``folder`` and logs there. A failing command fails the test."""
 
-    def __init__(self, folder: Path, environ: Mapping[str, str], *, name: str) -> None:
+    def __init__(
+        self, folder: Path, environ: Mapping[str, str], *, name: str, **login: Any
+    ) -> None:
         self._log = folder / f"{name}.log"
         with self._log.open("wb") as output:
             self._shell = subprocess.Popen(
@@ -118,6 +120,7 @@ class Terminal:
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
+                **login,
             )
         self._typed = 0
         self.type_ahead("trap : INT")  # Ctrl-C stops the command, not the shell

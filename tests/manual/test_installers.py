@@ -1,0 +1,86 @@
+"""Installing as applications do: beside their own libraries, and without root."""
+
+import os
+import pwd
+import shutil
+import subprocess
+import sys
+import tomllib
+
+import pytest
+from uv import find_uv_bin
+
+from support.commands import Terminal, steps
+from support.manual import OUTSIDE, ROOT
+from support.ports import free_port
+from support.waiting import eventually
+
+APPLICATION = """
+[project]
+name = "shop"
+version = "1"
+requires-python = ">=3.11,<3.15"
+dependencies = ["cryptography>=49", "argon2-cffi-bindings>=26"]
+"""
+ENVIRON = {
+    name: value for name, value in OUTSIDE.items() if not name.startswith(("PYTHON", "XDG_"))
+}
+
+
+def test_no_requirement_is_for_one_platform():
+    """uv and Poetry resolve for all platforms together, so its cap would bind the others."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    for group in (project["dependencies"], *project["optional-dependencies"].values()):
+        assert [each for each in group if ";" in each] == []
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.parametrize("command", ["add --no-sync", "tool run poetry add --lock"])
+def test_uv_and_poetry_add_it_beside_the_newest_cryptography(command, wheel, tmp_path):
+    (tmp_path / "pyproject.toml").write_text(APPLICATION)
+    environ = ENVIRON | {"UV_PYTHON": sys.executable, "POETRY_VIRTUALENVS_IN_PROJECT": "1"}
+    arguments = [find_uv_bin(), "--system-certs", *command.split(), f"{wheel}[server]"]
+    subprocess.run(arguments, cwd=tmp_path, env=environ, check=True)
+    (lock,) = tmp_path.glob("*.lock")
+    assert 'name = "gunicorn"' in lock.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_a_plain_user_runs_the_job_of_the_readme(source, wheel, place):
+    user = pwd.getpwuid(os.getuid()) if os.getuid() else pwd.getpwnam("nobody")
+    home = place / source
+    home.mkdir()
+    place.chmod(0o755)
+    if source == "git":
+        clone = ["git", "clone", "-q", "--bare", "--depth=1", ROOT.as_uri(), home / "origin"]
+        subprocess.run(clone, check=True)
+        what = f"fencepost[server,embedded] @ git+file://localhost{home}/origin"
+    else:
+        what = f"{shutil.copy(wheel, home)}[server,embedded]"
+    environ = ENVIRON | {
+        "HOME": str(home),
+        "PIP_CONSTRAINT": shutil.copy(ROOT / "constraints.txt", home),
+        "FENCEPOST_BIND": f"127.0.0.1:{free_port()}",
+        # The proxy is closed, so no webhook leaves this machine.
+        "FENCEPOST_OUTGOING_PROXY": f"http://127.0.0.1:{free_port()}",
+        "FENCEPOST_OUTGOING_PROXY_RESOLVES": "1",
+    }
+    for path in (home, *home.rglob("*")):
+        os.chown(path, user.pw_uid, user.pw_gid)
+    login = {} if os.getuid() else {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+    with (
+        Terminal(home, environ, name="first", **login) as first,
+        Terminal(home, environ, name="second", **login) as second,
+    ):
+        first.type('test "$(id -u)" != 0\npython3 -m venv venv\n. venv/bin/activate')
+        first.type(f"pip install --no-compile '{what}'")
+        first.type_ahead("fencepost up")
+        eventually(lambda: first.shows("Ctrl-C stops everything."), within=90)
+        second.type(". venv/bin/activate")
+        for commands, shown in steps((ROOT / "README.md").read_text(encoding="utf-8")):
+            second.follow(commands, shown)
+        second.follow("fencepost delivery list --state retried --json", '"invoice.paid"')
+        assert first.end() == 0, first.output
