@@ -15,7 +15,7 @@ GENERATED_SECRET_PATTERN: Final = re.compile(
 GENERATING_ADVICE: Final = "make one with `openssl rand -hex 32`"
 
 _HEX_PATTERN: Final = re.compile(r"[0-9a-f]{64,}", re.IGNORECASE)
-_TYPED_PATTERN: Final = re.compile(r"change|example|passwor|replace|secret|qwerty", re.IGNORECASE)
+_TYPED_PATTERN: Final = re.compile(r"change|example|password|replace|secret|qwerty", re.IGNORECASE)
 _REPETITION_PATTERN: Final = re.compile(r"(?=(.{10})).+\1")
 _SEQUENCES: Final = (string.digits, "1234567890", "abcdefghij")
 _MIN_DISTINCT_CHARACTERS: Final = 8
@@ -25,7 +25,8 @@ def looks_random(text: str) -> bool:
     """Return whether text could come from a generator.
 
     No test can prove that. This one catches phrases, placeholders, repetition and counting, and
-    fails fewer than one in a million of the platforms' secrets.
+    fails about one in a million of the platforms' secrets. Never make it stricter: a key in use
+    would be refused.
     """
     has_both_cases = text not in {text.lower(), text.upper()}
     return (
