@@ -42,7 +42,6 @@ from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.access import accounts
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
-from fencepost.store.connections import is_through_pooler
 from fencepost.store.fleet import (
     REPLICATION_TIMEOUT_SECONDS,
     Fleet,
@@ -57,6 +56,7 @@ from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblem
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
+from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import publish
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
 from fencepost.store.sending.refused_rows import read_refused_row_groups
@@ -338,7 +338,7 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 
 def check_listen_notify(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that LISTEN/NOTIFY works on this connection."""
-    if is_through_pooler(conn):
+    if is_transaction_pooled(conn):
         yield DoctorFinding(
             "warning",
             "doorbell",
