@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import sys
 import warnings
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
+
+log = logging.getLogger(__name__)
 
 
 class _Alias(NamedTuple):
@@ -27,8 +30,11 @@ _dataclass_aliases: Final[WeakKeyDictionary[type, _Alias | None]] = WeakKeyDicti
 def warn_once(value: object, sent: object, *, stacklevel: int) -> None:
     """Give ``advice`` as a warning, once for each class."""
     if type(value) not in _warned and (text := advice(value, sent)):
-        warnings.warn(text, stacklevel=stacklevel + 1)
         _warned.add(type(value))
+        try:
+            warnings.warn(text, stacklevel=stacklevel + 1)
+        except UserWarning:  # under -W error, advice must not stop the event
+            log.warning("%s", text)
 
 
 def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any library's class

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 import re
@@ -107,6 +108,8 @@ class ImportFileContents:
     types: dict[str, dict[str, Any]]
     warnings: list[str]
     removes_schemas: bool = True  # importing a type without a schema deletes its saved schema
+    # By type, the other tool's mark from which its privacy comes, such as x-internal.
+    marks: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -322,7 +322,7 @@ def parse_sso_role_mapping(text: str) -> tuple[tuple[str, str], ...]:
     """Parse comma-separated ``value=role`` pairs, or a JSON object for values with commas."""
     if text.startswith("{"):
         try:
-            pairs = list(json.loads(text).items())
+            pairs = json.loads(text, object_pairs_hook=list)
         except ValueError as error:
             raise ValueError(f"begins like JSON, but is not: {error}") from None
     else:

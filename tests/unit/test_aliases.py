@@ -41,7 +41,7 @@ def plain_dataclass():
 
 
 @pytest.mark.parametrize("make", [model, pydantic_dataclass, plain_dataclass])
-def test_unused_aliases_get_one_warning_whose_advice_works(make):
+def test_unused_aliases_get_one_warning_whose_advice_works(make, caplog):
     value = make()
     with pytest.warns(UserWarning, match="'invoice_id'.*'invoiceId'.*by_alias=True") as caught:
         assert sent([value, value]) == [{"invoice_id": 7}] * 2
@@ -49,9 +49,10 @@ def test_unused_aliases_get_one_warning_whose_advice_works(make):
     assert sent(value) == {"invoice_id": 7}
     advised = TypeAdapter(type(value)).dump_python(value, mode="json", by_alias=True)
     assert sent(advised) == {"invoiceId": 7}
+    assert not caplog.records
 
 
-def test_aliases_are_found_at_any_depth():
+def test_aliases_are_found_at_any_depth(caplog):
     class Envelope(BaseModel):
         data: Any
 
@@ -69,6 +70,7 @@ def test_aliases_are_found_at_any_depth():
         assert sent(wrap(data=[model(serialize_by_alias=True)])) == {"data": [{"invoiceId": 7}]}
         with pytest.warns(UserWarning, match="invoiceId"):
             assert sent(wrap(data=[1, model()])) == {"data": [1, {"invoice_id": 7}]}
+    assert not caplog.records
 
 
 def test_a_struct_is_sent_as_its_schema_says():
@@ -84,3 +86,9 @@ def test_a_model_that_cannot_dump_aliases_is_still_sent():
             return {"mode": mode}
 
     assert sent(Own()) == {"mode": "json"}
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_advice_is_logged_where_warnings_are_errors(caplog):
+    assert sent(model()) == {"invoice_id": 7}
+    assert "serialize_by_alias" in caplog.text

@@ -25,9 +25,7 @@ def read(document, mark):
 
 @pytest.mark.parametrize("document", PLACES)
 def test_a_mark_counts_wherever_it_covers_the_type(document):
-    privacy, warnings = read(document, "x-internal: true")
-    assert privacy == (True, None)
-    assert "a: it is marked x-internal" in warnings
+    assert read(document, "x-internal: true")[0] == (True, None)
 
 
 @pytest.mark.parametrize(

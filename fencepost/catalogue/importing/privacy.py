@@ -34,17 +34,13 @@ class PrivacyMarks:
             self._marks[str(name)].update(_marks_of(holder))
 
     def apply_to(self, contents: ImportFileContents) -> None:
-        """Make the marked types private, with a warning, unless the file sets their privacy."""
+        """Make the marked types private, unless the file sets their privacy."""
         for name, fields in contents.types.items():
             marks = self._marks[name]
             if marks and not fields.keys() & {"internal", "feature"}:
                 feature = _single_feature(marks)
                 fields.update(internal=feature is None, feature=feature)
-                who = f"only a tenant with the feature {feature}" if feature else "no tenant"
-                contents.warnings.append(
-                    f"{name}: it is marked {min(marks)[0]}, so {who} sees or receives it. To open"
-                    " it, give it x-fencepost: {internal: false, feature: null}"
-                )
+                contents.marks[name] = min(marks)[0]
             if not fields.get("internal") and (mark := _find_mark(fields["schema"])):
                 contents.warnings.append(
                     f"{name}: its schema has a part marked {mark}, which is shown with the rest"

@@ -192,6 +192,8 @@ def import_event_types(
             if old and old.schema is not None and may_keep_schema:
                 new = replace(new, schema=old.schema)
                 result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
+            if mark := contents.marks.get(name):
+                new = _obey_mark(mark, old, new, result.warnings)
             was_saved = _save_type_if_changed(conn, old, new, "event_type.import", actor)
             if not was_saved:
                 result.unchanged.append(name)
@@ -200,6 +202,24 @@ def import_event_types(
             else:
                 result.added.append(name)
     return result
+
+
+def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[str]) -> EventType:
+    """Let another tool's mark make only a new type private: tenants may rely on a stored one."""
+    if old is None:
+        who = f"only a tenant with the feature {new.feature}" if new.feature else "no tenant"
+        warnings.append(
+            f"{new.name}: it is marked {mark}, so {who} sees or receives it. To open it, give it"
+            " x-fencepost: {internal: false, feature: null}"
+        )
+        return new
+    if not old.internal and (new.internal or new.feature != old.feature):
+        option = f"--feature {new.feature}" if new.feature else "--internal --feature=''"
+        warnings.append(
+            f"{new.name}: it is marked {mark}, but tenants still see and receive it as before."
+            f" To change that, run: fencepost event-type update {new.name} {option}"
+        )
+    return replace(new, internal=old.internal, feature=old.feature)
 
 
 def _unknown_type_error(name: str) -> NotFoundError:

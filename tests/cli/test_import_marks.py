@@ -1,0 +1,33 @@
+"""Another tool's mark makes a new event type private, and is named for a stored one."""
+
+import shlex
+
+import pytest
+
+from support.commands import Commands
+
+
+@pytest.mark.parametrize(
+    ("mark", "private"),
+    [("x-internal: true", (True, None)), ("x-svix-feature-flag: beta", (False, "beta"))],
+)
+def test_an_import_withholds_no_type_that_tenants_have(environ, db_url, tmp_path, mark, private):
+    fencepost = Commands(environ, db_url)
+    file = tmp_path / "openapi.yaml"
+
+    def privacy(name):
+        shown = fencepost.json("event-type", "show", name)
+        return shown["internal"], shown["feature"]
+
+    def warnings():
+        found = fencepost.json("event-type", "import", str(file))["warnings"]
+        return [each for each in found if "is marked" in each]
+
+    file.write_text("webhooks: {stored: {post: {x-fencepost: {feature: paid}}}}")
+    assert warnings() == []
+    file.write_text("webhooks: {stored: {post: {MARK}}, new: {post: {MARK}}}".replace("MARK", mark))
+    about_stored, about_new = warnings()
+    assert about_new.startswith("new: it is marked")
+    assert (privacy("stored"), privacy("new")) == ((False, "paid"), private)
+    fencepost.run(*shlex.split(about_stored.partition("run: fencepost ")[2]))
+    assert (privacy("stored"), warnings()) == (private, [])
