@@ -42,6 +42,7 @@ nav:
       - Run it:
           - guides/production.md
           - guides/containers.md
+          - guides/platforms.md
           - guides/configuration.md
           - guides/access.md
           - guides/single-sign-on.md

@@ -24,6 +24,7 @@ CASE
     ELSE NULL::bigint
 END,
     relayed_at timestamp with time zone,
+    tracestate text DEFAULT "substring"("left"(current_setting('fencepost.tracestate'::text, true), 8193), '^[\t -~]+$'::text),
     CONSTRAINT webhook_events_payload_bytes_check CHECK ((payload_bytes >= 0))
 );
 ALTER TABLE webhook_events
@@ -63,7 +64,8 @@ CREATE VIEW public_fencepost_tenant.webhook_events AS
     traceparent,
     tenant,
     only_subscription_id,
-    written_in
+    written_in,
+    tracestate
    FROM webhook_events e
   WHERE ((tenant = fencepost_tenant()) AND ((only_subscription_id IS NULL) OR ( SELECT true
            FROM public_fencepost_tenant.webhook_subscriptions s

@@ -51,15 +51,7 @@ GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_ty
 GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
 
 
--- Publishes JSON in the caller's transaction. The overloads convert their arguments, or explain a call that is ambiguous.
-CREATE FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
-        MESSAGE = 'with a json payload, the tenant and the idempotency key must be text: write tenant => id::text';
-END $$;
+-- Publishes JSON in the caller's transaction. The overloads convert their arguments.
 CREATE FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
@@ -72,6 +64,20 @@ CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempo
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
     AS $$ SELECT webhook_publish_json(event_type::text, payload, idempotency_key, content_type, tenant::text, refs, subscription) $$;
+CREATE FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+SELECT webhook_publish_json(
+    event_type::text, payload::jsonb, idempotency_key::text, content_type, tenant::text, refs, subscription)
+$$;
+CREATE FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+SELECT webhook_publish_json(
+    event_type::text, payload::jsonb, idempotency_key, content_type, tenant::text, refs, subscription)
+$$;
 CREATE FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -81,9 +87,6 @@ BEGIN
 END
 $$;
 COMMENT ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) IS 'Publish a JSON value as an event in this transaction.';
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) TO fencepost_dashboard;
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
@@ -93,6 +96,12 @@ GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, 
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
+REVOKE ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
+REVOKE ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;
@@ -251,9 +260,10 @@ BEGIN
     END LOOP;
 
     INSERT INTO webhook_events
-           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant, traceparent, created_at)
+           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant,
+            traceparent, tracestate, created_at)
     SELECT event_ids[n], event_types[n], content_types[n], sizes[n], idempotency_keys[n], at_node, 'producer', tenants[n],
-           left(traceparents[n], 55), moment
+           left(traceparents[n], 55), nullif(split_part(traceparents[n], E'\n', 2), ''), moment
       FROM unnest(places) n;
     INSERT INTO webhook_payloads (event_id, key_id, sealed) SELECT event_ids[n], key_ids[n], payloads[n] FROM unnest(places) n;
     IF num_nonnulls(VARIADIC refs) > 0 THEN
@@ -495,9 +505,10 @@ BEGIN
     ELSE   -- from a source's outbox
         INSERT INTO webhook_events
                (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant, created_at,
-                traceparent, relayed_at)
+                traceparent, tracestate, relayed_at)
         SELECT event_ids[i], event_types[i], content_types[i], payload_bytes[i], idempotency_keys[i], at_node,
-               'relay', subscriptions[i], tenants[i], published_at[i], traceparents[i], moment
+               'relay', subscriptions[i], tenants[i], published_at[i],
+               left(traceparents[i], 55), nullif(split_part(traceparents[i], E'\n', 2), ''), moment
           FROM unnest(fresh) i;
     END IF;
     INSERT INTO webhook_payloads (event_id, key_id, sealed)
@@ -592,36 +603,44 @@ END $$;
 REVOKE ALL ON FUNCTION fencepost_sealed_refs_fault(sealed bytea) FROM PUBLIC;
 
 
--- Returns references in clear with their numbers as text, or NULL for none. Raises an error for invalid ones.
+-- Returns references in clear with their numbers as text and without blank ones, or NULL for none. Raises an error for invalid ones.
 CREATE FUNCTION fencepost_checked_refs(refs jsonb) RETURNS jsonb
     LANGUAGE plpgsql STABLE
     AS $_$
 DECLARE
-    pairs jsonb;
+    -- What Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.
+    blank CONSTANT text := '^(?:0[9a-d]|1[c-f]|20|c285|c2a0|e19a80|e2808[0-9a]|e280a[89f]|e2819f|e38080)*$';
+    names jsonb;
     name text;
     value text;
+    kept jsonb := '{}';
+    total integer := 0;
 BEGIN
     IF jsonb_typeof(refs) <> 'object' THEN
         IF refs = 'null' THEN
             RETURN NULL;
         END IF;
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = 'refs must be a JSON object of names and values';
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
+            MESSAGE = 'refs must be a JSON object of names and values';
     END IF;
-    pairs := jsonb_path_query_array(refs, '$.keyvalue().key');
-    FOR n IN 0 .. jsonb_array_length(pairs) - 1 LOOP
-        name := pairs ->> n;
+    names := jsonb_path_query_array(refs, '$.keyvalue().key');
+    FOR n IN 0 .. jsonb_array_length(names) - 1 LOOP
+        name := names ->> n;
         value := refs ->> name;
+        CONTINUE WHEN value IS NULL OR encode(convert_to(value, 'UTF8'), 'hex') ~ blank;
         IF jsonb_typeof(refs -> name) <> 'string' THEN   -- a whole number counts as its text
             value := substring(value FROM '^-?[0-9]+$');
-            refs := refs || jsonb_build_object(name, value);
         END IF;
-        IF (n < 10 AND octet_length(name) <= 64 AND name ~ '^[A-Za-z0-9_.-]+$' AND fencepost_is_short_text(value)) IS NOT TRUE THEN
+        total := total + 1;
+        IF (total <= 10 AND octet_length(name) <= 64 AND name ~ '^[A-Za-z0-9_.-]+$'
+            AND fencepost_is_short_text(value)) IS NOT TRUE THEN
             RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
                 MESSAGE = 'refs must be at most 10 names of 1 to 64 letters, digits, _, - and dots, '
                     'each with a whole number or a string of 1 to 128 characters, without control characters';
         END IF;
+        kept := kept || jsonb_build_object(name, value);
     END LOOP;
-    RETURN CASE WHEN name IS NOT NULL THEN refs END;
+    RETURN nullif(kept, '{}');
 END $_$;
 REVOKE ALL ON FUNCTION fencepost_checked_refs(refs jsonb) FROM PUBLIC;
 

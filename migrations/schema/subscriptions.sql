@@ -8,6 +8,7 @@
 --   off_at               since when it is off, which is a pause in which it matches no event
 --   stop_cause           why it was last paused, turned off or removed; see fencepost/subscriptions/states.py
 --   off_periods          when it was off, with its event types then, and whether somebody gave up on what passed it by
+--   import_ids           its ids in the sender that it was imported from; empty if it had none there
 --   former_signatures    the signature's settings under each scheme that it has left
 --   needs_revision       workers of an earlier revision skip it, because they lack one of its options
 --   keeps_bodies         it has had a transformation, whose stored bodies retries still send
@@ -75,6 +76,7 @@ CREATE TABLE webhook_subscriptions (
     off_at timestamp with time zone,
     stop_cause text,
     off_periods jsonb,
+    import_ids text[],
     CONSTRAINT limit_is_positive CHECK ((max_in_flight > 0)),
     CONSTRAINT paused_says_why CHECK (((state = 'paused'::text) = (paused_reason IS NOT NULL))),
     CONSTRAINT webhook_subscriptions_backoff_base_seconds_check CHECK ((backoff_base_seconds > (0)::double precision)),
@@ -175,7 +177,8 @@ CREATE VIEW public_fencepost_tenant.webhook_subscriptions AS
     off_when_gone,
     off_at,
     stop_cause,
-    off_periods
+    off_periods,
+    import_ids
    FROM webhook_subscriptions
   WHERE (tenant = fencepost_tenant())
   WITH CASCADED CHECK OPTION;

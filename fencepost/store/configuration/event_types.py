@@ -214,7 +214,7 @@ def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[
         )
         return new
     if not old.internal and (new.internal or new.feature != old.feature):
-        option = f"--feature {new.feature}" if new.feature else "--internal --feature=''"
+        option = f"--feature {new.feature}" if new.feature else "--internal --feature none"
         warnings.append(
             f"{new.name}: it is marked {mark}, but tenants still see and receive it as before."
             f" To change that, run: fencepost event-type update {new.name} {option}"
