@@ -920,6 +920,55 @@ FAULTS: Final = [
         "if False",
         ("tests/postgres/relay/test_handovers.py",),
     ),
+    Fault(
+        "tracestate is not sent",
+        "worker/prepare.py",
+        "payload.traceparent, payload.tracestate",
+        "payload.traceparent",
+        ("tests/api/test_connected_trace.py",),
+    ),
+    Fault(
+        "a stray DATABASE_URL is used",
+        "fencepost/settings/__init__.py",
+        'values["platform"] and values["bind"]',
+        'values["bind"]',
+        ("tests/unit/test_platform_settings.py",),
+    ),
+    Fault(
+        "half a token passes as a given one",
+        "fencepost/store/access/accounts.py",
+        'f"given {text}"',
+        "text",
+        ("tests/cli/test_first_access.py",),
+    ),
+    Fault(
+        "an operator's token works on the public host",
+        "dashboard/auth.py",
+        "process_services().settings.portal_only and token.role != CUSTOMER_ROLE",
+        "False",
+        ("tests/dashboard/test_public_host.py",),
+    ),
+    Fault(
+        "a second SIGTERM cuts requests",
+        "fencepost/local/processes.py",
+        "signal.SIGTERM, self._on_sigterm",
+        "signal.SIGTERM, self._on_sigint",
+        ("tests/cli/test_processes.py",),
+    ),
+    Fault(
+        "an export leaves the signature to the other installation",
+        "fencepost/subscriptions/defaults.py",
+        "_whole_signature(sub) | values",
+        "values",
+        ("tests/cli/test_moving.py",),
+    ),
+    Fault(
+        "an import prunes what it did not make",
+        "fencepost/operations/configuration/imported.py",
+        "return not is_left_out and self._was_imported(sub)",
+        "return not is_left_out",
+        ("tests/cli/test_import_again.py",),
+    ),
 ]
 
 
