@@ -55,7 +55,9 @@ def test_a_plain_user_runs_the_job_of_the_readme(source, wheel, place):
     home.mkdir()
     place.chmod(0o755)
     if source == "git":
-        clone = ["git", "clone", "-q", "--bare", "--depth=1", ROOT.as_uri(), home / "origin"]
+        # pip asks for a partial clone. If a shallow origin cannot filter, git forks without end.
+        options = ["--bare", "--no-hardlinks", "--config", "uploadpack.allowFilter=true"]
+        clone = ["git", "clone", "-q", *options, ROOT, home / "origin"]
         subprocess.run(clone, check=True)
         what = f"fencepost[server,embedded] @ git+file://localhost{home}/origin"
     else:
