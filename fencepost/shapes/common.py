@@ -96,7 +96,7 @@ TraceState: TypeAlias = Annotated[
     str,
     Meta(
         description="the vendors' entries that go with `traceparent`; invalid ones are dropped",
-        examples=["ot=th:8,shop=eu"],
+        examples=["vendor=th:8,shop=eu"],
     ),
 ]
 Opaque: TypeAlias = Annotated[str, Meta(description="arbitrary bytes", min_length=1)]

@@ -78,7 +78,11 @@ def keep_stored(
         is_exempt = any(map(fields.get, option.unless)) or (
             _is_chat(fields) and option.not_for_chat
         )
-        if is_set and not is_exempt and getattr(old, name) is not None:
+        # An entry that has dropped its own schedule gets the default preset.
+        was_exempt = getattr(old, name) is None and any(
+            getattr(old, other) != OPTIONS_BY_NAME[other].default for other in option.unless
+        )
+        if is_set and not is_exempt and not was_exempt:
             kept[name] = getattr(old, name)
     if _keeps_signature(fields, conventions, old):
         signature = {name: getattr(old, name) for name in signing.SIGNATURE_OPTION_NAMES}

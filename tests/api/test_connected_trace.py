@@ -16,7 +16,7 @@ from support.samples import VALID
 from support.waiting import eventually
 from support.workers import WorkerThread
 
-STATE = "ot=th:8,shop=eu"
+STATE = "vendor=th:8,shop=eu"
 
 
 @pytest.mark.slow

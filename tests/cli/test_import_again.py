@@ -76,6 +76,33 @@ def test_a_new_id_does_not_inherit_from_a_deleted_endpoint(imported):
     assert "1 added, 0 updated, 1 removed" in imported([TWIN], "--prune")
 
 
+def test_a_second_table_with_the_same_url_and_secret_adds(imported, stored):
+    imported([ONE])
+    imported([f"b1,acme,{URL}/in,one,b"])
+    assert stored().keys() == set("ab")
+
+
+def test_the_plan_doubts_a_new_url_under_a_shared_secret(imported):
+    imported([ONE])
+    assert "another table's" in imported([f"1,acme,{URL}/x,one,a", f"2,acme,{URL}/y,one,b"])
+
+
+def test_the_plan_names_what_it_takes_over_and_what_it_spares_in_doubt(imported, fencepost):
+    common = f"tenant: acme, url: '{URL}/in', signature_scheme: github"
+    entries = f"{{name: pilot, secret: one, {common}}}, {{name: ERP 3f9a1c, {common}}}"
+    fencepost.run("apply", "-f-", stdin=f"subscriptions: [{entries}]")
+    assert "the row replaces its settings" in imported([ONE])
+    file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=f"{HEADINGS}\n{ONE}").stdout
+    assert "'ERP 3f9a1c' stays" in fencepost.run("apply", "-f-", "--prune", stdin=file).stderr
+
+
+def test_pruning_with_an_import_spares_the_tenants_settings(fencepost):
+    ours = "tenants: [{id: globex, features: [beta]}]"
+    fencepost.run("apply", "-f-", stdin=ours)
+    fencepost.run("apply", "-f-", "--prune", stdin="x-imported: true\ntenants: [id: acme]")
+    fencepost.run("apply", "-f-", "--exit-code", stdin=ours)
+
+
 def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
     second = TWIN.replace("two", "one")
     imported([ONE, second])
@@ -85,8 +112,9 @@ def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
 
 
 def test_what_version_0_5_imported_is_adopted(imported, stored, environ, db_url, tmp_path):
+    typed = "https://A.example"  # which is stored in lower case
     merged = [f"3,acme,{URL}/rows,three,c", f"4,acme,{URL}/rows,three,d"]
-    rows = [ONE, TWIN, *merged, f"5,acme,{URL}/old,five,e", f"6,acme,{URL}/gone,six,f"]
+    rows = [ONE, TWIN, *merged, f"5,acme,{typed}/old,five,e", f"6,acme,{typed}/gone,six,f"]
     table, file = tmp_path / "t.csv", tmp_path / "t.yaml"
     table.write_text("\n".join([HEADINGS, *rows]))
     for command in ((*IMPORT, str(table), f"-o{file}"), ("apply", f"-f{file}")):

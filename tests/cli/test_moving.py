@@ -154,3 +154,10 @@ def test_export_names_what_does_not_move(fencepost):
     warnings = fencepost.run("export", "--seal-for", fencepost.run("keys", "public").stdout).stderr
     assert id_ in warnings
     assert "invoice.*" in warnings
+
+
+def test_a_new_default_preset_spares_a_subscription_that_has_none(fencepost):
+    entry = "subscriptions: [{name: a, url: 'https://a.example', EXTRA}]"
+    fencepost.run("apply", "-f-", stdin=entry.replace("EXTRA", "retry_preset: null"))
+    file = entry.replace("EXTRA", "")
+    fencepost.run("apply", "-f-", "--exit-code", stdin=file, retry_preset="standard-webhooks")

@@ -73,9 +73,6 @@ _SECRET_OVERLAP_NOTE: Final = (
     "the old secret signs for another day, unless you run `fencepost subscription revoke-secret`"  # noqa: S105
 )
 _GOING_BACK_NOTE: Final = "this secret is still valid, so the rotation away from it is cancelled"
-_REUSED_IMPORT_ID_NOTE: Final = (
-    "both URL and secret change; if this is another table's endpoint, give it an id of its own"
-)
 _MAX_SHOWN_VALUE_LENGTH: Final = 300
 _PRUNE_PRIVATE_TYPE_ERROR: Final = (
     "pruning the private type {name!r} would open its events to every tenant; add it to the file,"
@@ -156,15 +153,16 @@ class Plan:
         self._ids_in_file = {entry.fields.get("id") for entry in file.subscriptions}
         snapshot.take_config_apply_lock(ctx.conn)
         self._removed_tenants = snapshot.read_removed_tenant_ids(ctx.conn)
+        prunes_all = prune and tenant is None and not file.is_import
         if "event_types" in file.sections:
-            self._plan_event_types(prune=prune and tenant is None and not file.is_import)
+            self._plan_event_types(prune=prunes_all)
         if "tenants" in file.sections:
-            self._plan_tenants(prune=prune and tenant is None)
+            self._plan_tenants(prune=prunes_all)
         subs = snapshot.read_all_subscriptions(ctx.conn)
         self._imported = ImportedSubscriptions(ctx, file, subs, prune=prune)
         self._plan_subscriptions(subs, prune=prune, tenant=tenant)
         if "sources" in file.sections:
-            self._plan_sources(prune=prune and tenant is None)
+            self._plan_sources(prune=prunes_all)
         file.raise_if_problems()
 
     def apply_changes(self) -> None:
@@ -399,12 +397,8 @@ class Plan:
         for sub in (sub for namesakes in stored.values() for sub in namesakes):
             is_covered = sub.tenant in owners if tenant is None else sub.tenant == tenant
             is_covered &= (sub.name, sub.tenant) not in self._file.not_imported
-            if (
-                prune
-                and is_covered
-                and section_for_subscription(sub.event_types) in self._file.sections
-                and self._imported.may_prune(sub)
-            ):
+            is_covered &= section_for_subscription(sub.event_types) in self._file.sections
+            if prune and is_covered and self._imported.may_prune(sub):
                 run = partial(
                     subscriptions.remove_subscription, self._conn, sub.id, actor=self._actor
                 )
@@ -412,6 +406,8 @@ class Plan:
                 self._add_change(
                     PlannedChange("remove", "subscription", sub.name, sub.tenant, details, 1, run)
                 )
+            elif prune and is_covered:
+                self.warnings += self._imported.warn_if_spared(sub)
             elif self._added_names and sub.tenant in owners:
                 unlisted.append(sub)
         self._record_likely_renames(unlisted)
@@ -486,9 +482,7 @@ class Plan:
         else:
             secrets = secrets.formatted_for_scheme(terms.signature_scheme)
             details = _describe_subscription_diff(old, secrets, spec, new_fields)
-            is_unlike = spec.endpoint.url != secrets.url and spec.secret != secrets.secret
-            if is_unlike and self._file.is_import and entry.fields.get("import_ids"):
-                details.append(_REUSED_IMPORT_ID_NOTE)
+            details += self._imported.doubts(entry, old, spec.endpoint.url)
             run = partial(self._update_subscription, old, secrets, spec, state)
             schemes = {old.signature_scheme, terms.signature_scheme}
             changes_key_type = "ed25519" in schemes and len(schemes) > 1

@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 from fencepost.errors import FencepostError
 from fencepost.models import Subscription
@@ -158,6 +159,7 @@ class ImportedSubscriptions:
         self._file = file
         self._ids = read_import_ids(ctx.conn)
         self._pairs = _Pairs()
+        self._secret_uses: Counter[str | None] = Counter()
         self._stored = {
             sub.id: _Endpoint(
                 sub.tenant, sub.name, self._ids.get(sub.id, ()), partial(_stored_settings, ctx, sub)
@@ -189,6 +191,24 @@ class ImportedSubscriptions:
             return True
         is_left_out = self._stored[sub.id] in self._pairs.partners
         return not is_left_out and self._was_imported(sub)
+
+    def warn_if_spared(self, sub: Subscription) -> list[str]:
+        """Name a subscription that is not pruned, although 0.5.0 may have imported it."""
+        if self._stored[sub.id] in self._pairs.partners or not _IMPORTED_NAME.fullmatch(sub.name):
+            return []
+        return [f"{sub.name!r} stays, since it may not be imported. If it is, remove it: {sub.id}"]
+
+    def doubts(self, entry: SectionEntry, old: Subscription, url: str) -> list[str]:
+        """Return why an entry, whose URL is given in its normal form, may be another endpoint."""
+        if not (self._file.is_import and entry.fields.get("import_ids")):
+            return []
+        stored = self._stored[old.id].settings
+        secret = entry.fields.get("secret")
+        if url != stored.url and (secret != stored.secret or self._secret_uses[secret] > 1):
+            return ["the URL changes; if this is another table's endpoint, give it its own id"]
+        if old.id not in self._ids and not _IMPORTED_NAME.fullmatch(old.name):
+            return ["it has this row's URL and secret, so the row replaces its settings"]
+        return []
 
     def ids_to_save(self, entry: SectionEntry, old: Subscription | None) -> list[str] | None:
         """Return an entry's ids, or None if they say nothing new."""
@@ -226,15 +246,17 @@ class ImportedSubscriptions:
         pair(with_ids, stored, lambda each: each.ids)
         pair(listed, adoptable, lambda each: [each.stem])
         pair(without_ids, stored, lambda each: [each.stem])
-        pair(with_ids, stored, _url_and_secret)
-        pair(with_ids, adoptable, lambda each: [each.name_part("digest")])
+        pair(with_ids, adoptable, _url_and_secret)
+        if prune:  # otherwise this may be a second table, with the same URLs
+            pair(with_ids, stored, _url_and_secret)
+            pair(with_ids, adoptable, lambda each: [each.name_part("digest")])
 
         # The URL may have changed before the id was stored. A secret that no other row has still
-        # tells. Without pruning this may be a second table, so the name must agree too.
-        uses = Counter(each.settings.secret for each in listed)
+        # tells. Without pruning, the name must agree too.
+        uses = self._secret_uses = Counter(each.settings.secret for each in listed)
 
         def own_secret(each: _Endpoint) -> list[Hashable]:
-            if not _is_named_after_url(each) or uses[each.settings.secret] != 1:
+            if not _IMPORTED_NAME.fullmatch(each.name) or uses[each.settings.secret] != 1:
                 return []
             return [(each.settings.secret, prune or each.name_part("label"))]
 
@@ -263,7 +285,11 @@ def _url_and_secret(endpoint: _Endpoint) -> list[Hashable]:
 def _is_named_after_url(endpoint: _Endpoint) -> bool:
     """Return whether an import named it. That is the only mark of what 0.5.0 imported."""
     match = _IMPORTED_NAME.fullmatch(endpoint.name)
-    return bool(match and match["digest"] == url_digest(endpoint.settings.url or ""))
+    if match is None:
+        return False
+    # The digest is of the URL as typed, which may differ from the stored, normal form.
+    url = endpoint.settings.url or ""
+    return match["digest"] == url_digest(url) or match["label"].lower() == urlsplit(url).hostname
 
 
 def _listed_endpoint(fields: Mapping[str, Any], default_method: str) -> _Endpoint:
