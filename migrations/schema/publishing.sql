@@ -64,20 +64,6 @@ CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempo
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
     AS $$ SELECT webhook_publish_json(event_type::text, payload, idempotency_key, content_type, tenant::text, refs, subscription) $$;
-CREATE FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
-    LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-SELECT webhook_publish_json(
-    event_type::text, payload::jsonb, idempotency_key::text, content_type, tenant::text, refs, subscription)
-$$;
-CREATE FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
-    LANGUAGE sql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-SELECT webhook_publish_json(
-    event_type::text, payload::jsonb, idempotency_key, content_type, tenant::text, refs, subscription)
-$$;
 CREATE FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
@@ -96,12 +82,6 @@ GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, 
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload jsonb, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_dashboard;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type refcursor, payload json, idempotency_key text, content_type text, tenant anycompatible, refs jsonb, subscription uuid) TO fencepost_producer;
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;

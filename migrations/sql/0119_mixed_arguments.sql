@@ -1,28 +1,6 @@
 -- An untyped payload fits json as well as jsonb, so this overload made a call with a typed event_type ambiguous.
 DROP FUNCTION webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid);
 
--- These convert a json payload together with a tenant or a key. Their event_type is refcursor, which holds any text
--- but is no string type: only an untyped argument fits it, and any other overload that fits the call is preferred.
-CREATE FUNCTION webhook_publish_json(
-    event_type refcursor, payload json, idempotency_key text DEFAULT NULL, content_type text DEFAULT 'application/json',
-    tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL, subscription uuid DEFAULT NULL)
-RETURNS uuid
-    LANGUAGE sql SET search_path FROM CURRENT
-    AS $$
-SELECT webhook_publish_json(
-    event_type::text, payload::jsonb, idempotency_key, content_type, tenant::text, refs, subscription)
-$$;
-
-CREATE FUNCTION webhook_publish_json(
-    event_type refcursor, payload json, idempotency_key anyelement, content_type text DEFAULT 'application/json',
-    tenant anycompatible DEFAULT NULL::text, refs jsonb DEFAULT NULL, subscription uuid DEFAULT NULL)
-RETURNS uuid
-    LANGUAGE sql SET search_path FROM CURRENT
-    AS $$
-SELECT webhook_publish_json(
-    event_type::text, payload::jsonb, idempotency_key::text, content_type, tenant::text, refs, subscription)
-$$;
-
 CREATE OR REPLACE FUNCTION fencepost_checked_refs(refs jsonb) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
     -- What Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.

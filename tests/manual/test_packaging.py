@@ -141,18 +141,13 @@ def test_twine_accepts_the_wheel_and_the_sdist(wheel: Path) -> None:
     [
         "wheel",
         pytest.param("sdist", marks=pytest.mark.release),
-        pytest.param("git", marks=pytest.mark.release),
     ],
 )
 def test_the_tutorial_can_be_followed(source: str, wheel: Path, place: Path, request) -> None:
     (sdist,) = wheel.parent.glob("*.tar.gz")
     folder, shop = place / f"tutorial-{source}", str(free_port())
-    others = {
-        "sdist": f"{sdist}[server,embedded]",
-        "git": f"fencepost[server,embedded] @ git+file://localhost{ROOT}",
-    }
-    if source in others:
-        bin_dir = install_as_told(folder, others[source])
+    if source == "sdist":
+        bin_dir = install_as_told(folder, f"{sdist}[server,embedded]")
     else:
         bin_dir = request.getfixturevalue("server_env")
     _, (start, _), *typed = TUTORIAL

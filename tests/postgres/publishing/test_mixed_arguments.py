@@ -55,7 +55,7 @@ def test_no_mix_of_named_arguments_is_ambiguous(db, function, cast):
         named = {"idempotency_key": key, "tenant": tenant, "content_type": content_type}
         rest = "".join(f", {name} => {value}" for name, value in named.items() if value)
         call = f"{function}({event_type}, '[]'{cast}{rest})"
-        needs_jsonb = cast == "::json" and "::" in event_type and NOT_TEXT & {key, tenant}
+        needs_jsonb = cast == "::json" and NOT_TEXT & {key, tenant}
         expected = "42883" if needs_jsonb else ("a.b", [], IDS[key], IDS[tenant])
         assert published(db, call) == expected, call
 
