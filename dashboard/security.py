@@ -253,15 +253,18 @@ def trust_proxies(app: Flask, hops: int) -> None:
     The prefix is validated here, because ProxyFix accepts any value, and a proxy that does not set
     ``X-Forwarded-Prefix`` passes on the client's value.
     """
-    inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=hops, x_host=hops)
+    inner = ProxyFix(app.wsgi_app, x_for=hops, x_proto=1, x_host=hops)
+
+    def outermost(values: str) -> str:
+        """Proxies usually set a scheme or a prefix once, so there may be fewer than ``hops``."""
+        return values.split(",")[-hops:][0].strip()
 
     def apply_forwarded_prefix(
         environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
-        # Usually only one of several proxies sets X-Forwarded-Prefix, so it may have fewer values
-        # than there are trusted proxies (``hops``).
-        trusted = environ.get("HTTP_X_FORWARDED_PREFIX", "").split(",")[-hops:]
-        prefix = trusted[0].strip().rstrip("/")
+        if scheme := outermost(environ.get("HTTP_X_FORWARDED_PROTO", "")):
+            environ["HTTP_X_FORWARDED_PROTO"] = scheme
+        prefix = outermost(environ.get("HTTP_X_FORWARDED_PREFIX", "")).rstrip("/")
         if _VALID_PROXY_PREFIX_PATTERN.fullmatch(prefix):
             environ["SCRIPT_NAME"] = prefix
             path = environ.get("PATH_INFO", "")

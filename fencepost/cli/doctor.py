@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import stat
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from ipaddress import ip_address
@@ -18,6 +18,7 @@ from psycopg import Connection
 
 from fencepost import __version__
 from fencepost.cli.doctor_holds import check_holds
+from fencepost.cli.doctor_keys import check_encryption_keys
 from fencepost.cli.doctor_rights import check_owners_and_grants
 from fencepost.cli.doctor_sources import check_sources
 from fencepost.cli.findings import DoctorFinding
@@ -26,8 +27,6 @@ from fencepost.cli.session import Session, open_cli_connection, settings_for_nod
 from fencepost.cli.terminal import json_option, print_json
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
-from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
 from fencepost.errors import (
     FencepostError,
     InvalidInputError,
@@ -37,11 +36,11 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.local.postgres import ensure_database_running
-from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT, ErrorClass
+from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, ErrorClass
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.access import accounts
-from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
+from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.fleet import (
     REPLICATION_TIMEOUT_SECONDS,
     Fleet,
@@ -60,10 +59,8 @@ from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import publish
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
 from fencepost.store.sending.refused_rows import read_refused_row_groups
-from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import (
     find_settings_mismatches,
-    find_workers_lacking_seal_key,
     keyring_workers_can_decrypt,
     list_failing_jobs,
 )
@@ -74,7 +71,6 @@ _MAX_HOST_DB_SKEW_SECONDS: Final = 5.0
 _QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
 _LONG_TRANSACTION_SECONDS: Final = 600.0
 _MAX_NODE_CLOCK_SKEW_SECONDS: Final = 1.0
-_MAX_ROWS_PER_KEY_CHECK: Final = 1000  # check the encryption keys of this many URLs and payloads
 _MIN_POSTGRES_VERSION: Final = 150000
 _MAX_NAMES_PER_FINDING: Final = 3
 _KEY_SETTING_NAMES: Final = ("keys", "endpoint_keys", "secret_key")
@@ -534,124 +530,6 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been"
             " reclaimed",
             "start a worker, or check the log of the running one",
-        )
-
-
-# Encryption keys
-
-
-def check_encryption_keys(
-    conn: Connection[Any], settings: Settings, *, is_detached: bool = False
-) -> Iterator[DoctorFinding]:
-    """Check that the configured keys decrypt the stored data, and report which keys encrypt."""
-    key_store = DatabaseKeyStore(settings, "dashboard", is_read_only=True)
-    try:
-        keyring = settings.keyring(key_store)
-        endpoint_keyring = settings.endpoint_keyring(key_store)
-    except SettingsError as error:
-        yield DoctorFinding("problem", "keys", str(error))
-        return
-    rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
-    problems = [
-        problem for name, ring in rings.items() if (problem := _kms_failure_finding(name, ring))
-    ]
-    if not problems:
-        # After `fencepost environment detach`, a cloned database lacks the original's payload keys.
-        if not is_detached:
-            problems += _check_missing_payload_keys(conn, keyring)
-        problems += _check_endpoints_decryptable(conn, endpoint_keyring)
-    problems += _check_workers_can_decrypt(
-        conn, {"payloads": keyring, "endpoints": endpoint_keyring}
-    )
-    for waiting in read_missing_encryption_keys(conn):
-        about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
-        since = format_timestamp(waiting.since)
-        message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
-        problems.append(DoctorFinding("problem", "keys", message, waiting.why))
-    yield from problems or [
-        DoctorFinding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
-    ]
-    for name, ring in rings.items():
-        if ring.can_seal:
-            others = ", ".join(key_id for key_id in ring.key_ids if key_id != ring.sealing_key_id)
-            opens = f"; {others} opens, too" if others else ""
-            yield DoctorFinding("ok", "keys", f"{name}: {ring.sealing_key_id} seals{opens}")
-
-
-def _kms_failure_finding(name: str, ring: Keyring) -> DoctorFinding | None:
-    if ring.can_seal:
-        return None
-    message = (
-        f"{name}: {ring.kms_load_error}. New processes will wait; running ones keep their keys"
-    )
-    return DoctorFinding("problem", "keys", message)
-
-
-def _check_workers_can_decrypt(
-    conn: Connection[Any], rings: Mapping[KeyPurpose, Keyring]
-) -> Iterator[DoctorFinding]:
-    """Check that workers can decrypt what the local keys encrypt."""
-    for purpose, ring in rings.items():
-        try:
-            keyring_workers_can_decrypt(conn, ring, purpose)
-        except KeyUnavailableError as error:
-            message, _, fix = str(error).rpartition(": ")
-            yield DoctorFinding("problem", "keys", message, fix)
-        else:
-            if lacking := find_workers_lacking_seal_key(conn, ring, purpose):
-                yield DoctorFinding(
-                    "warning",
-                    "keys",
-                    f"worker {lacking[0]} lacks key {ring.sealing_key_id}, which comes first here",
-                    f"add it to the {SETTING_NAME_BY_PURPOSE[purpose]} of every worker, and restart"
-                    " them",
-                )
-
-
-def _check_missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
-    missing = [
-        key
-        for key in database_checks.list_waiting_payload_key_ids(conn)
-        if not keyring.has_key(key)
-    ]
-    if missing:
-        yield DoctorFinding(
-            "problem",
-            "keys",
-            f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
-            "append them to FENCEPOST_KEYS",
-        )
-    newest = count_newest_payloads_by_key(conn, keyring, _MAX_ROWS_PER_KEY_CHECK).keys() - missing
-    if recent_missing := sorted(key for key in newest if key and not keyring.has_key(key)):
-        yield DoctorFinding(
-            "warning",
-            "keys",
-            f"recent payloads are sealed with keys that are not set: {', '.join(recent_missing)}",
-            "append them to FENCEPOST_KEYS until `fencepost keys rotate` has succeeded",
-        )
-
-
-def _check_endpoints_decryptable(
-    conn: Connection[Any], endpoint_keyring: Keyring
-) -> Iterator[DoctorFinding]:
-    unreadable = []
-    endpoints = database_checks.read_sealed_endpoint_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
-    for endpoint in endpoints:
-        try:
-            endpoint_keyring.unseal_with_context(
-                endpoint.endpoint_sealed, context=("endpoint", str(endpoint.id))
-            )
-        except (KeyUnavailableError, UndecryptableError):
-            unreadable.append(endpoint.name)
-    if unreadable:
-        more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
-        if len(endpoints) == _MAX_ROWS_PER_KEY_CHECK:
-            more += f" of the oldest {_MAX_ROWS_PER_KEY_CHECK:,}"
-        yield DoctorFinding(
-            "problem",
-            "keys",
-            f"the URL of subscription {unreadable[0]}{more} cannot be decrypted",
-            "append the key that encrypted it to FENCEPOST_ENDPOINT_KEYS",
         )
 
 

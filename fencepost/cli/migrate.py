@@ -10,6 +10,7 @@ import click
 from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
+from fencepost.cli import release
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, open_cli_connection, settings_for_node
 from fencepost.cli.terminal import print_to_stderr
@@ -38,7 +39,14 @@ from fencepost.store.schema import current_revision, migrate
     is_flag=True,
     help="Change the schema although another server replicates this database logically.",
 )
-def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
+@click.option(
+    "--despite-missing-keys",
+    is_flag=True,
+    help="With FENCEPOST_PLATFORM, succeed although a key that is in use is not set.",
+)
+def migrate_command(
+    *, all_nodes: bool, despite_subscribers: bool, despite_missing_keys: bool
+) -> None:
     """Create or upgrade the database schema.
 
     Creates missing roles, tables and functions, restores their owners and grants, and stores
@@ -50,18 +58,21 @@ def migrate_command(*, all_nodes: bool, despite_subscribers: bool) -> None:
     The database user must own the database, and may need CREATEROLE the first time.
     """
     configured = Settings.load(program="migrate")
-    if configured.platform:
-        # A failed release step keeps the old processes running, so check the new ones' settings.
-        Settings.load(require=("keys", "endpoint_keys", "secret_key"))
+    upcoming = release.load_new_settings() if configured.platform else None
     with ensure_database_running(configured) as settings:
-        fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
-        if all_nodes and fleet:
-            _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
-            set_up_first_access(settings)
-            return
-        revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
-        click.echo(f"The schema {settings.schema} is at {revision}.")
+        _migrate(settings, all_nodes=all_nodes, despite_subscribers=despite_subscribers)
         set_up_first_access(settings)
+    if upcoming and not despite_missing_keys:
+        release.require_keys_in_use(upcoming)
+
+
+def _migrate(settings: Settings, *, all_nodes: bool, despite_subscribers: bool) -> None:
+    fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
+    if all_nodes and fleet:
+        _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
+        return
+    revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
+    click.echo(f"The schema {settings.schema} is at {revision}.")
     for name, node_revision in revisions.items():
         if name != fleet.connected_node.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.connected_node.is_owner else ""

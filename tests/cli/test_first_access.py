@@ -71,3 +71,19 @@ def test_a_bad_secret_fails_the_release(fencepost):
     short = fencepost.run("migrate", status=2, admin_password="short")
     assert "FENCEPOST_ADMIN_PASSWORD" in short.stderr
     assert "FENCEPOST_KEYS" in fencepost.run("migrate", status=2, platform=1, keys=None).stderr
+    assert "FENCEPOST_DASHBOARD_URL" in fencepost.run("migrate", status=2, platform=1).stderr
+
+
+def test_a_release_needs_a_key_until_it_is_rotated(fencepost):
+    old, new = TOKEN, TOKEN[::-1]
+    hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
+    fencepost.run("migrate", **hosted, endpoint_keys=old)
+    fencepost.run("subscription", "add", "orders", "https://a.example", endpoint_keys=old)
+    refused = fencepost.run("migrate", **hosted, endpoint_keys=new, status=2)
+    assert "FENCEPOST_ENDPOINT_KEYS" in refused.stderr
+    fencepost.run("migrate", "--despite-missing-keys", **hosted, endpoint_keys=new)
+    fencepost.run("migrate", **hosted | {"environment": "copy"}, endpoint_keys=new)
+    for keys in (f"{old},{new}", f"{new},{old}"):
+        fencepost.run("migrate", **hosted, endpoint_keys=keys)
+    fencepost.run("keys", "rotate", **hosted, endpoint_keys=keys)
+    fencepost.run("migrate", **hosted, endpoint_keys=new)

@@ -161,3 +161,11 @@ def test_bodies_and_streams_work_without_the_socket_of_gunicorn(viewer, records,
     assert sent.status_code == 202
     with viewer.get("/live?t=dlq", environ_base=server_gives) as stream:
         assert next(stream.response).startswith(b"retry:")
+
+
+@pytest.mark.parametrize("schemes", ["https", "https, http", "http, https, http"])
+def test_two_proxies_may_name_the_scheme_once(make_app, schemes):
+    page = (
+        make_app(proxy_hops=2).test_client().get("/login", headers={"X-Forwarded-Proto": schemes})
+    )
+    assert "Strict-Transport-Security" in page.headers
