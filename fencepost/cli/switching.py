@@ -202,6 +202,8 @@ def csv(
     check_signature_and_templates(signature, lines)
     fields = {"retry_preset": settings.conventions.retry_preset, **option_fields, **signature}
     fields["header_templates"] = list(lines) or None
+    if settings.conventions.http_method != OPTIONS_BY_NAME["http_method"].default:
+        fields.setdefault("http_method", settings.conventions.http_method)
     draft = ConfigFileDraft(settings, disabled_as_off=disabled_as_off)
     try:
         data = read_all_within_limit(file, table.MAX_FILE_BYTES)

@@ -7,7 +7,7 @@ all ask this module. A signature's options depend on its scheme, so they go toge
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, replace
 from typing import Any, Final
 
@@ -85,7 +85,9 @@ def keep_stored(
         if is_set and not is_exempt and not was_exempt:
             kept[name] = getattr(old, name)
     if _keeps_signature(fields, conventions, old):
-        signature = {name: getattr(old, name) for name in signing.SIGNATURE_OPTION_NAMES}
+        signature = {
+            name: getattr(old, name) for name in _signature_to_keep(fields, conventions, old)
+        }
         conventions = replace(conventions, signature=signature)
         if old.signature_format.header == DEFAULT_SIGNATURE_HEADER:
             conventions = replace(conventions, header_prefix=DEFAULT_HEADER_PREFIX)
@@ -102,6 +104,16 @@ def _keeps_signature(
         return is_set
     is_same_scheme: bool = fields["signature_scheme"] == old.signature_scheme
     return is_same_scheme and (is_set or conventions.has_custom_header_prefix)
+
+
+def _signature_to_keep(
+    fields: Mapping[str, Any], conventions: InstallationConventions, old: SubscriptionOptions
+) -> Collection[str]:
+    """Return the options that settings decide, or all if the default scheme has changed."""
+    if fields.get("signature_scheme", conventions.default_signature_scheme) != old.signature_scheme:
+        return signing.SIGNATURE_OPTION_NAMES
+    names = {"signature_scheme", *conventions.signature}
+    return names | {"signature_header"} if conventions.has_custom_header_prefix else names
 
 
 def to_spell_out(

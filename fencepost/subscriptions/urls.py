@@ -29,7 +29,9 @@ _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
 _MASKED_URL_PART_PATTERN: Final = re.compile(r"[/?]\*\*\*")
 # A name in braces. JSON does not match, and a UUID is too long for one part of a name.
-_PLACEHOLDER_PATTERN: Final = re.compile(r"\{ *[$.]*[A-Za-z_][\w-]{0,30}([.\[|][^{}]{1,80})? *\}")
+_PLACEHOLDER_PATTERN: Final = re.compile(
+    r"\{ *[$.]*\w[\w-]{0,30}([.:\[|][^{}]{1,80})? *\}|<[\w.:-]{1,80}>"
+)
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 # Names such as localhost get fixed addresses without a DNS or hosts-file lookup (RFC 6761). They

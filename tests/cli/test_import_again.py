@@ -82,9 +82,29 @@ def test_a_second_table_with_the_same_url_and_secret_adds(imported, stored):
     assert stored().keys() == set("ab")
 
 
-def test_the_plan_doubts_a_new_url_under_a_shared_secret(imported):
+def test_the_plan_doubts_a_new_url_and_a_new_tenant(imported, fencepost):
     imported([ONE])
-    assert "another table's" in imported([f"1,acme,{URL}/x,one,a", f"2,acme,{URL}/y,one,b"])
+    assert "another table's" in imported([f"1,acme,{URL}/x,one,a"])
+    table = f"{HEADINGS}\n1,globex,{URL}/x,one,a"
+    file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=table).stdout
+    assert "the events of 'acme'" in fencepost.run("apply", "-f-", stdin=file).stderr
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_merged_row_that_is_disabled_leaves_the_subscription_to_the_other(imported, stored, step):
+    rows = [f"{ONE},t", f"2,acme,{URL}/in,one,b,t"]
+    imported(rows, headings=f"{HEADINGS},active")
+    before = stored()
+    imported([f"{ONE},f", rows[1]][::step], headings=f"{HEADINGS},active")
+    assert stored()["b"] == before["ab"]
+
+
+def test_a_cleared_method_becomes_the_installations(fencepost, records):
+    for method in ("PATCH", ""):
+        table = f"{HEADINGS},method\n{ONE},{method}"
+        file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=table, http_method="PUT").stdout
+        fencepost.run("apply", "-f-", stdin=file, http_method="PUT")
+    assert records.value("SELECT http_method FROM webhook_subscriptions") == "PUT"
 
 
 def test_the_plan_names_what_it_takes_over_and_what_it_spares_in_doubt(imported, fencepost):
@@ -121,11 +141,12 @@ def test_what_version_0_5_imported_is_adopted(imported, stored, environ, db_url,
         command_as(of_release("0.5.0", environ(db_url)), tmp_path / "log", *command)
     before = stored()
     rows = [row.replace("/old", "/new") for row in reversed(rows[:-1])]
-    said = imported(rows)
-    assert "0 added, 4 updated" in said
+    assert "1 to add" in imported([f"b1,acme,{URL}/refunds,five,r"], "--dry-run")
+    assert "0 added, 3 updated" in imported(rows[1:])
+    said = imported(rows, "--prune")
+    assert "0 added, 1 updated, 1 removed" in said
     assert "secret" not in said
-    assert stored() == before
-    assert "0 added, 0 updated, 1 removed" in imported(rows, "--prune")
+    assert stored() | {"f": before["f"]} == before
 
 
 def test_pruning_spares_what_was_not_imported_or_is_left_out(imported, stored, fencepost):

@@ -161,3 +161,10 @@ def test_a_new_default_preset_spares_a_subscription_that_has_none(fencepost):
     fencepost.run("apply", "-f-", stdin=entry.replace("EXTRA", "retry_preset: null"))
     file = entry.replace("EXTRA", "")
     fencepost.run("apply", "-f-", "--exit-code", stdin=file, retry_preset="standard-webhooks")
+
+
+def test_an_omitted_signature_option_is_reset_unless_it_has_a_setting(fencepost, records):
+    for extra in ("signature_header: X-Sig", ""):
+        file = f"subscriptions: [{{name: a, url: 'https://a.example', {extra}}}]"
+        fencepost.run("apply", "-f-", stdin=file, signature_scheme="github")
+    assert records.value("SELECT signature_header FROM webhook_subscriptions") is None

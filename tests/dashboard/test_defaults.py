@@ -92,8 +92,10 @@ def test_every_interface_warns_of_a_placeholder(app, call, admin, post, records,
         assert warning in shown
 
 
-def test_only_a_name_in_braces_is_a_placeholder():
+def test_only_a_name_in_brackets_is_a_placeholder():
     for path in ("/{id}", "?a={{%20event.id%20}}", "/${ID}", "/%7Bpayload.a[0]%7D", "/{{.Id}}"):
+        assert url_warnings(URL + path), path
+    for path in ("/{event:id}", "/{0}", "/<event_id>"):
         assert url_warnings(URL + path), path
     for path in ("", "/{}", '?q={"a":1}', "/{a1940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f}"):
         assert not url_warnings(URL + path), path

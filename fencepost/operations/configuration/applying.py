@@ -160,6 +160,7 @@ class Plan:
             self._plan_tenants(prune=prunes_all)
         subs = snapshot.read_all_subscriptions(ctx.conn)
         self._imported = ImportedSubscriptions(ctx, file, subs, prune=prune)
+        self.warnings += self._imported.warn_of_changed_tenants()
         self._plan_subscriptions(subs, prune=prune, tenant=tenant)
         if "sources" in file.sections:
             self._plan_sources(prune=prunes_all)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
@@ -159,7 +159,6 @@ class ImportedSubscriptions:
         self._file = file
         self._ids = read_import_ids(ctx.conn)
         self._pairs = _Pairs()
-        self._secret_uses: Counter[str | None] = Counter()
         self._stored = {
             sub.id: _Endpoint(
                 sub.tenant, sub.name, self._ids.get(sub.id, ()), partial(_stored_settings, ctx, sub)
@@ -198,13 +197,27 @@ class ImportedSubscriptions:
             return []
         return [f"{sub.name!r} stays, since it may not be imported. If it is, remove it: {sub.id}"]
 
+    def warn_of_changed_tenants(self) -> Iterator[str]:
+        """Name the subscriptions whose id and URL the file has under another tenant."""
+        new = (entry.fields for entry, old in self.matches.items() if old is None)
+        tenants = {
+            (id_, url_digest(fields.get("url") or "")): fields.get("tenant")
+            for fields in new
+            for id_ in fields["import_ids"]
+        }
+        for sub_id, each in self._stored.items():
+            keys = {(id_, each.name_part("digest")) for id_ in each.ids}
+            if each not in self._pairs.partners and (found := keys & tenants.keys()):
+                yield (
+                    f"{each.name!r} now belongs to {tenants[min(found)]!r}. Unless it is removed,"
+                    f" subscription {sub_id} still sends it the events of {each.tenant!r}"
+                )
+
     def doubts(self, entry: SectionEntry, old: Subscription, url: str) -> list[str]:
         """Return why an entry, whose URL is given in its normal form, may be another endpoint."""
         if not (self._file.is_import and entry.fields.get("import_ids")):
             return []
-        stored = self._stored[old.id].settings
-        secret = entry.fields.get("secret")
-        if url != stored.url and (secret != stored.secret or self._secret_uses[secret] > 1):
+        if url != self._stored[old.id].settings.url:
             return ["the URL changes; if this is another table's endpoint, give it its own id"]
         if old.id not in self._ids and not _IMPORTED_NAME.fullmatch(old.name):
             return ["it has this row's URL and secret, so the row replaces its settings"]
@@ -238,27 +251,29 @@ class ImportedSubscriptions:
         self, listed: list[_Endpoint], stored: list[_Endpoint], *, prune: bool
     ) -> None:
         pair = self._pairs.add
-        with_ids = [each for each in listed if each.ids]
+        with_ids = sorted((each for each in listed if each.ids), key=lambda each: list(each.ids))
         without_ids = [each for each in listed if not each.ids]
         adoptable = [each for each in stored if not each.ids]
-        # If merged rows part, the subscription stays with those that kept its name and URL.
+        # If merged rows part, the subscription stays with those that have changed least.
+        pair(with_ids, [each for each in stored if len(each.ids) > 1], _ids_with_all_but_types)
         pair(with_ids, stored, lambda each: [(id_, each.stem) for id_ in each.ids])
         pair(with_ids, stored, lambda each: each.ids)
         pair(listed, adoptable, lambda each: [each.stem])
         pair(without_ids, stored, lambda each: [each.stem])
         pair(with_ids, adoptable, _url_and_secret)
-        if prune:  # otherwise this may be a second table, with the same URLs
-            pair(with_ids, stored, _url_and_secret)
-            pair(with_ids, adoptable, lambda each: [each.name_part("digest")])
+        if not prune:
+            return  # this may be a second table, with the same URLs or secrets
+        pair(with_ids, stored, _url_and_secret)
+        pair(with_ids, adoptable, lambda each: [each.name_part("digest")])
 
         # The URL may have changed before the id was stored. A secret that no other row has still
-        # tells. Without pruning, the name must agree too.
-        uses = self._secret_uses = Counter(each.settings.secret for each in listed)
+        # tells.
+        uses = Counter(each.settings.secret for each in listed)
 
         def own_secret(each: _Endpoint) -> list[Hashable]:
             if not _IMPORTED_NAME.fullmatch(each.name) or uses[each.settings.secret] != 1:
                 return []
-            return [(each.settings.secret, prune or each.name_part("label"))]
+            return [each.settings.secret]
 
         pair(with_ids, adoptable, own_secret)
 
@@ -275,6 +290,11 @@ class ImportedSubscriptions:
                 kept.add((old.tenant, old.name))
             else:
                 entry.fields["name"] = names.take(each.tenant, each.stem)
+
+
+def _ids_with_all_but_types(endpoint: _Endpoint) -> list[Hashable]:
+    settings = endpoint.settings._replace(url=None, event_types=None)
+    return [(id_, endpoint.stem, settings) for id_ in endpoint.ids]
 
 
 def _url_and_secret(endpoint: _Endpoint) -> list[Hashable]:
