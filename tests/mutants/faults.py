@@ -44,7 +44,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a shared commit accepts a revoked token",
-        "migrations/sql/0058_publish_calls.sql",
+        "migrations/sql/0117_tracestate.sql",
         "WHEN is_allowed IS NOT TRUE",
         "WHEN false",
         ("tests/api/test_fast_path.py",),
