@@ -60,19 +60,18 @@ def migrate_command(
     configured = Settings.load(program="migrate")
     upcoming = release.load_new_settings() if configured.platform else None
     with ensure_database_running(configured) as settings:
-        _migrate(settings, all_nodes=all_nodes, despite_subscribers=despite_subscribers)
+        fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
+        if upcoming:
+            release.check_against_database(upcoming, despite_missing_keys=despite_missing_keys)
+        if all_nodes and fleet:
+            _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
+            set_up_first_access(settings)
+            return
+        revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
+        click.echo(f"The schema {settings.schema} is at {revision}.")
         set_up_first_access(settings)
-    if upcoming and not despite_missing_keys:
-        release.require_keys_in_use(upcoming)
-
-
-def _migrate(settings: Settings, *, all_nodes: bool, despite_subscribers: bool) -> None:
-    fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
-    if all_nodes and fleet:
-        _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
-        return
-    revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
-    click.echo(f"The schema {settings.schema} is at {revision}.")
+        if upcoming:
+            release.warn_of_other_installations(settings)
     for name, node_revision in revisions.items():
         if name != fleet.connected_node.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.connected_node.is_owner else ""

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Any
+
+import click
+from psycopg import Connection
+from psycopg.errors import InsufficientPrivilege, UndefinedColumn, UndefinedFunction, UndefinedTable
+
 from fencepost.cli.doctor_keys import check_missing_keys
 from fencepost.cli.session import open_cli_connection
-from fencepost.errors import SettingsError
+from fencepost.cli.terminal import print_to_stderr
+from fencepost.errors import SchemaError, SettingsError
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
-from fencepost.store.installation.environment import read_accepted_environments
+from fencepost.store.installation.checks import list_other_installations
+from fencepost.store.installation.environment import (
+    format_environment_names,
+    read_accepted_environments,
+)
 
 
 def load_new_settings() -> Settings:
@@ -18,20 +30,49 @@ def load_new_settings() -> Settings:
             "FENCEPOST_DASHBOARD_URL: set it to the app's address, or the web process would refuse"
             " every request from the router"
         )
+    click.echo(f"The web process will answer for {', '.join(settings.trusted_hosts)}.")
     return settings
 
 
-def require_keys_in_use(settings: Settings) -> None:
-    """Raise SettingsError if the new processes would lack a key that sending needs."""
-    store = DatabaseKeyStore(settings, "dashboard", is_read_only=True)
-    rings = settings.keyring(store), settings.endpoint_keyring(store)
-    with open_cli_connection(settings, "dashboard") as conn:
+def check_against_database(settings: Settings, *, despite_missing_keys: bool) -> None:
+    """Raise SettingsError if the new processes could not send. Call it before changing anything."""
+    try:
+        conn = open_cli_connection(settings, "owner")
+    except (SchemaError, SettingsError):
+        return  # the roles are missing: the migration makes them, or says why it cannot
+    # The tables may be missing, older than 0.5.0, or restored without their rights.
+    with conn, suppress(UndefinedTable, UndefinedFunction, UndefinedColumn, InsufficientPrivilege):
         environments = read_accepted_environments(conn, settings.environment)
-        if environments is None or not environments.is_accepted:
-            return  # a copy sends nothing, and should not have the original's keys
-        for finding in check_missing_keys(conn, *rings, is_detached=environments.is_detached):
-            if finding.level == "problem":
-                raise SettingsError(
-                    f"{finding.message}: {(finding.mend or '').rstrip('.')}."
-                    " If that key is lost, add --despite-missing-keys."
-                )
+        if environments is None:
+            return
+        if not environments.is_accepted and not settings.environment:
+            names = format_environment_names(*environments.names)
+            raise SettingsError(
+                f"FENCEPOST_ENVIRONMENT: set it, or nothing is sent; the database is of {names}"
+            )
+        # A copy sends nothing, and should not have the original's keys.
+        if environments.is_accepted and not despite_missing_keys:
+            _require_keys(conn, settings, is_detached=environments.is_detached)
+
+
+def warn_of_other_installations(settings: Settings) -> None:
+    """Name the database's other installations, since a mistyped schema makes a new one."""
+    with open_cli_connection(settings, "owner") as conn:
+        for schema in list_other_installations(conn):
+            print_to_stderr(
+                f"Warning: the schema {schema} has another installation, whose events this one does"
+                " not send. Check FENCEPOST_SCHEMA."
+            )
+
+
+def _require_keys(conn: Connection[Any], settings: Settings, *, is_detached: bool) -> None:
+    store = DatabaseKeyStore(settings, "owner", is_read_only=True)
+    rings = settings.keyring(store), settings.endpoint_keyring(store)
+    for ring in rings:
+        if not ring.can_seal:
+            print_to_stderr(f"Warning: the keys are not fully checked: {ring.kms_load_error}")
+    if finding := next(check_missing_keys(conn, *rings, is_detached=is_detached), None):
+        raise SettingsError(
+            f"{finding.message}: {(finding.mend or '').rstrip('.')}."
+            " To release anyway, add --despite-missing-keys."
+        )

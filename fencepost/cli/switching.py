@@ -24,7 +24,7 @@ from fencepost.client.svix import SvixClient, SvixError
 from fencepost.encryption.transfer import RecipientPublicKey
 from fencepost.errors import SettingsError
 from fencepost.files import FileTooLargeError, read_all_within_limit
-from fencepost.operations.configuration.reading import NOT_IMPORTED_SECTION
+from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, NOT_IMPORTED_SECTION
 from fencepost.operations.switching import table
 from fencepost.operations.switching.draft import ConfigFileDraft
 from fencepost.operations.switching.svix import SvixImportOptions, import_from_svix
@@ -234,7 +234,11 @@ def _write_config_print_summary(
     if not any(draft.sections.values()):
         raise click.ClickException("there is nothing to import. Nothing was written.")
     seal = recipient.seal if recipient else None
-    _write_output_file(draft.iter_yaml_chunks(seal), output)
+    if _write_output_file(draft.iter_yaml_chunks(seal), output) > MAX_CONFIG_FILE_BYTES:
+        print_to_stderr(
+            f"Warning: apply reads at most {MAX_CONFIG_FILE_BYTES // 1_000_000} MB, and this file"
+            " is larger. Import the tenants in several parts."
+        )
     for signature, count in draft.signatures.most_common():
         print_to_stderr(f"{count:,} will be signed as {signature.describe()}.")
     for note, count in (+draft.notes).items():
@@ -255,14 +259,14 @@ def _write_config_print_summary(
         raise click.exceptions.Exit(EXIT_CODE_PARTIAL_IMPORT)
 
 
-def _write_output_file(chunks: Iterable[bytes], output: str) -> None:
-    """Write to stdout, or atomically to a file that only its owner can read."""
+def _write_output_file(chunks: Iterable[bytes], output: str) -> int:
+    """Write to stdout, or atomically to a file that only its owner can read. Return the size."""
     if output == "-":
-        sys.stdout.buffer.writelines(chunks)
-        return
+        return sum(map(sys.stdout.buffer.write, chunks))
     with tempfile.TemporaryDirectory(dir=Path(output).parent) as folder:
         path = Path(folder, "file")
         path.touch(mode=0o600)
         with path.open("wb") as file:
-            file.writelines(chunks)
+            size = sum(map(file.write, chunks))
         path.replace(output)
+    return size

@@ -74,16 +74,24 @@ def test_a_bad_secret_fails_the_release(fencepost):
     assert "FENCEPOST_DASHBOARD_URL" in fencepost.run("migrate", status=2, platform=1).stderr
 
 
-def test_a_release_needs_a_key_until_it_is_rotated(fencepost):
+def test_a_release_needs_a_key_until_it_is_rotated(fencepost, db):
     old, new = TOKEN, TOKEN[::-1]
     hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
     fencepost.run("migrate", **hosted, endpoint_keys=old)
     fencepost.run("subscription", "add", "orders", "https://a.example", endpoint_keys=old)
-    refused = fencepost.run("migrate", **hosted, endpoint_keys=new, status=2)
+    refused = fencepost.run("migrate", **hosted, endpoint_keys=new, require_sealed=1, status=2)
     assert "FENCEPOST_ENDPOINT_KEYS" in refused.stderr
+    assert db.execute("SELECT require_sealed FROM webhook_publish_settings").fetchone() == (False,)
     fencepost.run("migrate", "--despite-missing-keys", **hosted, endpoint_keys=new)
     fencepost.run("migrate", **hosted | {"environment": "copy"}, endpoint_keys=new)
     for keys in (f"{old},{new}", f"{new},{old}"):
         fencepost.run("migrate", **hosted, endpoint_keys=keys)
     fencepost.run("keys", "rotate", **hosted, endpoint_keys=keys)
     fencepost.run("migrate", **hosted, endpoint_keys=new)
+
+
+def test_a_release_names_a_missing_environment_and_a_second_schema(fencepost):
+    hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
+    assert "another" not in fencepost.run("migrate", **hosted).stderr
+    assert '"live"' in fencepost.run("migrate", **hosted | {"environment": None}, status=2).stderr
+    assert "public has another" in fencepost.run("migrate", **hosted, schema="webhook").stderr

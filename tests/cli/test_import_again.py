@@ -123,6 +123,14 @@ def test_pruning_with_an_import_spares_the_tenants_settings(fencepost):
     fencepost.run("apply", "-f-", "--exit-code", stdin=ours)
 
 
+def test_a_deleted_row_is_left_out_without_its_live_twin(imported, stored):
+    twin = f"2,acme,{URL}/in,one,b"
+    imported([ONE, twin])
+    before = stored()
+    imported([f"{ONE},2026-01-05", f"{twin},"], headings=f"{HEADINGS},deleted_at", status=3)
+    assert stored() == {"b": before["ab"]}
+
+
 def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
     second = TWIN.replace("two", "one")
     imported([ONE, second])

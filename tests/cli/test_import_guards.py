@@ -5,6 +5,7 @@ import tracemalloc
 import pytest
 import yaml
 
+from fencepost.cli import switching
 from fencepost.client import svix as client
 from support.commands import Commands
 from support.svix import TOKEN, FakeSvix
@@ -32,6 +33,7 @@ def from_csv(fencepost):
     [
         ("active=status", "deleted_at", "2026-01-05"),
         ("disabled=status", "archived", "t"),
+        ("active=status", "last_action", "deleted"),
         ("active=status", "enabled", ""),
         ("tenant=status", "team_id", "7"),
         ("secret=status", "hmac_key", "k"),
@@ -114,3 +116,8 @@ def test_an_endless_list_or_answer_ends_the_import(fencepost, monkeypatch):
 def test_a_url_from_standard_input_has_the_limit_of_a_file(fencepost):
     said = fencepost.run("source", "add", "a", "--url-file=-", stdin="x" * 2_000_000, status=2)
     assert "larger than" in said.stderr
+
+
+def test_a_file_that_is_too_large_to_apply_is_named(from_csv, monkeypatch):
+    monkeypatch.setattr(switching, "MAX_CONFIG_FILE_BYTES", 100)
+    assert "in several parts" in from_csv(f"{HEADINGS}\n{ROW}").stderr

@@ -31,3 +31,16 @@ def test_an_import_withholds_no_type_that_tenants_have(environ, db_url, tmp_path
     assert (privacy("stored"), privacy("new")) == ((False, "paid"), private)
     fencepost.run(*shlex.split(about_stored.partition("run: fencepost ")[2]))
     assert (privacy("stored"), warnings()) == (private, [])
+
+
+def test_a_subscribed_type_stays_open_and_an_unmarked_one_is_named(fencepost, tmp_path):
+    entry = "subscriptions: [{name: a, tenant: acme, url: 'https://a.example', event_types: used}]"
+    fencepost.run("apply", "-f-", stdin=entry)
+    file = tmp_path / "openapi.yaml"
+    for mark in ("x-internal: true", ""):
+        file.write_text("webhooks: {used: {post: {M}}, new: {post: {M}}}".replace("M", mark))
+        warnings = fencepost.json("event-type", "import", str(file))["warnings"]
+    (advice,) = (each for each in warnings if "stays private" in each)
+    fencepost.run(*advice.partition("run: fencepost ")[2].split())
+    for name in ("used", "new"):
+        assert not fencepost.json("event-type", "show", name)["internal"]

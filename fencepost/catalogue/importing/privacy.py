@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 from fencepost.catalogue.entries import FEATURE_FLAG_NAME_PATTERN, ImportFileContents
 from fencepost.catalogue.importing.references import DocumentNode
+from fencepost.errors import InvalidInputError
 
 _HIDING_MARKS: Final = ("x-internal", "x-private", "x-hidden", "x-excluded")
 _FEATURE_MARKS: Final = ("x-svix-feature-flag", "x-svix-feature-flags")
@@ -20,7 +22,10 @@ class PrivacyMarks:
 
     def __init__(self, root: DocumentNode) -> None:
         self._root = root
-        self._tags = {str(tag.get("name")): tag for tag in _tags_of(root.value)}
+        holders = [root]
+        if isinstance(root.value, dict):
+            holders = [root["components"], root["info"], root]  # AsyncAPI 3 has the first two
+        self._tags = {str(tag.get("name")): tag for holder in holders for tag in _tags_of(holder)}
         # By type: each mark, with the feature that it names, or "" if it names none.
         self._marks: dict[str, set[tuple[str, str]]] = defaultdict(set)
 
@@ -28,7 +33,7 @@ class PrivacyMarks:
         """Note the marks of these nodes and their tags for a type."""
         holders = [self._root.value]
         for node in nodes:
-            tags = _tags_of(node.value)
+            tags = _tags_of(node)
             holders += [node.value, *tags, *(self._tags.get(str(tag.get("name"))) for tag in tags)]
         for holder in holders:
             self._marks[str(name)].update(_marks_of(holder))
@@ -47,11 +52,16 @@ class PrivacyMarks:
                 )
 
 
-def _tags_of(holder: object) -> list[dict[str, Any]]:
-    tags = holder.get("tags") if isinstance(holder, dict) else None
-    if not isinstance(tags, list):
+def _tags_of(holder: DocumentNode) -> list[dict[str, Any]]:
+    value = holder.value
+    if not isinstance(value, dict) or not isinstance(value.get("tags"), list | dict):
         return []
-    return [tag if isinstance(tag, dict) else {"name": tag} for tag in tags]
+    tags = []
+    for link in holder["tags"].children():
+        with suppress(InvalidInputError):  # a broken reference has no marks
+            tag = link.follow_refs().value
+            tags.append(tag if isinstance(tag, dict) else {"name": tag})
+    return tags
 
 
 def _marks_of(holder: object) -> Iterator[tuple[str, str]]:

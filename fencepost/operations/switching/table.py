@@ -44,7 +44,7 @@ HEADING_PATTERN_BY_FIELD: Final = {
 
 _IGNORABLE_COLUMN_PATTERN: Final = re.compile(
     r"(uu)?id|name|description|lockversion|(created|inserted|updated|modified)(at|on|by|byid)?"
-    r"|last[a-z]+(at|on)"
+    r"|last[a-z]+at|last([a-z]+ed|sent|seen|success|failure|error|attempt|delivery)on"
 )
 """Headings of columns that cannot affect which events an endpoint gets."""
 _ACTIVATION_HEADING_PATTERN: Final = re.compile(
@@ -144,22 +144,24 @@ def _merge_rows_into_endpoints(
         row |= {name: row[name][:MAX_CELL_LENGTH] for name in too_long}
         id_ = row.pop("id", "")
         types = row.pop("event_types", "*")
-        key = (*row.values(), types and "some")
-        endpoint = endpoints.setdefault(key, _TableEndpoint(line, row))
-        endpoint.type_cells.append(types)
-        if id_:
-            endpoint.ids.add(id_)
-        endpoint.obstacles |= {
+        obstacles = {
             f"{name}: it has over {MAX_CELL_LENGTH:,} characters, and is cut off here": None
             for name in too_long
             if name != "name"  # a name is shortened anyway
         }
-        endpoint.obstacles |= {
+        obstacles |= {
             _UNKNOWN_COLUMN_OBSTACLE.format(heading[:60] or f"number {column + 1}"): None
             for column, heading in unknown.items()
             if cells[column] not in {"", "{}", "[]"}
             or _ACTIVATION_HEADING_PATTERN.fullmatch(_normalize_heading(heading))
         }
+        # A row that has its own id is left out alone, such as the deleted twin of a live one.
+        key = (*row.values(), types and "some", id_ and "".join(obstacles))
+        endpoint = endpoints.setdefault(key, _TableEndpoint(line, row))
+        endpoint.type_cells.append(types)
+        endpoint.obstacles |= obstacles
+        if id_:
+            endpoint.ids.add(id_)
     return list(endpoints.values())
 
 

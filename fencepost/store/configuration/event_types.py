@@ -33,6 +33,7 @@ from fencepost.store.each_node import (
 )
 from fencepost.store.history.audit import require_transaction, write_audit_entry
 from fencepost.store.history.events import list_payload_check_failures
+from fencepost.store.lists import fetch_column
 from fencepost.store.queries import encode_text_array, load_named_statements
 
 _SQL = load_named_statements("configuration/event_types.sql")
@@ -182,6 +183,11 @@ def import_event_types(
     """Add or update all of a file's types, or none. Other types stay as they are."""
     _lock_catalogue(conn)
     stored_types = {each.name: each for each in get_event_types_by_name(conn, contents.types)}
+    subscribed = (
+        fetch_column(conn, _SQL.list_subscribed, {"names": list(contents.marks)})
+        if contents.marks
+        else []
+    )
     result = ImportResult([], [], [], [*contents.warnings], dry_run)
     with conn.transaction(force_rollback=dry_run):
         for name, fields in contents.types.items():
@@ -193,7 +199,13 @@ def import_event_types(
                 new = replace(new, schema=old.schema)
                 result.warnings.append(f"{name}: the file has no schema, so the stored one stays")
             if mark := contents.marks.get(name):
-                new = _obey_mark(mark, old, new, result.warnings)
+                known = old or (EventType(name) if name in subscribed else None)
+                new = _obey_mark(mark, known, new, result.warnings)
+            elif (new.internal or new.feature) and not fields.keys() & {"internal", "feature"}:
+                result.warnings.append(
+                    f"{name}: it stays private. To open it, run: fencepost event-type update {name}"
+                    " --no-internal --feature none"
+                )
             was_saved = _save_type_if_changed(conn, old, new, "event_type.import", actor)
             if not was_saved:
                 result.unchanged.append(name)
@@ -205,7 +217,7 @@ def import_event_types(
 
 
 def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[str]) -> EventType:
-    """Let another tool's mark make only a new type private: tenants may rely on a stored one."""
+    """Let another tool's mark make only a new type private: tenants may rely on a known one."""
     if old is None:
         who = f"only a tenant with the feature {new.feature}" if new.feature else "no tenant"
         warnings.append(

@@ -50,3 +50,8 @@ VALUES (%(name)s, %(description)s, %(group)s, %(example)s, %(schema)s, %(validat
 
 -- name: remove
 DELETE FROM webhook_event_types WHERE name = %(name)s
+
+-- name: list_subscribed
+-- Which of these types a tenant's subscription names.
+SELECT DISTINCT t.name FROM webhook_subscriptions s CROSS JOIN unnest(s.event_types) t(name)
+ WHERE s.removed_at IS NULL AND s.tenant <> '*' AND t.name = ANY (%(names)s::text[])
