@@ -15,7 +15,10 @@ PLACES = [
     "asyncapi: 2.6.0\nchannels: {a: {subscribe: {traits: [{MARK}], message: {}}}}",
     "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {MARK}}}}",
     "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {tags: [$ref: '#/t']}}}}\nt: {name: t, MARK}",
-    "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {tags: [t]}}}}\ninfo: {tags: [{name: t, MARK}]}",
+    (
+        "asyncapi: 3.0.0\nchannels: {c: {messages: {a: {tags: [name: t]}}}}\n"
+        "info: {tags: [{name: t, MARK}]}"
+    ),
 ]
 
 
