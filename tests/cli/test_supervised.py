@@ -15,6 +15,7 @@ import requests
 
 from fencepost.child_processes import ChildProcess
 from support.factories import publish, subscribe
+from support.ports import free_port
 from support.programs import Running, is_alive
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
@@ -71,9 +72,7 @@ def start(db_url, environ, tmp_path):
     with ExitStack() as stack:
 
         def start(*arguments, **settings):
-            with socket.socket() as probe:
-                probe.bind(("127.0.0.1", 0))
-                bind = f"127.0.0.1:{probe.getsockname()[1]}"
+            bind = f"127.0.0.1:{free_port()}"
             variables = environ(db_url, bind=bind, dashboard_processes=1, **settings)
             command = ["tini", "-s", "--", sys.executable, "-P", *arguments]
             container = stack.enter_context(Container(command, variables, tmp_path / "log"))
