@@ -17,7 +17,7 @@ public class Main {
         new NewSubscription().name("made").url(URI.create("https://example.com/in")).tenant("acme")
             .eventTypes(List.of("invoice.*")).maxInFlight(3), null, null);
     subscriptions.updateSubscription(made.getId(), new SubscriptionChange().userAgent("Changed/1"));
-    new IngestApi(client).publishEvent("invoice.paid", Map.of("invoice", 7), null, null, "acme", "paid-7", null);
+    new IngestApi(client).publishEvent("invoice.paid", Map.of("invoice", 7), null, null, "acme", "paid-7", null, null);
 
     var listed = new ArrayList<Delivery>();
     String after = null;
