@@ -63,7 +63,8 @@ def _keeps_session(conn: Connection[Any], pid: int, other: Connection[Any]) -> b
             return False
         if not _is_answered(other, _WAIT_SECONDS / 4):
             return True
-    while other.pgconn.get_result() is not None:
+    # The answer may come in parts, and get_result would wait for them while it holds the GIL.
+    while _is_answered(other, None) and other.pgconn.get_result() is not None:
         pass
     others_pid = server_pid(other)
     if others_pid == pid:
@@ -76,7 +77,7 @@ def _keeps_session(conn: Connection[Any], pid: int, other: Connection[Any]) -> b
     return is_standby or _hears_while_idle(conn, other)
 
 
-def _is_answered(conn: Connection[Any], seconds: float) -> bool:
+def _is_answered(conn: Connection[Any], seconds: float | None) -> bool:
     with selectors.DefaultSelector() as selector:
         selector.register(conn.fileno(), selectors.EVENT_READ)
         while conn.pgconn.is_busy() and selector.select(seconds):
