@@ -34,6 +34,8 @@ class Form(HTMLParser):
 
     def handle_starttag(self, tag, attrs):
         attrs = dict(attrs)
+        if tag == "input" and "name" not in attrs:  # a browser does not submit it
+            return
         if tag == "details" and "open" in attrs:
             self.opened.append(attrs.get("id"))
         elif tag == "input" and (attrs.get("type") != "checkbox" or "checked" in attrs):
