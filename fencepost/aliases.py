@@ -28,7 +28,7 @@ _dataclass_aliases: Final[WeakKeyDictionary[type, _Alias | None]] = WeakKeyDicti
 
 
 def warn_once(value: object, sent: object, *, stacklevel: int) -> None:
-    """Give ``advice`` as a warning, once for each class."""
+    """Warn with ``advice``, once for each class."""
     if type(value) not in _warned and (text := advice(value, sent)):
         _warned.add(type(value))
         try:
@@ -38,7 +38,7 @@ def warn_once(value: object, sent: object, *, stacklevel: int) -> None:
 
 
 def advice(value: Any, sent: object) -> str | None:  # noqa: ANN401 - of any library's class
-    """Say how to send a model's aliases, or return None if ``sent``, its JSON value, has them."""
+    """Return how to send a model's aliases, or None if ``sent``, its JSON value, has them."""
     name = type(value).__name__
     # This runs the application's serializers, whose failure must not stop the event.
     with suppress(Exception):

@@ -280,7 +280,7 @@ class ImportedSubscriptions:
     def _number_names(
         self, listed: Mapping[SectionEntry, _Endpoint], taken: set[tuple[str | None, str]]
     ) -> None:
-        """Let a subscription keep its number, and give other entries a free one."""
+        """Number the entries: a stored subscription keeps its number, and others get a free one."""
         names = UniqueNames(taken | {(each.tenant, each.name) for each in self._stored.values()})
         kept = set()
         for entry, each in listed.items():

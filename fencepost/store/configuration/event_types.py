@@ -217,7 +217,7 @@ def import_event_types(
 
 
 def _obey_mark(mark: str, old: EventType | None, new: EventType, warnings: list[str]) -> EventType:
-    """Let another tool's mark make only a new type private: tenants may rely on a known one."""
+    """Apply another tool's privacy mark to a new type only: tenants may rely on a known one."""
     if old is None:
         who = f"only a tenant with the feature {new.feature}" if new.feature else "no tenant"
         warnings.append(
