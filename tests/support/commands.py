@@ -136,7 +136,7 @@ class Terminal:
         prompt = f"prompt {self._typed}\n"
         self.type_ahead(f"{commands}\necho {prompt}")
         eventually(lambda: prompt in self.output or self._has_ended(), within=PATIENCE)
-        assert prompt in self.output, f"{commands}\n{self.output}"
+        assert prompt in self.output, f"{commands}\n{self.output[-2000:]}"
 
     def type_ahead(self, commands: str) -> None:
         """Type lines without waiting for the last one to finish."""

@@ -5,14 +5,17 @@ import os
 import socket
 from contextlib import suppress
 
+from fencepost.subscriptions.urls import _FORBIDDEN_PORTS
+
 # The system hands out only higher ones, so no other socket gets one before its server starts.
-_FIRST, _COUNT = 10_000, 22_000
+# Tenants' endpoints, and browsers, refuse the ports of well-known services.
+_PORTS = [port for port in range(10_000, 32_000) if port not in _FORBIDDEN_PORTS]
 _numbers = itertools.count(os.getpid() * 997)
 
 
 def free_port() -> int:
     while True:
-        port = _FIRST + next(_numbers) % _COUNT
+        port = _PORTS[next(_numbers) % len(_PORTS)]
         with suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
             return port
