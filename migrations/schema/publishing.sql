@@ -52,14 +52,6 @@ GRANT ALL ON FUNCTION webhook_publish(event_type text, payload bytea, content_ty
 
 
 -- Publishes JSON in the caller's transaction. The overloads convert their arguments.
-CREATE FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
-    LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
-    AS $$
-BEGIN
-    RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
-        MESSAGE = 'with a json payload, the tenant and the idempotency key must be text: write tenant => id::text';
-END $$;
 CREATE FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE sql
     SET search_path TO 'public', 'pg_temp'
@@ -81,9 +73,6 @@ BEGIN
 END
 $$;
 COMMENT ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) IS 'Publish a JSON value as an event in this transaction.';
-REVOKE ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) FROM PUBLIC;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) TO fencepost_producer;
-GRANT ALL ON FUNCTION webhook_publish_json(event_type anycompatible, payload json, tenant anyelement, idempotency_key text, content_type text, refs jsonb, subscription uuid) TO fencepost_dashboard;
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_dashboard;

@@ -287,13 +287,13 @@ def test_a_callers_search_path_changes_nothing(producer: Connection[Any]) -> Non
 def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -> None:
     rows = conn.execute(
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text,"
-        " proargtypes[0] IN ('bpchar'::regtype, 'anycompatible'::regtype) FROM pg_proc"
+        " proargtypes[0] = 'bpchar'::regtype FROM pg_proc"
         " WHERE proname ~ '^webhook_publish|^fencepost_take_in(_for)?$'"
     ).fetchall()
-    assert len(rows) == 19
+    assert len(rows) == 18
     assert (
         sorted(row[0] for row in rows if row[-1])
-        == ["webhook_publish"] * 2 + ["webhook_publish_json"] * 4
+        == ["webhook_publish"] * 2 + ["webhook_publish_json"] * 3
     )
     for name, is_definer, config, owner, only_converts in rows:
         assert is_definer == (name.startswith("webhook_publish") and not only_converts)

@@ -139,7 +139,7 @@ def test_sql_takes_every_mix_of_types(conn, keyring):
         for payload in ("'{\"a\": 1}'", "jsonb_build_object('a', 1)", "json_build_object('a', 1)"):
             for rest, tenant in rests.items():
                 call = f"SELECT webhook_publish_json({kind}, {payload}{rest})"
-                needs_cast = payload.startswith("json_") or (payload[0] == "'" and "::" in kind)
+                needs_cast = payload.startswith("json_")
                 if needs_cast and tenant not in {None, "acme"}:
                     with pytest.raises(psycopg.Error, match=r"::text|cast"), conn.transaction():
                         conn.execute(call)

@@ -25,15 +25,18 @@ Fresh = Callable[..., AbstractContextManager[str]]
 
 LATER = sorted(resource_path("migrations").glob("versions/*.py"))[1:]
 """Revisions that may find somebody at work: all but the first."""
+DROPPED_OVERLOAD = "webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid)"
+"""It raised an error for every call, and made valid calls ambiguous."""
 USED: dict[str, LiteralString] = {
     "columns": """
         SELECT table_name, column_name, data_type FROM information_schema.columns
          WHERE table_schema = 'public'""",
-    "calls of functions, with and without their optional arguments": """
+    "calls of functions, with and without their optional arguments": f"""
         SELECT p.proname, p.proargnames[:n]::text, (p.proargtypes::oid[])[:n - 1]::text,
                pg_get_function_result(p.oid), p.proargnames[p.pronargs + 1:]::text
           FROM pg_proc p, generate_series(p.pronargs - p.pronargdefaults, p.pronargs::int) AS n
          WHERE p.pronamespace = 'public'::regnamespace
+           AND p.oid IS DISTINCT FROM to_regprocedure('{DROPPED_OVERLOAD}')
            AND p.prorettype <> 'trigger'::regtype -- which no program can call""",
     "rights": """
         SELECT table_name, column_name, grantee, privilege_type

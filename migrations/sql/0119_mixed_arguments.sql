@@ -1,3 +1,18 @@
+-- An untyped payload fits json as well as jsonb, so this overload made a call with a typed event_type ambiguous.
+DROP FUNCTION webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid);
+
+-- Unchanged. Repairs read these files, and take a name that a revision only drops for one that is no longer ours.
+CREATE OR REPLACE FUNCTION webhook_publish_json(
+    event_type text, payload jsonb, idempotency_key text DEFAULT NULL, content_type text DEFAULT 'application/json',
+    tenant text DEFAULT NULL, refs jsonb DEFAULT NULL, subscription uuid DEFAULT NULL)
+RETURNS uuid
+    LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT
+    AS $$
+BEGIN
+    RETURN webhook_publish(event_type, convert_to(payload::text, 'UTF8'), content_type, idempotency_key, tenant, refs, subscription);
+END
+$$;
+
 CREATE OR REPLACE FUNCTION fencepost_checked_refs(refs jsonb) RETURNS jsonb LANGUAGE plpgsql STABLE AS $$
 DECLARE
     -- What Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.
