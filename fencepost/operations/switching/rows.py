@@ -11,6 +11,8 @@ from typing import Final
 from fencepost.catalogue.importing.parsing import ParseError, decode_utf_8_16_or_32
 from fencepost.errors import SettingsError
 
+MAX_LINES: Final = 500_000
+
 _SQL_NULL_SPELLINGS: Final = frozenset({"\\N", "NULL"})
 _LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _HEADER_DIVIDER_PATTERN: Final = re.compile(r"-+\+[-+]+\s*")
@@ -24,11 +26,14 @@ _BACKSLASH_ESCAPE_PATTERN: Final = re.compile(r"\\(.)", re.DOTALL)
 def decode_table_file(data: bytes) -> str:
     """Return a file's text, or raise SettingsError."""
     try:
-        return decode_utf_8_16_or_32(data)
+        text = decode_utf_8_16_or_32(data)
     except ParseError as error:
         if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
             raise SettingsError("this is a workbook; save it as CSV UTF-8") from None
         raise SettingsError(str(error)) from None
+    if max(text.count("\n"), text.count("\r")) > MAX_LINES:
+        raise SettingsError(f"the file has more than {MAX_LINES:,} lines; import it in parts")
+    return text
 
 
 def read_delimited_rows(
