@@ -8,7 +8,7 @@ from contextlib import suppress
 from fencepost.subscriptions.urls import _FORBIDDEN_PORTS
 
 # The system hands out only higher ones, so no other socket gets one before its server starts.
-# Tenants' endpoints, and browsers, refuse the ports of well-known services.
+# Subscriptions and browsers refuse the ports of well-known services.
 _PORTS = [port for port in range(10_000, 32_000) if port not in _FORBIDDEN_PORTS]
 _numbers = itertools.count(os.getpid() * 997)
 

@@ -37,6 +37,7 @@ from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
+from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import holds, unsent
 from fencepost.text import quote_name
@@ -245,7 +246,7 @@ def _connect_as_admin(url: str, in_schema: str, *, is_owner: bool) -> Iterator[C
         connections.translate_database_errors(),
         connections.connect_without_role(url, timeout=10) as conn,
     ):
-        if connections.is_through_pooler(conn):
+        if is_transaction_pooled(conn):
             raise SettingsError(
                 f"{database_address_of(url)} is a pooler; this needs the server's address"
             )
