@@ -62,16 +62,23 @@ def migrate_command(
     with ensure_database_running(configured) as settings:
         fleet, revisions, away = _read_node_schema_revisions(settings, is_required=all_nodes)
         if upcoming:
-            release.check_against_database(upcoming, despite_missing_keys=despite_missing_keys)
+            others = [node for node in fleet if node.name not in {fleet.connected_node.name, *away}]
+            for each in (upcoming, *(settings_for_node(upcoming, node) for node in others)):
+                release.check_against_database(each, despite_missing_keys=despite_missing_keys)
         if all_nodes and fleet:
             _migrate_all_nodes(settings, fleet, away, despite_subscribers=despite_subscribers)
-            set_up_first_access(settings)
-            return
-        revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
-        click.echo(f"The schema {settings.schema} is at {revision}.")
+        else:
+            revision = migrate_and_store_settings(settings, despite_subscribers=despite_subscribers)
+            click.echo(f"The schema {settings.schema} is at {revision}.")
+            _warn_of_nodes_behind(fleet, revision, revisions, away)
         set_up_first_access(settings)
         if upcoming:
             release.warn_of_other_installations(settings)
+
+
+def _warn_of_nodes_behind(
+    fleet: Fleet, revision: str, revisions: Mapping[str, str], away: Mapping[str, str]
+) -> None:
     for name, node_revision in revisions.items():
         if name != fleet.connected_node.name and node_revision < revision:
             risk = ", and its copies may stall" if fleet.connected_node.is_owner else ""

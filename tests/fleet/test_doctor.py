@@ -118,3 +118,14 @@ def test_the_owner_is_migrated_last_and_only_after_all_others(servers, environ):
     printed = on_c.run("migrate", "--all-nodes", max_payload_bytes=1000).stdout
     assert [line[:6] for line in printed.splitlines()] == ["Node b", "Node c", "Node a"]
     assert limits() == [True, True]
+
+
+def test_a_release_needs_the_keys_of_every_nodes_payloads(fleet, environ):
+    hosted = {"platform": 1, "dashboard_url": "https://ops.example.com"}
+    hosted["keys"] = Keyring.generate_key_setting()
+    subscription = fleet.a.records.subscription("shop")
+    fleet.catch_up()
+    (waiting,) = fleet.b.records.deliveries(subscription.id)
+    fleet.b.records.give_payload(waiting, b"{}")
+    refused = Commands(environ, fleet.a.url).run("migrate", "--all-nodes", status=2, **hosted)
+    assert "FENCEPOST_KEYS" in refused.stderr
