@@ -153,7 +153,8 @@ class StepLoopThread:
 class RoundRobinSteps:
     """Runs several steps in one loop, most overdue first.
 
-    Errors propagate to the loop, but a failing step does not starve the others.
+    A step's pause counts from its end. Errors propagate to the loop, but a failing step does not
+    starve the others.
     """
 
     def __init__(self, *steps: StepFunction, clock: Callable[[], float]) -> None:
@@ -163,17 +164,19 @@ class RoundRobinSteps:
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due_at, key=self._due_at.__getitem__):
-            now = self._clock()
-            if self._due_at[step] <= now:
-                # Postpone the step beforehand, so that it is skipped for a while if it raises.
-                self._due_at[step] = now + FAILED_STEP_RETRY_SECONDS
-                try:
-                    self._due_at[step] = now + step()
-                except DatabaseUnavailableError:
-                    # A database outage is not the step's fault, so the step stays due.
-                    self._due_at[step] = now
-                    raise
+            if self._due_at[step] <= self._clock():
+                self._run(step)
         return max(0.0, min(self._due_at.values()) - self._clock())
+
+    def _run(self, step: StepFunction) -> None:
+        pause = FAILED_STEP_RETRY_SECONDS
+        try:
+            pause = step()
+        except DatabaseUnavailableError:
+            pause = 0  # an outage is not the step's fault, so the step stays due
+            raise
+        finally:
+            self._due_at[step] = self._clock() + pause
 
 
 class ReconnectingDbConnection:

@@ -56,3 +56,26 @@ def test_all_try_again_at_once_when_the_database_is_back() -> None:
         with pytest.raises(DatabaseUnavailableError):
             turns()
     assert called == ["away"] * 2
+
+
+def test_a_pause_counts_from_the_end_of_the_step() -> None:
+    now = [0.0]
+
+    def takes_two_seconds() -> float:
+        now[0] += 2
+        return 2
+
+    assert RoundRobinSteps(takes_two_seconds, clock=lambda: now[0])() == 2
+
+
+def test_a_step_that_timed_out_is_not_due_right_away() -> None:
+    now = [0.0]
+
+    def times_out() -> float:
+        now[0] += 120
+        raise TimeoutError
+
+    turns = RoundRobinSteps(times_out, clock=lambda: now[0])
+    with pytest.raises(TimeoutError):
+        turns()
+    assert turns() > 0
