@@ -184,13 +184,22 @@ class Keyring:
         return f"Keyring({', '.join(self.key_ids)})"
 
     def seal_payload(
-        self, data: bytes, *, event_id: UUID, content_type: str, event_type: str
+        self,
+        data: bytes,
+        *,
+        event_id: UUID,
+        content_type: str,
+        event_type: str,
+        compress: bool = False,
     ) -> tuple[str, bytes]:
         """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
         key_id, key = self._sealing_key()
         place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
-        return key_id, sealing.seal_blob(data, key=key, key_id=key_id, place=place, aad=aad)
+        blob = sealing.seal_blob(
+            data, key=key, key_id=key_id, place=place, aad=aad, compress=compress
+        )
+        return key_id, blob
 
     def unseal_payload(
         self, blob: bytes, *, event_id: UUID, content_type: str, event_type: str
@@ -215,11 +224,15 @@ class Keyring:
         """
         return self.sealing_key_id, self._rewrap_with_sealing_key(blob, _data_key_aad(event_id))
 
-    def seal_with_context(self, data: bytes, *, context: tuple[str, ...]) -> bytes:
+    def seal_with_context(
+        self, data: bytes, *, context: tuple[str, ...], compress: bool = False
+    ) -> bytes:
         """Encrypt data, bound to a context such as ``("endpoint", subscription_id)``."""
         key_id, key = self._sealing_key()
         place = sealing.join_length_prefixed("fencepost.secret.v1", *context)
-        return sealing.seal_blob(data, key=key, key_id=key_id, place=place, aad=place)
+        return sealing.seal_blob(
+            data, key=key, key_id=key_id, place=place, aad=place, compress=compress
+        )
 
     def unseal_with_context(self, blob: bytes, *, context: tuple[str, ...]) -> bytes:
         """Decrypt the result of ``seal_with_context``. Raises like ``unseal_payload``."""

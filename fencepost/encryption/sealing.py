@@ -1,12 +1,13 @@
 """Envelope encryption: each blob has its own data key, stored wrapped in its header.
 
 ======================  ======================================================================
-1 byte                  version, now 1
+1 byte                  version: 1, or 2 if the data was compressed with raw DEFLATE
 4 bytes                 CRC-32 of the version, the key id's length and the key id
 1 byte, 1 to 32 bytes   length of the key id, and the id of the keyring's wrapping key
 4 bytes                 wrapping nonce, first part: the wrapping key's ``key_check_value``
 8 bytes                 wrapping nonce, second part: random
 48 bytes                data key (32 bytes) and tag, AES-256-GCM
+4 bytes                 only in version 2: the size before compression, big-endian
 12 bytes                nonce of the data
 the rest                data and tag, AES-256-GCM
 ======================  ======================================================================
@@ -16,7 +17,9 @@ which is permanent, from a key or version that this process does not have yet.
 
 Keyring keys are never used directly. Each ``place`` (an event, a secret) derives its own key
 with HKDF-Expand, so random nonces do not limit how much one keyring can encrypt. The data's AAD
-excludes the key id, so rewrapping leaves the encrypted data unchanged.
+excludes the key id, so rewrapping leaves the encrypted data unchanged. In version 2 it has a label
+of its own and the size, so neither version nor size can be changed. SQL reads the size too, in
+``fencepost_sealing_fault`` and the relay's ``outbox.sql``.
 
 The check value distinguishes keys with the same id, which is common with names like ``key1``.
 Releases up to 0.2.0 wrote a fully random nonce, which matches no check value.
@@ -35,13 +38,16 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
 
+from fencepost.encryption import deflate
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 
 KEY_BYTES: Final = 32
 MAX_KEY_ID_LENGTH: Final = 32
 KEY_ID_PATTERN: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{MAX_KEY_ID_LENGTH}}}", re.ASCII)
 
-_BLOB_FORMAT_VERSION: Final = 1
+_PLAIN_VERSION: Final = 1
+_COMPRESSED_VERSION: Final = 2
+_SIZE_BYTES: Final = 4
 _NONCE_BYTES: Final = 12
 _GCM_TAG_BYTES: Final = 16
 _WRAPPED_KEY_BYTES: Final = KEY_BYTES + _GCM_TAG_BYTES
@@ -100,34 +106,60 @@ def key_check_value(key: bytes) -> bytes:
     return derive_key(key, join_length_prefixed("fencepost.check-value.v1"))[:8]
 
 
-def seal_blob(data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes) -> bytes:
+def seal_blob(
+    data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes, compress: bool = False
+) -> bytes:
     """Encrypt with a new data key. ``place`` is the AAD of that key, ``aad`` that of the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
     data_key = random[:KEY_BYTES]
     nonce = random[KEY_BYTES:]
-    head = _wrap_data_key(data_key, key=key, key_id=key_id, place=place)
-    return head + nonce + AESGCM(data_key).encrypt(nonce, data, aad)
+    version = _PLAIN_VERSION
+    size = b""
+    if compress and (packed := deflate.pack(data)):
+        version = _COMPRESSED_VERSION
+        size = len(data).to_bytes(_SIZE_BYTES)
+        aad = _compressed_aad(aad, len(data))
+        data = packed
+    head = _wrap_data_key(data_key, version, key=key, key_id=key_id, place=place)
+    return head + size + nonce + AESGCM(data_key).encrypt(nonce, data, aad)
 
 
 def unseal_blob(blob: bytes, *, key: bytes, place: bytes, aad: bytes) -> bytes:
     """Decrypt the result of ``seal_blob``, or raise UndecryptableError or WrongKeyError."""
     key_id = key_id_of_blob(blob)
     start = 6 + len(key_id) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
+    size = unpacked_size(blob)
+    if size is not None:
+        aad = _compressed_aad(aad, size)
+        start += _SIZE_BYTES
     if len(blob) < start + _NONCE_BYTES + _GCM_TAG_BYTES:
         raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE)
     data_key = _unwrap_data_key(blob, key, key_id, place)
     nonce = blob[start : start + _NONCE_BYTES]
     try:
-        return AESGCM(data_key).decrypt(nonce, blob[start + _NONCE_BYTES :], aad)
+        data = AESGCM(data_key).decrypt(nonce, blob[start + _NONCE_BYTES :], aad)
     except InvalidTag:
         raise UndecryptableError(_DAMAGED_CIPHERTEXT_MESSAGE) from None
+    return data if size is None else deflate.unpack(data, size)
+
+
+def unpacked_size(blob: bytes) -> int | None:
+    """Return the size that a compressed blob states, unchecked. Return None for any other blob."""
+    if not blob or blob[0] != _COMPRESSED_VERSION:
+        return None
+    start = 6 + int.from_bytes(blob[5:6]) + _NONCE_BYTES + _WRAPPED_KEY_BYTES
+    return int.from_bytes(blob[start : start + _SIZE_BYTES])
+
+
+def _compressed_aad(aad: bytes, size: int) -> bytes:
+    return join_length_prefixed("fencepost.compressed.v1", size.to_bytes(_SIZE_BYTES), aad)
 
 
 def rewrap_data_key(blob: bytes, *, old_key: bytes, key: bytes, key_id: str, place: bytes) -> bytes:
     """Wrap a blob's data key with a different key, leaving the bytes after the header unchanged."""
     data_key = _unwrap_data_key(blob, old_key, key_id_of_blob(blob), place)
     rest = blob[_offset_after_key_id(blob) + _NONCE_BYTES + _WRAPPED_KEY_BYTES :]
-    return _wrap_data_key(data_key, key=key, key_id=key_id, place=place) + rest
+    return _wrap_data_key(data_key, blob[0], key=key, key_id=key_id, place=place) + rest
 
 
 def key_id_of_blob(blob: bytes) -> str:
@@ -138,7 +170,7 @@ def key_id_of_blob(blob: bytes) -> str:
 @lru_cache(maxsize=64)
 def _key_id_from_header(blob: bytes) -> str:
     end = _offset_after_key_id(blob)
-    if blob[0] > _BLOB_FORMAT_VERSION:
+    if blob[0] > _COMPRESSED_VERSION:
         raise KeyUnavailableError(
             f"this is sealed in form {blob[0]}, newer than this version of Fencepost reads:"
             " upgrade this process"
@@ -158,15 +190,17 @@ def key_wraps_blob(key: bytes, blob: bytes) -> bool:
     )
 
 
-def _wrap_data_key(data_key: bytes, *, key: bytes, key_id: str, place: bytes) -> bytes:
+def _wrap_data_key(
+    data_key: bytes, version: int, *, key: bytes, key_id: str, place: bytes
+) -> bytes:
     label = bytes((len(key_id),)) + key_id.encode("ascii")
-    check = zlib.crc32(bytes((_BLOB_FORMAT_VERSION,)) + label)
+    check = zlib.crc32(bytes((version,)) + label)
     nonce = key_check_value(key)[:_KEY_CHECK_VALUE_BYTES] + os.urandom(
         _NONCE_BYTES - _KEY_CHECK_VALUE_BYTES
     )
     aad = join_length_prefixed("fencepost.data-key.v1", place, key_id)
     wrapped = AESGCM(derive_key(key, aad)).encrypt(nonce, data_key, aad)
-    return bytes((_BLOB_FORMAT_VERSION,)) + check.to_bytes(4, "big") + label + nonce + wrapped
+    return bytes((version,)) + check.to_bytes(4, "big") + label + nonce + wrapped
 
 
 def _unwrap_data_key(blob: bytes, key: bytes, key_id: str, place: bytes) -> bytes:

@@ -115,7 +115,7 @@ def test_another_key_with_the_same_id_is_waited_for() -> None:
 def test_a_newer_form_waits_for_a_worker_that_reads_it(keyring: Keyring) -> None:
     blob = seal(keyring)
     end = 6 + blob[5]
-    newer = b"\x02" + zlib.crc32(b"\x02" + blob[5:end]).to_bytes(4, "big") + blob[5:]
+    newer = b"\x03" + zlib.crc32(b"\x03" + blob[5:end]).to_bytes(4, "big") + blob[5:]
     with pytest.raises(KeyUnavailableError, match="newer"):
         open_(keyring, newer)
 

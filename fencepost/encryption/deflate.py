@@ -1,0 +1,50 @@
+"""Compresses data before it is encrypted, where that pays. Every Python has zlib."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+from fencepost.errors import UndecryptableError
+
+MIN_BYTES: Final = 3900
+"""From here on, PostgreSQL would cut a payload into TOAST rows, which costs as much as zlib."""
+MAX_BYTES: Final = 65 * 1024**2
+"""Room for the highest limit on payloads, and an outbox row's references."""
+
+_LEVEL: Final = 1
+_RAW_DEFLATE: Final = -15  # without a checksum, since the cipher has one
+_MAX_RATIO: Final = 0.9
+_SAMPLE_BYTES: Final = 512
+_MAX_SAMPLE_RATIO: Final = 0.75  # base64 of random bytes stays above this
+_MIN_QUOTES_IN_SAMPLE: Final = 12
+
+
+def pack(data: bytes) -> bytes | None:
+    """Return the data compressed, or None if that does not pay."""
+    if not MIN_BYTES <= len(data) <= MAX_BYTES or not _looks_compressible(bytes(data)):
+        return None
+    packed = zlib.compress(data, _LEVEL, _RAW_DEFLATE)
+    return packed if len(packed) <= _MAX_RATIO * len(data) else None
+
+
+def unpack(packed: bytes, size: int) -> bytes:
+    """Return exactly ``size`` bytes, or raise UndecryptableError without unpacking the excess."""
+    stream = zlib.decompressobj(_RAW_DEFLATE)
+    try:
+        data = stream.decompress(packed, min(size, MAX_BYTES) + 1)
+    except zlib.error:
+        raise UndecryptableError("this was not compressed correctly") from None
+    if len(data) != size or not stream.eof or stream.unused_data:
+        raise UndecryptableError(f"this does not unpack to the {size} bytes that were published")
+    return data
+
+
+def _looks_compressible(data: bytes) -> bool:
+    """Judge by samples, because zlib is slowest on data that it cannot shrink."""
+    spread = data[:: len(data) // _SAMPLE_BYTES]
+    if spread.count(b'"') >= _MIN_QUOTES_IN_SAMPLE:  # JSON with many fields needs no trial
+        return True
+    middle = len(data) // 2
+    trial = zlib.compress(data[middle : middle + _SAMPLE_BYTES], _LEVEL, _RAW_DEFLATE)
+    return len(trial) <= _MAX_SAMPLE_RATIO * _SAMPLE_BYTES
