@@ -18,6 +18,7 @@ def configure(
     keys: str | _Secret | None = None,
     schema: str | None = None,
     outbox: bool | None = None,
+    outbox_compression: bool | None = None,
     node_name: str | None = None,
     max_payload_bytes: int | None = None,
 ) -> None:
@@ -37,6 +38,7 @@ def configure(
         keys=keys,
         schema=schema,
         outbox=outbox,
+        outbox_compression=outbox_compression,
         node_name=node_name,
         max_payload_bytes=max_payload_bytes,
     )

@@ -46,8 +46,8 @@ TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 _SQL: Final = load_named_statements("publishing/publish.sql")
 _SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 _MAX_EVENTS_PER_STATEMENT: Final = 1000
-# How long a producer caches which encryption keys the workers have. They may get new keys at any
-# time.
+# How long a producer caches which encryption keys the workers have, and whether to compress. Both
+# may change at any time.
 _WORKER_KEYS_TTL_NANOSECONDS: Final = 60_000_000_000
 _CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_SHARED_CHECK_NANOSECONDS: Final = 250_000_000  # for all events of a shared commit
@@ -379,7 +379,9 @@ def _write_to_outbox(
         "idempotency_key": event.idempotency_key,
         "subscription": event.subscription,
         "traceparent": trace and trace.for_outbox(),
-        "encrypted": outbox_rows.encrypt_payload_and_refs(row, producer.keyring),
+        "encrypted": outbox_rows.encrypt_payload_and_refs(
+            row, producer.keyring, compress=producer.compress
+        ),
     }
     yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.insert, producer.schema), parameters
     return row.event_id
@@ -483,20 +485,22 @@ def _producer_for_database(producer: Producer, database: object) -> StatementGen
 
 
 def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementGenerator[Producer]:
-    """Read and cache which keys the workers have, and the catalogue's version.
+    """Read and cache the workers' keys, the catalogue's version, and whether to compress.
 
     Each is skipped if this login may not read it.
     """
     schema = producer.schema
-    ((can_read_keys, can_read_schemas),) = yield _SQL.read_rights, {"schema": schema}
+    (rights,) = yield _SQL.read_rights, {"schema": schema}
+    can_read_keys, can_read_schemas, can_read_compression = rights
     statement = _SQL.read_keys_and_version.format(
         keys=_SQL.worker_keys if can_read_keys else "NULL",
         version=_SQL.catalogue_version if can_read_schemas else "NULL",
+        compress=_SQL.is_compressing if can_read_compression else "false",
     )
-    ((keys, version),) = yield _qualify_sql_with_schema(statement, schema), {}
+    ((keys, version, compress),) = yield _qualify_sql_with_schema(statement, schema), {}
     read_at = producer.clock() if can_read_schemas else None
     catalogue = _JsonSchemaCache(schema, version, read_at)
-    return producer.cache_for(database, json.loads(keys or "[]"), catalogue)
+    return producer.cache_for(database, json.loads(keys or "[]"), catalogue, compress=compress)
 
 
 @dataclass(slots=True)
@@ -784,6 +788,8 @@ class Producer:
     """Internal: set by ``cache_for``."""
     to_outbox: bool = False
     """Whether events go to the table ``fencepost_outbox``, from which a worker relays them."""
+    compress: bool = False
+    """Whether to compress payloads for ``fencepost_outbox``. Otherwise the database decides."""
     _by_database: dict[object, tuple[int, Producer]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -798,6 +804,7 @@ class Producer:
             node=settings.node_name,
             max_payload_bytes=settings.max_payload_bytes,
             to_outbox=settings.outbox,
+            compress=settings.outbox and settings.outbox_compression,
         )
 
     def check(self, event: NewEvent) -> object:
@@ -835,12 +842,15 @@ class Producer:
         database: object,
         rows: Sequence[Sequence[Any]],
         catalogue: _JsonSchemaCache | None = None,
+        *,
+        compress: bool = False,
     ) -> Producer:
         """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
         cached = replace(
             self,
             keyring=self.keyring.with_sealing_key_workers_have(rows, "payloads"),
             catalogue=catalogue or _JsonSchemaCache(),
+            compress=compress,
         )
         self._by_database[database] = self.clock() + _WORKER_KEYS_TTL_NANOSECONDS, cached
         return cached
@@ -857,6 +867,7 @@ class Producer:
             event_id=event_id,
             content_type=event.content_type,
             event_type=event.event_type,
+            compress=self.compress,
         )
         mac = None
         if event.idempotency_key is not None:

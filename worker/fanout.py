@@ -332,6 +332,7 @@ class FanOutStep:
             event_id=row.event_id,
             content_type=row.content_type,
             event_type=row.event_type,
+            compress=row.may_compress,
         )
         mac = None
         if row.is_keyed:

@@ -56,7 +56,7 @@ from fencepost.store.health import diagnoses, mail
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
 from fencepost.store.pooling import is_transaction_pooled
-from fencepost.store.publishing import publish
+from fencepost.store.publishing import compression, publish
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.store.sending.workers import (
@@ -217,6 +217,7 @@ def _check_single_database(
     yield from check_unsent_mail(conn)
     yield from check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once
+        yield from check_compression_chosen(conn)
         yield from check_tenant_urls_allowed(conn, settings)
         yield from check_client_cert_expiry(conn)
         yield from check_mail_tried_recently(owner or conn, settings)
@@ -358,6 +359,17 @@ def check_publish_limits_match(
                 f" {getattr(settings, name):d}; producers use the database's value",
                 "run: fencepost migrate, with the intended settings",
             )
+
+
+def check_compression_chosen(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+    """Suggest compression to an upgraded installation, until somebody turns it on or off."""
+    if compression.read_choice(conn) is None:
+        yield DoctorFinding(
+            "warning",
+            "compression",
+            "payloads are stored uncompressed, which takes more disk and WAL",
+            "once you will not return to 0.5.0, run: fencepost compression on (or off, to decline)",
+        )
 
 
 def check_revision_and_triggers(conn: Connection[Any]) -> Iterator[DoctorFinding]:
@@ -868,6 +880,14 @@ def _compare_revision_limits_clock(
             "publishing",
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
+        )
+    can_compress = min(ours, theirs) >= compression.REVISION
+    if can_compress and bool(compression.read_choice(conn)) != bool(compression.read_choice(other)):
+        yield DoctorFinding(
+            "warning",
+            "compression",
+            f"it is on for only one of this node and node {name}",
+            "run: fencepost compression on (or off)",
         )
     before = database_checks.read_postgres_server_info(other).clock
     clock = database_checks.read_postgres_server_info(conn).clock

@@ -47,6 +47,7 @@ MODULE_AND_HELP_BY_COMMAND: Final = {
     "user": ("accounts", "Manage dashboard users."),
     "token": ("accounts", "Manage API tokens."),
     "keys": ("keys", "Generate, list and rotate encryption keys."),
+    "compression": ("compression", "Choose whether payloads are stored compressed."),
     "node": ("node", "Spread Fencepost over several databases."),
     "bench": ("bench", "Measure delivery throughput and latency on this machine."),
     "doctor": ("doctor", "Diagnose problems with this installation."),

@@ -63,7 +63,7 @@ class Row:
         published: when it was published, on this process's monotonic clock.
         inserted: when it was inserted, if known. That is earlier if it was committed late.
         undated_since: the last read that did not find it, if it has no usable time of its own.
-        size: the bytes of all its columns.
+        size: the bytes of all its columns, before any compression.
         checksum: of its content as it was read, computed by the source.
         is_left: the row is too large to copy and stays in the outbox; its content was not read.
         was_encrypted: ``publish`` encrypted the row, and the relay has decrypted it.
@@ -229,11 +229,12 @@ def event_type_if_valid(row: Row) -> str | None:
 # version must decrypt.
 
 
-def encrypt_payload_and_refs(row: Row, keyring: Keyring) -> bytes:
+def encrypt_payload_and_refs(row: Row, keyring: Keyring, *, compress: bool = False) -> bytes:
     """Encrypt a row's payload and references, bound to its id, type, content type and tenant."""
     return keyring.seal_with_context(
         _pack_length_prefixed((row.refs or "").encode(), row.plaintext_payload or b""),
         context=_encryption_context(row),
+        compress=compress,
     )
 
 

@@ -102,6 +102,11 @@ class Settings:
         " [relay](../guides/relay.md)",
         default="0",
     )
+    outbox_compression: bool = declare_setting(
+        read.parse_bool,
+        "`1` makes `publish()` [compress](outbox.md#from-python) what it writes to that table",
+        default="0",
+    )
     home: Path = declare_setting(
         read.parse_folder,
         "folder for the embedded database and generated keys",

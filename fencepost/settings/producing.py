@@ -18,7 +18,15 @@ from fencepost.settings.table import CONFIG_FILE_ENV_VAR, ENV_PREFIX, gather_set
 
 PRODUCER_SETTING_NAMES: Final = frozenset(
     ENV_PREFIX + name
-    for name in ("KEYS", "SCHEMA", "OUTBOX", "NODE_NAME", "MAX_PAYLOAD_BYTES", "HOME")
+    for name in (
+        "KEYS",
+        "SCHEMA",
+        "OUTBOX",
+        "OUTBOX_COMPRESSION",
+        "NODE_NAME",
+        "MAX_PAYLOAD_BYTES",
+        "HOME",
+    )
 )
 
 # A producer never connects to this URL. It only checks whether the variable is set.

@@ -29,6 +29,7 @@ from fencepost.store.connections import (
 from fencepost.store.installation import ddl, grants, objects, rights
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.pooling import is_transaction_pooled
+from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
 
 DATABASE_ROLES = rights.NON_TENANT_ROLES
@@ -92,6 +93,8 @@ def migrate(
                 _run_pending_migrations(url, schema, patience, is_new=current is None)
             _write_revision_to_pg_catalog(conn, patience)
             repairs.restore_seed_rows_and_triggers(conn, patience)
+            if current is None:
+                compression.save_choice(conn, compress=True)
             if not _list_replication_subscribers(conn, schema):
                 repairs.unpartition_trail(conn)
     return head_revision()

@@ -6,7 +6,7 @@ import requests
 from support.commands import Commands, findings
 from support.dashboard import Api, portal_client, start, stop
 from support.ports import free_port
-from support.programs import PREVIOUS, of_release
+from support.programs import PREVIOUS, as_if_upgraded, of_release
 
 UNSENT = {"type": "a.*", "from": "-1h"}
 
@@ -123,6 +123,7 @@ def test_the_release_before_lists_a_discard_but_offers_no_wider_one(
     draft, running = (post(operator, "/discards", unsent="1", **UNSENT).location for _ in range(2))
     assert post(operator, f"{running}/start", reason="wrong", confirm="0").status_code == 303
     bind = f"127.0.0.1:{free_port()}"
+    as_if_upgraded(db_url)
     old = of_release(PREVIOUS, environ(db_url, bind=bind, dashboard_processes=1))
     user = {"Cookie": f"fencepost_session={operator.get_cookie('fencepost_session').value}"}
     token = {"Authorization": f"Bearer {records.token('admin')}"}

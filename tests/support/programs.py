@@ -20,6 +20,7 @@ from typing import Any, Final, Self
 import psutil
 from psycopg import Connection
 
+from fencepost.store.connections import connect
 from support import receiver
 from support.receiver import Received
 from support.waiting import eventually
@@ -193,3 +194,10 @@ def command_as(environ: Mapping[str, str], log: Path, *arguments: str) -> None:
     """Run a command of the release that ``environ`` is of."""
     with Running([sys.executable, "-P", "-m", "fencepost", *arguments], environ, log) as program:
         assert program.wait() == 0
+
+
+def as_if_upgraded(url: str) -> None:
+    """Undo that a new database compresses, so that the release before may run on it."""
+    with connect(url, role="owner") as conn:
+        conn.execute("UPDATE webhook_publish_settings SET compress = NULL")
+        conn.execute("UPDATE fencepost_schema_version SET serves_from = DEFAULT")

@@ -160,6 +160,7 @@ class SourceEventWriter:
             self._connect_to_node, clock=context.clock, pools=context.node_pools
         )
         self._context = context
+        self._producer = context.producer
         self._lease = lease
         self._requeue_relayed_rows = unmark
         self._fleet = Fleet()
@@ -302,6 +303,7 @@ class SourceEventWriter:
                 clock=self._context.clock,
             )
         self.max_payload_bytes = prepared.rules.max_payload_bytes
+        self._producer = replace(self._producer, compress=prepared.compress)
         if set(prepared.homes.values()) - {node.name for node in self._fleet}:
             self._refresh_fleet_nodes(prepared)
         return prepared
@@ -315,7 +317,7 @@ class SourceEventWriter:
         self, row: Row, identity: Identity, prepared: OwnerFactsForBatch, writes: _Writes
     ) -> ValidatedOutboxRow | None:
         """Validate and encrypt a row. If it is to make no event, note that in ``writes``."""
-        producer = self._context.producer
+        producer = self._producer
         if identity.id != row.event_id:
             row = replace(row, event_id=identity.id, original_id=row.original_id or row.event_id)
         try:

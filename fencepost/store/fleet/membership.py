@@ -38,6 +38,7 @@ from fencepost.store.installation import ddl
 from fencepost.store.installation.checks import has_no_wal_retention_limit
 from fencepost.store.lists import fetch_column, fetch_value
 from fencepost.store.pooling import is_transaction_pooled
+from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import holds, unsent
 from fencepost.text import quote_name
@@ -291,6 +292,13 @@ def _try_membership_lock(conn: Connection[Any]) -> bool:
     )
 
 
+def keep_members(owner: Connection[Any]) -> None:
+    """Let no node join or leave until this transaction ends, or raise ConflictError."""
+    query = "SELECT pg_try_advisory_xact_lock(%(key)s)"
+    if not fetch_value(owner, query, {"key": _MEMBERSHIP_LOCK_KEY}):
+        raise ConflictError("a node is joining or leaving; try again when it has finished")
+
+
 def _take_membership_lock(owner: Connection[Any]) -> None:
     if not _try_membership_lock(owner):
         raise ConflictError("another node is joining or leaving; try again when it has finished")
@@ -329,6 +337,8 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
             " or set that at your provider, and restart it"
         )
     _check_login_privileges(new.owner_url, owner, node)
+    if not compression.admits_old_programs(owner):
+        compression.check_no_old_workers(node)
     if fleet and new.owner_name not in {None, fleet.owner.name}:
         raise ConflictError(f"the owner is called {fleet.owner.name}, and cannot be renamed")
     first_owner_name = new.owner_name or DEFAULT_OWNER_NODE_NAME
@@ -444,6 +454,7 @@ def _start_replication(
         if not is_member:
             node.execute(_SQL.forget_lateness)
         node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
+        compression.copy_choice(owner, node)
         holds.exchange_holds(owner, node)
         unsent.copy_finished_rules(owner, node)
         subscribe(name=_sql_identifier(slot))

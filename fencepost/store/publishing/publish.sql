@@ -13,13 +13,17 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
 -- name: read_rights
--- Whether the login may call webhook_worker_keys and webhook_refusing_schema. A database at an older revision lacks them, and
+-- Whether the login may call these functions. A database at an older revision lacks them, and
 -- some logins are only allowed to publish.
 SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
-       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE');
+       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE'),
+       has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_is_compressing'), 'EXECUTE');
 
 -- name: read_keys_and_version
-SELECT ({keys})::text, ({version})::text;
+SELECT ({keys})::text, ({version})::text, {compress};
+
+-- name: is_compressing
+{schema}.webhook_is_compressing()
 
 -- name: worker_keys
 SELECT json_agg(json_build_array(key_checks)) FROM {schema}.webhook_worker_keys()

@@ -60,6 +60,7 @@ class OwnerFactsForBatch:
 
     now: datetime
     rules: EventValidationRules
+    compress: bool
     added_at: datetime
     taken: Collection[UUID]
     homes: Mapping[str, str]
@@ -96,6 +97,7 @@ def read_facts_from_owner_node(
         now,
         max_bytes,
         require_sealed,
+        compress,
         added_at,
         taken,
         homes,
@@ -107,6 +109,7 @@ def read_facts_from_owner_node(
     return OwnerFactsForBatch(
         now=now,
         rules=EventValidationRules(max_bytes, require_sealed, schemas or {}, codec),
+        compress=compress,
         added_at=added_at,
         taken=taken,
         homes=homes or {},

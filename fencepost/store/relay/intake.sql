@@ -2,8 +2,8 @@
 
 -- name: prepare
 -- Runs on the owner node. Returns which of a batch's event ids are taken, which node each tenant lives on, and the
--- rules for publishing: the size limit, whether encryption is required, and the event types' schemas.
-SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed,
+-- rules for publishing: the size limit, whether encryption is required, whether to compress, and the event types' schemas.
+SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRUE,
        s.created_at, ARRAY({taken}),
        (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
        (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL THEN date_part('epoch', fencepost_now() - t.created_at) END)

@@ -352,6 +352,7 @@ class SourceOutboxTable:
 def _expand(statement: str) -> str:
     """Return a statement as it is sent, without its layout: psycopg caches only short queries."""
     query = f"{_SQL.begin}\n{statement}".replace("{checksum}", _SQL.checksum)
+    query = query.replace("{encrypted_size}", _SQL.encrypted_size)
     query = query.replace("{is_waiting}", _SQL.is_waiting).replace("{has_time}", _SQL.has_time)
     return " ".join(line.partition("-- ")[0].strip() for line in query.splitlines())
 

@@ -56,7 +56,7 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
        SELECT o.*, o.size <= %(max_row_bytes)s AS fits, row_number() OVER oldest AS place, sum(o.size) OVER oldest - o.size AS before,
               count(*) OVER () AS count
          FROM (SELECT o.*, coalesce(octet_length(o.payload), 0)::bigint + coalesce(octet_length(o.binary_payload), 0)
-                           + coalesce(octet_length(o.encrypted), 0) + coalesce(octet_length(o.event_type), 0)
+                           + coalesce({encrypted_size}, 0) + coalesce(octet_length(o.event_type), 0)
                            + coalesce(octet_length(o.tenant), 0)
                            + coalesce(octet_length(o.content_type), 0) + coalesce(octet_length(o.idempotency_key), 0)
                            + coalesce(octet_length(o.refs::text), 0)
@@ -64,6 +64,13 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
                  FROM ({rows}
                       ) o) o
        WINDOW oldest AS (ORDER BY o.id)) r ON r.before < %(max_bytes)s
+
+-- name: encrypted_size
+-- A compressed value counts with the size that it unpacks to. fencepost/encryption/sealing.py has its layout.
+greatest(octet_length(encrypted),
+         CASE WHEN octet_length(encrypted) > 6 AND substring(encrypted FOR 1) = decode('02', 'hex')
+              THEN ('x' || encode(substring(encrypted FROM 67 + get_byte(substring(encrypted FOR 6), 5) FOR 4), 'hex'))
+                   ::bit(32)::bigint END)
 
 -- name: checksum
 -- Shows whether a row is still the one that was read. Unlike xmin, it ignores columns that we do not send.
@@ -105,9 +112,9 @@ SELECT * FROM (SELECT * FROM {table} o WHERE o.id > {start} ORDER BY o.id LIMIT 
    FROM (SELECT (SELECT id FROM {table} WHERE id > %(newest)s::bigint ORDER BY id DESC LIMIT 1), {start} AS start OFFSET 0) n)
 
 -- name: count_by_tenant
-SELECT convert_to(o.tenant, %(encoding)s), count(*), sum(o.size)
+SELECT convert_to(o.tenant, %(encoding)s), count(*), sum(o.size)::bigint
   FROM (SELECT coalesce(tenant::text, '') AS tenant, relayed_at,
-               coalesce(octet_length(payload), octet_length(binary_payload), octet_length(encrypted), 0) AS size
+               coalesce(octet_length(payload), octet_length(binary_payload), {encrypted_size}, 0) AS size
           FROM {table} WHERE id > %(after)s::bigint ORDER BY id LIMIT 200000) o
  WHERE {is_waiting} AND octet_length(o.tenant) <= 1000 AND o.tenant <> ALL (%(without)s::text[])
  GROUP BY o.tenant

@@ -13,6 +13,7 @@ from psycopg.rows import class_row
 
 from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.sealing import unpacked_size
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.relay import identity, rows
 from fencepost.relay.rows import RefusalCode, RefusedRowSummary, Row, RowRefusedError
@@ -89,10 +90,14 @@ def read_rows_to_retry(
     }
     decrypted_rows = []
     retrying = conn.execute(_SQL.list_retrying, params, binary=True).fetchall()
+    unpacked_bytes = 0
     for id_, original_id, sealed, age in retrying:
+        if unpacked_bytes >= MAX_RELAY_BATCH_BYTES:
+            break
         try:
             row = rows.unseal_refused_row(sealed, keyring, event_id=id_, published=now - age)
             decrypted_rows.append(replace(row, original_id=original_id))
+            unpacked_bytes += unpacked_size(row.encrypted or b"") or 0
         except (KeyUnavailableError, UndecryptableError) as error:
             is_key_missing = isinstance(error, KeyUnavailableError)
             code = RefusalCode.KEY_MISSING if is_key_missing else RefusalCode.UNDECRYPTABLE

@@ -13,6 +13,7 @@ import psycopg
 from psycopg import Connection
 from psycopg.rows import args_row, scalar_row, tuple_row
 
+from fencepost.encryption import deflate
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
@@ -27,6 +28,7 @@ from fencepost.expressions.sandbox import (
 )
 from fencepost.store.history.events import read_stored_refs
 from fencepost.store.lists import fetch_all
+from fencepost.store.publishing import compression
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,
@@ -88,6 +90,8 @@ def store_transformed_bodies(
     """
     if not bodies:
         return set(), {}
+    has_large = any(len(body.data) >= deflate.MIN_BYTES for _, body in bodies)
+    compress = has_large and bool(compression.read_choice(conn))
 
     def write_batch(batch: Sequence[tuple[ClaimedDelivery, TransformedBody]]) -> list[UUID]:
         leases = [claimed.lease for claimed, _ in batch]
@@ -98,7 +102,7 @@ def store_transformed_bodies(
             "content_types": encode_text_array(body.content_type for _, body in batch),
             "sealed": encode_bytea_array(
                 keyring.seal_with_context(
-                    body.data, context=("body", str(claimed.lease.delivery_id))
+                    body.data, context=("body", str(claimed.lease.delivery_id)), compress=compress
                 )
                 for claimed, body in batch
             ),

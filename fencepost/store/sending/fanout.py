@@ -78,7 +78,7 @@ class OutboxRow:
     payload: bytes | None = field(repr=False)
     key_id: str | None
     stored: bytes | None = field(repr=False)
-    stored_size: int | None
+    may_compress: bool
     clear_refs: dict[str, str] | None = field(repr=False)
     sealed_refs: bytes | None = field(repr=False)
     is_keyed: bool  # the event has an idempotency key
@@ -417,11 +417,11 @@ def _to_sealed_payload(row: OutboxRow, sealed: NewlySealedPayload | None) -> Sea
         traceparent=row.traceparent,
         tracestate=row.tracestate,
         sealed=row.stored or None,
-        size=row.stored_size or 0,
+        size=0 if row.stored is None else row.size,
     )
     if sealed is not None:
         payload.sealed = b""
-        payload.size = len(sealed.sealed)
+        payload.size = row.size
         payload.opened = row.payload
     return payload
 

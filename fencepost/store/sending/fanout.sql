@@ -66,7 +66,8 @@ SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {is_ready}
 WITH {held}
 SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
-       p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END, length(p.sealed),
+       p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END,
+       (SELECT s.compress FROM webhook_publish_settings s) IS TRUE AS may_compress,
        r.clear, r.sealed, e.is_keyed, e.is_for_one,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.event_type IN (SELECT t.name FROM webhook_event_types t WHERE t.validation <> 'off') AS is_checked,

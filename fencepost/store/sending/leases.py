@@ -771,7 +771,7 @@ class SealedPayload:
 
     Attributes:
         sealed: the ciphertext. None if it was erased or too large to read, empty once decrypted.
-        size: the stored payload's size in bytes, or 0 if it was erased.
+        size: the payload's bytes as published, or 0 if it was erased.
         opened: the plaintext, which all of the event's deliveries share.
     """
 
@@ -783,10 +783,6 @@ class SealedPayload:
     sealed: bytes | None = field(repr=False)
     size: int = 0
     opened: bytes | None = field(default=None, repr=False)
-
-    def __post_init__(self) -> None:
-        if self.sealed:
-            self.size = len(self.sealed)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

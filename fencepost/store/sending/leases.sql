@@ -811,7 +811,8 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
 
 -- name: read_payloads
 SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
-       CASE WHEN length(p.sealed) > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END, coalesce(length(p.sealed), 0)
+       CASE WHEN e.payload_bytes > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END,
+       CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END
   FROM (SELECT unnest(%(event_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_events e ON e.id = i.id
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;

@@ -154,12 +154,14 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_publish_json", "webhook_publish_sealed_many", "webhook_worker_keys",
             "webhook_publish_sealed_for", "webhook_publish_sealed_many_for",
             "webhook_publish_refusal", "webhook_refusing_schema", "webhook_is_key_used",
+            "webhook_is_compressing",
         },
         "tenant": {
             "webhook_payload_keys", "webhook_worker_keys", "webhook_publish_test",
             "webhook_publish_sealed_many_for", "webhook_refusing_schema", "webhook_is_key_used",
             "webhook_listen", "webhook_worker_revisions", "webhook_closed_types",
             "webhook_closed_periods", "webhook_read_environment", "webhook_has_older_publisher",
+            "webhook_is_compressing",
         },
     }  # fmt: skip
     allowed["worker"] |= {
