@@ -20,6 +20,7 @@ from fencepost.bench.database import (
     running_workers,
     temporary_database,
 )
+from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     HANGING_SUBSCRIPTION_NAME,
@@ -30,7 +31,7 @@ from fencepost.publish import Producer, publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups
 
-PAYLOAD = {"text": "x" * 500}
+PAYLOAD = {"text": generate_payloads(500)[0]}
 WARM_UP_SECONDS = 3.0
 WAITS = """
 SELECT percentile_cont(ARRAY[0.5, 0.99])

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from disturbances import Installation, subscribe
 
+from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.responder import build_response
 from wire import Client, read_message, request
 
@@ -89,7 +90,7 @@ class Bystanders:
     async def _publish(self, name: str, delays: Delays, *, is_timed: bool) -> None:
         number, status, arrived = next(self._numbers), "no answer", math.inf
         arrival = self._arrivals[number] = asyncio.get_running_loop().create_future()
-        payload = {"number": number, "text": "x" * 500}
+        payload = {"number": number, "text": generate_payloads(500)[0]}
         call = request("POST", "/api/v1/events/bench.small", self._headers[name], payload)
         client, began = self._idle.pop() if self._idle else Client(self._port), time.perf_counter()
         with suppress(TimeoutError):

@@ -22,10 +22,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fencepost.bench import outage
+from fencepost.bench import lifetime, outage
 from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
 from fencepost.bench.overload import measure_overload
+from fencepost.bench.payloads import read_payloads
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
@@ -37,6 +38,7 @@ from fencepost.bench.results import (
     PublishBenchmarkResults,
     describe_machine,
 )
+from fencepost.bench.stages import STAGES
 from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
@@ -61,6 +63,13 @@ ROWS = (
         (part, name, f"{scenario.capitalize()}: {label}")
         for part, scenario in OUTAGES.items()
         for name, label in outage.FIGURE_LABELS[scenario].items()
+    ),
+    ("lifetime", "rate", "Committed and delivered while as many expire, per s"),
+    ("lifetime", "backlog", "Expired from a backlog, per s"),
+    *(
+        ("lifetime", f"{name} {stage}", f"Per event, {stage}: {label}")
+        for name, label in lifetime.COST_LABELS.items()
+        for stage in (*STAGES, "total")
     ),
     ("transaction", "outbox", "No worker, commits/s with a plain outbox table"),
     ("transaction", "sql share", "… by SQL, as a share of that"),
@@ -169,7 +178,10 @@ def call(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
 def commit(python: str, args: argparse.Namespace) -> Figures:
     """Publish in an application's transactions, and verify the data."""
     plan = BenchmarkPlan(
-        workers=args.workers, seconds=args.seconds, aged=AGED_DATABASE_EVENT_COUNT * args.aged
+        workers=args.workers,
+        seconds=args.seconds,
+        aged=AGED_DATABASE_EVENT_COUNT * args.aged,
+        keys=args.keys,
     )
     with temporary_database(plan, say=log, python=python) as db:
         runs, producers = measure_transactional_publish(db, plan)
@@ -179,6 +191,23 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
         found[f"{way} share"] = producers.per_second[way] / found["outbox"]
         found[f"{way} ms"] = added_ms
     return found | figures_of_runs(runs, "transaction-")
+
+
+def whole_life(python: str, args: argparse.Namespace) -> Figures:
+    """Publish, deliver and expire, with one worker. The baseline must be 0.5.0 or later."""
+    plan = BenchmarkPlan(
+        deliveries=args.deliveries,
+        aged=AGED_DATABASE_EVENT_COUNT * args.aged,
+        keys=args.keys,
+        database_delay=args.database_delay,
+    )
+    payloads = read_payloads(args.payloads) if args.payloads else []
+    found = lifetime.measure_lifetime(plan, payloads, say=log, python=python)
+    return {"rate": found.per_second, "backlog": found.backlog_expired_per_second} | {
+        f"{name} {stage}": cost
+        for name, costs in found.costs.items()
+        for stage, cost in costs.items()
+    }
 
 
 def relay(python: str, args: argparse.Namespace) -> Figures:
@@ -243,7 +272,8 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
             step=args.step,
         )
         return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
-    if run := {"transaction": commit, "overload": overload, "relay": relay}.get(part):
+    runs = {"transaction": commit, "overload": overload, "relay": relay, "lifetime": whole_life}
+    if run := runs.get(part):
         return run(python, args)
     if part in DRAINS:
         return drain(python, part, args)
@@ -314,7 +344,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", help="the other release's Python (default: this code alone)")
     parser.add_argument("--baseline-only", action="store_true")
-    parser.add_argument("--parts", nargs="+", choices=(*PARTS, "relay", *OUTAGES), default=PARTS)
+    parser.add_argument(
+        "--parts", nargs="+", choices=(*PARTS, "relay", "lifetime", *OUTAGES), default=PARTS
+    )
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--deliveries", type=int, default=8000, help="enough for 2 s or more")
@@ -327,6 +359,9 @@ def main() -> None:
     parser.add_argument(
         "--step", type=int, default=BenchmarkPlan().step, help="as in fencepost bench"
     )
+    parser.add_argument("--keys", choices=("random", "sorted"), default="random")
+    parser.add_argument("--payloads", type=Path, help="as in fencepost bench")
+    parser.add_argument("--database-delay", type=float, default=0.0, help="as in fencepost bench")
     parser.add_argument("--down", type=int, help="endpoints in outage-crowd (default: 5,000)")
     args = parser.parse_args()
     sides = {} if args.baseline_only else {"this": sys.executable}

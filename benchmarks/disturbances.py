@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import multiprocessing
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -26,7 +27,9 @@ from fencepost.store.configuration.subscriptions import add_subscription, pause_
 from fencepost.subscriptions.spec import parse_subscription_spec
 from wire import Client, request
 
-ORDER = {"lines": [{"sku": f"A{n}", "quantity": n, "text": "x" * 40} for n in range(150)]}
+ORDER = {
+    "lines": [{"sku": f"A{n}", "quantity": n, "text": secrets.token_hex(20)} for n in range(150)]
+}
 MAPPED = 'payload.lines.map(line, {"sku": line.sku, "n": line.quantity})'
 HEAVY = {
     "heavy transformations": {"transform": MAPPED},

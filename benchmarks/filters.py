@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import secrets
 import statistics
 import time
 from contextlib import closing
@@ -15,8 +16,10 @@ from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 
-_LINE: Final = {"sku": "SKU-10042", "text": "Team plan, one seat, monthly", "quantity": 3}
-_PAYLOAD: Final = json.dumps({"id": "in_1", "total": 120, "lines": [_LINE] * 27}).encode()
+_LINES: Final = [
+    {"sku": secrets.token_hex(12), "text": "Team plan, monthly", "quantity": 3} for _ in range(27)
+]
+_PAYLOAD: Final = json.dumps({"id": "in_1", "total": 120, "lines": _LINES}).encode()
 _FILTERS: Final = {
     "none": None,
     "type": 'event.type.startsWith("bench.")',

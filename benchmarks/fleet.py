@@ -30,6 +30,7 @@ from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.configuration.tenants import create_tenant
 from fencepost.store.history.verify import verify_database
+from fencepost.store.pooling import server_pid
 from fencepost.subscriptions.spec import parse_subscription_spec
 
 _TENANTS: Final = 102  # divisible among one, two and three nodes
@@ -107,7 +108,7 @@ class Contender:
         }
 
     def _cpu(self) -> Mapping[str, float]:
-        servers = [postmaster_pid(conn.info.backend_pid) for conn in self.conns]
+        servers = [postmaster_pid(server_pid(conn)) for conn in self.conns]
         senders = sum(process_cpu_seconds(pid) for (pid,) in self.conns[0].execute(_SENDERS))
         return {
             "  PostgreSQL, with publishing": sum(

@@ -26,12 +26,17 @@ from typing import Any
 
 import psycopg
 
+from fencepost.bench.payloads import generate_payloads
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 
 RANDOM_KEY = "gen_random_uuid()::text"
 SORTED_KEY = "fencepost_uuid7(clock_timestamp())::text"
-PUBLISH = "SELECT webhook_publish_json('a.b', to_jsonb(repeat('x', 498)), {}, tenant => 'acme');"
+PAYLOAD = generate_payloads(500)[0].encode().hex()  # in hex, since pgbench gives colons a meaning
+PUBLISH = (
+    f"SELECT webhook_publish_json('a.b', convert_from(decode('{PAYLOAD}', 'hex'), 'UTF8')::jsonb,"
+    " {}, tenant => 'acme');"
+)
 PAY = f"BEGIN;\nINSERT INTO invoices DEFAULT VALUES;\n{PUBLISH.format(RANDOM_KEY)}\nCOMMIT;"
 PENDING = """SELECT EXISTS (SELECT FROM webhook_outboxes)
                  OR EXISTS (SELECT FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL)"""

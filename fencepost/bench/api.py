@@ -31,6 +31,7 @@ from fencepost.bench.results import (
     LatencyPercentiles,
     PublishBenchmarkResults,
 )
+from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -144,7 +145,7 @@ def cpu_seconds_by_program(
     """Return the CPU seconds that each program has used so far, including this process."""
     if not results.has_proc_filesystem():
         return {}
-    server = results.postmaster_pid(conn.info.backend_pid)
+    server = results.postmaster_pid(server_pid(conn))
     pids = {**programs.pids, "PostgreSQL": server, **others}
     seconds_by_program = {
         name: results.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid

@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
 from typing import Any, Final
@@ -23,6 +24,8 @@ import psycopg
 from psycopg.pq import ExecStatus
 
 from fencepost import publish
+
+_parse_once: Final = cache(json.loads)
 
 _INSERT_INVOICE_SQL: Final = "INSERT INTO invoices (customer, number, amount) VALUES ($1, $2, 1999)"
 _PUBLISH_SQL_BY_METHOD: Final = {
@@ -35,13 +38,12 @@ _PUBLISH_SQL_BY_METHOD: Final = {
 }
 
 
-def invoice_payload(number: int, size: int) -> dict[str, object]:
-    """Return an invoice of about ``size`` bytes. "n" and "at" stay first, even in ``jsonb``."""
-    lines = [
-        {"id": f"il_{uuid.uuid4().hex}", "amount": 1999, "description": f"Seat {n}, December"}
-        for n in range(max(1, size // 96))
-    ]
-    return {"n": number, "at": round(time.monotonic(), 6), "lines": lines}
+def _make_key(kind: str) -> str:
+    """Return a UUID. A sorted one begins with the time, like a UUIDv7."""
+    key = uuid.uuid4()
+    if kind == "sorted":
+        key = uuid.UUID(bytes=(time.time_ns() // 1_000_000).to_bytes(6) + key.bytes[6:])
+    return str(key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,22 +54,23 @@ class SimulatedAppConnection:
     place: int  # this connection's index among the simulated application's connections
     clients: int
     tenants: list[str]
-    size: int
+    payloads: list[str]
+    keys: str
     event_type: str
 
     def run_timed_transactions(self, order: dict[str, Any]) -> dict[int, float]:
         """Run this client's share of a round. Return the seconds from BEGIN to COMMIT by event."""
-        invoice = invoice_payload(0, order.get("size", self.size))
-        lines = json.dumps(invoice["lines"])
+        payloads = order.get("payloads", self.payloads)
         before_commit = {}
         for number in self._paced_event_numbers(order):
+            data = payloads[number % len(payloads)]
             began = time.monotonic()
             tenant = self.tenants[number * 7919 % len(self.tenants)]
-            key = str(uuid.uuid4())
+            key = _make_key(self.keys)
             self._execute_sql("BEGIN")
             self._execute_sql(_INSERT_INVOICE_SQL, tenant, str(number))
             if order["way"] == "python":
-                invoice |= {"n": number, "at": round(began, 6)}
+                invoice = {"n": number, "at": round(began, 6), "data": _parse_once(data)}
                 refs = {"invoice": str(number)}
                 publish(
                     self.conn,
@@ -78,12 +81,15 @@ class SimulatedAppConnection:
                     refs=refs,
                 )
             elif statement := _PUBLISH_SQL_BY_METHOD.get(order["way"]):
-                body = f'{{"n": {number}, "at": {began:.6f}, "lines": {lines}}}'
+                # The receivers look for "n" and "at", which stay first even in jsonb.
+                body = f'{{"n": {number}, "at": {began:.6f}, "data": {data}}}'
                 self._execute_sql(
                     statement, self.event_type, body, key, tenant, f'{{"invoice": "{number}"}}'
                 )
             before_commit[number] = time.monotonic() - began
             self._execute_sql("COMMIT")
+        if order.get("reports_wal"):
+            self._execute_sql("SELECT pg_stat_force_next_flush()")
         return before_commit
 
     def _paced_event_numbers(self, order: dict[str, Any]) -> Iterator[int]:
@@ -108,10 +114,12 @@ class SimulatedAppConnection:
 
 
 def _run_database_client(pipe: Pipe, index: int, config: dict[str, Any]) -> None:
-    with psycopg.connect(config["url"], autocommit=True) as conn:
-        client = SimulatedAppConnection(
-            conn, index, config["clients"], config["tenants"], config["size"], config["event_type"]
-        )
+    name = "fencepost bench application"
+    url = config.pop("url")
+    with psycopg.connect(
+        url, autocommit=True, application_name=name, client_encoding="UTF8"
+    ) as conn:
+        client = SimulatedAppConnection(conn, index, **config)
         while order := pipe.recv():
             pipe.send(client.run_timed_transactions(order))
 

@@ -6,13 +6,11 @@ import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from importlib.resources import files
 from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
-from fencepost.local.processes import argv_exiting_with_parent
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, launched_worker
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
@@ -54,22 +52,9 @@ class MovedClock:
 @contextmanager
 def worker_on_moved_clock(db: BenchmarkDatabase) -> Iterator[MovedClock]:
     """Replace the database's clock for good, and run a worker for the duration of the block."""
-    launcher = files("fencepost.worker") / "moved_clock.py"
-    log = db.folder / "worker.log"
-    with db.connect("owner") as conn, log.open("ab") as out:
+    with db.connect("owner") as conn:
         conn.execute(_SQL.replace_clock)
-        with subprocess.Popen(  # noqa: S603 - our own program
-            argv_exiting_with_parent([db.python, "-P", str(launcher)]),
-            env={**db.environ, **_WORKER_SETTINGS},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=out,
-            bufsize=0,
-        ) as worker:
-            pool = RunningSubprocesses({log: worker})
-            try:
-                clock = MovedClock(conn, worker, pool)
-                clock.step(0)
-                yield clock
-            finally:
-                pool.stop(db.settings.deadline_seconds)
+        with launched_worker(db, "moved_clock.py", _WORKER_SETTINGS) as (worker, pool):
+            clock = MovedClock(conn, worker, pool)
+            clock.step(0)
+            yield clock

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ from psycopg import Connection, sql
 from fencepost.bench import results
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.encryption.keyring import Keyring
-from fencepost.errors import FencepostError
+from fencepost.errors import FencepostError, SettingsError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.local.processes import argv_exiting_with_parent, describe_exit
 from fencepost.settings import Settings
@@ -124,9 +125,22 @@ def _temp_db_on_existing_server(url: str) -> Iterator[tuple[str, str]]:
     separator = "&" if "?" in url else "?"
     try:
         # The appended dbname overrides the database that the URL already names.
-        yield f"{url}{separator}dbname={name}", url
+        own_url = f"{url}{separator}dbname={name}"
+        _check_database_name(own_url, name)
+        yield own_url, url
     finally:
         _execute_sql(url, sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+
+
+def _check_database_name(url: str, name: str) -> None:
+    """Refuse a pooler that leads every name to one database, which would be the user's own."""
+    with translate_database_errors(), connect_without_role(url) as conn:
+        ((reached,),) = conn.execute("SELECT current_database()")
+    if reached != name:
+        raise SettingsError(
+            f"a connection to the benchmark's database reached {reached} instead;"
+            " set FENCEPOST_DATABASE_URL to the server itself, not to a pooler"
+        )
 
 
 def _execute_sql(url: str, statement: sql.Composed) -> None:
@@ -197,6 +211,13 @@ class RunningSubprocesses:
                 raise SubprocessFailedError(f"timed out waiting for {description}")
             tick.wait(0.02)
 
+    def wait_for_workers(self, conn: Connection[Any], count: int) -> None:
+        """Wait until this many workers are running."""
+        self.wait_until(
+            "the workers to start",
+            lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,),
+        )
+
     def wait_until_delivered(self, conn: Connection[Any], event_type: str, events: int) -> None:
         """Wait until the database has this many events of a type, each delivered once."""
         params = {"event_type": event_type}
@@ -257,6 +278,30 @@ def running_workers(
     return _running_fencepost_processes(db, commands, db.environ, count)
 
 
+@contextmanager
+def launched_worker(
+    db: BenchmarkDatabase, launcher: str, settings: Mapping[str, str]
+) -> Iterator[tuple[subprocess.Popen[bytes], RunningSubprocesses]]:
+    """Run a worker through a launcher in ``worker/``, which takes orders on stdin."""
+    log = db.folder / "worker.log"
+    with (
+        log.open("ab") as out,
+        subprocess.Popen(  # noqa: S603 - our own program
+            argv_exiting_with_parent([db.python, "-P", str(files("fencepost.worker") / launcher)]),
+            env={**db.environ, **settings},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=out,
+            bufsize=0,
+        ) as process,
+    ):
+        pool = RunningSubprocesses({log: process})
+        try:
+            yield process, pool
+        finally:
+            pool.stop(db.settings.deadline_seconds)
+
+
 def running_workers_and_api(
     db: BenchmarkDatabase, count: int, port: int
 ) -> AbstractContextManager[RunningSubprocesses]:
@@ -284,10 +329,7 @@ def _running_fencepost_processes(
     )
     try:
         with db.connect("owner") as conn:
-            pool.wait_until(
-                "the workers to start",
-                lambda: conn.execute(_SQL.count_running_workers).fetchone() == (count,),
-            )
+            pool.wait_for_workers(conn, count)
         yield pool
     finally:
         pool.stop(db.settings.deadline_seconds + _EXTRA_STOP_TIMEOUT_SECONDS)

@@ -6,7 +6,6 @@ the workers, which does not happen when producers run on their own machines.
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from collections.abc import Mapping
@@ -16,13 +15,13 @@ from typing import Any, Final
 from psycopg import Connection
 from psycopg.rows import tuple_row
 
-from fencepost.bench.application import invoice_payload
 from fencepost.bench.customers import (
     HTTPS_TRAFFIC_PROFILE,
     CustomerServers,
     running_customer_servers,
 )
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
+from fencepost.bench.payloads import numbered_payload
 from fencepost.bench.results import BenchmarkPlan, OverloadResults
 from fencepost.publish import NewEvent, Producer
 from fencepost.store.queries import (
@@ -87,8 +86,8 @@ class _LoadGenerator:
         """Encrypt the next ``count`` events, as parameters for ``publish_sealed_events``."""
         numbers = range(self.sealed, self.sealed + count)
         self.sealed += count
-        invoice = invoice_payload(0, self.plan.tenant_payload)
-        bodies = [json.dumps(invoice | {"n": number}).encode() for number in numbers]
+        size = self.plan.tenant_payload
+        bodies = [numbered_payload(f'"n": {number}, "at": 0', number, size) for number in numbers]
         events = [self.producer.seal(NewEvent(_EVENT_TYPE, body)) for body in bodies]
         tenants = self.to.tenants
         return {

@@ -20,12 +20,14 @@ from fencepost.bench.database import (
     preallocate_wal,
     running_workers,
 )
+from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.results import (
     BenchmarkPlan,
     PublishBenchmarkResults,
     RelayResults,
 )
 from fencepost.bench.transaction import (
+    ENVELOPE_BYTES,
     PublishMethod,
     TransactionalPublishBenchmark,
     measure_publish_methods,
@@ -115,7 +117,7 @@ def _measure_wal_per_event(run: TransactionalPublishBenchmark) -> float:
                 way,
                 run.plan.seconds,
                 run.target_events_per_second,
-                size=sources.SMALL_PAYLOAD_BYTES,
+                payloads=generate_payloads(sources.SMALL_PAYLOAD_BYTES - ENVELOPE_BYTES),
             )
         )
         run.admin.execute(_SQL.vacuum_source)

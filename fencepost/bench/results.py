@@ -19,6 +19,7 @@ from psycopg import Connection
 from psycopg.rows import dict_row
 
 from fencepost import __version__
+from fencepost.bench.payloads import numbered_payload
 from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
@@ -43,7 +44,7 @@ _GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
 BenchmarkName = Literal[
     "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
     "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
-    "outage",
+    "outage", "lifetime",
 ]  # fmt: skip
 DEFAULT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("drain", "published", "steady")
 API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed")
@@ -65,6 +66,7 @@ ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
     *API_BENCHMARKS,
     *CUSTOMER_SERVER_BENCHMARKS,
     "outage",
+    "lifetime",
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
 
@@ -94,7 +96,9 @@ class BenchmarkPlan:
     has_tenant: bool = False
     tenants: int | None = None
     tenant_payload: int = 2000
-    aged: int = 0  # the number of old events to insert before the ``transaction`` benchmark
+    aged: int = 0  # the number of old events to insert before ``transaction`` or ``lifetime``
+    keys: Literal["random", "sorted"] = "random"  # the application's idempotency keys
+    database_delay: float = 0.0  # milliseconds added to the worker's round trips in ``lifetime``
     step: int = 60  # the most seconds that the clock of ``outage`` skips at once
 
     @property
@@ -134,9 +138,7 @@ class BenchmarkPlan:
 
     def event_payload(self, number: int) -> bytes:
         """Return the payload of the event with this number."""
-        head = f'{{"number": {number}, "padding": "'
-        padding = max(0, self.payload - len(head) - 2)
-        return f'{head}{"x" * padding}"}}'.encode()
+        return numbered_payload(f'"number": {number}', number, self.payload)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

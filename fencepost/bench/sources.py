@@ -13,6 +13,7 @@ from psycopg import Connection, sql
 
 from fencepost.bench.customers import subscribe_tenants
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
+from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.receivers import recording_receiver
 from fencepost.bench.results import BenchmarkPlan, ManySourcesResults, SourceDrainResults
 from fencepost.store.connections import connect_without_role
@@ -132,6 +133,5 @@ def measure_many_sources(
 
 
 def _fill(source: Connection[Any], rows: int, *, is_kept: bool = False) -> None:
-    source.execute(
-        _SQL.fill_source, {"rows": rows, "size": SMALL_PAYLOAD_BYTES, "is_kept": is_kept}
-    )
+    payloads = generate_payloads(SMALL_PAYLOAD_BYTES)
+    source.execute(_SQL.fill_source, {"rows": rows, "payloads": payloads, "is_kept": is_kept})

@@ -23,6 +23,7 @@ from fencepost.bench.customers import (
     running_customer_servers,
 )
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
+from fencepost.bench.payloads import numbered_payload
 from fencepost.bench.receivers import find_unused_port, is_listening
 from fencepost.bench.results import (
     TENANT_TRAFFIC_BENCHMARKS,
@@ -131,10 +132,10 @@ class _TenantTrafficBenchmark:
         weights = list(accumulate(shares))
         for number in count():
             (tenant,) = rng.choices(tenants, cum_weights=weights)
-            head = f'{{"n": {number}, "at": {time.monotonic():.6f}, "padding": "'
-            body = head.ljust(self.plan.tenant_payload - 2, "x") + '"}'
+            head = f'"n": {number}, "at": {time.monotonic():.6f}'
+            body = numbered_payload(head, number, self.plan.tenant_payload)
             path = f"events/bench.{self.part}?tenant={self.part}-{tenant}"
-            yield self.caller.build_request(path, body.encode(), key=f"{self.part}-{number}")
+            yield self.caller.build_request(path, body, key=f"{self.part}-{number}")
 
     def _publish_and_await_webhooks(
         self, calls: Iterator[bytes], seconds: float, *, done: int

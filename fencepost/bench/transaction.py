@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from statistics import median
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, LiteralString
 
-from psycopg import Connection
+from psycopg import Connection, sql
 
 from fencepost.bench import application, results
 from fencepost.bench.api import cpu_seconds_by_program
@@ -32,6 +32,7 @@ from fencepost.bench.database import (
     SubprocessFailedError,
     running_workers,
 )
+from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.results import (
     BenchmarkPlan,
     LatencyPercentiles,
@@ -40,14 +41,17 @@ from fencepost.bench.results import (
 )
 from fencepost.local.processes import argv_exiting_with_parent
 from fencepost.store.connections import connect_without_role
+from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("bench.sql")
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 _DEFAULT_EVENTS_PER_SECOND: Final = 100.0
 _DATABASE_CLIENT_COUNT: Final = 16
+ENVELOPE_BYTES: Final = 50  # room for the number and time that the application adds to a payload
 _MEASUREMENT_ROUNDS: Final = 5
 _PREFILL_EVENTS_PER_BATCH: Final = 100_000
+_EVENTS_IN_HALF_A_BUCKET: Final = 4096  # the newest bucket of references is half full on average
 
 PublishMethod = Literal["invoice", "outbox", "sql", "python", "insert"]
 """What a transaction writes besides its invoice.
@@ -71,15 +75,7 @@ def measure_transactional_publish(
         connect_without_role(db.admin_url) as admin,
         db.connect("owner") as conn,
     ):
-        conn.execute(_SQL.create_application)
-        conn.execute(_SQL.grant_application)
-        for first in range(0, plan.aged, _PREFILL_EVENTS_PER_BATCH):
-            last = min(first + _PREFILL_EVENTS_PER_BATCH, plan.aged) - 1
-            conn.execute(
-                _SQL.add_old_events, {"first": first, "last": last, "tenants": servers.tenants}
-            )
-        if plan.aged:
-            conn.execute(_SQL.vacuum_old_events)
+        prepare_database(conn, plan, servers.tenants)
         with running_application(servers, plan, environ=servers.db.environ) as app:
             with running_workers(servers.db, plan.workers) as programs:
                 run = TransactionalPublishBenchmark(plan, app, servers, programs, conn, admin)
@@ -92,6 +88,42 @@ def measure_transactional_publish(
                 }
             conn.execute(_SQL.clear_sleep_mark)
             return call_results, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
+
+
+def prepare_database(conn: Connection[Any], plan: BenchmarkPlan, tenants: Sequence[str]) -> None:
+    """Create the application's tables, and the old events of ``--aged``."""
+    conn.execute(_SQL.create_application)
+    conn.execute(_SQL.grant_application)
+    newest = max(0, plan.aged - _EVENTS_IN_HALF_A_BUCKET)
+    for first, end in pairwise([*range(0, newest, _PREFILL_EVENTS_PER_BATCH), newest, plan.aged]):
+        if first < end:
+            batch = {"first": first, "last": end - 1, "tenants": tenants, "keys": plan.keys}
+            conn.execute(_SQL.add_old_events, batch)
+            conn.execute(_SQL.close_full_bucket)
+    if plan.aged:
+        run_on_tables(conn, _SQL.vacuum_old_events)
+
+
+def run_on_tables(conn: Connection[Any], statement: LiteralString) -> None:
+    """Run VACUUM or ANALYZE on those of Fencepost's tables that have had rows."""
+    tables = [sql.Identifier(name) for (name,) in conn.execute(_SQL.list_used_tables)]
+    conn.execute(sql.SQL(statement).format(tables=sql.SQL(", ").join(tables)))
+
+
+def random_moments(count: int, rate: float) -> list[float]:
+    """Return the monotonic times of events that come independently, from now on."""
+    rng = random.Random(0)  # noqa: S311 - the same moments in every run
+    gaps = (rng.expovariate(rate) for _ in range(count - 1))
+    return [*accumulate(gaps, initial=time.monotonic())]
+
+
+def commit_latency(
+    stats: Mapping[str, Any], before_commit: Mapping[int, float]
+) -> LatencyPercentiles:
+    """Return the time from COMMIT to arrival, given the receivers' delays since BEGIN."""
+    return LatencyPercentiles.from_latencies(
+        ms - 1000 * before_commit[int(number)] for number, ms in stats["delays_ms"].items()
+    )
 
 
 @dataclass(slots=True)
@@ -130,6 +162,7 @@ def running_application(
     *,
     environ: Mapping[str, str],
     event_type: str = "bench.transaction",
+    payloads: Sequence[str] = (),
 ) -> Iterator[SimulatedAppProcess]:
     """Start the application, on the database that ``environ`` names."""
     argv = argv_exiting_with_parent([servers.db.python, "-P", application.__file__])
@@ -142,7 +175,8 @@ def running_application(
                 "event_type": event_type,
                 "clients": _DATABASE_CLIENT_COUNT,
                 "tenants": servers.tenants,
-                "size": plan.tenant_payload,
+                "payloads": payloads or generate_payloads(plan.tenant_payload - ENVELOPE_BYTES),
+                "keys": plan.keys,
             }
         )
         yield app
@@ -215,13 +249,10 @@ class TransactionalPublishBenchmark:
         self._wait_until_delivered()
         end = self.to.read_webhook_stats(since=first)
         events = len(before_commit)
-        delays = end["delays_ms"].items()
         return PublishBenchmarkResults(
             events=events,
             per_second=events / (end["last_at"] - began),
-            latency_ms=LatencyPercentiles.from_latencies(
-                ms - 1000 * before_commit[int(number)] for number, ms in delays
-            ),
+            latency_ms=commit_latency(end, before_commit),
             cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(cpu_before, cpu, events),
             worker_mb=self.programs.largest_rss_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
@@ -235,9 +266,7 @@ class TransactionalPublishBenchmark:
         if rate is None:
             committed = self.app.commit_at_full_speed(way, seconds)
         else:
-            rng = random.Random(0)  # noqa: S311 - the same moments in every run
-            gaps = (rng.expovariate(rate) for _ in range(int(rate * seconds)))
-            moments = [*accumulate(gaps, initial=time.monotonic())]
+            moments = random_moments(int(rate * seconds) + 1, rate)
             committed = self.app.run_timed_transactions(way, moments=moments, **order)
         if way != "invoice":
             self.published += len(committed)
@@ -255,7 +284,7 @@ class TransactionalPublishBenchmark:
     def _cpu_seconds_by_program(self) -> dict[str, float]:
         other_pids = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
-            other_pids["source"] = results.postmaster_pid(self.admin.info.backend_pid) or 0
+            other_pids["source"] = results.postmaster_pid(server_pid(self.admin)) or 0
         seconds_by_program = cpu_seconds_by_program(self.conn, self.programs, other_pids)
         # Omit the benchmark's own process, which only waits here.
         seconds_by_program.pop("caller", None)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
-from fencepost.bench import outage
+from fencepost.bench import lifetime, outage
 from fencepost.bench.database import temporary_database
 from fencepost.bench.measure import run_benchmark
+from fencepost.bench.payloads import PayloadFileError, read_payloads
 from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     AGED_DATABASE_EVENT_COUNT,
@@ -30,11 +33,13 @@ from fencepost.bench.results import (
     describe_machine,
     software_versions,
 )
+from fencepost.bench.stages import STAGES
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.terminal import (
     json_option,
     print_json,
     print_name_value_lines,
+    print_table,
     print_to_stderr,
     show_progress,
 )
@@ -51,6 +56,7 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     examples=(
         "fencepost bench --part transaction --seconds 12",
         "fencepost bench --part https --seconds 12",
+        "fencepost bench --part lifetime --payloads events.ndjson.gz --database-delay 2",
         "fencepost bench",
         "fencepost bench --workers 2",
         "fencepost bench --part one-endpoint --part http --part latency",
@@ -78,7 +84,8 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     "--deliveries",
     type=click.IntRange(1),
     help="Deliveries in the backlogs of `drain`, `overload` and `relay`; `published` uses half as"
-    " many. Default: about ten seconds of work, and 20,000 events in `outage`.",
+    " many. Default: about ten seconds of work, and 20,000 events in `outage`."
+    " In `lifetime`, the events of a round: 10,000, or --rate times --seconds.",
 )
 @click.option(
     "--seconds",
@@ -92,7 +99,7 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     type=click.FloatRange(0, min_open=True),
     help="Events per second in `steady` (default: half the rate of the previous part)"
     ", `latency`, `tenants-latency`, `transaction`, `relay` and `outage` (100),"
-    " and `long-tail` (200).",
+    " and `long-tail` (200). Without it, `lifetime` runs at full speed.",
 )
 @click.option(
     "--connections",
@@ -116,6 +123,24 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
     help="Bytes per payload. Unless this is given, the parts with customers use 2,000.",
 )
 @click.option(
+    "--payloads",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File of payloads for `lifetime`, plain or gzipped. Each line is a JSON payload, or an"
+    " object with `event_type` and `payload`. The first 16 MB are used.",
+)
+@click.option(
+    "--keys",
+    type=click.Choice(["random", "sorted"]),
+    default=BenchmarkPlan().keys,
+    help="Idempotency keys in `lifetime`, `transaction` and `relay`.",
+)
+@click.option(
+    "--database-delay",
+    type=click.FloatRange(0, 200),
+    default=0.0,
+    help="Milliseconds added to each of the worker's round trips to the database in `lifetime`.",
+)
+@click.option(
     "--response",
     type=click.IntRange(0, 1_000_000),
     default=0,
@@ -135,7 +160,8 @@ _DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "cu
 @click.option(
     "--aged",
     is_flag=True,
-    help="Start `transaction` from two million events and a checkpoint. Adds about two minutes.",
+    help="Start `transaction` or `lifetime` from two million events and a checkpoint."
+    " Adds about two minutes.",
 )
 @click.option(
     "--scenario",
@@ -158,6 +184,7 @@ def bench_command(
     aged: bool,
     deliveries: int | None,
     scenarios: tuple[str, ...],
+    payloads: Path | None,
     **options: Any,  # noqa: ANN401
 ) -> None:
     """Measure delivery throughput and latency on this machine.
@@ -181,6 +208,9 @@ def bench_command(
     More parts publish one event per call: `http` at full speed to one endpoint, `unsubscribed`
     to none, and `latency` at a fixed rate, timing each event from the call to the receiver.
 
+    `lifetime` runs alone. It publishes as `transaction` does by SQL, while one worker delivers
+    and expires as many events. It reports CPU, WAL and disk per event for each stage.
+
     `outage` runs alone, for several minutes a scenario. In `dead` an endpoint is down for three
     days of a moved clock, and in `back` it returns after eight hours. `crowd` times healthy
     endpoints while thousands answer 503, and `hanging` while thousands do not answer.
@@ -192,7 +222,12 @@ def bench_command(
         options["tenant_payload"] = options["payload"]
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
     plan = BenchmarkPlan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
+    _check_lifetime_options(plan)
     _check_option_conflicts(plan)
+    if "lifetime" in plan.parts:
+        events = math.ceil(plan.rate * plan.seconds) if plan.rate else lifetime.EVENTS
+        _run_lifetime(replace(plan, deliveries=deliveries or events), payloads, as_json=as_json)
+        return
     if "outage" in plan.parts:
         seconds = plan.seconds if _is_given("seconds") else outage.WINDOW_SECONDS
         plan = replace(plan, deliveries=deliveries or outage.EVENTS, seconds=seconds)
@@ -228,8 +263,7 @@ def _is_given(option: str) -> bool:
 def _run_outages(plan: BenchmarkPlan, scenarios: Iterable[str], *, as_json: bool) -> None:
     found = {name: outage.measure_outage(name, plan, say=print_to_stderr) for name in scenarios}
     if as_json:
-        setting = {"machine": describe_machine(), "versions": software_versions()}
-        print_json({"outage": found, "parameters": asdict(plan), **setting})
+        _print_part_as_json("outage", found, plan)
         return
     print_name_value_lines(
         {
@@ -238,6 +272,72 @@ def _run_outages(plan: BenchmarkPlan, scenarios: Iterable[str], *, as_json: bool
             for name, value in figures.items()
         }
     )
+
+
+def _run_lifetime(plan: BenchmarkPlan, path: Path | None, *, as_json: bool) -> None:
+    try:
+        payloads = read_payloads(path) if path else []
+    except PayloadFileError as error:
+        raise click.UsageError(f"--payloads: {error}") from None
+    if payloads:
+        print_to_stderr(f"Payloads read: {len(payloads):,}")
+    found = lifetime.measure_lifetime(plan, payloads, say=print_to_stderr)
+    if not found.has_checkpoints:
+        print_to_stderr("This login may not run CHECKPOINT, so these results understate the WAL.")
+    if not found.costs["postgres_cpu_ms"]:
+        print_to_stderr("PostgreSQL's CPU can only be measured on its own host.")
+    if "expiry" not in found.costs["wal_kb"]:
+        print_to_stderr("The WAL of each stage can only be measured on PostgreSQL 18 or later.")
+    if as_json:
+        _print_part_as_json("lifetime", asdict(found), plan)
+    else:
+        _print_lifetime(found)
+
+
+def _print_lifetime(found: lifetime.LifetimeResults) -> None:
+    columns = [found.costs[name] for name in lifetime.COST_LABELS]
+    rows = [
+        [stage, *(f"{costs[stage]:z.2f}" if stage in costs else "-" for costs in columns)]
+        for stage in (*STAGES, "total")
+    ]
+    print_table(["per event", *lifetime.COST_LABELS.values()], rows)
+    click.echo()
+    print_name_value_lines(
+        {
+            "a round": f"{found.events:,} events of {found.payload_bytes:,.0f} bytes on average",
+            "published and delivered": f"{found.per_second:,.0f} events/s",
+            "commit to arrival": _format_percentiles(found.latency_ms),
+            "expired meanwhile": f"{found.expired_per_second:,.0f} events/s",
+            "expired from a backlog": f"{found.backlog_expired_per_second:,.0f} events/s",
+            "growth in the last round": f"{found.growth_kb:z.2f} kB per event",
+            "PostgreSQL": found.postgresql,
+        }
+    )
+
+
+def _print_part_as_json(part: str, figures: object, plan: BenchmarkPlan) -> None:
+    setting = {"machine": describe_machine(), "versions": software_versions()}
+    print_json({part: figures, "parameters": asdict(plan), **setting})
+
+
+def _check_lifetime_options(plan: BenchmarkPlan) -> None:
+    parts = set(plan.parts)
+    if not math.isfinite(plan.seconds + (plan.rate or 0) + plan.database_delay):
+        raise click.UsageError("--seconds, --rate and --database-delay: must be finite numbers")
+    if _is_given("keys") and parts.isdisjoint({"lifetime", "transaction", "relay"}):
+        raise click.UsageError("--keys: needs --part lifetime, transaction or relay")
+    if "lifetime" not in parts:
+        if _is_given("payloads") or _is_given("database_delay"):
+            raise click.UsageError("--payloads and --database-delay: need --part lifetime")
+        return
+    if len(parts) > 1 or plan.backlog or plan.response or plan.workers > 1:
+        raise click.UsageError(
+            "--part lifetime: cannot run with other parts, --backlog, --response or more workers"
+        )
+    if _is_given("payloads") and _is_given("payload"):
+        raise click.UsageError("--payloads: cannot run with --payload")
+    if _is_given("seconds") and (_is_given("deliveries") or not plan.rate):
+        raise click.UsageError("--part lifetime: give --deliveries, or --seconds with --rate")
 
 
 def _check_option_conflicts(plan: BenchmarkPlan) -> None:
@@ -259,8 +359,8 @@ def _check_option_conflicts(plan: BenchmarkPlan) -> None:
 
 def _check_options_fit_benchmarks(plan: BenchmarkPlan) -> None:
     parts = set(plan.parts)
-    if plan.aged and "transaction" not in parts:
-        raise click.UsageError("--aged: needs --part transaction")
+    if plan.aged and parts.isdisjoint({"transaction", "lifetime"}):
+        raise click.UsageError("--aged: needs --part transaction or lifetime")
     if plan.has_tenant and parts.isdisjoint(API_BENCHMARKS):
         raise click.UsageError("--for-tenant: needs --part http, unsubscribed or latency")
     if "outage" in parts and (len(parts) > 1 or plan.backlog or plan.response):
@@ -269,7 +369,7 @@ def _check_options_fit_benchmarks(plan: BenchmarkPlan) -> None:
         )
     if "outage" not in parts and (_is_given("scenarios") or _is_given("step")):
         raise click.UsageError("--scenario and --step: need --part outage")
-    with_tenants = (*CUSTOMER_SERVER_BENCHMARKS, "outage")
+    with_tenants = (*CUSTOMER_SERVER_BENCHMARKS, "outage", "lifetime")
     if plan.tenants and parts.isdisjoint(with_tenants):
         raise click.UsageError(f"--tenants: needs one of the parts {', '.join(with_tenants)}")
 

@@ -93,11 +93,12 @@ CREATE TABLE outbox (
 GRANT INSERT ON invoices, outbox TO fencepost_producer;
 
 -- name: add_old_events
--- Insert events dated yesterday, each with a random idempotency key and a reference. Payloads and deliveries are left out, because
+-- Insert events dated yesterday, each with an idempotency key and a reference. Payloads and deliveries are left out, because
 -- their indexes are only ever appended to.
 WITH
 old AS MATERIALIZED (
-    SELECT fencepost_uuid7(m.at) AS id, m.at, gen_random_uuid()::text AS key,
+    SELECT fencepost_uuid7(m.at) AS id, m.at,
+           CASE %(keys)s::text WHEN 'sorted' THEN fencepost_uuid7(m.at) ELSE gen_random_uuid() END::text AS key,
            (%(tenants)s::text[])[1 + n %% cardinality(%(tenants)s::text[])] AS tenant
       FROM generate_series(%(first)s::bigint, %(last)s) AS n
      CROSS JOIN LATERAL (SELECT date_trunc('hour', now()) - interval '1 day' + n * interval '1 millisecond' AS at) m
@@ -114,8 +115,16 @@ keys AS (
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
 INSERT INTO webhook_reference_hashes (hash, event_id, tenant) SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
 
+-- name: close_full_bucket
+-- A worker would have done this meanwhile. 0.5.0 has no buckets.
+DO $$ BEGIN
+    IF to_regproc('webhook_arrange_buckets') IS NOT NULL THEN
+        PERFORM webhook_arrange_buckets();
+    END IF;
+END $$;
+
 -- name: vacuum_old_events
-VACUUM (ANALYZE) webhook_events, webhook_tenant_idempotency_keys, webhook_references, webhook_reference_hashes;
+VACUUM (ANALYZE) {tables};
 
 -- name: clear_sleep_mark
 -- Clear the flag that says a worker is asleep. Otherwise producers would keep notifying a stopped worker for half a minute.
@@ -141,7 +150,7 @@ SELECT array_agg(state) FROM pg_stat_activity WHERE starts_with(application_name
 -- name: fill_source
 INSERT INTO fencepost_outbox (event_type, tenant, relayed_at, payload)
 SELECT 'unsubscribed.backlog', 'busy', CASE WHEN %(is_kept)s THEN now() END,
-       to_json(rpad(md5(n::text), %(size)s::integer, 'x'))
+       (%(payloads)s::text[])[1 + n %% cardinality(%(payloads)s::text[])]::json
   FROM generate_series(1, %(rows)s::integer) n;
 
 -- name: insert_quiet_row
@@ -199,3 +208,47 @@ SELECT count(webhook_publish('bench.outage'::text, payload, tenant => %(tenant)s
 -- name: has_unfinished
 SELECT EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
     OR EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NOT NULL);
+
+-- name: add_session_clock
+-- A session that sets bench.now sees that time. All others keep the real one.
+CREATE FUNCTION bench_clock() RETURNS timestamptz LANGUAGE plpgsql STABLE PARALLEL SAFE AS $$
+BEGIN
+    RETURN coalesce(current_setting('bench.now', true)::timestamptz, clock_timestamp());
+END $$;
+GRANT EXECUTE ON FUNCTION bench_clock TO PUBLIC;
+CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE PARALLEL SAFE RETURN bench_clock();
+
+-- name: begin_pass
+UPDATE webhook_retention SET due_at = %(due_at)s, trail_due_at = %(due_at)s, last_id = fencepost_uuid7_floor(%(since)s);
+
+-- name: has_history
+SELECT (SELECT id FROM webhook_events WHERE id > fencepost_uuid7_floor(%(since)s) ORDER BY id LIMIT 1) < border
+    OR (SELECT delivery_id FROM webhook_delivery_attempts ORDER BY delivery_id LIMIT 1) < border
+  FROM fencepost_uuid7_floor(%(until)s) AS border;
+
+-- name: read_payload_size
+SELECT avg(payload_bytes)::float8 FROM webhook_events WHERE id > fencepost_uuid7_floor(%(since)s);
+
+-- name: list_sessions
+SELECT application_name, pid FROM pg_stat_activity WHERE datname = current_database();
+
+-- name: read_session_wal
+SELECT a.application_name, coalesce(w.wal_bytes, 0)::float8 / 1000
+  FROM pg_stat_activity a, pg_stat_get_backend_wal(a.pid) w
+ WHERE a.datname = current_database();
+
+-- name: read_table_sizes
+-- The outboxes are left out: their size follows the longest queue, not the number of events kept.
+SELECT relname, pg_total_relation_size(oid)
+  FROM pg_class
+ WHERE relkind = 'r' AND starts_with(relname, 'webhook_') AND relname !~ 'outbox$';
+
+-- name: list_used_tables
+SELECT relname FROM pg_class WHERE relkind = 'r' AND starts_with(relname, 'webhook_') AND pg_relation_size(oid) > 0;
+
+-- name: vacuum_tables
+-- As autovacuum does in a large table: in one process, and with no empty end to cut off.
+VACUUM (PARALLEL 0, TRUNCATE false) {tables};
+
+-- name: analyze_tables
+ANALYZE {tables};

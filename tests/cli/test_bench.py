@@ -120,7 +120,7 @@ def test_the_transaction_and_overload_parts_have_their_figures(bench, monkeypatc
     assert len(found["parts"]) == 4
     for part in found["parts"].values():
         assert min(part["per_second"], part["latency_ms"]["p50"]) > 0
-        assert part["wal_kb"] > 2, "the payload alone"
+        assert part["wal_kb"] > 2
     assert found["parts"]["transaction-sql-latency"]["events"] == 31
     assert found["producers"]["per_second"].keys() == {"outbox", "sql", "python"}
     assert min(found["overload"].values()) > 0

@@ -25,6 +25,7 @@ OTHERS = {
     "dashboard/server/fast_path.py": "answers its clients",
     "dashboard/views/live.py": "notices that a client has left",
     "fencepost/bench/caller.py": "calls the dashboard that it started",
+    "fencepost/bench/delay.py": "forwards to the benchmark's database",
     "fencepost/bench/hosts.py": "is many receivers",
     "fencepost/bench/receivers.py": "asks receivers of its own",
     "fencepost/bench/responder.py": "is a receiver",

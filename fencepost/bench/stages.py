@@ -1,0 +1,125 @@
+"""Attributes CPU time, WAL and disk to the stages of an event's life."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from psycopg import Connection
+
+from fencepost.bench import results
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    RunningSubprocesses,
+    launched_worker,
+)
+from fencepost.store.pooling import server_pid
+from fencepost.store.queries import load_named_statements
+
+STAGES: Final = ("publishing", "fan-out", "sending", "expiry", "vacuum", "other")
+
+ByStage = Mapping[str, float]
+"""A figure for each stage and their "total". What cannot be measured is missing."""
+
+_SQL: Final = load_named_statements("bench.sql")
+_VERSION_WITH_SESSION_WAL: Final = 180_000
+_STAGE_BY_PURPOSE: Final = {
+    "application": "publishing",
+    "fanout": "fan-out",
+    "claim": "sending",
+    "native": "sending",
+    "requests": "sending",
+    "send": "sending",
+    "lookup": "sending",
+    "settle": "sending",
+    "expiry": "expiry",
+    "vacuum": "vacuum",
+}
+"""Keyed by a word in the name of a session or of a worker's thread."""
+
+_STAGE_BY_TABLE: Final = {
+    "webhook_events": "publishing",
+    "webhook_tenant_idempotency_keys": "publishing",
+    "webhook_payloads": "fan-out",
+    "webhook_references": "fan-out",
+    "webhook_hashed_references": "fan-out",
+    "webhook_reference_hashes": "fan-out",  # its name in 0.5.0
+    "webhook_deliveries": "fan-out",
+    "webhook_delivery_attempts": "sending",
+    "webhook_responses": "sending",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class MeteredWorker:
+    """The running process of ``worker/metered.py``."""
+
+    process: subprocess.Popen[bytes]
+    pool: RunningSubprocesses
+
+    def order(self, do: str, **details: str) -> Any:  # noqa: ANN401
+        """Give an order and return its answer."""
+        assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
+        assert self.process.stdout  # noqa: S101
+        with suppress(BrokenPipeError):
+            self.process.stdin.write(json.dumps({"do": do, **details}).encode() + b"\n")
+        if not (line := self.process.stdout.readline()):
+            self.process.wait()
+            self.pool.raise_if_any_exited()
+        return json.loads(line)
+
+
+def read_counters(conn: Connection[Any], worker: MeteredWorker) -> dict[str, ByStage]:
+    """Return the milliseconds of CPU and the kilobytes of WAL that each stage has used so far."""
+    threads = worker.order("read_cpu")
+    sessions = conn.execute(_SQL.list_sessions).fetchall()
+    worker_ms = _by_stage(
+        [(name, 1000 * seconds) for name, seconds in threads.items()], 1000 * sum(threads.values())
+    )
+    postgres_ms: ByStage = {}
+    if server := results.postmaster_pid(server_pid(conn)):
+        postgres_ms = _by_stage(
+            [(name, 1000 * results.process_cpu_seconds(pid)) for name, pid in sessions],
+            1000 * results.cpu_seconds_with_children(server),
+        )
+    ((position,),) = conn.execute(_SQL.read_wal_position)
+    wal_kb: ByStage = {"total": int(position) / 1000}
+    if conn.info.server_version >= _VERSION_WITH_SESSION_WAL:
+        wal_kb = _by_stage(conn.execute(_SQL.read_session_wal).fetchall(), wal_kb["total"])
+    return {"postgres_cpu_ms": postgres_ms, "worker_cpu_ms": worker_ms, "wal_kb": wal_kb}
+
+
+def read_disk_kb(conn: Connection[Any]) -> ByStage:
+    """Return the size of the tables that each stage fills, with their indexes."""
+    sizes = dict.fromkeys(STAGES, 0.0)
+    for table, size in conn.execute(_SQL.read_table_sizes):
+        sizes[_STAGE_BY_TABLE.get(table, "other")] += size / 1000
+    return sizes | {"total": sum(sizes.values())}
+
+
+def per_event(before: ByStage, after: ByStage, events: int) -> ByStage:
+    """Return the difference between two readings, for one event."""
+    return {stage: (after[stage] - before[stage]) / events for stage in after}
+
+
+def _by_stage(amounts: list[tuple[str, float]], total: float) -> ByStage:
+    sums = dict.fromkeys(STAGES, 0.0)
+    for name, amount in amounts:
+        for purpose, stage in _STAGE_BY_PURPOSE.items():
+            if purpose in name:
+                sums[stage] += amount
+                break
+    return sums | {"other": total - sum(sums.values()), "total": total}
+
+
+@contextmanager
+def running_metered_worker(db: BenchmarkDatabase, url: str) -> Iterator[MeteredWorker]:
+    """Run a worker that reaches the database by ``url``."""
+    with launched_worker(db, "metered.py", {"FENCEPOST_DATABASE_URL": url}) as (process, pool):
+        with db.connect("owner") as conn:
+            pool.wait_for_workers(conn, 1)
+        yield MeteredWorker(process, pool)
