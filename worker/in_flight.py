@@ -28,6 +28,7 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.store.sending.workers import EndpointSlowdownCause, EndpointSlowdownReport
 from fencepost.worker.slow_start import SlowStarts
+from fencepost.worker.turns import FULL_TURN, Turns
 
 DELIVERY_WAIT_REASON_TTL = timedelta(minutes=10)
 """How long to remember that a subscription hit a limit. Every claim sends these records to SQL."""
@@ -47,19 +48,6 @@ SUSPECT_CLAIM_INTERVAL_SECONDS = 0.5
 Their outcomes end the wait early. A suspect that must run alone blocks other suspects until its
 outcome, because one more crash may send it to the DLQ.
 """
-
-TENANT_DELIVERIES_PER_CLAIM = 400
-"""How many deliveries a tenant may start in one claim."""
-
-CONTENDED_TENANT_CLAIM_LIMIT = 16
-CONTENDED_LIMIT_TTL_SECONDS = 2.0
-"""For this long after another tenant was served, a tenant gets the reduced limit in each claim.
-
-Large claims are cheaper, but delay other tenants.
-"""
-
-TENANTLESS_THROTTLE_SECONDS = 60.0
-"""For this long after any tenant's delivery, subscriptions without a tenant get smaller claims."""
 
 INITIAL_SUBSCRIPTION_SHARE = 2
 MAX_UNBOOSTED_CONCURRENCY = 32
@@ -145,11 +133,8 @@ class HeldLeaseRegistry:
         # Open requests by subscription. Tests are left out, because they use none of its share.
         self._requests_by_subscription: Counter[UUID] = Counter()
         self._requests_by_tenant: Counter[str] = Counter()  # open requests by tenant
-        self._last_tenant: str | None = None
+        self._turns = Turns(clock)
         self._last_tenantless_subscription: UUID | None = None
-        self._served_at = -math.inf
-        self._tenant_served_at = -math.inf
-        self._contended_until = -math.inf
         self._open_requests = 0
         self._limit_hit_until: dict[SubscriptionOrTenantId, float] = {}
         self._wait_reasons: dict[SubscriptionOrTenantId, tuple[str, datetime]] = {}
@@ -214,7 +199,13 @@ class HeldLeaseRegistry:
                     self._free_slots_for_tenant(self._tenantless_request_count),
                     self._tenantless_claim_limit(boosted),
                 ),
+                has_short_turns=self._turns.of_tenant() < FULL_TURN // 2,
             )
+
+    def record_round_trip(self, seconds: float) -> None:
+        """Record how long a light statement took. Turns grow with the distance to the database."""
+        with self._lock:
+            self._turns.record_round_trip(seconds)
 
     @property
     def is_congested(self) -> bool:
@@ -490,13 +481,9 @@ class HeldLeaseRegistry:
                 )
             if claimed.tenant is not None:
                 self._requests_by_tenant[claimed.tenant] += 1
-                self._tenant_served_at = now
             else:
                 self._last_tenantless_subscription = claimed.subscription_id
-            if claimed.tenant != self._last_tenant:
-                self._last_tenant = claimed.tenant
-                self._contended_until = self._served_at + CONTENDED_LIMIT_TTL_SECONDS
-            self._served_at = now
+            self._turns.record_lease(claimed.tenant, now)
         counts = Counter([claimed.subscription_id for claimed in leased if not claimed.is_test])
         for id_, count in counts.items():
             self._requests_by_subscription[id_] += count
@@ -528,14 +515,10 @@ class HeldLeaseRegistry:
         The reduced limit is at least the share of the last such subscription, so that a
         subscription that receives all tenants' events can keep up.
         """
-        if self._clock() > self._tenant_served_at + TENANTLESS_THROTTLE_SECONDS:
-            return TENANT_DELIVERIES_PER_CLAIM
-        if (last := self._last_tenantless_subscription) is None:
-            return CONTENDED_TENANT_CLAIM_LIMIT
-        return max(
-            CONTENDED_TENANT_CLAIM_LIMIT,
-            boosted.get(last) or self._shares.share_of_subscription(last),
-        )
+        turn = self._turns.of_tenantless()
+        if turn == FULL_TURN or (last := self._last_tenantless_subscription) is None:
+            return turn
+        return max(turn, boosted.get(last) or self._shares.share_of_subscription(last))
 
     def _free_slots_for_tenant(self, open_requests: int) -> int:
         """Return how many more requests a tenant may start, given how many it has open.
@@ -548,9 +531,7 @@ class HeldLeaseRegistry:
         return max(minimum, (2 * free_slots - open_requests) // 3)
 
     def _tenant_claim_limit(self, held: int) -> int:
-        is_reduced = self._clock() < self._contended_until
-        limit = CONTENDED_TENANT_CLAIM_LIMIT if is_reduced else TENANT_DELIVERIES_PER_CLAIM
-        return min(limit, self._free_slots_for_tenant(held))
+        return min(self._turns.of_tenant(), self._free_slots_for_tenant(held))
 
     def _claim_limits_by_tenant(self) -> dict[str, int]:
         rooms = {

@@ -218,9 +218,10 @@ class DeliveryStarter:
                 payloads = read_sealed_payloads(
                     conn, events, max_bytes=MAX_UNBUDGETED_PAYLOAD_BYTES
                 )
-                endpoints = read_endpoints_by_subscription(
-                    conn, {claimed.subscription_id for claimed in claims}
-                )
+                subscriptions = {claimed.subscription_id for claimed in claims}
+                began = self._clock()
+                endpoints = read_endpoints_by_subscription(conn, subscriptions)
+                self._in_flight.record_round_trip(self._clock() - began)
             else:
                 payloads = fan_out_result.payloads
                 endpoints = self._endpoints.get_endpoints(conn, fan_out_result.endpoint_versions)

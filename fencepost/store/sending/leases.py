@@ -89,8 +89,8 @@ _DELIVERY_OVERDUE_AFTER = timedelta(seconds=1)
 """A subscription is behind when one of its deliveries has been due for this long."""
 
 _MAX_SUBS_PER_TENANT_TURN = 16
-"""How many of a tenant's subscriptions with due deliveries one claim visits. A tenant with few free
-slots gets half as many: other tenants are waiting, and each endpoint must be read and decrypted."""
+"""How many of a tenant's subscriptions with due deliveries one claim visits. A short turn has
+half as many: other tenants are waiting, and each endpoint must be read and decrypted."""
 
 _UNLIMITED_SUBS_PER_TURN = 2**31 - 1
 """Replaces ``_MAX_SUBS_PER_TENANT_TURN`` when a claim that leased nothing is repeated."""
@@ -164,6 +164,7 @@ class FreeWorkerCapacity:
         tenant_rooms: how many deliveries each tenant with open requests may start.
         common_room: how many deliveries the subscriptions without a tenant may start together, or
             None for no limit. It applies only if there are tenants.
+        has_short_turns: whether tenants get short turns, because others may be waiting.
     """
 
     slots: int
@@ -178,6 +179,7 @@ class FreeWorkerCapacity:
     tenant_room: int | None = None
     tenant_rooms: Mapping[str, int] = field(default_factory=dict)
     common_room: int | None = None
+    has_short_turns: bool = False
 
     def without(self, parties: Collection[SubscriptionOrTenantId]) -> FreeWorkerCapacity:
         """Return this capacity with no room for these subscriptions and tenants."""
@@ -330,13 +332,14 @@ def _shortlist_parameters(parties: Collection[SubscriptionOrTenantId] | None) ->
 
 def _capacity_parameters(capacity: FreeWorkerCapacity) -> dict[str, object]:
     has_little_room = capacity.tenant_room and capacity.tenant_room <= _MAX_SUBS_PER_TENANT_TURN
+    is_short = capacity.has_short_turns or has_little_room
     return {
         "slots": capacity.slots,
         "share": capacity.share,
         "free": capacity.free,
         "common_room": capacity.common_room,
         "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
-        "depth": _MAX_SUBS_PER_TENANT_TURN // 2 if has_little_room else _MAX_SUBS_PER_TENANT_TURN,
+        "depth": _MAX_SUBS_PER_TENANT_TURN // 2 if is_short else _MAX_SUBS_PER_TENANT_TURN,
         "takes_replays": capacity.takes_replays,
         "suspects": crashes.MAX_SUSPECTS_PER_CLAIM if capacity.may_take_suspect else 0,
         "suspect_from": crashes.EXPIRIES_UNTIL_SUSPECT,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fencepost.publish import publish
-from fencepost.worker.in_flight import CONTENDED_TENANT_CLAIM_LIMIT
+from fencepost.worker.turns import SHORT_TENANTLESS_TURN
 from support.site import open_site
 
 
@@ -27,7 +27,7 @@ def test_a_tenant_waits_one_turn_for_an_event_with_many_subscriptions(site, tena
         before = site.count()["big"]
         while site.count()["small"] < served:
             site.worker.steps["claim"]()
-        assert site.count()["big"] - before <= CONTENDED_TENANT_CLAIM_LIMIT
+        assert site.count()["big"] - before <= SHORT_TENANTLESS_TURN
         site.answer()
     while site.count()["big"] < 300:
         site.claim_until_idle()

@@ -27,12 +27,11 @@ from fencepost.store.sending.leases import (
     find_first_live_positions,
 )
 from fencepost.worker.in_flight import (
-    CONTENDED_TENANT_CLAIM_LIMIT,
-    TENANT_DELIVERIES_PER_CLAIM,
     AdaptiveConcurrencyLimits,
     HeldLeaseRegistry,
 )
 from fencepost.worker.prepare import DeliveryPreparer
+from fencepost.worker.turns import FULL_TURN, SHORT_TURN
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time
 from support.moves import LEASE, acting_as, deliver
@@ -116,10 +115,10 @@ def test_turns_are_short_while_others_are_served(db):
     now = 0.0
     in_flight = HeldLeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
-        (0, "acme", TENANT_DELIVERIES_PER_CLAIM),
-        (1, "zeta", CONTENDED_TENANT_CLAIM_LIMIT),
-        (1, "acme", CONTENDED_TENANT_CLAIM_LIMIT),
-        (60, "acme", TENANT_DELIVERIES_PER_CLAIM),
+        (0, "acme", FULL_TURN),
+        (1, "zeta", SHORT_TURN),
+        (1, "acme", SHORT_TURN),
+        (60, "acme", FULL_TURN),
     ):
         now += pause
         endpoints(db, tenant)
