@@ -14,23 +14,21 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError, UndecryptableError
-from fencepost.events import idempotency_fingerprint
 from fencepost.expressions.lanes import EvaluationScheduler
 from fencepost.expressions.sandbox import EvaluationJob, FilterNotMatched, InputEvent
 from fencepost.expressions.source import any_expression_reads_refs, find_fields_read
-from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.sending import fanout, refused_rows
 from fencepost.store.sending.fanout import (
     FanOutLeaseLimits,
     FanOutResult,
     FilteredOutEvent,
-    NewlySealedPayload,
     OutboxPollResult,
     OutboxRow,
 )
 from fencepost.worker import hooks
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
+from fencepost.worker.seal import BatchSealer
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +80,7 @@ class FanOutStep:
 
     It reads a batch, encrypts it without holding a lock, and writes it in one statement. If a row
     is locked or the write fails, the batch is repeated in a transaction, split into parts.
+    Under a backlog, it encrypts the next batch while the database writes this one.
 
     Args:
         direct: runs the write so that it also leases deliveries for the free slots, and sends them.
@@ -112,7 +111,9 @@ class FanOutStep:
         self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
         self._last_poll: OutboxPollResult | None = None
-        self._hash_key: RefHashKey | None = None
+        self._sealer = BatchSealer(keyring)
+        # Set if the last write left a backlog. Its oldest rows, if they were read ahead.
+        self._backlog: Sequence[OutboxRow] | None = None
         # True if the last batch made too many deliveries for the fan-out to lease any itself.
         self._has_many_deliveries = False
         self._connection_count = 0
@@ -120,16 +121,21 @@ class FanOutStep:
 
     def __call__(self) -> float:
         """Fan out one batch and return the seconds until the next."""
+        backlog = self._backlog
+        self._backlog = None
         with self._db.borrow() as conn:
             if self._db.opened != self._connection_count:
                 # After a reconnect, ask producers for NOTIFY again: a database crash loses the
                 # record that they were asked.
                 self._idle_wait.mark_notify_request_stale()
                 self._connection_count = self._db.opened
-                self._last_poll = None
+                self._last_poll = backlog = None
             # After a notification, reuse the last poll of the outbox instead of polling again. At
             # worst, the stale result makes the worker poll for longer before it relies on NOTIFY.
             poll = self._last_poll if self._idle_wait.consume_notification() else None
+            # A backlog needs a poll only to see that producers have stopped notifying.
+            if backlog is not None and self._last_poll and not self._last_poll.is_marked:
+                poll = self._last_poll
             if poll is None:
                 poll = self._last_poll = fanout.poll_outbox(conn)
                 if not poll.is_waiting:
@@ -137,7 +143,7 @@ class FanOutStep:
             if not self._keyring.can_seal:
                 return MISSING_KEY_POLL_SECONDS
             try:
-                if (wait := self._fan_out_in_one_write(conn, poll)) is not None:
+                if (wait := self._fan_out_in_one_write(conn, poll, backlog or ())) is not None:
                     return wait
             except psycopg.Error as error:
                 # The fan-out may have leased deliveries before the error. Wake the thread that
@@ -149,19 +155,23 @@ class FanOutStep:
                 log.warning("outbox.batch_failed error=%r", refused_rows.first_line_of_error(error))
             return self._fan_out_isolating_bad_rows(conn)
 
-    def _fan_out_in_one_write(self, conn: Connection[Any], poll: OutboxPollResult) -> float | None:
+    def _fan_out_in_one_write(
+        self, conn: Connection[Any], poll: OutboxPollResult, oldest: Sequence[OutboxRow] = ()
+    ) -> float | None:
         """Fan out a batch in one write, and return the wait. Return None if it must be split."""
-        rows, empties_outbox = self._read_outbox_batch(conn, lock=False)
+        rows, ahead, empties_outbox = self._read_outbox_batch(conn, oldest, lock=False)
         if any(row.was_refused for row in rows):
             return None
         if not rows:
             return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
         write = self._prepare_batch_writer(conn, rows)
-        result = (
-            write(fanout.FAN_OUT_WITHOUT_LEASING)
-            if self._has_many_deliveries
-            else self._write_and_lease(conn, write)
-        )
+        with self._sealer.sealing_ahead(conn, ahead):
+            if self._has_many_deliveries:
+                result = write(fanout.FAN_OUT_WITHOUT_LEASING)
+            else:
+                result = self._write_and_lease(conn, write)
+            if result.deliveries > len(result.claimed):
+                self._on_new()
         match result.outcome:
             case "taken":
                 return self._idle_wait.defer_to_lock_holder()
@@ -174,8 +184,7 @@ class FanOutStep:
                 self._has_many_deliveries &= (
                     result.deliveries > fanout.MAX_BATCH_DELIVERIES_PER_TENANT or not empties_outbox
                 )
-        if result.deliveries > len(result.claimed):
-            self._on_new()
+        self._backlog = None if empties_outbox else ahead
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
         return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
 
@@ -185,7 +194,7 @@ class FanOutStep:
         def write_sub_batch(part: Sequence[OutboxRow]) -> list[FanOutResult]:
             # Forget the cached key for hashing references: it may be why the batch failed, or its
             # creation may have been rolled back with a failed part of the batch.
-            self._hash_key = None
+            self._sealer.forget()
             retried = [row.event_id for row in part if row.was_refused]
             refused_rows.clear_refusals_of_rows(conn, "fan-out", retried)
             writer = self._prepare_batch_writer(conn, part)
@@ -196,7 +205,7 @@ class FanOutStep:
         with conn.transaction():
             if not fanout.try_lock_fan_out(conn):
                 return self._idle_wait.defer_to_lock_holder()
-            rows, empties_outbox = self._read_outbox_batch(conn, lock=True)
+            rows, _, empties_outbox = self._read_outbox_batch(conn, lock=True)
             refused_rows.set_short_lock_timeout(conn)
             parts, errors = refused_rows.write_batch_bisecting(conn, rows, write_sub_batch)
             refused_rows.record_database_refusals(
@@ -221,37 +230,48 @@ class FanOutStep:
         return wait if empties_outbox else 0
 
     def _read_outbox_batch(
-        self, conn: Connection[Any], *, lock: bool
-    ) -> tuple[Sequence[OutboxRow], bool]:
-        """Return the next batch of outbox rows, and whether it empties the outbox."""
-        candidates = fanout.read_outbox(
-            conn, MAX_EVENTS_PER_BATCH, max_bytes=fanout.MAX_PREFETCHED_PAYLOAD_BYTES, lock=lock
-        )
-        if len(candidates) == MAX_EVENTS_PER_BATCH:
-            candidates, self._last_tenant = fanout.add_rows_of_next_tenants(
+        self, conn: Connection[Any], oldest: Sequence[OutboxRow] = (), *, lock: bool
+    ) -> tuple[Sequence[OutboxRow], Sequence[OutboxRow], bool]:
+        """Return a batch, the oldest rows after it, and whether it empties the outbox.
+
+        Tenants' turns are never read ahead, so a quiet tenant's event joins the very next write.
+        """
+        size = MAX_EVENTS_PER_BATCH
+        max_bytes = fanout.MAX_PREFETCHED_PAYLOAD_BYTES
+        must_count = lock or self._has_many_deliveries
+        candidates = oldest or fanout.read_outbox(conn, size, max_bytes=max_bytes, lock=lock)
+        is_backlog = bool(oldest) or len(candidates) == size
+        later: Sequence[OutboxRow] = ()
+        if is_backlog:
+            candidates, later, self._last_tenant = fanout.add_rows_of_next_tenants(
                 conn,
                 candidates,
                 after=self._last_tenant,
-                max_bytes=fanout.MAX_PREFETCHED_PAYLOAD_BYTES,
+                ahead=0 if must_count else size,
+                max_bytes=max_bytes,
                 lock=lock,
             )
-        rows: Sequence[OutboxRow] = candidates
-        if lock or self._has_many_deliveries or any(row.must_load_payload for row in candidates):
+        rows = candidates
+        if must_count or any(row.must_load_payload for row in candidates):
             rows = fanout.load_large_payloads(
                 conn,
                 fanout.rows_within_delivery_limit(
                     conn, candidates, max_deliveries=MAX_DELIVERIES_PER_BATCH
                 ),
             )
-        empties_outbox = len(rows) == len(candidates) < MAX_EVENTS_PER_BATCH
-        return rows, empties_outbox
+        if len(later) < size:
+            return rows, (), not is_backlog and len(rows) == len(candidates)
+        taken = {row.id for row in rows}
+        left = [row for row in (*candidates, *later) if row.id not in taken]
+        left.sort(key=lambda row: row.id)
+        ahead = fanout.load_large_payloads(conn, fanout.rows_within_byte_limit(left[:size]))
+        return rows, ahead, False
 
     def _prepare_batch_writer(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
     ) -> _WriteBatchFunction:
         """Encrypt payloads, hash references and apply filters. Return a function for the write."""
-        sealed = [self._seal_payload(row) for row in rows]
-        refs = self._build_refs_index_update(conn, rows)
+        sealed, refs = self._sealer.seal(conn, rows)
         filterable_rows = [row for row in rows if row.may_be_filtered and not row.is_for_one]
         filtered = self._find_filtered_out_events(conn, filterable_rows) if filterable_rows else []
 
@@ -270,15 +290,6 @@ class FanOutStep:
             return result
 
         return write_batch
-
-    def _build_refs_index_update(
-        self, conn: Connection[Any], rows: Sequence[OutboxRow]
-    ) -> RefsIndexUpdate | None:
-        stored = [refs for row in rows if (refs := row.refs)]
-        if not stored:
-            return None
-        self._hash_key = self._hash_key or get_or_create_ref_hash_key(conn, self._keyring)
-        return RefsIndexUpdate.from_stored_refs(stored, self._keyring, self._hash_key)
 
     def _find_filtered_out_events(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
@@ -323,26 +334,6 @@ class FanOutStep:
             content_type=row.content_type,
             event_type=row.event_type,
         )
-
-    def _seal_payload(self, row: OutboxRow) -> tuple[OutboxRow, NewlySealedPayload | None]:
-        if row.payload is None:
-            return row, None
-        key_id, sealed = self._keyring.seal_payload(
-            row.payload,
-            event_id=row.event_id,
-            content_type=row.content_type,
-            event_type=row.event_type,
-            compress=row.may_compress,
-        )
-        mac = None
-        if row.is_keyed:
-            mac = idempotency_fingerprint(
-                self._keyring,
-                event_type=row.event_type,
-                content_type=row.content_type,
-                payload=row.payload,
-            )
-        return row, NewlySealedPayload(key_id, sealed, mac)
 
 
 class OutboxPollScheduler:

@@ -95,7 +95,8 @@ def test_fan_out_does_not_read_an_embargoed_backlog(shared, api, tenant):
         with conn.transaction():
             assert fanout.poll_outbox(conn).is_waiting
             fanout.try_lock_fan_out(conn)
-            rows, _ = fanout.add_rows_of_next_tenants(conn, fanout.read_outbox(conn, 200), after="")
+            oldest = fanout.read_outbox(conn, 200)
+            rows, _, _ = fanout.add_rows_of_next_tenants(conn, oldest, after="", ahead=200)
             assert [row.tenant for row in rows] == [other]
             assert rows_read(conn, "webhook_tenant_outbox") < 100
 
@@ -123,7 +124,8 @@ def test_fan_out_does_not_read_embargoed_events_without_a_tenant(
             before = conn.execute(read).fetchone()[0]
             assert fanout.poll_outbox(conn).is_waiting
             fanout.try_lock_fan_out(conn)
-            rows, _ = fanout.add_rows_of_next_tenants(conn, fanout.read_outbox(conn, 200), after="")
+            oldest = fanout.read_outbox(conn, 200)
+            rows, _, _ = fanout.add_rows_of_next_tenants(conn, oldest, after="", ahead=200)
             assert [row.event_type for row in rows] == ["fencepost.alert", "a.b"]
             assert conn.execute(read).fetchone()[0] - before < 100
 

@@ -89,8 +89,8 @@ class OutboxRow:
 
     @property
     def must_load_payload(self) -> bool:
-        """Whether the payload is large and has to be read, to encrypt it or to apply a filter."""
-        if self.size <= MAX_PREFETCHED_PAYLOAD_BYTES:
+        """Whether the payload is large and has yet to be read, to encrypt it or for a filter."""
+        if self.size <= MAX_PREFETCHED_PAYLOAD_BYTES or self.payload or self.stored:
             return False
         return self.payload is not None or self.may_be_filtered
 
@@ -127,11 +127,15 @@ def rows_within_delivery_limit(
     totals_within_limit = takewhile(
         lambda total: total <= max_deliveries, accumulate(delivery_counts[row.id] for row in rows)
     )
-    byte_totals = accumulate(row.size if row.must_load_payload else 0 for row in rows)
-    count_by_deliveries = sum(1 for _ in totals_within_limit)
-    count_by_bytes = sum(total <= MAX_BATCH_LARGE_PAYLOAD_BYTES for total in byte_totals)
-    count = min(count_by_deliveries, count_by_bytes)
-    return sorted(rows[: max(1, count)], key=lambda row: row.id)
+    count = sum(1 for _ in totals_within_limit)
+    return sorted(rows_within_byte_limit(rows[: max(1, count)]), key=lambda row: row.id)
+
+
+def rows_within_byte_limit(rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+    """Return the first rows whose large payloads may be read together, but at least one row."""
+    totals = accumulate(row.size if row.must_load_payload else 0 for row in rows)
+    count = sum(total <= MAX_BATCH_LARGE_PAYLOAD_BYTES for total in totals)
+    return rows[: max(1, count)]
 
 
 def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
@@ -216,49 +220,54 @@ def read_outbox(
     """
     params = {"batch": max_rows, "max_bytes": max_bytes}
     return fetch_all_with_raw_cursor(
-        conn, _outbox_rows_sql(_SQL.oldest, lock=lock), params, args_row(OutboxRow)
+        conn, _outbox_rows_sql(_SQL.read_outbox, lock=lock), params, args_row(OutboxRow)
     )
 
 
 @cache
-def _outbox_rows_sql(rows: LiteralString, *, lock: bool) -> LiteralString:
-    clause: LiteralString = "FOR UPDATE OF o SKIP LOCKED" if lock else ""
-    return _SQL.describe.format(
-        held=_SQL.held, rows=rows.format(lock=clause, **_READY_ROWS_SQL_BY_OUTBOX)
+def _outbox_rows_sql(query: LiteralString, *, lock: bool) -> LiteralString:
+    return query.format(
+        held=_SQL.held,
+        describe=_SQL.describe,
+        keeps_one_order=_SQL.keeps_one_order,
+        lock="FOR UPDATE OF o SKIP LOCKED" if lock else "",
+        **_READY_ROWS_SQL_BY_OUTBOX,
     )
 
 
 def add_rows_of_next_tenants(
     conn: Connection[Any],
-    oldest: list[OutboxRow],
+    oldest: Sequence[OutboxRow],
     *,
     after: str,
+    ahead: int = 0,
     max_bytes: int | None = None,
     lock: bool = False,
-) -> tuple[list[OutboxRow], str]:
+) -> tuple[list[OutboxRow], list[OutboxRow], str]:
     """Add the oldest outbox rows of the next tenants, so one tenant's burst cannot delay them.
 
-    About as many rows are added as ``oldest`` has. Return all rows in publishing order, and the
-    tenant to pass as ``after`` in the next call. Pass "" in the first call.
+    Each tenant is brought up to an equal share of as many rows as ``oldest`` has. Return all those
+    rows in publishing order; the ``ahead`` oldest of the others, in any order; and the tenant to
+    pass as ``after`` in the next call. Pass "" in the first call.
     """
-    tenant_rows = conn.execute(
-        _SQL.waiting_tenants, {"after": after, "maximum": MAX_TENANTS_PER_BATCH}
-    )
-    tenants = [tenant for (tenant,) in tenant_rows]
-    if not tenants or has_ordered_global_subscription(conn):
-        return oldest, ""
     params = {
-        "tenants": encode_text_array(tenants),
-        "each": max(1, len(oldest) // len(tenants)),
-        "max_bytes": max_bytes,
+        "after": after,
+        "max_tenants": MAX_TENANTS_PER_BATCH,
         "known": encode_bigint_array(row.id for row in oldest),
+        "known_tenants": len({row.tenant for row in oldest}),
+        "ahead": ahead,
+        "max_bytes": max_bytes,
     }
-    added_rows = fetch_all_with_raw_cursor(
-        conn, _outbox_rows_sql(_SQL.turns, lock=lock), params, args_row(OutboxRow)
-    )
-    rows = sorted([*oldest, *added_rows], key=lambda row: row.id)
-    next_after = tenants[-1] if len(tenants) == MAX_TENANTS_PER_BATCH else ""
-    return rows, next_after
+    query = _outbox_rows_sql(_SQL.add_rows_of_next_tenants, lock=lock)
+    results = fetch_all_with_raw_cursor(conn, query, params, tuple_row)
+    rows = list(oldest)
+    later = []
+    for _, is_turn, id_, *columns in results:
+        if is_turn:
+            rows.append(OutboxRow(id_, *columns))
+        elif id_ is not None:
+            later.append(OutboxRow(id_, *columns))
+    return sorted(rows, key=lambda row: row.id), later, results[0][0]
 
 
 class SubscriptionFilter(NamedTuple):

@@ -61,9 +61,8 @@ AND (NOT (SELECT tenants FROM held) && ARRAY[coalesce({tenant}, ''), '*']
 SELECT o.id, o.event_id, o.payload FROM {outbox} o WHERE {is_ready}
 
 -- name: describe
--- Adds to each outbox row what the fan-out needs to know of its event. A large payload is returned empty, and read later if the
+-- Adds to each chosen row what the fan-out needs to know of its event. A large payload is returned empty, and read later if the
 -- batch needs it.
-WITH {held}
 SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
        p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END,
@@ -71,25 +70,35 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
        r.clear, r.sealed, e.is_keyed, e.is_for_one,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.event_type IN (SELECT t.name FROM webhook_event_types t WHERE t.validation <> 'off') AS is_checked,
-       (SELECT true FROM webhook_subscriptions s
-         WHERE coalesce(s.tenant, '') = ANY (ARRAY[coalesce(e.tenant, ''), '*']) AND s.filter IS NOT NULL AND s.removed_at IS NULL
-         ORDER BY coalesce(s.tenant, '') LIMIT 1) IS TRUE AS may_be_filtered
-  FROM ({rows}) o
+       -- Sorted ranges, so that the filters' index wins even on a table that was never analysed.
+       ((SELECT true FROM webhook_subscriptions s
+          WHERE coalesce(s.tenant, '') BETWEEN '*' AND '*' AND s.filter IS NOT NULL AND s.removed_at IS NULL
+          ORDER BY coalesce(s.tenant, '') LIMIT 1)
+        OR (SELECT true FROM webhook_subscriptions s
+             WHERE coalesce(s.tenant, '') BETWEEN coalesce(e.tenant, '') AND coalesce(e.tenant, '')
+               AND s.filter IS NOT NULL AND s.removed_at IS NULL
+             ORDER BY coalesce(s.tenant, '') LIMIT 1)) IS TRUE AS may_be_filtered
+  FROM chosen o
   -- OFFSET 0 forces a lookup by key for each row. Otherwise the planner may hash whole tables.
  CROSS JOIN LATERAL (
        SELECT e.event_type, e.content_type, e.payload_bytes, e.tenant, e.created_at, e.traceparent, e.tracestate,
               e.idempotency_key IS NOT NULL AS is_keyed, e.only_subscription_id IS NOT NULL AS is_for_one
          FROM webhook_events e WHERE e.id = o.event_id OFFSET 0) e
-  LEFT JOIN LATERAL (SELECT p.key_id, p.sealed FROM webhook_payloads p WHERE p.event_id = o.event_id OFFSET 0) p ON true
+  LEFT JOIN LATERAL (
+       SELECT p.key_id, p.sealed FROM webhook_payloads p WHERE p.event_id = o.event_id AND o.payload IS NULL OFFSET 0) p ON true
   LEFT JOIN LATERAL (SELECT r.clear, r.sealed FROM webhook_references r WHERE r.event_id = o.event_id OFFSET 0) r ON true
- ORDER BY o.id
 
--- name: oldest
-SELECT * FROM ({in_outbox} AND o.id >= (SELECT first_id_without_tenant FROM held) ORDER BY o.id LIMIT %(batch)s {lock}) o
-UNION ALL
-SELECT * FROM ({in_tenant_outbox} AND o.id >= (SELECT first_id FROM held) ORDER BY o.id LIMIT %(batch)s {lock}) o
- ORDER BY id
- LIMIT %(batch)s
+-- name: read_outbox
+WITH {held},
+chosen AS (
+    SELECT * FROM ({in_outbox} AND o.id >= (SELECT first_id_without_tenant FROM held) ORDER BY o.id LIMIT %(batch)s {lock}) o
+    UNION ALL
+    SELECT * FROM ({in_tenant_outbox} AND o.id >= (SELECT first_id FROM held) ORDER BY o.id LIMIT %(batch)s {lock}) o
+     ORDER BY id
+     LIMIT %(batch)s
+)
+{describe}
+ ORDER BY o.id
 
 -- name: read_payloads
 SELECT i.id, (SELECT o.payload FROM webhook_outboxes o WHERE o.event_id = i.id),
@@ -97,38 +106,62 @@ SELECT i.id, (SELECT o.payload FROM webhook_outboxes o WHERE o.event_id = i.id),
   FROM (SELECT unnest(%(ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id);
 
 -- name: keeps_one_order
-SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook_subscriptions s WHERE s.tenant = '*';
+SELECT coalesce(bool_or(s.ordered AND s.removed_at IS NULL), false) FROM webhook_subscriptions s WHERE s.tenant = '*'
 
--- name: waiting_tenants
+-- name: add_rows_of_next_tenants
+-- All that a batch from a backlog reads, in one round trip. Every row begins with the tenant to go on after, and there
+-- is always one.
+WITH RECURSIVE {held},
 -- One index lookup for each tenant, however many events it has.
-WITH RECURSIVE found AS (
-    SELECT %(after)s::text COLLATE "C" AS tenant, 0 AS n
+found AS (
+    SELECT %(after)s::text COLLATE "C" AS tenant, 0 AS n WHERE NOT ({keeps_one_order})
     UNION ALL
     SELECT o.tenant, f.n + 1
       FROM found f
      CROSS JOIN LATERAL (SELECT o.tenant FROM webhook_tenant_outbox o WHERE o.tenant > f.tenant ORDER BY o.tenant LIMIT 1) o
-     WHERE f.n < %(maximum)s
-)
-SELECT f.tenant FROM found f WHERE f.n > 0 ORDER BY f.n;
-
--- name: turns
--- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner from using the
--- primary key. The LIMIT is hidden in a subquery so that the planner does not sort all of a tenant's events.
-SELECT * FROM (
-    SELECT o.*
-      FROM unnest(%(tenants)s::text[]) AS t(tenant)
-     CROSS JOIN LATERAL (
-           {in_tenant_outbox} AND o.tenant BETWEEN t.tenant AND t.tenant
-            ORDER BY o.tenant, o.id LIMIT (SELECT %(each)s) {lock}) o
-     WHERE t.tenant <> ALL ((SELECT tenants FROM held)::text[])
+     WHERE f.n < %(max_tenants)s
+),
+share AS MATERIALIZED (
+    SELECT CASE count(*) WHEN 0 THEN 0
+                ELSE greatest(1, cardinality(%(known)s::bigint[]) / greatest(count(*), %(known_tenants)s)) END AS size,
+           CASE count(*) WHEN %(max_tenants)s THEN max(f.tenant) ELSE '' END AS next_after
+      FROM found f WHERE f.n > 0
+),
+-- The oldest events of each tenant, and the oldest events without a tenant. BETWEEN instead of = keeps the planner from
+-- using the primary key.
+turns AS MATERIALIZED (
+    SELECT * FROM (
+        SELECT o.*
+          FROM found t
+         CROSS JOIN LATERAL (
+               {in_tenant_outbox} AND o.tenant BETWEEN t.tenant AND t.tenant
+                ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
+         WHERE t.n > 0 AND t.tenant <> ALL ((SELECT tenants FROM held)::text[])
+        UNION ALL
+        (SELECT * FROM ({in_outbox} AND o.id >= (SELECT first_id_without_tenant FROM held)
+                         ORDER BY o.id LIMIT (SELECT size FROM share) {lock}) o
+         UNION ALL
+         SELECT * FROM ({in_tenant_outbox} AND o.tenant IS NULL AND o.id >= (SELECT first_id_without_tenant FROM held)
+                         ORDER BY o.tenant, o.id LIMIT (SELECT size FROM share) {lock}) o
+          ORDER BY id LIMIT (SELECT size FROM share))
+        OFFSET 0) o
+     WHERE o.id NOT IN (SELECT unnest(%(known)s::bigint[]))
+),
+-- Through an array, which the planner expects to be small enough to hash.
+batch AS MATERIALIZED (SELECT unnest(%(known)s::bigint[] || ARRAY(SELECT id FROM turns)) AS id),
+chosen AS (
+    SELECT * FROM turns
     UNION ALL
-    (SELECT * FROM ({in_outbox} AND o.id >= (SELECT first_id_without_tenant FROM held) ORDER BY o.id LIMIT %(each)s {lock}) o
+    (SELECT * FROM ({in_outbox} AND o.id >= (SELECT first_id_without_tenant FROM held)
+                       AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
      UNION ALL
-     SELECT * FROM ({in_tenant_outbox} AND o.tenant IS NULL AND o.id >= (SELECT first_id_without_tenant FROM held)
-                     ORDER BY o.tenant, o.id LIMIT %(each)s {lock}) o
-      ORDER BY id LIMIT %(each)s)
-    OFFSET 0) o
- WHERE o.id <> ALL (%(known)s::bigint[])
+     SELECT * FROM ({in_tenant_outbox} AND o.id >= (SELECT first_id FROM held)
+                       AND o.id NOT IN (SELECT id FROM batch) ORDER BY o.id LIMIT %(ahead)s) o
+      ORDER BY id LIMIT %(ahead)s)
+)
+SELECT s.next_after, d.id IN (SELECT id FROM batch) AS is_turn, d.*
+  FROM share s
+  LEFT JOIN ({describe} OFFSET 0) d ON true
 
 -- name: fan_out
 -- The fan-out may lease its new deliveries to this worker, and then it commits asynchronously. Recording their attempts makes it

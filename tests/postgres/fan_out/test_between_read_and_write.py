@@ -92,7 +92,7 @@ def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send
     def take_one():
         with monkeypatch.context() as patch:
             patch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 1)
-            patch.setattr(fanout, "add_rows_of_next_tenants", lambda _, rows, **__: (rows, ""))
+            patch.setattr(fanout, "add_rows_of_next_tenants", lambda _, rows, **__: (rows, [], ""))
             other()
 
     first, second = send(), send()

@@ -1,0 +1,104 @@
+"""Encrypts what reaches the fan-out in clear, and hashes references for the search."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from psycopg import Connection
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.events import idempotency_fingerprint
+from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
+from fencepost.store.sending.fanout import NewlySealedPayload, OutboxRow
+
+_TWO_THREADS_FROM_BYTES: Final = 4096
+"""From this mean size of payloads, most of the work is compression, which needs no GIL."""
+
+
+class _Sealed(NamedTuple):
+    payload: NewlySealedPayload | None
+    refs: RefsIndexUpdate | None
+
+
+class BatchSealer:
+    """Seals batches of outbox rows. It can seal the next one while the database writes another."""
+
+    def __init__(self, keyring: Keyring) -> None:
+        self._keyring = keyring
+        self._hash_key: RefHashKey | None = None
+        self._ready: dict[UUID, _Sealed] = {}
+
+    def forget(self) -> None:
+        """Forget the key for hashing references, and all that was sealed ahead."""
+        self._hash_key = None
+        self._ready = {}
+
+    def seal(
+        self, conn: Connection[Any], rows: Sequence[OutboxRow]
+    ) -> tuple[list[tuple[OutboxRow, NewlySealedPayload | None]], RefsIndexUpdate]:
+        """Return the rows with their payloads, and their references, as ``fan_out`` takes them."""
+        self._load_hash_key(conn, rows)
+        pairs = []
+        index = RefsIndexUpdate()
+        for row in rows:
+            payload, refs = self._ready.get(row.event_id) or self._seal_row(row)
+            pairs.append((row, payload))
+            if refs is not None:
+                index.key = refs.key
+                index.changed |= refs.changed
+                index.missed += refs.missed
+                index.hashes += refs.hashes
+        self._ready = {}
+        return pairs, index
+
+    @contextmanager
+    def sealing_ahead(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> Iterator[None]:
+        """Seal rows for the next ``seal`` while the block runs. That call repeats what fails."""
+        if not rows:
+            yield
+            return
+        self._load_hash_key(conn, rows)
+        size = sum(len(row.payload or b"") for row in rows) / len(rows)
+        threads = 2 if size >= _TWO_THREADS_FROM_BYTES else 1
+        with ThreadPoolExecutor(threads, thread_name_prefix="fanout-seal") as pool:
+            for first in range(threads):
+                pool.submit(self._make_ready, rows[first::threads])
+            yield
+
+    def _make_ready(self, rows: Sequence[OutboxRow]) -> None:
+        for row in rows:
+            self._ready[row.event_id] = self._seal_row(row)
+
+    def _load_hash_key(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> None:
+        if self._hash_key is None and any(row.refs for row in rows):
+            self._hash_key = get_or_create_ref_hash_key(conn, self._keyring)
+
+    def _seal_row(self, row: OutboxRow) -> _Sealed:
+        index = None
+        if self._hash_key and (refs := row.refs):
+            index = RefsIndexUpdate.from_stored_refs([refs], self._keyring, self._hash_key)
+        return _Sealed(self._seal_payload(row), index)
+
+    def _seal_payload(self, row: OutboxRow) -> NewlySealedPayload | None:
+        if row.payload is None:
+            return None
+        key_id, sealed = self._keyring.seal_payload(
+            row.payload,
+            event_id=row.event_id,
+            content_type=row.content_type,
+            event_type=row.event_type,
+            compress=row.may_compress,
+        )
+        mac = None
+        if row.is_keyed:
+            mac = idempotency_fingerprint(
+                self._keyring,
+                event_type=row.event_type,
+                content_type=row.content_type,
+                payload=row.payload,
+            )
+        return NewlySealedPayload(key_id, sealed, mac)
