@@ -55,6 +55,7 @@ from fencepost.worker.oauth import TokenCache
 from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
+from fencepost.worker.references import ArrangeBucketsStep
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
 from fencepost.worker.routes import FailingRoutes
@@ -342,6 +343,7 @@ class Worker:
             self._make_job_that_slows_when_idle(
                 "references", upkeep.IndexEventReferencesStep(db, keyring)
             ),
+            self._make_job_that_slows_when_idle("search index", ArrangeBucketsStep(db)),
             self._make_job_that_slows_when_idle("incidents", incidents),
             self._jobs.make_supervised_step("deferrals", deferrals),
             self._make_job_that_slows_when_idle("routes", self._failing_routes),

@@ -28,7 +28,7 @@ CONFIGURATION = (
 HISTORY = (
     "webhook_events", "webhook_payloads", "webhook_deliveries", "webhook_delivery_attempts",
     "webhook_tenant_idempotency_keys", "webhook_references", "webhook_reference_keys",
-    "webhook_reference_hashes", "webhook_workers",
+    "webhook_hashed_references", "webhook_workers",
 )  # fmt: skip
 
 

@@ -267,7 +267,8 @@ def test_every_table_about_events_or_deliveries_moves(shared):
     )
     without_tenant = {"webhook_outbox", "webhook_idempotency_keys"}
     staying = {"webhook_replay_outcomes", "webhook_departures"}
-    assert {name for (name,) in tables} - without_tenant - staying <= set(
+    by_view = {"webhook_hashed_references"}
+    assert {name for (name,) in tables} - without_tenant - staying - by_view <= set(
         moves.EVENT_TABLE_MOVE_RULES
     )
 

@@ -16,7 +16,7 @@ OPEN_TO_PUBLIC = """
     webhook_held_subscriptions webhook_held_tenants webhook_refuse_change webhook_refuse_move
     fencepost_is_event_type fencepost_takes_type webhook_is_worker_asleep webhook_states
     webhook_is_illegal_move webhook_is_illegal_start fencepost_patterns fencepost_stable_clock
-    fencepost_is_test fencepost_is_misdated
+    fencepost_is_test fencepost_is_misdated fencepost_merged_bucket
 """
 
 

@@ -73,7 +73,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out stores hashes under a key that the database has lost",
-        "migrations/sql/0096_one_fan_out.sql",
+        "migrations/sql/0121_reference_buckets.sql",
         "WHERE k.id = hash_key",
         "RIGHT JOIN (SELECT) always ON true",
         ("tests/postgres/fan_out/test_between_read_and_write.py",),

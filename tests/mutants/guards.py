@@ -158,6 +158,7 @@ _WATCHES: Final = {
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,
     "webhook_events_references": ("tests/api/test_tenant_story.py",),
+    "webhook_references_hashes": ("tests/postgres/lists/test_reference_buckets.py",),
     "webhook_event_types_version": ("tests/postgres/fan_out/test_schema_checks.py",),
     "webhook_tenants_flow": (TENANT_CLAIMS,),
     "webhook_subscriptions_bodies": ("tests/postgres/fan_out/test_filters.py",),

@@ -87,6 +87,7 @@ EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
     "webhook_events": _TableMoveRule("id = ANY (%(events)s::uuid[])", _NULL_XID_COLUMN_OVERRIDE),
     "webhook_payloads": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_references": _TableMoveRule(_EVENT_IDS_CONDITION),
+    # A view without the bucket, because each node numbers its own.
     "webhook_reference_hashes": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_filtered": _TableMoveRule(_EVENT_IDS_CONDITION),
     "webhook_unchecked_events": _TableMoveRule(_EVENT_IDS_CONDITION),

@@ -292,6 +292,11 @@ def index_refs_for_search(
     return len(rows) >= _REF_REINDEX_BATCH_SIZE
 
 
+def arrange_ref_buckets(conn: Connection[Any]) -> bool:
+    """Close a full bucket of hashes, and merge a batch of old ones. Return whether to go on."""
+    return bool(fetch_value(conn, _SQL.arrange_ref_buckets))
+
+
 def get_or_create_ref_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     """Return the key for new hashes. Create one if this keyring can decrypt no stored key."""
     keys = _read_ref_hash_keys(conn, keyring)

@@ -93,6 +93,9 @@ SELECT r.event_id, r.clear, r.sealed, r.retry_at IS NOT NULL AS was_missed
 -- name: index_refs
 SELECT webhook_index_references(%(hash_key)s, %(changed_refs)s, %(sealed_refs)s, %(missed_refs)s, %(hashed_ids)s, %(hashes)s)
 
+-- name: arrange_ref_buckets
+SELECT webhook_arrange_buckets()
+
 -- name: read_hash_keys
 SELECT id, sealed FROM webhook_reference_keys ORDER BY id
 

@@ -26,6 +26,7 @@ ALEMBIC_VERSION_TABLE: Final = "fencepost_schema_version"
 _CREATE_OR_DROP_PATTERN: Final = re.compile(
     r"^(CREATE|DROP) (?:OR REPLACE |UNLOGGED )?(TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)", re.MULTILINE
 )
+_RENAME_PATTERN: Final = re.compile(r"^ALTER TABLE (\w+) RENAME TO (\w+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,5 +94,11 @@ def _read_creates_and_drops() -> list[tuple[str, bool, str, str]]:
     return sorted(
         (file.name.partition("_")[0], verb == "CREATE", kind, name)
         for file in (resource_path("migrations") / "sql").glob("*.sql")
-        for verb, kind, name in _CREATE_OR_DROP_PATTERN.findall(file.read_text(encoding="utf-8"))
+        for verb, kind, name in _CREATE_OR_DROP_PATTERN.findall(
+            _expand_renames(file.read_text(encoding="utf-8"))
+        )
     )
+
+
+def _expand_renames(ddl: str) -> str:
+    return _RENAME_PATTERN.sub(r"DROP TABLE \1\nCREATE TABLE \2", ddl)

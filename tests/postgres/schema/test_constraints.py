@@ -126,6 +126,7 @@ REFUSED: Final = [
         for table in (
             "webhook_publish_settings", "webhook_rollup_progress", "webhook_dead_groups_counted",
             "webhook_forgotten_figures", "webhook_alerts_evaluated", "webhook_retention",
+            "webhook_reference_buckets",
             "webhook_environment", "webhook_incident_progress",
         )
     ),

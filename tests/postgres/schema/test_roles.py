@@ -59,6 +59,7 @@ WORKER = {
         "webhook_operator_actions",
         "webhook_payloads",
         "webhook_published_types",
+        "webhook_hashed_references",
         "webhook_reference_hashes",
         "webhook_source_marks",
         "webhook_source_refusals",
@@ -165,6 +166,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
         },
     }  # fmt: skip
     allowed["worker"] |= {
+        "webhook_arrange_buckets",
         "webhook_worker_revisions",
         "webhook_closed_types",
         "webhook_closed_periods",
