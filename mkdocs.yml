@@ -94,6 +94,7 @@ nav:
           - reference/limits.md
       - Inside:
           - reference/database.md
+          - reference/what-is-kept.md
           - reference/security.md
           - reference/fleet.md
           - reference/performance.md

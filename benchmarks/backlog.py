@@ -76,7 +76,7 @@ def catch_up(conn: Connection[Any]) -> None:
     is_caught_up = False
     while not is_caught_up:
         with conn.transaction():
-            is_caught_up = rollups.roll_up_new_trail_rows(conn, transactions=100).is_caught_up
+            is_caught_up = rollups.roll_up_new_trail_rows(conn).is_caught_up
     os.sync()
 
 

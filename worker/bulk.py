@@ -10,15 +10,18 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, TypeVar
+from uuid import UUID
 
 import psycopg
 from psycopg import Connection
 
 from fencepost.errors import FencepostError
-from fencepost.models import BulkAction
+from fencepost.models import BulkAction, Discard
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
 from fencepost.store.sending import bulk, unsent
+from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
 
@@ -34,7 +37,10 @@ REPLAY_RECOUNT_INTERVAL_SECONDS = 0.5
 """How often the outcomes of requeued deliveries are counted."""
 
 PAUSE_TO_BATCH_TIME_RATIO = 0.2
-"""Pause after a full-speed batch, as a fraction of its duration, to make room for live traffic."""
+"""Pause after a full-speed batch, as a fraction of its duration, while there is live traffic."""
+
+SLOW_DISCARD_LOOKS: Final = 200_000
+"""How many deliveries a batch of a discard reads, once one of its batches has timed out."""
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
@@ -75,6 +81,7 @@ class BulkReplayStep:
         self._on_new = on_new
         self._clock = clock
         self._counted_at = -math.inf
+        self._size = BatchSize()
 
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
@@ -91,12 +98,13 @@ class BulkReplayStep:
             if work.due_in > 0:
                 return min(work.due_in, IDLE_POLL_SECONDS)
             began = self._clock()
-            with conn.transaction():
+            with self._size.up_to(bulk.MAX_REPLAY_BATCH_SIZE) as rows, conn.transaction():
                 set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
                 before = bulk.lock_due_replay(conn)
                 if before is None:  # another worker has taken the due replay
                     return IDLE_POLL_SECONDS
-                after = run_next_batch(conn, before, bulk.run_replay_batch)
+                after = run_next_batch(conn, before, partial(bulk.run_replay_batch, maximum=rows))
+            rests = after.rate_per_second is None and bulk.has_live_traffic(conn)
         if after.state == "RUNNING" and after.rate_per_second is None:
             self._throttle.start_throttling()
         else:
@@ -107,9 +115,7 @@ class BulkReplayStep:
             log.info(
                 "replay.done id=%s requeued=%d skipped=%d", after.id, after.requeued, after.skipped
             )
-        if after.rate_per_second is None:
-            return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began)
-        return 0.0
+        return PAUSE_TO_BATCH_TIME_RATIO * (self._clock() - began) if rests else 0.0
 
     def _recount_and_pause_failing(self, conn: Connection[Any]) -> None:
         """Count outcomes, and pause replays whose receivers are still failing."""
@@ -122,23 +128,27 @@ class BulkReplayStep:
 
 
 class BulkDiscardStep:
-    """Runs bulk discards, a batch at a time."""
+    """Runs bulk discards in turn, a batch at a time."""
 
     def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
+        self._last_id: UUID | None = None
+        self._timed_out: dict[UUID, BatchSize] = {}
 
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.borrow() as conn:
             if not bulk.is_any_discard_running(conn):
+                self._timed_out.clear()
                 return IDLE_POLL_SECONDS
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
-                before = bulk.lock_running_discard(conn)
+                before = bulk.lock_running_discard(conn, self._last_id)
                 if before is None:  # another worker has taken the running discard
                     return IDLE_POLL_SECONDS
+                self._last_id = before.id
                 counts = unsent.read_counts(conn, before)
-                after = run_next_batch(conn, before, bulk.run_discard_batch)
+                after = run_next_batch(conn, before, self._run_batch)
                 is_waiting = after == before and unsent.read_counts(conn, after) == counts
         if after.state == "DONE":
             log.info(
@@ -146,3 +156,15 @@ class BulkDiscardStep:
                 after.id, after.discarded, after.skipped,
             )  # fmt: skip
         return IDLE_POLL_SECONDS if is_waiting else 0.0
+
+    def _run_batch(self, conn: Connection[Any], discard: Discard) -> Discard:
+        """Let an index find the next deliveries. If that times out, walk the table in parts."""
+        if size := self._timed_out.get(discard.id):
+            with size.up_to(SLOW_DISCARD_LOOKS) as looks:
+                limit = min(looks, bulk.DISCARD_BATCH_SIZE)
+                return bulk.run_discard_batch(conn, discard, limit, looks=looks)
+        try:
+            return bulk.run_discard_batch(conn, discard)
+        except psycopg.errors.QueryCanceled:
+            self._timed_out[discard.id] = BatchSize()
+            raise

@@ -22,6 +22,7 @@ from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections
 from fencepost.store.health import accounts, alerts, mail, notices, tracking
 from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS, InstallationConventions
+from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,7 @@ class TrackIncidentsStep:
     def __init__(self, db: ReconnectingDbConnection, *, worker_id: str) -> None:
         self._db = db
         self._worker_id = worker_id
+        self._size = BatchSize()
 
     def __call__(self) -> float:
         """Update the incidents from one batch of trail rows, unless another worker is doing so."""
@@ -61,11 +63,11 @@ class TrackIncidentsStep:
 
         Return whether the incidents are now current, or None if another worker holds their lock.
         """
-        with conn.transaction():
+        with self._size.up_to(tracking.TRAIL_ROWS_PER_BATCH) as rows, conn.transaction():
             set_short_lock_timeout(conn)
             if not tracking.try_lock_incidents(conn):
                 return None
-            tracked = tracking.update_incidents(conn, worker_id=self._worker_id)
+            tracked = tracking.update_incidents(conn, worker_id=self._worker_id, rows=rows)
         for step in tracked.steps:
             log.info("incident.%s incident=%s cause=%s", step.kind, step.incident_id, step.note)
         for subscription_id in tracked.paused:

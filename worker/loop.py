@@ -42,6 +42,8 @@ MAX_BACKOFF_SECONDS = 10.0
 FAILED_STEP_RETRY_SECONDS: Final = 5.0
 """How long ``RoundRobinSteps`` skips a step that failed."""
 
+_MAX_TURN_SECONDS: Final = 1.0
+
 _MAX_SLOT_WAIT_SECONDS: Final = 30.0
 _WAIT_AFTER_REFUSAL_SECONDS: Final = 1.0
 
@@ -154,28 +156,44 @@ class RoundRobinSteps:
     """Runs several steps in one loop, most overdue first.
 
     A step's pause counts from its end. Errors propagate to the loop, but a failing step does not
-    starve the others.
+    starve the others. Nor does a busy one with long batches: each other step may repeat its own
+    for as long.
     """
 
     def __init__(self, *steps: StepFunction, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._due_at = dict.fromkeys(steps, -math.inf)
+        self._seconds_taken = dict.fromkeys(steps, 0.0)
 
     def __call__(self) -> float:
         """Call the steps that are due and return the seconds until the next one is."""
         for step in sorted(self._due_at, key=self._due_at.__getitem__):
             if self._due_at[step] <= self._clock():
-                self._run(step)
+                self._take_turn(step)
         return max(0.0, min(self._due_at.values()) - self._clock())
 
+    def _take_turn(self, step: StepFunction) -> None:
+        now = self._clock()
+        others = (each for each, at in self._due_at.items() if at <= now and each is not step)
+        longest = max((self._seconds_taken[each] for each in others), default=0)
+        ends_at = now + min(longest, _MAX_TURN_SECONDS)
+        self._run(step)
+        while self._due_at[step] <= self._clock() < ends_at:
+            self._run(step)
+
     def _run(self, step: StepFunction) -> None:
+        began = self._clock()
         pause = FAILED_STEP_RETRY_SECONDS
         try:
             pause = step()
         except DatabaseUnavailableError:
             pause = 0  # an outage is not the step's fault, so the step stays due
             raise
+        except psycopg.errors.QueryCanceled:
+            pause = max(pause, self._clock() - began)  # the others have waited for that long
+            raise
         finally:
+            self._seconds_taken[step] = self._clock() - began
             self._due_at[step] = self._clock() + pause
 
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 from psycopg import Connection
@@ -21,6 +22,7 @@ from fencepost.store.connections import (
 from fencepost.store.health import mail
 from fencepost.store.health.diagnoses import delete_old_release_reasons
 from fencepost.store.health.tracking import delete_old_incidents
+from fencepost.store.history import old_records
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
 from fencepost.store.relay import erasures, refusals
@@ -28,7 +30,7 @@ from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import backlog, rollups
-from fencepost.store.statistics.rollups import RollupProgress
+from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
@@ -41,12 +43,8 @@ STATEMENT_TIMEOUT: Final = timedelta(minutes=2)
 STATISTICS_ROLLUP_RUN_INTERVAL: Final = timedelta(seconds=5)
 """Time between rollups, across all workers."""
 
-MIN_TRANSACTIONS_PER_ROLLUP = 16
-INITIAL_TRANSACTIONS_PER_ROLLUP = 1024
-"""The minimum and the initial number of transactions that one rollup adds to the statistics."""
-
-TARGET_ROWS_PER_ROLLUP: Final = 50_000
-"""Target number of rows per rollup: about half a second's work."""
+OLD_RECORDS_PASS_SECONDS: Final = 6 * 3600.0
+"""Time between a worker's passes over the audit log and the records that go with it."""
 
 
 class DeleteExpiredRecordsStep:
@@ -57,22 +55,54 @@ class DeleteExpiredRecordsStep:
         self._retention = keep
 
     def __call__(self) -> float:
-        """Run every task. An error is raised only after the remaining tasks have run."""
+        """Delete a batch of each kind. An error is raised only after the others have run."""
+        keep = self._retention
+        deletes: list[Callable[[Connection[Any]], bool]] = [
+            delete_expired_keys,
+            partial(mail.delete_old_mail, keep=keep),
+            partial(delete_old_incidents, keep=keep),
+            partial(refusals.prune_discarded_refusals, keep=keep),
+            partial(erasures.prune, keep=keep),
+            delete_stale_refusals,
+            prune_missing_key_records,
+            delete_old_release_reasons,
+            workers.delete_stale_workers,
+        ]
+        has_more: list[bool] = []
         with self._db.borrow() as conn, ExitStack() as tasks:
-            tasks.callback(delete_expired_keys, conn)
-            tasks.callback(mail.delete_old_mail, conn, keep=self._retention)
-            tasks.callback(delete_old_incidents, conn, keep=self._retention)
-            tasks.callback(refusals.prune_discarded_refusals, conn, keep=self._retention)
-            tasks.callback(erasures.prune, conn, keep=self._retention)
             tasks.callback(refusals.erase_for_removed_tenants, conn)
-            for delete in (
-                delete_stale_refusals,
-                prune_missing_key_records,
-                delete_old_release_reasons,
-                workers.delete_stale_workers,
-            ):
-                tasks.callback(delete, conn)
-        return IDLE_POLL_SECONDS
+            for delete in deletes:
+                tasks.callback(lambda each: has_more.append(each(conn)), delete)
+        return 0 if any(has_more) else IDLE_POLL_SECONDS
+
+
+class AuditRetentionStep:
+    """Passes over one kind of the records that ``FENCEPOST_AUDIT_RETENTION_DAYS`` limits."""
+
+    def __init__(
+        self,
+        db: ReconnectingDbConnection,
+        kind: str,
+        *,
+        keep: timedelta,
+        clock: Callable[[], float],
+    ) -> None:
+        self._db = db
+        self._kind = kind
+        self._retention = keep
+        self._clock = clock
+        self._size = BatchSize()
+        self._after: old_records.Position = None
+
+    def __call__(self) -> float:
+        """Delete a batch, and rest for as long as that took."""
+        began = self._clock()
+        maximum = old_records.BATCH_SIZE_BY_KIND[self._kind]
+        with self._size.up_to(maximum) as rows, self._db.borrow() as conn:
+            self._after = old_records.delete_old(
+                conn, self._kind, keep=self._retention, after=self._after, rows=rows
+            )
+        return OLD_RECORDS_PASS_SECONDS if self._after is None else self._clock() - began
 
 
 class IndexEventReferencesStep:
@@ -92,49 +122,44 @@ class IndexEventReferencesStep:
 
 
 class StatisticsRollupStep:
-    """Adds the transactions committed since the last rollup to the statistics.
+    """Adds new trail rows to the statistics and, once those are current, compacts old ones.
 
-    Their row count is not known in advance, so the batch size adapts: it doubles after a run with
-    few rows, halves after one with many, and drops to a quarter after an error such as a timeout.
+    Each has its own transaction, so a compaction that fails does not undo the counting.
     """
 
     def __init__(self, db: ReconnectingDbConnection, *, keep: timedelta) -> None:
         self._db = db
         self._retention = keep
-        self._transactions = INITIAL_TRANSACTIONS_PER_ROLLUP
+        self._size = BatchSize()
         self._is_behind = False
+        self._is_compacting = False
 
     def __call__(self) -> float:
-        """Run one rollup and return the seconds until the next."""
+        """Run a batch of each that is due, and return the seconds until the next."""
+        interval = STATISTICS_ROLLUP_RUN_INTERVAL
         with self._db.borrow() as conn:
             idle = rollups.read_time_since_rollup(conn)
-            if not self._is_behind and timedelta() <= idle < STATISTICS_ROLLUP_RUN_INTERVAL:
-                return (STATISTICS_ROLLUP_RUN_INTERVAL - idle).total_seconds()
-            with conn.transaction():
-                set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
-                set_short_lock_timeout(conn)
-                if not rollups.try_lock_rollups(conn):
-                    return STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
-                self._is_behind = self._roll_up_and_compact(conn)
-        return 0.0 if self._is_behind else STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
+            if self._is_behind or not timedelta() <= idle < interval:
+                with self._size.up_to(rollups.TRAIL_ROWS_PER_BATCH) as rows, conn.transaction():
+                    if not self._try_lock(conn):
+                        return interval.total_seconds()
+                    result = rollups.roll_up_new_trail_rows(conn, rows=rows)
+                self._is_behind = not result.is_caught_up
+                self._is_compacting = result.is_caught_up and result.is_compaction_due
+                idle = timedelta()
+            if self._is_compacting:
+                with conn.transaction():
+                    self._is_compacting = self._try_lock(conn) and self._compact(conn)
+        return 0.0 if self._is_behind or self._is_compacting else (interval - idle).total_seconds()
 
-    def _roll_up_and_compact(self, conn: Connection[Any]) -> bool:
-        """Run a rollup and, if caught up, compact old statistics. Return whether work remains."""
+    def _try_lock(self, conn: Connection[Any]) -> bool:
+        set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
+        set_short_lock_timeout(conn)
+        return rollups.try_lock_rollups(conn)
+
+    def _compact(self, conn: Connection[Any]) -> bool:
+        """Compact or sum a batch of old statistics. Return whether work remains."""
         progress = rollups.read_rollup_progress(conn)
-        try:
-            result = rollups.roll_up_new_trail_rows(conn, transactions=self._transactions)
-        except Exception:
-            self._transactions = max(MIN_TRANSACTIONS_PER_ROLLUP, self._transactions // 4)
-            raise
-        if result.rows > TARGET_ROWS_PER_ROLLUP:
-            self._transactions = max(MIN_TRANSACTIONS_PER_ROLLUP, self._transactions // 2)
-        if result.is_caught_up:
-            return self._compact_rollups(conn, progress)
-        if result.rows < TARGET_ROWS_PER_ROLLUP // 2:
-            self._transactions *= 2
-        return True
-
-    def _compact_rollups(self, conn: Connection[Any], progress: RollupProgress) -> bool:
         if progress.fold_before is not None:
             return not rollups.compact_minutes_to_hours(
                 conn, before=progress.fold_before, keep=self._retention
@@ -181,6 +206,7 @@ class TenantErasureStep:
     def __init__(self, db: ReconnectingDbConnection, *, clock: Callable[[], float]) -> None:
         self._db = db
         self._clock = clock
+        self._size = BatchSize()
 
     def __call__(self) -> float:
         """Erase one batch, if any is due."""
@@ -188,11 +214,14 @@ class TenantErasureStep:
         with self._db.borrow() as conn:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
-            has_more = tenants.erase_tenant_data_batch(conn, tenant)
-        # If more data remains, pause for twice as long as the batch took, to leave time for
+            with self._size.up_to(tenants.ERASE_BATCH_SIZE) as rows:
+                has_more = tenants.erase_tenant_data_batch(
+                    conn, tenant, maximum=rows, raises_timeouts=True
+                )
+        # If more data remains, pause for as long as the batch took, to leave time for
         # sending. Otherwise pause briefly, so as not to spin while another worker is erasing this
         # tenant.
-        return 2 * (self._clock() - began) if has_more else 0.5
+        return self._clock() - began if has_more else 0.5
 
 
 class CountDeadLettersStep:
@@ -200,13 +229,16 @@ class CountDeadLettersStep:
 
     def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
+        self._size = BatchSize()
+        self._position: backlog.RecountPosition | None = None
 
     def __call__(self) -> float:
-        """Recount, unless a worker has done so recently."""
+        """Recount a batch, unless a worker has counted them all recently."""
         with self._db.borrow() as conn:
-            if backlog.is_dlq_recount_due(conn):
-                with conn.transaction():
+            if self._position or backlog.is_dlq_recount_due(conn):
+                with self._size.up_to(backlog.DEAD_LETTERS_PER_RECOUNT) as rows, conn.transaction():
                     set_statement_timeout(conn, STATEMENT_TIMEOUT)
                     set_short_lock_timeout(conn)
-                    backlog.recount_dead_letters(conn)
-        return DLQ_RECOUNT_INTERVAL_SECONDS
+                    position = backlog.recount_dead_letters(conn, self._position, rows=rows)
+                self._position = position
+        return 0 if self._position else DLQ_RECOUNT_INTERVAL_SECONDS

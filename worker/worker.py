@@ -24,6 +24,7 @@ from fencepost.publish import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_TIMEOUT
+from fencepost.store.history import old_records
 from fencepost.store.installation import environment
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.workers import HeartbeatReport, record_heartbeat
@@ -299,8 +300,19 @@ class Worker:
             self._jobs.make_supervised_step(
                 "retention", upkeep.DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
             ),
+            *self._make_audit_retention_jobs(),
             clock=monotonic_seconds,
         )
+
+    def _make_audit_retention_jobs(self) -> list[StepFunction]:
+        if (days := self._settings.audit_retention_days) is None:
+            return []
+        keep = timedelta(days=max(days, self._settings.retention_days))
+        step = partial(upkeep.AuditRetentionStep, keep=keep, clock=monotonic_seconds)
+        return [
+            self._jobs.make_supervised_step(f"old {kind}", step(self._upkeep_db, kind))
+            for kind in old_records.BATCH_SIZE_BY_KIND
+        ]
 
     def _make_quick_database_jobs(self, keyring: Keyring) -> RoundRobinSteps:
         """Return the quick jobs. They have a thread so that heavy jobs cannot delay them."""

@@ -299,6 +299,12 @@ class Settings:
         default=str(DEFAULT_RETENTION.days),
         unit="days",
     )
+    audit_retention_days: int | None = declare_setting(
+        read.integer_parser(30, 36500),
+        "days to keep audit entries, finished bulk actions and tenants' ended tokens; at least 30,"
+        " and never less than deliveries",
+        shown="forever",
+    )
     header_prefix: str = declare_setting(
         read.parse_header_name_prefix,
         "begins the names of our headers; with another, such as `X-Acme-`, tests and notices are"

@@ -57,7 +57,7 @@ class Shop(Receivers):
 
     def figures(self, expression):
         with self.conn.transaction():
-            roll_up_new_trail_rows(self.conn, transactions=10**9)
+            roll_up_new_trail_rows(self.conn, rows=10**9)
         query = f"SELECT {expression} FROM webhook_rollups WHERE subscription_id = %s"
         return self.column(query, self.sub)
 

@@ -139,7 +139,7 @@ def counted(fleet, sub):
     sums = []
     for node in fleet:
         with node.records.conn.transaction():
-            rollups.roll_up_new_trail_rows(node.records.conn, transactions=10**6)
+            rollups.roll_up_new_trail_rows(node.records.conn, rows=10**6)
         sums += node.rows(
             "SELECT received, attempts, delivered FROM webhook_rollups WHERE subscription_id = %s",
             sub.id,

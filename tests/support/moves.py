@@ -226,7 +226,7 @@ def replay_during(step: Callable[[], object], superuser_url: str, delivery_id: U
 
 # Rollups, which count only committed rows
 
-ALL_TRANSACTIONS = 1 << 40
+ALL_ROWS = 1 << 40
 
 
 def track(conn: Connection[Any]) -> None:
@@ -263,13 +263,13 @@ def open_incident(conn: Connection[Any], sub: UUID | str) -> UUID:
     return id_
 
 
-def roll(conn: Connection[Any], transactions: int = ALL_TRANSACTIONS) -> RollupBatchResult:
+def roll(conn: Connection[Any], rows: int = ALL_ROWS) -> RollupBatchResult:
     """Bring incidents and rollups up to date, on an autocommit connection of a superuser."""
     track(conn)
     with conn.transaction():
         conn.execute("SET LOCAL ROLE fencepost_worker")
         assert try_lock_rollups(conn)
-        return roll_up_new_trail_rows(conn, transactions=transactions)
+        return roll_up_new_trail_rows(conn, rows=rows)
 
 
 def alerted(conn: Connection[Any]) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from psycopg.errors import QueryCanceled
 
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.worker.loop import RoundRobinSteps
@@ -73,9 +74,23 @@ def test_a_step_that_timed_out_is_not_due_right_away() -> None:
 
     def times_out() -> float:
         now[0] += 120
-        raise TimeoutError
+        raise QueryCanceled
 
     turns = RoundRobinSteps(times_out, clock=lambda: now[0])
-    with pytest.raises(TimeoutError):
+    with pytest.raises(QueryCanceled):
         turns()
-    assert turns() > 0
+    assert turns() == 120
+
+
+def test_short_batches_get_as_much_time_as_long_ones() -> None:
+    clock, called = Clock(), list[str]()
+
+    def step(name: str, seconds: float) -> float:
+        called.append(name)
+        clock.now += seconds
+        return 0
+
+    turns = RoundRobinSteps(lambda: step("L", 1), lambda: step("s", 0.25), clock=clock)
+    turns()
+    turns()
+    assert "".join(called) == "LssssLssss"

@@ -109,7 +109,8 @@ RETURNING {columns}
 -- name: add_portal_link
 WITH expired AS (
     DELETE FROM webhook_tenant_sessions
-     WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now() FOR UPDATE SKIP LOCKED)
+     WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now()
+                           ORDER BY expires_at LIMIT 100 FOR UPDATE SKIP LOCKED)
 )
 INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by,
                                      host_user, host_user_name, tenant_name, return_url)

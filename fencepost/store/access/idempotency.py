@@ -11,6 +11,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.history.audit import require_transaction
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 
 KEY_LIFETIME: Final = timedelta(hours=24)
@@ -68,6 +69,6 @@ def read_saved_response(
     return response, age
 
 
-def delete_expired_keys(conn: Connection[Any]) -> None:
-    """Delete the expired keys and their responses."""
-    conn.execute(_SQL.delete_expired_keys, {"life": KEY_LIFETIME})
+def delete_expired_keys(conn: Connection[Any]) -> bool:
+    """Delete a batch of expired keys and their responses."""
+    return delete_batch(conn, _SQL.delete_expired_keys, life=KEY_LIFETIME)

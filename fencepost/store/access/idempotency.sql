@@ -14,4 +14,7 @@ INSERT INTO webhook_answers (tenant, key_hash, answer, created_at) VALUES (%(ten
 SELECT answer, fencepost_now() - created_at FROM webhook_answers WHERE tenant = %(tenant)s AND key_hash = %(key_hash)s
 
 -- name: delete_expired_keys
-DELETE FROM webhook_answers WHERE created_at <= (SELECT fencepost_now()) - %(life)s
+-- The batch ends at a time, because workers may read no other column.
+DELETE FROM webhook_answers
+ WHERE created_at <= least((SELECT fencepost_now()) - %(life)s,
+                           (SELECT created_at FROM webhook_answers ORDER BY created_at OFFSET %(limit)s - 1 LIMIT 1))

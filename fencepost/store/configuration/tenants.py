@@ -258,7 +258,11 @@ def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
 
 
 def erase_tenant_data_batch(
-    conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATCH_SIZE
+    conn: Connection[Any],
+    tenant: str,
+    *,
+    maximum: int = ERASE_BATCH_SIZE,
+    raises_timeouts: bool = False,
 ) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
@@ -269,6 +273,8 @@ def erase_tenant_data_batch(
         with conn.transaction():
             return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "maximum": maximum}))
     except psycopg.Error as error:
+        if raises_timeouts and isinstance(error, psycopg.errors.QueryCanceled):
+            raise
         if is_transient_error(error):
             return False
         raise

@@ -753,7 +753,7 @@ class SingleTenantMove:
             with conn.transaction():
                 if not rollups.try_lock_rollups(conn):
                     return
-                is_caught_up = rollups.roll_up_new_trail_rows(conn, transactions=5000).is_caught_up
+                is_caught_up = rollups.roll_up_new_trail_rows(conn).is_caught_up
 
     def _read_residency_state(self, conn: Connection[Any]) -> str | None:
         return fetch_value(conn, _SQL.read_state, self.params)

@@ -32,6 +32,7 @@ from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblem
 from fencepost.store.health.diagnoses import is_head_on_hold_sql, survey_blocked
 from fencepost.store.installation import checks
 from fencepost.store.lists import fetch_value, is_bound_to_tenant, read_database_time
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending import holds, workers
@@ -188,9 +189,9 @@ def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
     )
 
 
-def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> None:
-    """Delete alerts that closed more than ``keep`` ago."""
-    conn.execute(_SQL.forget_alerts, {"keep": keep})
+def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> bool:
+    """Delete a batch of the alerts that closed more than ``keep`` ago."""
+    return delete_batch(conn, _SQL.forget_alerts, keep=keep)
 
 
 def _rule_query_params(kind: AlertKind) -> dict[str, object]:

@@ -302,4 +302,6 @@ SELECT kind, subscription_id FROM webhook_alerts
  WHERE closed_at IS NULL AND opened_at IS NOT NULL AND (starts_with(kind, 'node.') OR kind = 'sending.held')
 
 -- name: forget_alerts
-DELETE FROM webhook_alerts WHERE closed_at < fencepost_now() - %(keep)s
+DELETE FROM webhook_alerts
+ WHERE id = ANY (ARRAY(SELECT a.id FROM webhook_alerts a WHERE a.closed_at < fencepost_now() - %(keep)s
+                        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))

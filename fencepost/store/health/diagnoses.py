@@ -37,6 +37,7 @@ from fencepost.store.lists import (
     is_bound_to_tenant,
     read_database_time,
 )
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_text_array, encode_uuid_array, load_named_statements
 from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.sending.refused_rows import write_batch_bisecting
@@ -255,9 +256,9 @@ def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDel
     write_batch_bisecting(conn, releases, write_reason_batch)
 
 
-def delete_old_release_reasons(conn: Connection[Any]) -> None:
-    """Delete the recorded release reasons that no longer apply."""
-    conn.execute(_SQL.forget_releases, _COMMON_QUERY_PARAMS)
+def delete_old_release_reasons(conn: Connection[Any]) -> bool:
+    """Delete a batch of the recorded release reasons that no longer apply."""
+    return delete_batch(conn, _SQL.forget_releases, **_COMMON_QUERY_PARAMS)
 
 
 def _subscription_ids_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UUID]:

@@ -283,4 +283,4 @@ ON CONFLICT (subscription_id, reason) DO UPDATE
 -- name: forget_releases
 DELETE FROM webhook_releases
  WHERE (subscription_id, reason) IN (SELECT h.subscription_id, h.reason FROM webhook_releases h
-                                      WHERE h.due_at < fencepost_now() - %(late)s FOR UPDATE SKIP LOCKED)
+                                      WHERE h.due_at < fencepost_now() - %(late)s LIMIT %(limit)s FOR UPDATE SKIP LOCKED)

@@ -18,6 +18,7 @@ from fencepost.health import messages
 from fencepost.health.messages import MailItem, MailSendingStatus
 from fencepost.store.installation.environment import IS_ENVIRONMENT_ACCEPTED_SQL
 from fencepost.store.lists import fetch_all, fetch_one, fetch_value, force_index_order
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/mail.sql")
@@ -210,11 +211,13 @@ def delete_message(conn: Connection[Any], mail: QueuedMessage) -> None:
     conn.execute(_SQL.drop, {"id": mail.id}, prepare=False)
 
 
-def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> None:
-    """Delete old messages, and those of removed tenants."""
-    conn.execute(
+def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> bool:
+    """Delete a batch of old messages, and of those of removed tenants."""
+    return delete_batch(
+        conn,
         _SQL.forget_mail,
-        {"keep": max(keep, GIVE_UP_ON_MAIL_AFTER), "test_life": UNCLAIMED_TEST_MAIL_TTL},
+        keep=max(keep, GIVE_UP_ON_MAIL_AFTER),
+        test_life=UNCLAIMED_TEST_MAIL_TTL,
     )
 
 

@@ -101,9 +101,12 @@ DELETE FROM webhook_mail WHERE id = %(id)s
 
 -- name: forget_mail
 -- Test messages that no worker has tried are deleted early: they would keep workers that have no mail server from going idle.
-DELETE FROM webhook_mail m
- WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
-    OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)
+DELETE FROM webhook_mail
+ WHERE id = ANY (ARRAY(
+       SELECT m.id FROM webhook_mail m
+        WHERE m.created_at < fencepost_now() - CASE WHEN m.is_test AND m.attempts = 0 THEN %(test_life)s ELSE %(keep)s END
+           OR (SELECT c.removed_at IS NOT NULL FROM webhook_tenants c WHERE c.id = m.tenant)
+        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 
 -- name: read_failures
 -- Count the failed messages. A failed test message is ignored once any later message has been sent.

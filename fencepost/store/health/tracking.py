@@ -10,13 +10,15 @@ from __future__ import annotations
 import secrets
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, LiteralString, NamedTuple
 from uuid import UUID
 
 from psycopg import Connection, sql
+from psycopg.errors import QueryCanceled
 from psycopg.rows import args_row, dict_row
 
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
@@ -39,6 +41,7 @@ from fencepost.store.health.incidents import (
     incident_from_row,
 )
 from fencepost.store.lists import fetch_column, fetch_value, read_database_time
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import (
     encode_text_array,
     encode_timestamp_array,
@@ -49,6 +52,8 @@ from fencepost.store.sending import deferrals
 from fencepost.subscriptions.states import ChangeCause
 
 _SQL = load_named_statements("health/tracking.sql")
+_ROLLUP_SQL = load_named_statements("statistics/rollups.sql")
+_READ_BATCH = _SQL.read_batch.format(**dict(_ROLLUP_SQL))
 _PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing, ChangeCause.FAILING)
 
 TRAIL_ROWS_PER_BATCH = 50_000
@@ -56,7 +61,6 @@ TRAIL_ROWS_PER_BATCH = 50_000
 
 _EVENTS_SEARCHED_QUICKLY: Final = 5_000
 _RECHECK_SETTLED_FOR: Final = timedelta(minutes=15)
-_MAX_XID: Final = 2**63 - 1
 _RECEIVER_FAULT_CODES: Final = [
     code for code, reason in REASON_BY_CODE.items() if reason.whose is ResponsibleParty.RECEIVER
 ]
@@ -122,21 +126,19 @@ def try_lock_incidents(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.take_incidents))
 
 
-def update_incidents(conn: Connection[Any], *, worker_id: str) -> IncidentUpdateResult:
+def update_incidents(
+    conn: Connection[Any], *, worker_id: str, rows: int | None = None
+) -> IncidentUpdateResult:
     """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
-    conn.execute(load_named_statements("statistics/rollups.sql").pin_plan)
-    conn.execute(
-        _SQL.restart_after_restore.format(
-            is_restored=load_named_statements("statistics/rollups.sql").is_restored
-        )
-    )
-    batch = conn.execute(_SQL.read_batch, {"rows": TRAIL_ROWS_PER_BATCH})
-    ((upto, pending, stop, now, has_news),) = batch
+    conn.execute(_ROLLUP_SQL.pin_plan)
+    conn.execute(_SQL.restart_after_restore.format(is_restored=_ROLLUP_SQL.is_restored))
+    batch = conn.execute(_READ_BATCH, {"rows": rows or TRAIL_ROWS_PER_BATCH})
+    ((upto, pending, stop, last_stop, now, has_news),) = batch
     is_caught_up = stop is None
     params = {
         "upto": upto,
         "pending": pending,
-        "stop": stop or _MAX_XID,
+        "stop": stop or last_stop,
         "causes": _RECEIVER_FAULT_CODES,
     }
     outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
@@ -340,13 +342,16 @@ def _settle_incidents(
 def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorough: bool) -> bool:
     if not incident.settled_at and accounts.may_more_have_passed_by(conn, incident.subscription_id):
         return True
-    periods = accounts.read_off_periods(
-        conn,
-        incident.subscription_id,
-        accounts.read_trouble_since(conn, incident),
-        incident.settled_at,
-        maximum=None if is_thorough else _EVENTS_SEARCHED_QUICKLY,
+    since = accounts.read_trouble_since(conn, incident)
+    search = partial(
+        accounts.read_off_periods, conn, incident.subscription_id, since, incident.settled_at
     )
+    periods = None
+    if is_thorough:  # a search that times out must not keep the other incidents from settling
+        with suppress(QueryCanceled), conn.transaction():
+            periods = search(maximum=None)
+    if periods is None:
+        periods = search(maximum=_EVENTS_SEARCHED_QUICKLY)
     if incident.settled_at:  # an unfinished search is no reason to take that back
         return any(period.to_fetch for period in periods)
     return Account(off_periods=periods).has_missing
@@ -398,9 +403,9 @@ def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
     _settle_incidents(conn, subs, read_database_time(conn), settled_after=ever)
 
 
-def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> None:
-    """Delete old incidents, and those of removed tenants."""
-    conn.execute(_SQL.forget_incidents, {"keep": keep})
+def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> bool:
+    """Delete a batch of old incidents, and of those of removed tenants."""
+    return delete_batch(conn, _SQL.forget_incidents, keep=keep)
 
 
 @cache

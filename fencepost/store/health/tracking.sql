@@ -11,15 +11,10 @@ SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now() WHERE {is_restored}
 
 -- name: read_batch
--- Return how far the trail has been read, and the transaction id at which the next batch stops: just after the transaction that
--- wrote the batch's last row. The stop is NULL if all remaining rows fit in the batch.
-SELECT p.upto, p.pending,
-       (SELECT a.written_in + 1 FROM webhook_delivery_attempts a
-         WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
-         ORDER BY a.written_in OFFSET %(rows)s LIMIT 1) AS stop,
-       fencepost_now() AS now,
+-- Return how far the trail has been read, and where the next batch stops.
+SELECT p.upto, p.pending, {batch_stop}, {last_stop}, fencepost_now() AS now,
        -- Without news, read_outcomes would do nothing, and planning it takes milliseconds.
-       pg_snapshot_xmax(pg_current_snapshot())::text::bigint > p.upto + 100 OR p.pending <> '{}'
+       pg_snapshot_xmax(pg_current_snapshot())::text::bigint > p.upto + 100 OR cardinality(p.pending) > 0
        OR (SELECT true FROM webhook_delivery_attempts a WHERE a.written_in >= p.upto ORDER BY a.written_in LIMIT 1) IS TRUE AS has_news
   FROM webhook_incident_progress p
 
@@ -277,9 +272,12 @@ SELECT id FROM paused
 -- name: forget_incidents
 -- An incident is kept until it is settled, unless its subscription has been off or removed all that time. Also delete the
 -- incidents of removed tenants.
-DELETE FROM webhook_incidents i
- WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
-        AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)
-             OR (SELECT coalesce(s.removed_at, s.off_at) < (SELECT fencepost_now() - %(keep)s)
-                   FROM webhook_subscriptions s WHERE s.id = i.subscription_id)))
-    OR i.tenant IN (SELECT n.id FROM webhook_tenants n WHERE n.removed_at IS NOT NULL)
+DELETE FROM webhook_incidents
+ WHERE id = ANY (ARRAY(
+       SELECT i.id FROM webhook_incidents i
+        WHERE (i.closed_at < (SELECT fencepost_now() - %(keep)s)
+               AND (i.settled_at < (SELECT fencepost_now() - %(keep)s)
+                    OR (SELECT coalesce(s.removed_at, s.off_at) < (SELECT fencepost_now() - %(keep)s)
+                          FROM webhook_subscriptions s WHERE s.id = i.subscription_id)))
+           OR i.tenant IN (SELECT n.id FROM webhook_tenants n WHERE n.removed_at IS NOT NULL)
+        LIMIT %(limit)s FOR UPDATE SKIP LOCKED))

@@ -12,6 +12,7 @@ from psycopg import Connection, errors
 
 from fencepost.store.encodings import python_codec_for
 from fencepost.store.lists import fetch_all, fetch_column
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 from fencepost.store.relay.finished import find_scan_end
 from fencepost.store.relay.outbox import (
@@ -60,9 +61,9 @@ def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:
     return fetch_column(conn, _SQL.list_awaited_sources, {"tenant": tenant})
 
 
-def prune(conn: Connection[Any], *, keep: timedelta) -> None:
+def prune(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of the old erasures that no source will confirm."""
-    conn.execute(_SQL.prune, {"keep": keep})
+    return delete_batch(conn, _SQL.prune, keep=keep)
 
 
 class Candidates(NamedTuple):

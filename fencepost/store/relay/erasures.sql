@@ -22,7 +22,7 @@ SELECT s.name FROM webhook_sources s
 DELETE FROM webhook_source_erasures
  WHERE id IN (SELECT q.id FROM webhook_source_erasures q
                WHERE q.queued_at < fencepost_now() - %(keep)s AND q.source NOT IN (SELECT name FROM webhook_sources)
-               LIMIT 10000)
+               LIMIT %(limit)s)
 
 -- name: read_encoding
 -- This statement and the rest run on the source.

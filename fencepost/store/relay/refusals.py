@@ -20,6 +20,7 @@ from fencepost.relay.rows import RefusalCode, RefusedRowSummary, Row, RowRefused
 from fencepost.relay.sources import Source
 from fencepost.store.history.audit import require_transaction
 from fencepost.store.lists import fetch_page, fetch_value
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,
@@ -146,9 +147,9 @@ def erase_for_removed_tenants(conn: Connection[Any]) -> None:
     conn.execute(_SQL.erase, {"reason": TENANT_REMOVED_REASON})
 
 
-def prune_discarded_refusals(conn: Connection[Any], *, keep: timedelta) -> None:
+def prune_discarded_refusals(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of the records of rows that were discarded more than ``keep`` ago."""
-    conn.execute(_SQL.forget_discarded, {"keep": keep})
+    return delete_batch(conn, _SQL.forget_discarded, keep=keep)
 
 
 # Functions for operators' actions

@@ -115,4 +115,4 @@ DELETE FROM webhook_source_refusals
  WHERE id IN (SELECT r.id FROM webhook_sources s JOIN webhook_source_refusals r ON r.source_id = s.id
                WHERE r.state = 'discarded' AND r.published_at < fencepost_now() - %(keep)s AND r.refused_at < fencepost_now() - %(keep)s
                  AND r.left_row_id IS NULL
-               LIMIT 10000 FOR UPDATE OF r SKIP LOCKED)
+               LIMIT %(limit)s FOR UPDATE OF r SKIP LOCKED)

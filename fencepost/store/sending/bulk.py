@@ -77,6 +77,7 @@ MAX_REPLAY_BATCH_SIZE: Final = 2000
 """The most deliveries in a replay's batch. That takes about 80 ms, which a pause must wait for."""
 
 DISCARD_BATCH_SIZE: Final = 500
+OUTCOMES_PER_BATCH: Final = 50_000
 
 BACKFILL_EVENTS_PER_BATCH: Final = 1000
 """How many events one batch of a backfill scans for missing deliveries."""
@@ -762,6 +763,11 @@ def read_pending_replay_work(conn: Connection[Any]) -> ReplayPollResult:
         return cur.execute(_SQL.read_work).fetchone() or ReplayPollResult(None, has_outcomes=False)
 
 
+def has_live_traffic(conn: Connection[Any]) -> bool:
+    """Return whether an event was published in the last seconds."""
+    return bool(fetch_value(conn, _SQL.has_live_traffic))
+
+
 def lock_due_replay(conn: Connection[Any]) -> Replay | None:
     """Lock and return the most overdue running replay that is not locked already."""
     query = sql.SQL(_SQL.take_due).format(columns=action_columns_sql(Replay, "r"))
@@ -769,7 +775,13 @@ def lock_due_replay(conn: Connection[Any]) -> Replay | None:
         return cur.execute(query).fetchone()
 
 
-def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = None) -> Replay:
+def run_replay_batch(
+    conn: Connection[Any],
+    replay: Replay,
+    limit: int | None = None,
+    *,
+    maximum: int = MAX_REPLAY_BATCH_SIZE,
+) -> Replay:
     """Requeue one subscription's next batch, in the transaction of ``lock_due_replay``.
 
     Deliveries that changed state since the draft or can no longer be sent are skipped. Returns the
@@ -780,7 +792,7 @@ def run_replay_batch(conn: Connection[Any], replay: Replay, limit: int | None = 
         part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
-    limit = limit or _replay_batch_size(replay, part)
+    limit = limit or min(maximum, _replay_batch_size(replay, part))
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return _run_backfill_batch(conn, replay, part, limit)
     part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
@@ -859,7 +871,12 @@ def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
 def update_replay_counters(conn: Connection[Any]) -> None:
     """Add replayed deliveries' outcomes, which a trigger collects, to their replays' counters."""
     conn.execute(
-        _SQL.fold_outcomes, {"recent": AUTO_PAUSE_SAMPLE_SIZE, "shown": Replay.max_failures}
+        _SQL.fold_outcomes,
+        {
+            "recent": AUTO_PAUSE_SAMPLE_SIZE,
+            "shown": Replay.max_failures,
+            "limit": OUTCOMES_PER_BATCH,
+        },
     )
 
 
@@ -1077,19 +1094,25 @@ def is_any_discard_running(conn: Connection[Any]) -> bool:
         return bool(cur.execute(_SQL.is_any_running).fetchone())
 
 
-def lock_running_discard(conn: Connection[Any]) -> Discard | None:
-    """Lock and return the oldest running discard that is not locked already."""
-    return next(iter(_query_actions(conn, Discard, _SQL.take_running, {})), None)
+def lock_running_discard(conn: Connection[Any], after: UUID | None = None) -> Discard | None:
+    """Lock and return the next running discard that is not locked, or else the oldest."""
+    return next(iter(_query_actions(conn, Discard, _SQL.take_running, {"after": after})), None)
 
 
 def run_discard_batch(
-    conn: Connection[Any], discard: Discard, limit: int = DISCARD_BATCH_SIZE
+    conn: Connection[Any],
+    discard: Discard,
+    limit: int = DISCARD_BATCH_SIZE,
+    *,
+    looks: int | None = None,
 ) -> Discard:
     """Discard the next batch. Only a discard of unsent events takes what changed since the draft.
 
     Returns the updated discard, which is unchanged if only locked deliveries remain or
-    ``run_batch_skipping_refused`` set some aside.
+    ``run_batch_skipping_refused`` set some aside. ``looks`` limits how many deliveries are read to
+    find those that match a list's filter.
     """
+    conn.execute(_SQL.rewind_discard, {"discard_id": discard.id})
     if is_of_unsent(discard):
         force_index_order(conn)  # or each batch may sort the whole backlog
         statement = unsent.BATCH_SQL
@@ -1100,11 +1123,14 @@ def run_discard_batch(
         statement = _SQL.discard_batch
         conditions, params = filter_to_sql(_delivery_filter_of(discard))
         guard = unchanged_since_draft_sql(Discard)
+        window = {"discard_id": discard.id, "looks": looks}
+        params["edge"] = fetch_value(conn, _SQL.read_discard_edge, window) if looks else None
+        if params["edge"]:
+            conditions = sql.SQL(_SQL.up_to_edge).format(conditions=conditions)
     select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
     update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_sql_params(discard.started_by, discard.reason)
-    conn.execute(_SQL.rewind_discard, params)
     return run_batch_skipping_refused(
         conn, discard, statement, params, select_sql=select_sql, update_sql=update_sql
     )

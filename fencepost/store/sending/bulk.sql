@@ -118,7 +118,8 @@ SELECT {columns}
  WHERE state = 'RUNNING'
  -- Discards that wait for a locked delivery come last, in random order, so that they cannot block other discards.
  ORDER BY CASE WHEN EXISTS (SELECT FROM webhook_refused_rows n WHERE n.is_locked AND r.id = ANY (n.bulk_ids))
-               THEN random() END NULLS FIRST, id
+               THEN random() END NULLS FIRST,
+          id <= %(after)s, id                          -- the others take turns
  LIMIT 1
    FOR NO KEY UPDATE SKIP LOCKED
 
@@ -133,6 +134,16 @@ WITH freed AS (
     RETURNING n.id
 )
 UPDATE webhook_discards SET last_id = NULL WHERE id = %(discard_id)s AND EXISTS (SELECT FROM freed)
+
+-- name: read_discard_edge
+-- The last delivery that a batch may read. There is no row near the table's end.
+SELECT d.id FROM webhook_deliveries d
+ WHERE d.id > coalesce((SELECT r.last_id FROM webhook_discards r WHERE r.id = %(discard_id)s),
+                       '00000000-0000-0000-0000-000000000000')
+ ORDER BY d.id OFFSET %(looks)s - 1 LIMIT 1
+
+-- name: up_to_edge
+{conditions} AND d.id <= %(edge)s
 
 -- name: pick_to_discard
 picked AS MATERIALIZED (
@@ -162,8 +173,10 @@ locked AS MATERIALIZED (
 ),
 done AS MATERIALIZED (
     SELECT (SELECT count(*) FROM moved) AS discarded,
-           (SELECT count(*) FROM picked) < %(limit)s AND NOT EXISTS (SELECT FROM locked) AS is_last,
-           (SELECT id FROM picked ORDER BY id DESC LIMIT 1) AS last_id
+           (SELECT count(*) FROM picked) < %(limit)s AND NOT EXISTS (SELECT FROM locked)
+           AND %(edge)s::uuid IS NULL AS is_last,
+           coalesce(CASE WHEN (SELECT count(*) FROM picked) < %(limit)s THEN %(edge)s::uuid END,
+                    (SELECT id FROM picked ORDER BY id DESC LIMIT 1)) AS last_id
 )
 UPDATE webhook_discards r
    SET discarded = r.discarded + b.discarded,
@@ -281,6 +294,12 @@ SELECT (SELECT extract(epoch FROM min(p.due_at) - fencepost_now())
          WHERE r.state = 'RUNNING')::double precision AS due_in,
        EXISTS (SELECT FROM webhook_replay_outcomes) AS has_outcomes
 
+-- name: has_live_traffic
+SELECT true FROM webhook_events e
+ WHERE e.id >= (SELECT fencepost_uuid7_floor(fencepost_now() - interval '2 seconds'))
+   AND e.id < (SELECT fencepost_uuid7_floor(fencepost_now() + interval '2 seconds'))
+ ORDER BY e.id LIMIT 1
+
 -- name: next_part
 SELECT p.subscription_id, p.last_at, p.last_id, p.fraction
   FROM webhook_replay_parts p
@@ -382,7 +401,11 @@ RETURNING {columns}
 -- Adds the outcomes of replayed deliveries to their replays' counters. Workers can run this concurrently, because only one of them can
 -- delete each outcome.
 WITH
-taken AS (DELETE FROM webhook_replay_outcomes RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure),
+taken AS (
+    DELETE FROM webhook_replay_outcomes
+     WHERE id <= (SELECT max(o.id) FROM (SELECT id FROM webhook_replay_outcomes ORDER BY id LIMIT %(limit)s) o)
+    RETURNING id, replay_id, delivery_id, delivered, failed, passed_on, is_failure
+),
 summed AS MATERIALIZED (
     SELECT o.replay_id, sum(o.delivered) AS delivered, sum(o.failed) AS failed, sum(o.passed_on) AS passed_on,
            coalesce((array_agg(o.is_failure ORDER BY o.id DESC) FILTER (WHERE o.is_failure IS NOT NULL))[:%(recent)s],

@@ -21,6 +21,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 
 from fencepost.store.connections import is_database_outage
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger(__name__)
@@ -203,9 +204,9 @@ def clear_refusals_of_rows(conn: Connection[Any], step: WriteStepName, ids: Sequ
         conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
 
 
-def delete_stale_refusals(conn: Connection[Any]) -> None:
-    """Delete the refusal records of rows that the database no longer refuses."""
-    conn.execute(_SQL.forget_refused, {"after": _REFUSAL_RETENTION})
+def delete_stale_refusals(conn: Connection[Any]) -> bool:
+    """Delete a batch of the records of rows that the database no longer refuses."""
+    return delete_batch(conn, _SQL.forget_refused, after=_REFUSAL_RETENTION)
 
 
 def _split_in_half(rows: Sequence[RowT]) -> list[Sequence[RowT]]:

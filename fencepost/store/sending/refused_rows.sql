@@ -43,4 +43,5 @@ DELETE FROM webhook_refused_rows
                    THEN (SELECT d.updated_at > r.refused_at FROM webhook_deliveries d WHERE d.id = r.id) IS NOT FALSE
                    WHEN r.step = 'expire' THEN (SELECT e.id FROM webhook_events e WHERE e.id = r.id) IS NULL
                    ELSE r.retry_at < fencepost_now() - %(after)s END
+        LIMIT %(limit)s
           FOR UPDATE OF r SKIP LOCKED);

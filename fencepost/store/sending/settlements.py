@@ -16,6 +16,7 @@ from fencepost.deliveries.states import Cause, Fact, State, move
 from fencepost.models import MAX_ROWS_COUNTED, ErrorClass, Lease, MissingEncryptionKeyBacklog
 from fencepost.store import queries
 from fencepost.store.configuration.subscriptions import with_automatic_stop
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bool_array,
@@ -226,6 +227,6 @@ def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingEncry
         ).fetchall()
 
 
-def prune_missing_key_records(conn: Connection[Any]) -> None:
-    """Delete old missing-key records, whose deliveries have since been sent or discarded."""
-    conn.execute(_SQL.forget_keyless, {"after": _MISSING_KEY_RECORD_TTL})
+def prune_missing_key_records(conn: Connection[Any]) -> bool:
+    """Delete a batch of old missing-key records, whose deliveries were sent or discarded."""
+    return delete_batch(conn, _SQL.forget_keyless, after=_MISSING_KEY_RECORD_TTL)

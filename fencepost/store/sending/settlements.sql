@@ -199,4 +199,4 @@ SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deli
 -- A delivery that still waits for its encryption key has its row here refreshed within minutes, so old rows are obsolete.
 DELETE FROM webhook_keyless_deliveries
  WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
-                        WHERE k.noted_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
+                        WHERE k.noted_at < fencepost_now() - %(after)s::interval LIMIT %(limit)s FOR UPDATE SKIP LOCKED);

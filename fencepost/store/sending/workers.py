@@ -15,6 +15,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import KeyPurpose
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointThrottling, FencedWrite, Worker
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
+from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.schema import head_revision
 from fencepost.subscriptions.conventions import InstallationConventions
@@ -166,9 +167,9 @@ def read_endpoint_slowdowns(
     return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 
 
-def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> None:
-    """Delete workers whose last heartbeat is older than ``after``."""
-    conn.execute(_SQL.forget_workers, {"after": after})
+def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> bool:
+    """Delete a batch of the workers whose last heartbeat is older than ``after``."""
+    return delete_batch(conn, _SQL.forget_workers, after=after)
 
 
 def find_workers_lacking_seal_key(

@@ -88,7 +88,7 @@ WINDOW reports AS (PARTITION BY subscription_id)
 -- name: forget_workers
 DELETE FROM webhook_workers
  WHERE worker_id IN (SELECT w.worker_id FROM webhook_workers w
-                      WHERE w.beat_at < fencepost_now() - %(after)s::interval FOR UPDATE SKIP LOCKED);
+                      WHERE w.beat_at < fencepost_now() - %(after)s::interval LIMIT %(limit)s FOR UPDATE SKIP LOCKED);
 
 -- name: find_workers_without_key
 SELECT worker_id FROM webhook_workers

@@ -73,6 +73,9 @@ HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
 
 _OLDEST_DLQ_SCAN_LIMIT: Final = 100
 
+DEAD_LETTERS_PER_RECOUNT: Final = 500_000
+"""A batch may be larger, because it never splits a subscription."""
+
 DLQ_SIZE_CACHE_THRESHOLD: Final = 10_000
 """Up to this many dead letters are counted on request (10 ms). Workers cache larger counts."""
 
@@ -548,17 +551,37 @@ def is_dlq_recount_due(conn: Connection[Any]) -> bool:
     return bool(fetch_value(conn, _SQL.is_due))
 
 
-def recount_dead_letters(conn: Connection[Any]) -> None:
-    """Recount the dead letter groups unless another worker is. Needs its own transaction.
+class RecountPosition(NamedTuple):
+    """When a recount began, the last subscription that it has counted, and its time so far."""
 
-    Unlike a running total, a full count cannot drift, and it only reads the dead letter index.
+    as_of: datetime
+    after: UUID = UUID(int=0)
+    spent: timedelta = timedelta()
+
+
+def recount_dead_letters(
+    conn: Connection[Any],
+    position: RecountPosition | None = None,
+    *,
+    rows: int = DEAD_LETTERS_PER_RECOUNT,
+) -> RecountPosition | None:
+    """Recount a batch of dead letter groups unless another worker is. Needs its own transaction.
+
+    Return where to go on, or None at the end. Unlike a running total, a full count cannot drift,
+    and it only reads the dead letter index.
     """
-    if not fetch_value(conn, _SQL.take_count) or not is_dlq_recount_due(conn):
-        return
-    as_of = read_database_time(conn)
+    if not (fetch_value(conn, _SQL.take_count) and (position or is_dlq_recount_due(conn))):
+        return None
+    position = position or RecountPosition(read_database_time(conn))
+    params = {**position._asdict(), "rows": rows}
     conn.execute(_SQL.pin_plan)
-    conn.execute(_SQL.recount)
-    conn.execute(_SQL.note_counted, {"as_of": as_of})
+    upto = fetch_value(conn, _SQL.end_of_recount_batch, params)
+    conn.execute(_SQL.recount, {**params, "upto": upto or UUID("f" * 32)}, prepare=False)
+    if upto is None:
+        conn.execute(_SQL.note_counted, params)
+        return None
+    ((spent,),) = conn.execute(_SQL.note_partly_counted, params)
+    return RecountPosition(position.as_of, upto, spent)
 
 
 def read_dead_letter_groups(

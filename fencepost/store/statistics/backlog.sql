@@ -12,19 +12,30 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 -- parallel workers, because the count is not urgent and sending needs the cores.
 SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
 
+-- name: end_of_recount_batch
+-- The last subscription of a batch, by the previous counts. There is no row if all the rest fit in the batch.
+SELECT g.subscription_id
+  FROM (SELECT c.subscription_id, sum(c.count) OVER (ORDER BY c.subscription_id) AS total
+          FROM webhook_dead_groups c WHERE c.subscription_id > %(after)s) g
+ WHERE g.total >= %(rows)s
+ ORDER BY g.subscription_id
+ LIMIT 1
+
 -- name: recount
--- Recounts the dead letters into webhook_dead_groups. Groups that have not changed are not rewritten.
+-- Recounts some subscriptions into webhook_dead_groups. Groups that have not changed are not rewritten.
 WITH
 counted AS MATERIALIZED (
     SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
            count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at
       FROM webhook_deliveries d
      WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL
+       AND d.subscription_id > %(after)s AND d.subscription_id <= %(upto)s
      GROUP BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
 ),
 forgotten AS (
     DELETE FROM webhook_dead_groups c
-     WHERE NOT EXISTS (SELECT FROM counted n
+     WHERE c.subscription_id > %(after)s AND c.subscription_id <= %(upto)s
+       AND NOT EXISTS (SELECT FROM counted n
                         WHERE n.subscription_id = c.subscription_id AND n.error = c.error AND n.status = c.status)
 )
 INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count, first_at, last_at)
@@ -32,11 +43,17 @@ SELECT * FROM counted
 ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.count, first_at = excluded.first_at, last_at = excluded.last_at
  WHERE (c.count, c.first_at, c.last_at) IS DISTINCT FROM (excluded.count, excluded.first_at, excluded.last_at)
 
+-- name: note_partly_counted
+-- Other workers start over only if this one stops counting.
+UPDATE webhook_dead_groups_counted SET due_at = fencepost_now() + interval '1 minute'
+RETURNING %(spent)s + (clock_timestamp() - transaction_timestamp())
+
 -- name: note_counted
 -- Schedule the next recount so that counting takes at most a fiftieth of the time, and at least ten seconds from now.
 UPDATE webhook_dead_groups_counted
    SET as_of = %(as_of)s,
-       due_at = fencepost_now() + greatest(interval '10 seconds', 50 * (clock_timestamp() - transaction_timestamp()))
+       due_at = fencepost_now()
+                + greatest(interval '10 seconds', 50 * (%(spent)s + (clock_timestamp() - transaction_timestamp())))
 
 -- name: read_counted
 SELECT t.as_of

@@ -21,7 +21,7 @@ Call the functions that write in the READ COMMITTED transaction of ``try_lock_ro
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cache
 from itertools import pairwise
@@ -48,7 +48,7 @@ from fencepost.stats.histograms import (
     LN_OF_BUCKET_GROWTH_FACTOR,
     OVERFLOW_BUCKET,
 )
-from fencepost.store.lists import fetch_one, fetch_value, is_brought_forward_sql
+from fencepost.store.lists import fetch_column, fetch_one, fetch_value, is_brought_forward_sql
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("statistics/rollups.sql")
@@ -65,6 +65,11 @@ days of hours, and a sixth of that for days and weeks.
 
 EVENT_TYPE_SCAN_BATCH_SIZE = 100_000
 COMPACTION_BATCH_SIZE: Final = 2_000
+EXPIRED_ROLLUPS_PER_BATCH: Final = 20_000
+SUBSCRIPTIONS_PER_SUM: Final = 100
+
+TRAIL_ROWS_PER_BATCH: Final = 50_000
+"""About half a second's work. A batch may be larger, because it never splits a transaction."""
 
 _MAX_XID: Final = 2**63 - 1
 
@@ -101,6 +106,7 @@ class RollupBatchResult:
 
     rows: int
     is_caught_up: bool
+    is_compaction_due: bool = False
 
 
 def read_time_since_rollup(conn: Connection[Any]) -> timedelta:
@@ -125,8 +131,10 @@ def read_rollup_progress(conn: Connection[Any]) -> RollupProgress:
     return progress
 
 
-def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> RollupBatchResult:
-    """Add new trail rows to the rollups, from at most ``transactions`` transactions.
+def roll_up_new_trail_rows(
+    conn: Connection[Any], *, rows: int = TRAIL_ROWS_PER_BATCH
+) -> RollupBatchResult:
+    """Add a batch of about ``rows`` new trail rows to the rollups.
 
     Also record the types of newly published events.
     """
@@ -135,10 +143,10 @@ def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> Rollu
     # trail would scan the whole table.
     conn.execute(_SQL.pin_plan)
     conn.execute(_SQL.note_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False)
-    stop = _MAX_XID if progress.is_restored else progress.upto + transactions
+    stop = fetch_value(conn, _fill_rollup_sql_template("read_stop"), {"rows": rows})
     params = {
         "upto": progress.upto,
-        "stop": stop,
+        "stop": _MAX_XID if progress.is_restored else stop,
         "pending": progress.pending,
         "begun_at": progress.begun_at,
     }
@@ -152,7 +160,8 @@ def roll_up_new_trail_rows(conn: Connection[Any], *, transactions: int) -> Rollu
             params | {"ran_at": progress.ran_at, "noted_in": progress.noted_in},
         )
         return RollupBatchResult(result.rows, is_caught_up=False)
-    return result
+    is_due = bool(progress.fold_before or progress.whole_day or progress.has_whole_half)
+    return replace(result, is_compaction_due=is_due)
 
 
 def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: timedelta) -> bool:
@@ -160,32 +169,48 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
 
     After the last batch, hourly rollups that are older than ``keep`` are deleted.
     """
+    conn.execute(_SQL.pin_plan)
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
     compacted_count = fetch_value(conn, _fill_rollup_sql_template("fold_minutes"), params) or 0
     if compacted_count == COMPACTION_BATCH_SIZE:
         return False
-    conn.execute(_fill_rollup_sql_template("forget_hours"), {"before": before - keep})
+    params = {"before": before - keep, "batch": EXPIRED_ROLLUPS_PER_BATCH}
+    if fetch_value(conn, _fill_rollup_sql_template("forget_hours"), params):
+        return False
     conn.execute(_SQL.note_folded, {"upto": before})
     return True
 
 
 def write_sums_ending_with_day(conn: Connection[Any], day: datetime) -> None:
-    """Write the rollups of a day, and of each longer period that ends with that day."""
+    """Sum a day, and each longer period that ends with it, for a batch of subscriptions.
+
+    Readers use the sums only after the last batch.
+    """
+    conn.execute(_SQL.pin_plan)
+    batch = {"day": day, "batch": SUBSCRIPTIONS_PER_SUM}
+    subs = list(fetch_column(conn, _fill_rollup_sql_template("list_to_sum"), batch))
+    is_last = len(subs) < SUBSCRIPTIONS_PER_SUM
+    if is_last:
+        subs.append(ALL_SUBSCRIPTIONS_ID)
     until = day + DAY
     for part, length in pairwise(ROLLUP_PERIOD_LENGTHS):
         if round_down_to_period(until, length) == until:
-            params = {"part": part // MINUTE, "length": length // MINUTE, "of_each": True}
+            params = {"part": part // MINUTE, "length": length // MINUTE, "subs": subs}
             conn.execute(
                 _fill_rollup_sql_template("sum_up"),
                 {**params, "since": until - length, "until": until},
             )
-    conn.execute(_SQL.note_summed, {"upto": until})
+    if is_last:
+        conn.execute(_SQL.note_summed, {"upto": until})
+    else:
+        conn.execute(_SQL.note_partly_summed, {"day": day, "id": subs[-1]})
 
 
 def write_half_hour_sums(conn: Connection[Any]) -> None:
     """Sum the rollups of all subscriptions by half hour, so that a day is 48 rows, not 1,440."""
+    conn.execute(_SQL.pin_plan)
     ((since, until),) = conn.execute(_fill_rollup_sql_template("take_halves"))
-    params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "of_each": False}
+    params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "subs": [ALL_SUBSCRIPTIONS_ID]}
     conn.execute(_fill_rollup_sql_template("sum_up"), {**params, "since": since, "until": until})
 
 
@@ -218,6 +243,8 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
         "everything": ALL_SUBSCRIPTIONS_ID,
         "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
         "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),
+        "batch_stop": sql.SQL(_SQL.batch_stop),
+        "last_stop": sql.SQL(_SQL.last_stop),
         "add": sql.SQL(_SQL.add),
         "is_our_failure": sql.SQL(_SQL.is_our_failure),
         "is_brought_forward": is_brought_forward_sql("a"),

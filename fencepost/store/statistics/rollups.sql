@@ -31,6 +31,20 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest 
         ORDER BY r.starts_at
         LIMIT 1) d ON true
 
+-- name: batch_stop
+-- The transaction id just after the one that wrote the last row of a batch of the trail, which begins at p.upto.
+-- It is NULL if all remaining rows fit in the batch.
+(SELECT a.written_in + 1 FROM webhook_delivery_attempts a
+  WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
+  ORDER BY a.written_in OFFSET %(rows)s LIMIT 1)
+
+-- name: last_stop
+-- The last batch stops a little beyond the present. Rows that were restored from another cluster may lie further on.
+pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 10000
+
+-- name: read_stop
+SELECT coalesce({batch_stop}, {last_stop}) FROM webhook_rollup_progress p
+
 -- name: pin_plan
 -- Force index scans, hash joins and hash aggregates for roll_up, regardless of statistics; lateral lookups still loop. Raise work_mem,
 -- because a batch needs about 15 MB and would spill to disk with the default of 4 MB.
@@ -358,19 +372,31 @@ late AS (
 SELECT count(*) FROM old
 
 -- name: forget_hours
--- Delete the expired hourly rollups. The sum of a longer period is deleted once the whole period has expired; until then, readers use
--- the period's remaining hourly rollups.
+-- Delete a batch of expired hourly rollups. The sum of a longer period is deleted once the whole period has expired;
+-- until then, readers use the period's remaining hourly rollups.
 WITH
 whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
 hours AS (
-    DELETE FROM webhook_rollups r
-     USING whose w
-     WHERE r.subscription_id = w.id AND r.minutes = 60 AND r.starts_at < %(before)s
+    DELETE FROM webhook_rollups WHERE ctid = ANY (ARRAY(
+        SELECT r.ctid FROM whose w
+         CROSS JOIN LATERAL (
+               SELECT r.ctid FROM webhook_rollups r
+                WHERE r.subscription_id = w.id AND r.minutes = 60 AND r.starts_at < %(before)s OFFSET 0) r
+         LIMIT %(batch)s))
+    RETURNING true
+),
+sums AS (
+    DELETE FROM webhook_rollup_sums WHERE ctid = ANY (ARRAY(
+        SELECT r.ctid FROM whose w
+         CROSS JOIN unnest({lengths}) AS l(minutes)
+         CROSS JOIN LATERAL (
+               SELECT r.ctid FROM webhook_rollup_sums r
+                WHERE r.subscription_id = w.id AND r.minutes = l.minutes
+                  AND r.starts_at <= %(before)s - l.minutes * interval '1 minute' OFFSET 0) r
+         LIMIT %(batch)s))
+    RETURNING true
 )
-DELETE FROM webhook_rollup_sums r
- USING whose w
- CROSS JOIN unnest({lengths}) AS l(minutes)
- WHERE r.subscription_id = w.id AND r.minutes = l.minutes AND r.starts_at <= %(before)s - l.minutes * interval '1 minute'
+SELECT %(batch)s IN ((SELECT count(*) FROM hours), (SELECT count(*) FROM sums)) AS has_more
 
 -- name: rows
 -- One subscription's rollups of one period length that start in a time range. Minutes and hours are in webhook_rollups, and all other
@@ -385,10 +411,9 @@ SELECT {columns} FROM webhook_rollup_sums r
 OFFSET 0
 
 -- name: sum_up
--- Sum shorter periods into longer ones, replacing earlier sums. This covers the total of all subscriptions and, if of_each is set,
--- each subscription.
+-- Sum shorter periods into longer ones, replacing earlier sums.
 WITH
-whose AS (SELECT s.id FROM webhook_subscriptions s WHERE %(of_each)s UNION ALL SELECT {everything}),
+whose AS (SELECT unnest(%(subs)s::uuid[]) AS id),
 part AS MATERIALIZED (
     SELECT r.*, date_bin(%(length)s * interval '1 minute', r.starts_at, %(since)s) AS period
       FROM whose o
@@ -425,8 +450,20 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        lease_expiries = EXCLUDED.lease_expiries, dead = EXCLUDED.dead, replayed = EXCLUDED.replayed,
        discarded = EXCLUDED.discarded, fenced = EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
+-- name: list_to_sum
+-- The next subscriptions whose day is to be summed. "summing" holds the day and the folded_upto for which summed_id
+-- is valid. So the day starts over after a compaction, which may have changed its hours.
+SELECT s.id FROM webhook_subscriptions s
+ WHERE s.id > coalesce((SELECT p.summed_id FROM webhook_rollup_progress p
+                         WHERE p.summing = ARRAY[%(day)s, p.folded_upto]), {everything})
+ ORDER BY s.id
+ LIMIT %(batch)s
+
+-- name: note_partly_summed
+UPDATE webhook_rollup_progress SET summing = ARRAY[%(day)s, folded_upto], summed_id = %(id)s
+
 -- name: note_summed
-UPDATE webhook_rollup_progress SET summed_upto = %(upto)s
+UPDATE webhook_rollup_progress SET summed_upto = %(upto)s, summing = NULL, summed_id = NULL
 
 -- name: take_halves
 -- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours. The range

@@ -368,7 +368,7 @@ def test_published_types_include_history_and_late_events(db, producer, monkeypat
         factories.pass_time(db, seconds)
         db.execute("SET ROLE fencepost_worker")
         for _ in range(4):
-            rollups.roll_up_new_trail_rows(db, transactions=16)
+            rollups.roll_up_new_trail_rows(db)
         db.execute("RESET ROLE")
         return dict(db.execute("SELECT * FROM webhook_published_types").fetchall())
 

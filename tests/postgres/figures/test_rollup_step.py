@@ -22,7 +22,6 @@ from fencepost.store.statistics.figures import (
     read_metrics_time_series,
     read_rolled_up_until,
 )
-from fencepost.worker import upkeep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, StatisticsRollupStep
 from fencepost.worker.worker import Worker
@@ -66,7 +65,7 @@ def test_it_runs_every_few_seconds_over_all_workers(
 ) -> None:
     one, other = make_step(), make_step()
     deliver(db, make_deliveries(db, make_subscription(db), 3))
-    while one() == 0:  # transactions since the template was made, of which there may be many
+    while one() == 0:
         pass
     assert delivered(db) == 3
     deliver(db, make_deliveries(db, make_subscription(db)))
@@ -84,15 +83,15 @@ def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step:
         assert rollups.try_lock_rollups(db)
         assert step() == STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds()
         assert delivered(db) == 0
-    while step() == 0:  # transactions since the template was made, of which there may be many
+    while step() == 0:
         pass
     assert delivered(db) == 1
 
 
-def test_a_backlog_is_worked_off_at_once_and_in_larger_parts(
+def test_a_backlog_is_worked_off_in_batches_of_rows(
     db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "INITIAL_TRANSACTIONS_PER_ROLLUP", 4)
+    monkeypatch.setattr(rollups, "TRAIL_ROWS_PER_BATCH", 20)
     sub = make_subscription(db)
     step, as_of = make_step(), read_rolled_up_until(db)
     for _ in range(20):
@@ -167,43 +166,19 @@ def test_half_hours_are_summed_and_again_when_a_minute_changes(db, make_step):
     assert read_counters_and_histograms(db, windows[-1]).dead == 1  # so it came from a sum
 
 
-@pytest.mark.slow
-def test_parts_that_bring_too_much_or_take_too_long_become_smaller(
-    db: Connection[Any], make_step: MakeStep, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(upkeep, "INITIAL_TRANSACTIONS_PER_ROLLUP", 64)
-    monkeypatch.setattr(upkeep, "TARGET_ROWS_PER_ROLLUP", 40)
-    asked: list[int] = []
-    limit = 0
-    roll_up = rollups.roll_up_new_trail_rows
+def test_a_batch_that_timed_out_becomes_smaller(make_step, monkeypatch):
+    asked = []
 
-    def limited(conn: Connection[Any], *, transactions: int) -> rollups.RollupBatchResult:
-        asked.append(transactions)
-        conn.execute("SELECT set_config('statement_timeout', %s, true)", (f"{limit}us",))
-        return roll_up(conn, transactions=transactions)
+    def times_out(_conn, *, rows):
+        asked.append(rows)
+        raise psycopg.errors.QueryCanceled
 
-    monkeypatch.setattr(rollups, "roll_up_new_trail_rows", limited)
-    sub, step = make_subscription(db), make_step()
-    while step() == 0:
-        pass
+    monkeypatch.setattr(rollups, "roll_up_new_trail_rows", times_out)
     step = make_step()
-    for _ in range(30):
-        deliver(db, make_deliveries(db, sub, 5))
-    asked.clear()
-    pass_time(db, STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
-    while step() == 0:
-        pass
-    assert asked[:2] == [64, 32]
-    assert delivered(db) == 150
-    limit, small = 1000, asked[-1]
-    for _ in range(300):  # more than a millisecond's work
-        make_deliveries(db, sub, 20)
-    pass_time(db, 2 * STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds())
-    with pytest.raises(psycopg.errors.QueryCanceled):
-        step()
-    limit = 0
-    step()
-    assert asked[-1] == max(upkeep.MIN_TRANSACTIONS_PER_ROLLUP, small // 4)
+    for _ in range(2):
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            step()
+    assert asked == [50_000, 12_500]
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ from fencepost.store.statistics.rollups import (
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import ALL_TRANSACTIONS, attempt, bury, deliver, fail, roll
+from support.moves import ALL_ROWS, attempt, bury, deliver, fail, roll
 from support.trails import Told, Walker, insert, tell
 
 SHARES = (0.5, 0.95, 0.99, 1.0)
@@ -132,7 +132,7 @@ def test_figures_are_those_of_the_trails_in_whatever_order_they_were_committed(
             done.execute("COMMIT")
             idle.append(done)
         if turn % 50 == 25:
-            roll(db, chance.choice([3, 20, ALL_TRANSACTIONS]))
+            roll(db, chance.choice([3, 20, ALL_ROWS]))
     for slow in late.values():
         slow.execute("COMMIT")
     while not roll(db, 100).is_caught_up:
@@ -217,7 +217,7 @@ def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -
     other = connect()
     with db.transaction():
         assert try_lock_rollups(db)
-        roll_up_new_trail_rows(db, transactions=ALL_TRANSACTIONS)
+        roll_up_new_trail_rows(db, rows=ALL_ROWS)
         with other.transaction():
             assert not try_lock_rollups(other)
         assert figures(other, sub).delivered == 0
@@ -232,7 +232,7 @@ def test_a_crash_between_leaves_all_of_it_to_the_next(
     dying = connect()
     dying.execute("BEGIN")
     assert try_lock_rollups(dying)
-    assert roll_up_new_trail_rows(dying, transactions=ALL_TRANSACTIONS).rows == 15
+    assert roll_up_new_trail_rows(dying, rows=ALL_ROWS).rows == 15
     db.execute("SELECT pg_terminate_backend(%s, 5000)", (dying.info.backend_pid,))
     with pytest.raises(psycopg.OperationalError):
         dying.execute("COMMIT")
@@ -250,7 +250,7 @@ def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
     roll(db)
     before = figures(db)
     again = roll(db)
-    assert (again, figures(db)) == (RollupBatchResult(0, is_caught_up=True), before)
+    assert (again.rows, again.is_caught_up, figures(db)) == (0, True, before)
 
 
 def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:

@@ -89,7 +89,7 @@ def test_its_figures_are_those_that_a_worker_keeps(history: Connection[Any]) -> 
     history.execute("UPDATE webhook_rollup_progress SET upto = 0")
     with history.transaction():
         assert rollups.try_lock_rollups(history)
-        done = rollups.roll_up_new_trail_rows(history, transactions=10**9)
+        done = rollups.roll_up_new_trail_rows(history, rows=10**9)
     assert done.is_caught_up
     assert _sums(history) == made_up
 

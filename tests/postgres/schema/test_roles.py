@@ -148,6 +148,8 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
             "webhook_publish_own", "webhook_erase_removed", "webhook_publish_notices",
             "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
+            "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
+            "webhook_prune_tokens",
             "webhook_relay_events",
         },
         "producer": {

@@ -1,0 +1,161 @@
+"""Background steps work in bounded batches, and none fails on the same batch for good."""
+
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+from psycopg.errors import QueryCanceled, RaiseException
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.models import Discard
+from fencepost.store import pruning
+from fencepost.store.configuration import tenants
+from fencepost.store.sending import bulk
+from fencepost.store.statistics import backlog, rollups
+from fencepost.worker import upkeep
+from fencepost.worker.bulk import BulkDiscardStep
+from fencepost.worker.loop import ReconnectingDbConnection
+from support.factories import make_subscription, pass_time, refuse, stop_time
+from support.waiting import Clock
+
+KEEP = timedelta(days=30)
+
+
+@pytest.fixture
+def link(db_url):
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        yield link
+
+
+def time_out_once(records, step, write):
+    records.conn.execute(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql"
+        " AS 'BEGIN RAISE query_canceled; END';"
+        f"CREATE TRIGGER slow BEFORE {write} EXECUTE FUNCTION slow()"
+    )
+    with pytest.raises(QueryCanceled):
+        step()
+    records.conn.execute("DROP FUNCTION slow CASCADE")
+
+
+def add_hour(records, sub, days_ago):
+    records.conn.execute(
+        "INSERT INTO webhook_rollups VALUES (%s, 60, date_bin('1 hour', fencepost_now() - %s,"
+        " 'epoch'), 1, 1, 1, 0, 1, 1, 0, 0, 0, 0, 0, 0, '{}', '{}')",
+        (sub, timedelta(days=days_ago)),
+    )
+
+
+def start_discard(records, sub):
+    with records.conn.transaction():
+        draft = bulk.draft_discard(
+            records.conn, DeliveryFilter.from_params({"sub": [str(sub)]}), actor="a"
+        )
+        bulk.start_action(records.conn, Discard, draft.id, actor="a", reason="r")
+
+
+def test_expired_records_go_in_batches(records, link, monkeypatch):
+    monkeypatch.setattr(pruning, "ROWS_PER_BATCH", 2)
+    records.conn.execute(
+        "INSERT INTO webhook_answers SELECT '', int4send(n), NULL, now() - n * interval '1 year'"
+        " FROM generate_series(0, 3) n"
+    )
+    step = upkeep.DeleteExpiredRecordsStep(link, keep=KEEP)
+    count = "SELECT count(*) FROM webhook_answers"
+    assert (step(), records.value(count)) == (0, 2)
+    assert (step(), records.value(count)) == (upkeep.IDLE_POLL_SECONDS, 1)
+
+
+def test_dead_letters_are_recounted_some_subscriptions_at_a_time(records, link, monkeypatch):
+    monkeypatch.setattr(backlog, "DEAD_LETTERS_PER_RECOUNT", 3)
+    dead = [records.dead(records.subscription(name).id, 2) for name in "abc"]
+    step = upkeep.CountDeadLettersStep(link)
+    step()
+    for ids in dead:
+        records.discard(ids[0])
+    pass_time(records.conn, 86_400)
+    total = "SELECT sum(count) FROM webhook_dead_groups"
+    assert (step(), records.value(total)) == (0, 4)
+    assert (step(), records.value(total)) == (upkeep.DLQ_RECOUNT_INTERVAL_SECONDS, 3)
+
+
+def test_old_hours_are_deleted_and_days_summed_in_batches(records, monkeypatch):
+    monkeypatch.setattr(rollups, "EXPIRED_ROLLUPS_PER_BATCH", 3)
+    monkeypatch.setattr(rollups, "SUBSCRIPTIONS_PER_SUM", 2)
+    conn = records.conn
+    stop_time(conn, records.value("SELECT now()"))
+    for sub in (rollups.ALL_SUBSCRIPTIONS_ID, *(make_subscription(conn) for _ in range(3))):
+        add_hour(records, sub, 40)
+        add_hour(records, sub, 4)
+    before = rollups.read_rollup_progress(conn).fold_before
+    assert not rollups.compact_minutes_to_hours(conn, before=before, keep=KEEP)
+    assert rollups.compact_minutes_to_hours(conn, before=before, keep=KEEP)
+    day = rollups.read_rollup_progress(conn).whole_day
+
+    def sum_batch():
+        assert rollups.read_rollup_progress(conn).whole_day == day
+        rollups.write_sums_ending_with_day(conn, day)
+        return records.value("SELECT count(*) FROM webhook_rollup_sums WHERE minutes = 1440")
+
+    assert sum_batch() == 2
+    rollups.compact_minutes_to_hours(conn, before=before + timedelta(hours=1), keep=KEEP)
+    assert [sum_batch(), sum_batch()] == [2, 4]  # the compaction made it start over
+    assert rollups.read_rollup_progress(conn).whole_day != day
+
+
+def test_a_failing_compaction_does_not_stop_the_counting(records, link):
+    sub = records.subscription().id
+    records.dead(sub, 1)
+    add_hour(records, sub, 40)
+    refuse(records.conn, "DELETE ON webhook_rollups", "true")
+    with pytest.raises(RaiseException):
+        upkeep.StatisticsRollupStep(link, keep=KEEP)()
+    assert records.value("SELECT max(dead) FROM webhook_rollups") == 1
+
+
+def test_an_erasure_that_timed_out_goes_on_in_smaller_batches(records, link, monkeypatch):
+    monkeypatch.setattr(tenants, "ERASE_BATCH_SIZE", 4)
+    records.deliveries(records.subscription(tenant="acme").id, 4)
+    with records.conn.transaction():
+        tenants.remove_tenant(records.conn, "acme", actor="a")
+    step = upkeep.TenantErasureStep(link, clock=Clock())
+    time_out_once(records, step, "UPDATE ON webhook_events")
+    step()
+    assert records.value("SELECT count(erased_at) FROM webhook_events") == 1
+
+
+def test_discards_take_turns(records, link, monkeypatch):
+    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (1,))
+    for name in "ab":
+        records.dead(sub := records.subscription(name).id, 2)
+        start_discard(records, sub)
+    step = BulkDiscardStep(link)
+    step()
+    step()
+    assert records.value("SELECT array_agg(discarded) FROM webhook_discards") == [1, 1]
+
+
+def test_a_discard_that_timed_out_walks_the_table_in_parts(records, link, monkeypatch):
+    monkeypatch.setattr("fencepost.worker.bulk.SLOW_DISCARD_LOOKS", 2)
+    records.dead(records.subscription("other").id, 5)
+    records.dead(sub := records.subscription().id, 2)
+    start_discard(records, sub)
+    step = BulkDiscardStep(link)
+    time_out_once(records, step, "UPDATE ON webhook_deliveries")
+    for state in ("RUNNING", "RUNNING", "RUNNING", "DONE"):
+        step()
+        assert records.value("SELECT state FROM webhook_discards") == state
+    assert records.value("SELECT discarded FROM webhook_discards") == 2
+
+
+@pytest.mark.parametrize("seconds_since_event", [0, 60])
+def test_a_replay_rests_only_for_live_traffic(records, replay_step, seconds_since_event):
+    began = records.value("SELECT now()")
+    records.dead(records.subscription().id, 1)
+    with records.conn.transaction():
+        draft = bulk.draft_replay(records.conn, DeliveryFilter(), actor="a", reason="r")
+        bulk.start_replay(records.conn, draft.id, actor="a")
+    stop_time(records.conn, began + timedelta(days=1))
+    records.conn.execute("SELECT webhook_publish('a.b', '{}')")
+    stop_time(records.conn, began + timedelta(days=1, seconds=seconds_since_event))
+    assert bool(replay_step()) == (seconds_since_event == 0)

@@ -1,0 +1,159 @@
+"""Each table has a limit or a reason, and the audit log's limit spares what is still read."""
+
+import random
+import re
+from contextlib import closing, contextmanager
+from datetime import timedelta
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.models import Discard
+from fencepost.store.connections import confine_to_tenant
+from fencepost.store.history import deliveries, old_records
+from fencepost.store.history.audit import write_audit_entry
+from fencepost.store.sending import bulk
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.upkeep import AuditRetentionStep
+from support.factories import pass_time
+from support.waiting import Clock
+from support.workers import SteppedWorker
+
+DAY = 86_400
+PAGE = Path(__file__).parents[3] / "docs/reference/what-is-kept.md"
+
+
+@pytest.fixture
+def prune(db_url, monkeypatch):
+    def run(days=30):
+        for kind in old_records.BATCH_SIZE_BY_KIND:
+            monkeypatch.setitem(old_records.BATCH_SIZE_BY_KIND, kind, 2)
+            step = AuditRetentionStep(link, kind, keep=timedelta(days=days), clock=Clock())
+            assert any(step() for _ in range(20))
+
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        yield run
+
+
+@contextmanager
+def as_acme(records):
+    with records.conn.transaction():
+        confine_to_tenant(records.conn, "acme")
+        yield records.conn
+
+
+def column(records, name, table):
+    return sorted(row[0] for row in records.conn.execute(f"SELECT {name} FROM webhook_{table}"))
+
+
+def audit(records, action, target):
+    with records.conn.transaction():
+        write_audit_entry(
+            records.conn, actor="a", action=action, target=target, params={}, affected=1
+        )
+
+
+def test_the_manual_gives_each_table_one_limit_or_reason(superuser):
+    rows = [line.split("|") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
+    named = [name for row in rows if row[2].strip() for name in re.findall(r"`(\w+)`", row[3])]
+    tables = superuser.execute(
+        "SELECT replace(tablename, 'webhook_', '') FROM pg_tables"
+        " WHERE schemaname = 'public' AND tablename ~ '^(webhook|fencepost)_'"
+    )
+    assert sorted(named) == sorted(name for (name,) in tables)
+
+
+def test_old_entries_go_but_not_who_paused_an_endpoint(records, prune):
+    audit(records, "subscription.pause", str(records.subscription().id))
+    for _ in range(3):
+        audit(records, "delivery.replay", "no uuid")
+    pass_time(records.conn, 2 * DAY)
+    audit(records, "recent", "acme")
+    pass_time(records.conn, 31 * DAY)
+    prune()
+    assert column(records, "action", "operator_actions") == ["recent", "subscription.pause"]
+    with pytest.raises(psycopg.errors.InvalidParameterValue):
+        prune(days=29)
+
+
+def test_a_tenant_sees_its_own_actions_for_as_long_as_their_deliveries(records, prune):
+    sub = records.subscription(tenant="acme")
+    ids = records.deliveries(sub.id, 3)
+    for id_ in ids:
+        records.send(id_, 404)
+    who = {"actor": "guest", "reason": "mine"}
+    with as_acme(records) as conn:
+        deliveries.discard_delivery(conn, ids[0], actor="guest", reason="alone")
+        replay = bulk.draft_replay(conn, DeliveryFilter(id=(ids[1],)), **who)
+        bulk.start_replay(conn, replay.id, **who)
+        discard = bulk.draft_discard(conn, DeliveryFilter(id=(ids[2],)), **who)
+        discard = bulk.start_action(conn, Discard, discard.id, **who)
+        bulk.draft_replay(conn, DeliveryFilter(), **who)
+    records.requeue()
+    bulk.run_discard_batch(records.conn, discard)
+    pass_time(records.conn, 31 * DAY)
+    prune()
+    with as_acme(records):
+        own = "SELECT count(*) FROM webhook_delivery_attempts WHERE detail ->> 'operator' = 'guest'"
+        assert records.value(own) == 3
+    assert column(records, "id", "replays") == [replay.id]
+    records.send(ids[1], 200)
+    records.conn.execute("DELETE FROM webhook_deliveries")
+    prune()
+    for table in ("replays", "discards", "operator_actions"):
+        assert column(records, "id", table) == []
+
+
+def test_unfinished_replays_and_those_of_several_nodes_stay(records, prune):
+    records.dead(records.subscription().id, 1)
+    with records.conn.transaction():
+        running, spread = (
+            bulk.draft_replay(records.conn, DeliveryFilter(), actor="a") for _ in range(2)
+        )
+        bulk.start_replay(records.conn, running.id, actor="a", reason="r")
+        bulk.store_counts_per_node(records.conn, spread, {"a": 1, "b": 1}, {})
+    pass_time(records.conn, 31 * DAY)
+    prune()
+    assert column(records, "state", "replays") == ["DRAFT", "RUNNING"]
+
+
+def test_an_ended_token_goes_unless_it_has_a_child(records, prune):
+    for _ in range(3):
+        records.token(tenant="acme")
+    _, parent, child = column(records, "id", "tenant_tokens")
+    records.conn.execute("UPDATE webhook_tenant_tokens SET revoked_at = fencepost_now()")
+    records.conn.execute(
+        "UPDATE webhook_tenant_tokens SET revoked_at = NULL, expires_at = NULL, parent_id = %s"
+        " WHERE id = %s",
+        (parent, child),
+    )
+    pass_time(records.conn, 31 * DAY)
+    prune()
+    assert column(records, "id", "tenant_tokens") == [parent, child]
+
+
+@pytest.mark.parametrize(
+    ("limits", "left"),
+    [
+        ({}, 1),
+        ({"audit_retention_days": 30}, 0),
+        ({"audit_retention_days": 30, "retention_days": 90}, 1),
+    ],
+)
+def test_a_worker_deletes_entries_only_when_told(records, db_url, settings, limits, left):
+    audit(records, "tenant.portal_link", "acme")
+    pass_time(records.conn, 60 * DAY)
+    with closing(ReconnectingDbConnection(db_url, name="test")) as link:
+        worker = SteppedWorker(
+            settings(db_url, **limits),
+            link,
+            name="w",
+            clock=Clock(),
+            rng=random.Random(0),
+            on_request=print,
+        )
+        with closing(worker):
+            worker.steps["background"]()
+    assert len(column(records, "id", "operator_actions")) == left
