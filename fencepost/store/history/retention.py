@@ -8,20 +8,22 @@ from typing import Any, Final
 
 import psycopg
 from psycopg import Connection
-from psycopg.rows import class_row
 
 from fencepost.store.connections import set_short_lock_timeout
-from fencepost.store.lists import fetch_value
+from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.refused_rows import (
     is_server_or_network_error,
-    is_transient_error,
     record_database_refusals,
 )
 
 _SQL = load_named_statements("history/retention.sql")
 
-MAX_EVENTS_PER_BATCH: Final = 500
+FULL_BATCH_SIZE: Final = 500
+"""A batch of size n takes n events, or fewer if they have over 20 n rows."""
+
+FAR_BEHIND: Final = timedelta(hours=3)
+"""The lag from which workers hurry and ``doctor`` warns. Passes are hourly, so an hour is usual."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,52 +38,69 @@ class DeletedRowCounts:
     is_over: bool
 
 
-def delete_expired_events(conn: Connection[Any], *, keep: timedelta) -> DeletedRowCounts:
+def delete_expired_events(
+    conn: Connection[Any], *, keep: timedelta, size: int = FULL_BATCH_SIZE
+) -> DeletedRowCounts:
     """Delete a batch of finished events older than ``keep`` (at least a day), if a pass is due.
 
-    Their payloads, references, idempotency keys, deliveries and responses go too. Pending
-    deliveries and undiscarded dead letters stay. An event that cannot be deleted waits for the
-    next pass.
+    Their payloads, references, idempotency keys, deliveries, trails and responses go too. Pending
+    deliveries and undiscarded dead letters stay. If a batch of size 1 fails, its event is reported
+    and left for a later pass.
     """
-    try:
-        return _delete_event_batch(conn, keep, MAX_EVENTS_PER_BATCH)
-    except psycopg.Error as error:
-        if not _may_be_single_event_error(conn, error):
-            raise
     with conn.transaction():
-        conn.execute(_SQL.lock_pass)
-        maximum = MAX_EVENTS_PER_BATCH
-        while True:
-            maximum = max(1, maximum // 8)
-            try:
-                return _delete_event_batch(conn, keep, maximum)
-            except psycopg.Error as error:
-                if not _may_be_single_event_error(conn, error):
-                    raise
-                if maximum == 1:
-                    ((event_id,),) = conn.execute(_SQL.skip_event).fetchall()
-                    record_database_refusals(conn, "expire", {event_id: error})
-                    return DeletedRowCounts(0, 0, is_over=False)
-
-
-def _may_be_single_event_error(conn: Connection[Any], error: psycopg.Error) -> bool:
-    """Return whether an error may be due to one event, not the server, arguments or privileges."""
-    is_wrong_call = (error.sqlstate or "").startswith(("22023", "42"))
-    return not (
-        is_wrong_call or is_transient_error(error) or is_server_or_network_error(conn, error)
-    )
-
-
-def _delete_event_batch(conn: Connection[Any], keep: timedelta, maximum: int) -> DeletedRowCounts:
-    with conn.transaction(), conn.cursor(row_factory=class_row(DeletedRowCounts)) as cur:
         set_short_lock_timeout(conn)
-        expired = cur.execute(_SQL.expire_events, {"keep": keep, "maximum": maximum}).fetchone()
-    return expired or DeletedRowCounts(0, 0, is_over=True)
+        try:
+            is_our_turn = conn.execute(_SQL.lock_pass).rowcount > 0
+        except psycopg.errors.LockNotAvailable:
+            raise psycopg.Rollback from None
+        if not is_our_turn:
+            return DeletedRowCounts(0, 0, is_over=True)
+        return _expire_events(conn, keep, size) if size > 1 else _expire_or_skip_event(conn, keep)
+    return DeletedRowCounts(0, 0, is_over=False)
 
 
-def delete_expired_trails(conn: Connection[Any], *, keep: timedelta) -> bool:
+def _expire_events(conn: Connection[Any], keep: timedelta, size: int) -> DeletedRowCounts:
+    return fetch_all(conn, DeletedRowCounts, _SQL.expire_events, {"keep": keep, "size": size})[0]
+
+
+def _expire_or_skip_event(conn: Connection[Any], keep: timedelta) -> DeletedRowCounts:
+    try:
+        with conn.transaction():
+            return _expire_events(conn, keep, 1)
+    except psycopg.Error as error:
+        if not may_smaller_batch_help(conn, error):
+            raise
+        skipped = conn.execute(_SQL.skip_event, {"keep": keep}).fetchone()
+        if skipped is None:
+            raise
+        record_database_refusals(conn, "expire", {skipped[0]: error})
+        return DeletedRowCounts(0, 0, is_over=False)
+
+
+def may_smaller_batch_help(conn: Connection[Any], error: psycopg.Error) -> bool:
+    """Return whether an error may be due to a batch's size or to one of its rows."""
+    # An invalid argument, a read-only server, a changed function, or a missing right or object.
+    is_wrong_call = (error.sqlstate or "").startswith(("22023", "25", "0A", "42"))
+    if is_wrong_call or is_server_or_network_error(conn, error):
+        return False
+    is_lock_timeout = isinstance(error, psycopg.errors.LockNotAvailable)
+    return not (is_lock_timeout and fetch_value(conn, _SQL.is_table_locked))
+
+
+def delete_expired_trails(
+    conn: Connection[Any], *, keep: timedelta, size: int = FULL_BATCH_SIZE
+) -> bool:
     """Delete a batch of trails that are older than ``keep`` and whose deliveries are gone.
 
+    A tenant that moves to another node leaves those, and so does an event too large for a batch.
     Returns whether more batches remain: False if no pass is due or another worker is deleting.
     """
-    return fetch_value(conn, _SQL.expire_trail, {"keep": keep}) is not None
+    with conn.transaction():
+        set_short_lock_timeout(conn)
+        return fetch_value(conn, _SQL.expire_trail, {"keep": keep, "size": size}) is not None
+
+
+def read_retention_lag(conn: Connection[Any]) -> timedelta:
+    """Return how long the oldest event that no pass has reached is past its retention period."""
+    lag: timedelta = fetch_value(conn, _SQL.read_retention_lag)
+    return lag

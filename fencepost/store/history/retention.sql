@@ -1,15 +1,37 @@
--- The functions called here are documented in the migrations.
-
--- name: expire_events
-SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(maximum)s::int)
-
--- name: expire_trail
-SELECT webhook_expire_trail(%(keep)s)
+-- The functions called here are in migrations/schema/retention.sql.
 
 -- name: lock_pass
-SELECT FROM webhook_retention FOR UPDATE
+-- Gives way to another worker, but waits for a backfill's batch: a long backfill would otherwise take most turns.
+SELECT FROM webhook_retention
+ WHERE due_at <= fencepost_now()
+   AND (SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_expire_events ' || current_schema(), 0)))
+   FOR UPDATE
+
+-- name: expire_events
+SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(size)s::int)
+
+-- name: expire_trail
+SELECT webhook_expire_trail(%(keep)s, 10 * %(size)s::int)
 
 -- name: skip_event
-UPDATE webhook_retention r
-   SET last_id = (SELECT e.id FROM webhook_events e WHERE e.id > r.last_id ORDER BY e.id LIMIT 1)
-RETURNING r.last_id
+-- Moves the pass past its next event, if it has one.
+UPDATE webhook_retention SET last_id = e.id
+  FROM (SELECT id FROM webhook_events WHERE id > (SELECT last_id FROM webhook_retention) ORDER BY id LIMIT 1) e
+ WHERE e.id < fencepost_uuid7_floor(fencepost_now() - %(keep)s)
+RETURNING e.id
+
+-- name: is_table_locked
+-- Whether a session holds or awaits a lock that stops all writes to one of our tables, as VACUUM FULL does.
+SELECT EXISTS (
+    SELECT FROM pg_locks l JOIN pg_class c ON c.oid = l.relation
+     WHERE l.locktype = 'relation' AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+       AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+       AND c.relowner = 'fencepost_owner'::regrole)
+
+-- name: read_retention_lag
+SELECT greatest(interval '0', (
+    SELECT fencepost_now() - r.keep - e.created_at
+      FROM webhook_retention r
+     CROSS JOIN LATERAL (SELECT e.id, e.created_at FROM webhook_events e
+                          WHERE e.id > greatest(r.last_id, r.passed_id) ORDER BY e.id LIMIT 1) e
+     WHERE e.id < fencepost_uuid7_floor(fencepost_now() - r.keep)))

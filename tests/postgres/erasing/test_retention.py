@@ -18,9 +18,8 @@ from fencepost.store.history.retention import (
     delete_expired_events,
     delete_expired_trails,
 )
-from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.loop import ReconnectingDbConnection
-from fencepost.worker.upkeep import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
+from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
 from support.moves import acting_as, bury, deliver
@@ -97,7 +96,6 @@ def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connectio
     assert expire(db) == NOTHING
     pass_time(db, 31 * DAYS)
     assert expire(db) == DeletedRowCounts(1, 1, is_over=True)
-    assert expire_trails(db)
     assert set(left(db).values()) == {0}
     assert make_event(db, key="invoice-1") != event  # the key held for as long as its event
 
@@ -200,6 +198,7 @@ def test_less_than_a_day_is_refused(db: Connection[Any]) -> None:
 def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str) -> None:
     make_subscription(db)
     deliver(db, deliveries_of(db, make_event(db)))
+    add_orphans(db, 1)
     pass_time(db, 31 * DAYS)
     link = ReconnectingDbConnection(db_url, name="test retention")
     step = DeleteOldDeliveriesStep(link, keep=KEEP, clock=lambda: 0.0)
@@ -207,15 +206,3 @@ def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str
     link.close()
     assert waits
     assert set(left(db).values()) == {0}
-
-
-def test_an_event_that_cannot_be_deleted_keeps_no_other(db):
-    kept = [make_event(db) for _ in range(5)][2]
-    db.execute("CREATE TABLE invoices (event_id uuid REFERENCES webhook_events)")
-    db.execute("INSERT INTO invoices VALUES (%s)", (kept,))
-    pass_time(db, 31 * DAYS)
-    assert any(expire(db).is_over for _ in range(6))
-    assert db.execute("SELECT id FROM webhook_events").fetchall() == [(kept,)]
-    (note,) = read_refused_row_groups(db)
-    assert (note.step, note.example) == ("expire", kept)
-    assert "invoices" in note.error

@@ -1,0 +1,91 @@
+"""The step that deletes old events: the size of its batches, and its rests."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Final
+
+import psycopg
+from psycopg import Connection
+
+from fencepost.store.history import retention
+from fencepost.store.sending.refused_rows import first_line_of_error
+from fencepost.worker.loop import ReconnectingDbConnection
+
+log = logging.getLogger(__name__)
+
+IDLE_POLL_SECONDS: Final = 60.0
+
+QUICK_BATCH_SECONDS: Final = 2.0
+"""A batch that has shrunk grows again while it takes less than this."""
+
+HURRIED_TURN_SECONDS: Final = 0.5
+HURRIED_REST_SHARE: Final = 0.1
+"""When far behind, a turn is about as long as other heavy jobs', and its rest this share of it."""
+
+
+class _Batches:
+    """Batches of one kind, which shrink after an error and grow again while they are quick."""
+
+    def __init__(
+        self, delete: Callable[[Connection[Any], int], bool], clock: Callable[[], float]
+    ) -> None:
+        self._delete = delete
+        self._clock = clock
+        self._size = retention.FULL_BATCH_SIZE
+
+    def run(self, conn: Connection[Any]) -> bool:
+        """Run one batch, and return whether more remain."""
+        began = self._clock()
+        try:
+            has_more = self._delete(conn, self._size)
+        except psycopg.Error as error:
+            if self._size == 1 or not retention.may_smaller_batch_help(conn, error):
+                raise
+            self._size = max(1, self._size // 8)
+            log.warning("retention.shrunk size=%d error=%r", self._size, first_line_of_error(error))
+            return True
+        if self._clock() - began < QUICK_BATCH_SECONDS:
+            self._size = min(2 * self._size, retention.FULL_BATCH_SIZE)
+        return has_more
+
+
+class DeleteOldDeliveriesStep:
+    """Deletes finished deliveries older than ``keep``, one worker at a time."""
+
+    def __init__(
+        self, db: ReconnectingDbConnection, *, keep: timedelta, clock: Callable[[], float]
+    ) -> None:
+        self._db = db
+        self._keep = keep
+        self._clock = clock
+        self._events = _Batches(self._delete_events, clock)
+        self._trails = _Batches(self._delete_trails, clock)
+
+    def __call__(self) -> float:
+        """Delete events and orphaned trails. An error in one does not keep the other waiting."""
+        began = self._clock()
+        with self._db.borrow() as conn:
+            try:
+                has_events = self._events.run(conn)
+                is_behind = has_events and retention.read_retention_lag(conn) > retention.FAR_BEHIND
+                while is_behind and has_events and self._clock() - began < HURRIED_TURN_SECONDS:
+                    has_events = self._events.run(conn)
+            finally:
+                has_trails = not conn.closed and self._trails.run(conn)
+        if not (has_events or has_trails):
+            return IDLE_POLL_SECONDS
+        # A rest as long as the turn leaves half of the time for sending.
+        took = self._clock() - began
+        return took * HURRIED_REST_SHARE if is_behind else took
+
+    def _delete_events(self, conn: Connection[Any], size: int) -> bool:
+        gone = retention.delete_expired_events(conn, keep=self._keep, size=size)
+        if gone.events:
+            log.info("retention.expired events=%d deliveries=%d", gone.events, gone.deliveries)
+        return not gone.is_over
+
+    def _delete_trails(self, conn: Connection[Any], size: int) -> bool:
+        return retention.delete_expired_trails(conn, keep=self._keep, size=size)
