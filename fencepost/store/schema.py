@@ -37,7 +37,7 @@ MISSING_GRANTS_MESSAGE = (
     "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 )
 
-_MIGRATION_LOCK_KEY = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
+MIGRATION_LOCK_KEY = 0x66656E6365  # the advisory lock of migrations; "fence" in ASCII
 _CREATE_INDEX_PATTERN = re.compile(r"^CREATE (UNIQUE |)INDEX (\w+) ON (\w+)([^;]+);", re.MULTILINE)
 _SQL = load_named_statements("schema.sql")
 _GRANTS_TOML_SINCE_REVISION = "0089"
@@ -198,7 +198,7 @@ def _take_migration_lock(conn: Connection[Any], patience: timedelta) -> None:
     # which the running migration's CREATE INDEX CONCURRENTLY would wait for.
     deadline = time.monotonic() + patience.total_seconds()
     while not fetch_value(
-        conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": _MIGRATION_LOCK_KEY}
+        conn, "SELECT pg_try_advisory_lock(%(key)s)", {"key": MIGRATION_LOCK_KEY}
     ):
         if time.monotonic() > deadline:
             raise SchemaError(

@@ -11,6 +11,7 @@ from psycopg import Connection
 from psycopg.rows import class_row
 
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.store.installation import bloat
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.text import escape_to_one_line
@@ -127,8 +128,8 @@ class UnderVacuumedTable:
 
 
 @dataclass(frozen=True, slots=True)
-class OversizedIndexOrSlot:
-    """An index or replication slot that uses too much space."""
+class StalledSlot:
+    """A replication slot that keeps too much WAL."""
 
     name: str
     bytes: int
@@ -186,11 +187,9 @@ def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable
     return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_TUPLES})
 
 
-def list_bloated_indexes(conn: Connection[Any]) -> list[OversizedIndexOrSlot]:
+def list_bloated_indexes(conn: Connection[Any]) -> list[bloat.BloatedIndex]:
     """List indexes over five times the size of their entries, plus ``MAX_INDEX_BLOAT_BYTES``."""
-    return fetch_all(
-        conn, OversizedIndexOrSlot, _SQL.list_bloated_indexes, {"maximum": MAX_INDEX_BLOAT_BYTES}
-    )
+    return bloat.list_bloated_indexes(conn, factor=5, slack=MAX_INDEX_BLOAT_BYTES)
 
 
 def read_standby_status(conn: Connection[Any]) -> StandbyReplicationStatus:
@@ -200,10 +199,10 @@ def read_standby_status(conn: Connection[Any]) -> StandbyReplicationStatus:
     )
 
 
-def list_stalled_slots(conn: Connection[Any]) -> list[OversizedIndexOrSlot]:
+def list_stalled_slots(conn: Connection[Any]) -> list[StalledSlot]:
     """List inactive replication slots that retain over ``MAX_RETAINED_WAL_BYTES``."""
     return fetch_all(
-        conn, OversizedIndexOrSlot, _SQL.list_stalled_slots, {"maximum": MAX_RETAINED_WAL_BYTES}
+        conn, StalledSlot, _SQL.list_stalled_slots, {"maximum": MAX_RETAINED_WAL_BYTES}
     )
 
 

@@ -105,20 +105,6 @@ SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead,
    AND s.n_dead_tup > %(maximum)s + s.n_live_tup / 2
  ORDER BY s.n_dead_tup DESC;
 
--- name: list_bloated_indexes
--- Our index entries take about 60 bytes. Vacuum frees space for reuse but never shrinks an index. For a partial index,
--- the number of entries is only known as of the last vacuum.
-SELECT format('%%I.%%I', current_schema(), i.relname) AS name, s.bytes
-  FROM pg_index x
-  JOIN pg_class i ON i.oid = x.indexrelid
-  JOIN pg_class t ON t.oid = x.indrelid
-  JOIN pg_am a ON a.oid = i.relam AND a.amname = 'btree'
-  JOIN pg_stat_user_tables u ON u.relid = t.oid
- CROSS JOIN LATERAL (SELECT pg_relation_size(i.oid) AS bytes) s
- WHERE t.relnamespace = current_schema()::regnamespace AND t.relname LIKE 'webhook%%' AND i.relkind = 'i'
-   AND s.bytes > %(maximum)s + 5 * 60 * greatest(i.reltuples, CASE WHEN x.indpred IS NULL THEN u.n_live_tup END)
- ORDER BY s.bytes DESC;
-
 -- name: read_replication
 -- Any role can count the standbys, even without the right to see their details. A fleet's nodes also replicate, but are not
 -- standbys, so they are excluded.

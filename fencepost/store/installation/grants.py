@@ -25,6 +25,8 @@ from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("installation/grants.sql")
 
+FIRST_VERSION_WITH_MAINTAIN: Final = 170000
+
 _TENANT_VIEWS_TOML_SECTION: Final = "tenant_views"
 _PRIVILEGE_PATTERN: Final = re.compile(r"([A-Z]+)(?: \(([^)]*)\))?")
 _ALTER_OWNER_KIND_ORDER: Final = ("FUNCTION", "VIEW", "STATISTICS", "SEQUENCE", "TABLE")
@@ -60,6 +62,8 @@ def diff_against_grants_toml(conn: Connection[Any], objects: Sequence[SchemaObje
     """Compare the grants on these objects with ``grants.toml``."""
     actual = set(_read_grants_in_database(conn, objects))
     declared = {grant for each in objects for grant in _toml_grants_on_object(each)}
+    if conn.info.server_version < FIRST_VERSION_WITH_MAINTAIN:
+        declared = {grant for grant in declared if grant.privilege != "MAINTAIN"}
     foreign = {grant for grant in actual if grant.role not in {OWNER_ROLE, *_read_grants_toml()}}
     return GrantDiff(declared - actual, actual - declared - foreign, foreign)
 
