@@ -1,8 +1,7 @@
-"""Background steps that all workers share: rollups, retention, erasure, DLQ counts."""
+"""Background steps that all workers share: rollups, erasure, DLQ counts."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
@@ -24,7 +23,6 @@ from fencepost.store.health.diagnoses import delete_old_release_reasons
 from fencepost.store.health.tracking import delete_old_incidents
 from fencepost.store.history import old_records
 from fencepost.store.history.events import index_refs_for_search
-from fencepost.store.history.retention import delete_expired_events, delete_expired_trails
 from fencepost.store.relay import erasures, refusals
 from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
@@ -32,8 +30,6 @@ from fencepost.store.sending.settlements import prune_missing_key_records
 from fencepost.store.statistics import backlog, rollups
 from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.loop import ReconnectingDbConnection
-
-log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 60.0
 DLQ_RECOUNT_INTERVAL_SECONDS: Final = 10.0
@@ -169,35 +165,6 @@ class StatisticsRollupStep:
         elif progress.has_whole_half:
             rollups.write_half_hour_sums(conn)
         return progress.whole_day is not None
-
-
-class DeleteOldDeliveriesStep:
-    """Deletes finished deliveries older than ``keep``, one batch and one worker at a time."""
-
-    def __init__(
-        self, db: ReconnectingDbConnection, *, keep: timedelta, clock: Callable[[], float]
-    ) -> None:
-        self._db = db
-        self._retention = keep
-        self._clock = clock
-
-    def __call__(self) -> float:
-        """Delete a batch of events, or, when there are no more, a batch of their trails."""
-        began = self._clock()
-        with self._db.borrow() as conn:
-            expired = delete_expired_events(conn, keep=self._retention)
-            if expired.events:
-                log.info(
-                    "retention.expired events=%d deliveries=%d", expired.events, expired.deliveries
-                )
-            if not expired.is_over:
-                # Pause for as long as the batch took, to leave half of the time for sending.
-                return self._clock() - began
-            with conn.transaction():
-                set_statement_timeout(conn, STATEMENT_TIMEOUT)
-                set_short_lock_timeout(conn)
-                has_more = delete_expired_trails(conn, keep=self._retention)
-        return self._clock() - began if has_more else IDLE_POLL_SECONDS
 
 
 class TenantErasureStep:

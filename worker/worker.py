@@ -57,8 +57,10 @@ from fencepost.worker.payload_checks import PayloadSchemaCheckStep
 from fencepost.worker.payloads import PayloadMemoryBudget
 from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.references import ArrangeBucketsStep
+from fencepost.worker.reindex import RebuildIndexesStep
 from fencepost.worker.relay.intake import SharedRelayResources
 from fencepost.worker.relay.leases import SourceLeasesStep
+from fencepost.worker.retention import DeleteOldDeliveriesStep
 from fencepost.worker.routes import FailingRoutes
 from fencepost.worker.send import AttemptLogBuffer, DeliverySender
 from fencepost.worker.settle import OutcomeWriter
@@ -237,6 +239,12 @@ class Worker:
         self._payload_checks = PayloadSchemaCheckStep(
             self._upkeep_db, keyring=keyring, clock=monotonic_seconds
         )
+        self._rebuilds = RebuildIndexesStep(
+            self._upkeep_db,
+            url=settings.database_url or "",
+            schema=settings.schema,
+            clock=monotonic_seconds,
+        )
         checks_loop = self._make_step_thread(
             "checks", self._jobs.make_supervised_step("schema checks", self._payload_checks)
         )
@@ -297,8 +305,9 @@ class Worker:
             self._make_job_that_slows_when_idle(
                 "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
             ),
+            self._jobs.make_supervised_step("indexes", self._rebuilds),
             self._jobs.make_supervised_step(
-                "retention", upkeep.DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
+                "retention", DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
             ),
             *self._make_audit_retention_jobs(),
             clock=monotonic_seconds,
@@ -496,6 +505,7 @@ class Worker:
             self._stalls_loop.stop()
             self._lanes.close()
             self._payload_checks.close()
+            self._rebuilds.close()
             for db in self._connections:
                 db.close()
             at_exit.close()

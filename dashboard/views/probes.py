@@ -34,6 +34,7 @@ from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node, nodes
 from fencepost.store.health import diagnoses, notices
 from fencepost.store.health.routes import list_failing_routes
+from fencepost.store.history.retention import read_retention_lag
 from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_schema_compatible
@@ -308,6 +309,11 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     )
     age = now - read_rolled_up_until(conn)
     yield _make_gauge("figures_behind_seconds", "Age of the totals.", age.total_seconds())
+    yield _make_gauge(
+        "retention_behind_seconds",
+        "How far the deletion of old events is behind. Up to an hour is normal.",
+        read_retention_lag(conn).total_seconds(),
+    )
 
 
 def _subscription_health_gauges(survey: rules.UnhealthySubscriptions) -> Iterator[Metric]:

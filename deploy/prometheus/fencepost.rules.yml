@@ -90,6 +90,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Workers are behind on statistics, which are {{ $value | humanizeDuration }} old.
+      - alert: FencepostRetentionBehind
+        expr: max by (fleet_node) (fencepost_retention_behind_seconds) > 10800
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: The deletion of old events is {{ $value | humanizeDuration }} behind.
   - name: fencepost-sources
     rules:
       - alert: FencepostSourceDown

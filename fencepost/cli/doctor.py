@@ -53,6 +53,7 @@ from fencepost.store.fleet.membership import replication_slot_name
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health import diagnoses, mail
+from fencepost.store.history import retention
 from fencepost.store.installation import checks as database_checks
 from fencepost.store.installation import environment
 from fencepost.store.pooling import is_transaction_pooled
@@ -210,6 +211,7 @@ def _check_single_database(
     yield from check_workers_and_queue(conn)
     yield from check_holds(conn)
     yield from check_background_jobs(conn)
+    yield from check_retention(conn)
     yield from check_sources(conn, settings)
     yield from check_worker_headers_match(conn, settings)
     yield from check_rows_database_refused(conn)
@@ -429,6 +431,19 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         message = f"the job {job.name!r} keeps failing: {job.error}"
         yield DoctorFinding(
             "problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}"
+        )
+
+
+def check_retention(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+    """Warn if the deletion of old events is far behind."""
+    lag = retention.read_retention_lag(conn)
+    if lag > retention.FAR_BEHIND:
+        yield DoctorFinding(
+            "warning",
+            "retention",
+            f"the deletion of old events is {format_duration(1000 * lag.total_seconds())} behind",
+            "running workers catch up by themselves; if it grows, see retention.shrunk in their"
+            " logs, and the database's load",
         )
 
 

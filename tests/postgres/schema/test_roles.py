@@ -150,7 +150,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
             "webhook_mark_copies", "webhook_take_report", "webhook_take_edits",
             "webhook_prune_actions", "webhook_prune_discards", "webhook_prune_replays",
             "webhook_prune_tokens",
-            "webhook_relay_events",
+            "webhook_relay_events", "webhook_drop_unfinished_index",
         },
         "producer": {
             "webhook_payload_keys", "webhook_publish", "webhook_publish_sealed",

@@ -1,0 +1,216 @@
+"""Retention's batches are bounded by their work, and nothing holds up the rest."""
+
+import itertools
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from fencepost.cli.doctor import check_retention
+from fencepost.store import connections
+from fencepost.store.history import retention
+from fencepost.store.sending.refused_rows import read_refused_row_groups
+from fencepost.worker.loop import ReconnectingDbConnection
+from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
+from support.factories import fan_out, make_subscription, pass_time, publish
+from support.moves import acting_as, bury, deliver
+from support.traffic import send_events
+
+pytestmark = [pytest.mark.slow, pytest.mark.versions]
+
+KEEP = timedelta(days=30)
+ADD_ORPHAN = (
+    "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state)"
+    " VALUES (fencepost_uuid7(now() - interval '1 day'), 1, 'RECEIVED')"
+)
+
+
+@pytest.fixture
+def db(superuser_url):
+    with psycopg.connect(superuser_url, autocommit=True) as conn:
+        yield conn
+
+
+@pytest.fixture
+def step(db_url):
+    """The step, with a clock that advances by a second at each reading."""
+    link = ReconnectingDbConnection(db_url, name="test retention")
+    yield DeleteOldDeliveriesStep(link, keep=KEEP, clock=itertools.count().__next__)
+    link.close()
+
+
+@pytest.fixture
+def other(superuser_url, monkeypatch):
+    """Another session, for whose locks retention hardly waits."""
+    short = "set_config('lock_timeout', '20ms', true)"
+    monkeypatch.setattr(connections, "SHORT_LOCK_TIMEOUT_SQL", short)
+    with psycopg.connect(superuser_url) as conn:
+        yield conn
+
+
+def make_events(db, events, *, endpoints=1, end=deliver):
+    for _ in range(endpoints):
+        make_subscription(db)
+    ids = publish(db, "a.b", events)
+    with db.transaction():
+        fan_out(db)
+    end(db, [id_ for (id_,) in db.execute("SELECT id FROM webhook_deliveries")])
+    overdue(db, hours=1)
+    return sorted(ids)
+
+
+def overdue(db, *, hours):
+    pass_time(db, (KEEP + timedelta(hours=hours)).total_seconds())
+
+
+def count(db, table):
+    return db.execute(f"SELECT count(*) FROM webhook_{table}").fetchone()[0]
+
+
+def expire(db, size=retention.FULL_BATCH_SIZE):
+    with db.transaction(), acting_as(db, "worker"):
+        return retention.delete_expired_events(db, keep=KEEP, size=size)
+
+
+def finish(step):
+    assert any(step() == IDLE_POLL_SECONDS for _ in range(100))
+
+
+def entries_read(db, action):
+    """Return how many rows and index entries of our tables an action reads."""
+    query = (
+        "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class"
+        " WHERE relname ^@ 'webhook_' AND NOT relname ^@ 'webhook_retention'"
+    )
+    with db.transaction():
+        ((before,),) = db.execute(query)
+        action()
+        return db.execute(query).fetchone()[0] - before
+
+
+@pytest.mark.parametrize(("endpoints", "payload_bytes"), [(12, 0), (1, 140_000)])
+def test_a_batch_takes_fewer_events_if_they_are_much_work(db, endpoints, payload_bytes):
+    make_events(db, 5, endpoints=endpoints)
+    db.execute("UPDATE webhook_events SET payload_bytes = %s", (payload_bytes,))
+    assert expire(db, 10) == retention.DeletedRowCounts(3, 3 * endpoints, is_over=False)
+    assert count(db, "delivery_attempts") == 2 * endpoints * 5
+
+
+def test_an_event_too_large_for_a_batch_goes_in_several(db, step):
+    make_events(db, 1, endpoints=12)
+    db.execute(
+        "INSERT INTO webhook_bodies (delivery_id, event_id, content_type, sealed)"
+        " SELECT id, event_id, '', repeat('x', 8000)::bytea FROM webhook_deliveries;"
+        " INSERT INTO webhook_responses SELECT id, 1, '' FROM webhook_deliveries"
+    )
+    while retention.delete_expired_trails(db, keep=KEEP):
+        pass
+    for bodies in (4, 0):
+        assert not expire(db, 2).is_over
+        assert (count(db, "bodies"), count(db, "deliveries")) == (bodies, 12)
+    assert expire(db, 2).deliveries == 12
+    assert retention.delete_expired_trails(db, keep=KEEP, size=2)
+    assert (count(db, "delivery_attempts"), count(db, "responses")) == (40, 8)
+    finish(step)
+    assert (count(db, "delivery_attempts"), count(db, "responses")) == (0, 0)
+
+
+def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step):
+    make_events(db, 20, endpoints=0)
+    db.execute(ADD_ORPHAN)
+    db.execute(
+        "CREATE FUNCTION time_out() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
+        " IF (SELECT count(*) FROM gone) > 8 THEN RAISE query_canceled; END IF; RETURN NULL; END$$;"
+        " CREATE TRIGGER slow AFTER DELETE ON webhook_events REFERENCING OLD TABLE AS gone"
+        " EXECUTE FUNCTION time_out()"
+    )
+    step()
+    assert (count(db, "events"), count(db, "delivery_attempts")) == (20, 0)
+    finish(step)
+    assert count(db, "events") == 0
+
+
+def test_an_event_that_cannot_be_deleted_keeps_no_other(db, step):
+    kept = make_events(db, 5)[2]
+    db.execute("CREATE TABLE invoices (event_id uuid REFERENCES webhook_events)")
+    db.execute("INSERT INTO invoices VALUES (%s)", (kept,))
+    finish(step)
+    assert db.execute("SELECT id FROM webhook_events").fetchall() == [(kept,)]
+    (note,) = read_refused_row_groups(db)
+    assert (note.step, note.example) == ("expire", kept)
+    assert "invoices" in note.error
+
+
+@pytest.mark.parametrize("table", ["events", "payloads", "delivery_attempts"])
+def test_a_locked_row_keeps_only_its_event_until_the_next_pass(db, step, other, table):
+    make_events(db, 3)
+    other.execute(f"SELECT FROM webhook_{table} LIMIT 1 FOR SHARE")
+    finish(step)
+    assert (count(db, "events"), count(db, "delivery_attempts")) == (1, 5)
+    other.rollback()
+    overdue(db, hours=3)
+    finish(step)
+    assert count(db, "events") == 0
+
+
+def test_a_locked_orphan_keeps_no_other(db, step, other):
+    db.execute(f"{ADD_ORPHAN}; {ADD_ORPHAN}")
+    overdue(db, hours=1)
+    other.execute("SELECT FROM webhook_delivery_attempts LIMIT 1 FOR SHARE")
+    finish(step)
+    assert count(db, "delivery_attempts") == 1
+
+
+def test_no_event_is_blamed_for_a_backfill_or_a_locked_table(db, other):
+    make_events(db, 1)
+    other.execute("SELECT FROM webhook_retention FOR SHARE")
+    assert expire(db, 1) == retention.DeletedRowCounts(0, 0, is_over=False)
+    other.rollback()
+    other.execute("LOCK webhook_payloads IN SHARE MODE")
+    with pytest.raises(psycopg.errors.LockNotAvailable):
+        expire(db, 1)
+    assert not read_refused_row_groups(db)
+
+
+def test_many_kept_dead_letters_are_reread_only_daily(db, step):
+    def both_passes():
+        expire(db)
+        retention.delete_expired_trails(db, keep=KEEP)
+
+    make_events(db, 30, end=bury)
+    db.execute("UPDATE webhook_retention SET kept_rows = 1e7, trail_kept_rows = 1e7")
+    finish(step)
+    overdue(db, hours=3)
+    assert entries_read(db, both_passes) < 30
+    overdue(db, hours=24.5)
+    both_passes()
+    overdue(db, hours=26)
+    assert entries_read(db, both_passes) > 30 * 7
+
+
+def test_rests_shrink_and_doctor_warns_only_when_far_behind(db, step):
+    def warnings():
+        with db.transaction(), acting_as(db, "dashboard"):
+            return [each.subject for each in check_retention(db)]
+
+    make_events(db, 5)
+    db.execute("UPDATE webhook_events SET payload_bytes = 2e7")  # one for each batch
+    usual_rest = step()
+    assert not warnings()
+    overdue(db, hours=4)
+    assert 0 < step() < usual_rest / 5
+    assert warnings() == ["retention"]
+    finish(step)
+    assert not warnings()
+
+
+def test_plans_made_for_empty_tables_read_only_the_batch(db, keyring):
+    db.execute("ANALYZE webhook_events, webhook_deliveries, webhook_delivery_attempts")
+    db.execute("ANALYZE webhook_tenant_idempotency_keys, webhook_payloads, webhook_references")
+    expire(db)
+    db.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
+    make_subscription(db, tenant="acme")
+    send_events(db, keyring, range(300))
+    overdue(db, hours=1)
+    assert entries_read(db, lambda: expire(db, 4)) < 300
+    assert count(db, "events") < 300
