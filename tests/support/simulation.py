@@ -32,12 +32,14 @@ from fencepost.store.configuration import keys, subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
+from fencepost.store.publishing import compression
 from fencepost.store.sending import bulk, holds
 from fencepost.store.sending.bulk import draft_discard, draft_replay
 from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.invariants import check
+from support.payloads import invoice
 from support.receiver import Received
 from support.workers import SteppedWorker
 
@@ -72,6 +74,9 @@ SELECT 'deliveries', sum(hashtext(d.id::text || d.seq))
            AND (SELECT t.paused_reason FROM webhook_tenants t WHERE t.id = s.tenant) IS NULL)
 HAVING count(*) > 0
 """  # noqa: E501
+
+PAYLOAD_SIZES: Final = 30, 5000, 30, 20_000
+"""Too small to compress, large enough, and so large that it needs a worker's byte budget."""
 
 LEASE: Final = 30.0
 DEADLINES: Final = 15.0, 90.0
@@ -169,10 +174,13 @@ class Simulation:
     # producers and receivers
 
     def publish(self, count: int) -> None:
-        """Publish events, whose payloads differ."""
+        """Publish events, whose payloads differ in size, and now and then switch compression."""
         self.wait(0.001)
         for _ in range(count):
-            payload = b'{"n": %d }' % len(self.witness.payloads)
+            number = len(self.witness.payloads)
+            if number % 5 == 4:
+                compression.save_choice(self.root, compress=not compression.read_choice(self.root))
+            payload = invoice(PAYLOAD_SIZES[number % len(PAYLOAD_SIZES)], number)
             row = self.root.execute("SELECT webhook_publish('a.b', %s)", (payload,)).fetchone()
             assert row is not None
             self.witness.payloads[row[0]] = payload
