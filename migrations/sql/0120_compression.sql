@@ -36,7 +36,7 @@ BEGIN
     ALTER TABLE webhook_tenant_outbox
         ALTER payload SET COMPRESSION lz4, ALTER payload SET STORAGE MAIN, RESET (toast_tuple_target);
 EXCEPTION WHEN feature_not_supported THEN
-    -- This server was built without lz4. pglz is slower, and pays only for rows that would go to the TOAST table.
-    ALTER TABLE webhook_outbox ALTER payload SET STORAGE EXTENDED;
-    ALTER TABLE webhook_tenant_outbox ALTER payload SET STORAGE EXTENDED;
+    -- This server was built without lz4. pglz is slower, so keep the target of 4 kB, below which it does not pay.
+    ALTER TABLE webhook_outbox ALTER payload SET STORAGE MAIN;
+    ALTER TABLE webhook_tenant_outbox ALTER payload SET STORAGE MAIN;
 END $$;
