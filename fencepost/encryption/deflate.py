@@ -9,10 +9,13 @@ from fencepost.errors import UndecryptableError
 
 MIN_BYTES: Final = 3900
 """From here on, PostgreSQL would cut a payload into TOAST rows, which costs as much as zlib."""
+THOROUGH_SIZES: Final = range(1500, 32 * 1024)
+"""Sizes that get zlib's default level if there is time: twice the CPU for an eighth less."""
 MAX_BYTES: Final = 65 * 1024**2
 """Room for the highest limit on payloads, and an outbox row's references."""
 
-_LEVEL: Final = 1
+_QUICK_LEVEL: Final = 1
+_THOROUGH_LEVEL: Final = 6
 _RAW_DEFLATE: Final = -15  # without a checksum, since the cipher has one
 _MAX_RATIO: Final = 0.9
 _SAMPLE_BYTES: Final = 512
@@ -20,11 +23,17 @@ _MAX_SAMPLE_RATIO: Final = 0.75  # base64 of random bytes stays above this
 _MIN_QUOTES_IN_SAMPLE: Final = 12
 
 
-def pack(data: bytes) -> bytes | None:
+def pack(data: bytes, *, thorough: bool = False) -> bytes | None:
     """Return the data compressed, or None if that does not pay."""
-    if not MIN_BYTES <= len(data) <= MAX_BYTES or not _looks_compressible(bytes(data)):
+    if thorough and len(data) in THOROUGH_SIZES:
+        level = _THOROUGH_LEVEL
+    elif MIN_BYTES <= len(data) <= MAX_BYTES:
+        level = _QUICK_LEVEL
+    else:
         return None
-    packed = zlib.compress(data, _LEVEL, _RAW_DEFLATE)
+    if not _looks_compressible(bytes(data)):
+        return None
+    packed = zlib.compress(data, level, _RAW_DEFLATE)
     return packed if len(packed) <= _MAX_RATIO * len(data) else None
 
 
@@ -46,5 +55,5 @@ def _looks_compressible(data: bytes) -> bool:
     if spread.count(b'"') >= _MIN_QUOTES_IN_SAMPLE:  # JSON with many fields needs no trial
         return True
     middle = len(data) // 2
-    trial = zlib.compress(data[middle : middle + _SAMPLE_BYTES], _LEVEL, _RAW_DEFLATE)
+    trial = zlib.compress(data[middle : middle + _SAMPLE_BYTES], _QUICK_LEVEL, _RAW_DEFLATE)
     return len(trial) <= _MAX_SAMPLE_RATIO * _SAMPLE_BYTES

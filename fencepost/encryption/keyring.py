@@ -191,13 +191,17 @@ class Keyring:
         content_type: str,
         event_type: str,
         compress: bool = False,
+        thorough: bool = False,
     ) -> tuple[str, bytes]:
-        """Encrypt a payload, bound to its event's id and types. Return the key id and the blob."""
+        """Encrypt a payload, bound to its event's id and types. Return the key id and the blob.
+
+        ``compress`` compresses it first if that pays, and ``thorough`` spends more time on that.
+        """
         key_id, key = self._sealing_key()
         place = _data_key_aad(event_id)
         aad = _payload_aad(event_id, content_type, event_type)
         blob = sealing.seal_blob(
-            data, key=key, key_id=key_id, place=place, aad=aad, compress=compress
+            data, key=key, key_id=key_id, place=place, aad=aad, compress=compress, thorough=thorough
         )
         return key_id, blob
 

@@ -107,7 +107,14 @@ def key_check_value(key: bytes) -> bytes:
 
 
 def seal_blob(
-    data: bytes, *, key: bytes, key_id: str, place: bytes, aad: bytes, compress: bool = False
+    data: bytes,
+    *,
+    key: bytes,
+    key_id: str,
+    place: bytes,
+    aad: bytes,
+    compress: bool = False,
+    thorough: bool = False,
 ) -> bytes:
     """Encrypt with a new data key. ``place`` is the AAD of that key, ``aad`` that of the data."""
     random = os.urandom(KEY_BYTES + _NONCE_BYTES)
@@ -115,7 +122,7 @@ def seal_blob(
     nonce = random[KEY_BYTES:]
     version = _PLAIN_VERSION
     size = b""
-    if compress and (packed := deflate.pack(data)):
+    if compress and (packed := deflate.pack(data, thorough=thorough)):
         version = _COMPRESSED_VERSION
         size = len(data).to_bytes(_SIZE_BYTES)
         aad = _compressed_aad(aad, len(data))
