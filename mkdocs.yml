@@ -71,6 +71,7 @@ nav:
           - reference/python.md
           - reference/sql.md
           - reference/outbox.md
+          - reference/compression.md
           - reference/commands.md
           - reference/settings.md
           - reference/configuration.md

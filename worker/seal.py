@@ -17,6 +17,8 @@ from fencepost.store.sending.fanout import NewlySealedPayload, OutboxRow
 
 _TWO_THREADS_FROM_BYTES: Final = 4096
 """From this mean size of payloads, most of the work is compression, which needs no GIL."""
+_BEHIND_FROM_ROWS: Final = 100
+"""A smaller batch shows that the fan-out keeps up, and has time to compress thoroughly."""
 
 
 class _Sealed(NamedTuple):
@@ -42,10 +44,11 @@ class BatchSealer:
     ) -> tuple[list[tuple[OutboxRow, NewlySealedPayload | None]], RefsIndexUpdate]:
         """Return the rows with their payloads, and their references, as ``fan_out`` takes them."""
         self._load_hash_key(conn, rows)
+        thorough = len(rows) < _BEHIND_FROM_ROWS
         pairs = []
         index = RefsIndexUpdate()
         for row in rows:
-            payload, refs = self._ready.get(row.event_id) or self._seal_row(row)
+            payload, refs = self._ready.get(row.event_id) or self._seal_row(row, thorough=thorough)
             pairs.append((row, payload))
             if refs is not None:
                 index.key = refs.key
@@ -77,13 +80,13 @@ class BatchSealer:
         if self._hash_key is None and any(row.refs for row in rows):
             self._hash_key = get_or_create_ref_hash_key(conn, self._keyring)
 
-    def _seal_row(self, row: OutboxRow) -> _Sealed:
+    def _seal_row(self, row: OutboxRow, *, thorough: bool = False) -> _Sealed:
         index = None
         if self._hash_key and (refs := row.refs):
             index = RefsIndexUpdate.from_stored_refs([refs], self._keyring, self._hash_key)
-        return _Sealed(self._seal_payload(row), index)
+        return _Sealed(self._seal_payload(row, thorough=thorough), index)
 
-    def _seal_payload(self, row: OutboxRow) -> NewlySealedPayload | None:
+    def _seal_payload(self, row: OutboxRow, *, thorough: bool) -> NewlySealedPayload | None:
         if row.payload is None:
             return None
         key_id, sealed = self._keyring.seal_payload(
@@ -92,6 +95,7 @@ class BatchSealer:
             content_type=row.content_type,
             event_type=row.event_type,
             compress=row.may_compress,
+            thorough=thorough,
         )
         mac = None
         if row.is_keyed:

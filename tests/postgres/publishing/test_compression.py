@@ -92,6 +92,13 @@ def test_a_claims_byte_budget_counts_the_bytes_as_published(site):
     assert len(site.sent) == 1
 
 
+def test_the_fan_out_compresses_small_payloads_only_while_it_keeps_up(site):
+    for count, expected in ((1, True), (100, False)):
+        ids = [publish_by_sql(site, invoice(2000)) for _ in range(count)]
+        site.worker.fan_out_without_room()
+        assert is_compressed(site.db, ids[0]) == expected
+
+
 def test_postgresql_compresses_the_clear_copy(superuser):
     for tenant in (None, "acme"):
         superuser.execute("SELECT webhook_publish('a.b', %s, tenant => %s)", (invoice(), tenant))
