@@ -908,3 +908,19 @@ def test_a_tenants_pause_holds_a_removed_endpoints_events_and_discards_none(api,
     assert api.get(url)["account"]["held"] == 3
     api.post("/tenants/acme/resume", json={"waiting": "discard"})
     assert api.get("/discards")["data"] == []
+
+
+def test_a_long_search_that_times_out_falls_back_to_a_short_one(api, records, fickle, monkeypatch):
+    url = leave_20_passed_by(api, records, fickle)
+    api.post(f"{url}/discard-missing")
+    search = tracking.accounts.read_off_periods
+
+    def times_out(conn, *args, maximum):
+        if maximum is None:
+            conn.execute("DO 'BEGIN RAISE query_canceled; END'")
+        return search(conn, *args, maximum=maximum)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tracking.accounts, "read_off_periods", times_out)
+        review(records, 2500)
+    assert api.get(url)["stage"] == "settled"
