@@ -371,6 +371,11 @@ class Event:
     is_fanned_out: bool  # True even if no subscription matched
     tenant: str | None = None
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the payload is encrypted yet. ``sealed_by`` may name the fan-out in advance."""
+        return self.is_fanned_out if self.sealed_by == "fan-out" else self.sealed_by is not None
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BulkAction(ABC):

@@ -102,7 +102,7 @@ def test_an_event_is_taken_in_whole(producer: Connection[Any]) -> None:
         "SELECT id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by,"
         " only_subscription_id FROM webhook_events",
     )
-    assert event == (event_id, "order.paid", "image/png", 2, "k", "shop@local", None, None)
+    assert event == (event_id, "order.paid", "image/png", 2, "k", "shop@local", "fan-out", None)
     assert only(producer, "SELECT event_id, payload FROM webhook_outbox") == (
         event_id,
         b"\x00\xff",
