@@ -52,7 +52,7 @@ FAULTS: Final = [
     *(
         Fault(
             f"a direct lease ignores {what}",
-            "migrations/sql/0111_fan_out.sql",
+            "migrations/sql/0124_fan_out.sql",
             condition,
             "true",
             ("tests/postgres/fan_out/test_direct_leases.py",),
@@ -66,7 +66,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out writes a batch although another worker has taken a part of it",
-        "migrations/sql/0111_fan_out.sql",
+        "migrations/sql/0124_fan_out.sql",
         "of_tenants + plain < cardinality(positions)",
         "false",
         ("tests/postgres/fan_out/test_between_read_and_write.py",),
@@ -635,7 +635,7 @@ FAULTS: Final = [
     ),
     Fault(
         "the fan-out leases a discarded event",
-        "migrations/sql/0111_fan_out.sql",
+        "migrations/sql/0124_fan_out.sql",
         "slots := 0;",
         "NULL;",
         ("tests/postgres/outages/test_unsent_discards.py",),
