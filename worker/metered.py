@@ -67,6 +67,8 @@ class _Expiry:
 
 
 _expiry: Final = _Expiry()
+_run_thread: Final = threading.Thread.run
+_ended_threads: Final[list[tuple[str, float]]] = []
 _sessions: Final[set[Connection[Any]]] = set()
 _asked_sessions: Final[set[Connection[Any]]] = set()
 
@@ -103,7 +105,7 @@ def _report_if_asked(conn: Connection[Any]) -> None:
 class _Rollup(upkeep.StatisticsRollupStep):
     def catch_up(self) -> None:
         self._is_behind = True
-        while self() < upkeep.STATISTICS_ROLLUP_RUN_INTERVAL.total_seconds():
+        while self() == 0:
             pass
 
 
@@ -136,6 +138,8 @@ class _Worker(worker.Worker):
             case "read_cpu":
                 self._report_wal()
                 return _cpu_seconds_by_thread()
+            case unknown:
+                raise ValueError(f"unknown order: {unknown}")
         return None
 
     def _report_wal(self) -> None:
@@ -149,8 +153,15 @@ class _Worker(worker.Worker):
             tick.wait(0.01)
 
 
+def _run_and_record_cpu(thread: threading.Thread) -> None:
+    _run_thread(thread)
+    _ended_threads.append((thread.name, time.thread_time()))
+
+
 def _cpu_seconds_by_thread() -> dict[str, float]:
     seconds = defaultdict(float, expiry=_expiry.cpu_seconds)
+    for name, used in _ended_threads:
+        seconds[name] += used
     for thread in threading.enumerate():
         with suppress(OSError):  # the thread has ended
             stat = Path(f"/proc/self/task/{thread.native_id}/stat").read_bytes()
@@ -158,11 +169,12 @@ def _cpu_seconds_by_thread() -> dict[str, float]:
             seconds[thread.name] += (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
     if _expiry.thread:
         seconds[_expiry.thread.name] -= _expiry.cpu_seconds
-    seconds["ended threads"] = time.process_time() - sum(seconds.values())
+    seconds["remainder"] = time.process_time() - sum(seconds.values())
     return seconds
 
 
 if __name__ == "__main__":
+    threading.Thread.run = _run_and_record_cpu  # type: ignore[method-assign,assignment]
     vars(worker).update(BackgroundJobSupervisor=_Jobs, ReconnectingDbConnection=_Connection)
     vars(program).update(Worker=_Worker)
     sys.exit(program.main())

@@ -24,7 +24,8 @@ def test_each_stage_has_its_costs(environ, tmp_path):
     found = json.loads(result.stdout)["lifetime"]
     costs = found["costs"]
     assert 4900 < found["payload_bytes"] < 5000
-    assert min(cost["total"] for cost in costs.values()) > 0
+    assert min(costs[name]["total"] for name in ("worker_cpu_ms", "wal_kb")) > 0
+    assert "expiry" in costs["postgres_cpu_ms"], "so few may cost less than a tick"
     assert costs["disk_kb"]["fan-out"] > 1
     if int(found["postgresql"][:2]) >= 18:
         for stage in ("publishing", "fan-out", "sending", "expiry"):
