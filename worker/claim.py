@@ -30,6 +30,7 @@ from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,
     find_first_live_positions,
+    is_any_waiting,
 )
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -188,6 +189,7 @@ class ClaimStep:
         self._cursor: ClaimCursor = INITIAL_CLAIM_CURSOR
         self._is_new_pass = True
         self._has_tenants = False
+        self._expects_nothing = False  # if so, a cheap look comes before the next claim
         self._may_be_held: frozenset[UUID] = frozenset()
         self._pass_is_idle = True
         self._claims_in_pass = 0
@@ -222,6 +224,8 @@ class ClaimStep:
                     self._shortlist.begin_pass(conn)
                     if self._shortlist.parties == set():
                         return self._skip_pass()
+                    if self._expects_nothing and not is_any_waiting(conn):
+                        return min(BACKOFF_PER_EMPTY_CLAIM_SECONDS, self._skip_pass())
                 with self._acquire_claim_lock_fairly():
                     leased, wait = self._claim_deliveries(conn, live)
                 if leased:
@@ -233,6 +237,7 @@ class ClaimStep:
     def expect_new_deliveries(self) -> None:
         """Have the next pass look beyond its shortlist."""
         self._shortlist.expects_new_deliveries = True
+        self._expects_nothing = False
 
     def _skip_pass(self) -> float:
         """Record a pass that has nobody to visit, and return the seconds until the next."""
@@ -371,6 +376,7 @@ class ClaimStep:
         self._cursor = claims.cursor
         self._has_tenants = claims.has_tenants
         self._may_be_held = claims.may_be_held
+        self._expects_nothing = self._may_look_instead(claims)
         self._is_new_pass = claims.cursor == INITIAL_CLAIM_CURSOR or (
             is_stuck and isinstance(claims.cursor, UUID)
         )
@@ -391,6 +397,13 @@ class ClaimStep:
             claims, until=self._starter.lease_renewal_deadline
         )
         return leased, self._seconds_to_next_claim(claims, 0)
+
+    def _may_look_instead(self, claims: ClaimResult) -> bool:
+        """Return whether no claim is needed after this one, for as long as no delivery waits."""
+        is_full_pass = self._shortlist.parties is None and claims.cursor == INITIAL_CLAIM_CURSOR
+        # Only a claim notices the first tenant, and that a limit no longer holds anything back.
+        has_more_to_learn = not claims.has_tenants or self._in_flight.has_recently_hit_limit
+        return claims.visited == 0 and is_full_pass and not has_more_to_learn
 
     def _count_visits(self, *, is_among_tenants: bool) -> int:
         if self._claims_in_pass > 0 and self._pass_is_idle:

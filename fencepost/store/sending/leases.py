@@ -218,6 +218,11 @@ class ClaimResult:
     may_be_held: frozenset[UUID] = frozenset()
 
 
+def is_any_waiting(conn: Connection[Any]) -> bool:
+    """Return whether any delivery waits for a claim, whether or not it is due."""
+    return conn.execute(_SQL.is_any_waiting).fetchone() is not None
+
+
 def claim_due_deliveries(
     conn: Connection[Any],
     *,

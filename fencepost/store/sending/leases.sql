@@ -209,6 +209,12 @@ SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 -- name: server_start
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
+-- name: is_any_waiting
+-- Far cheaper to start than a claim. The order keeps the plan on the index of waiting deliveries.
+SELECT true FROM webhook_deliveries d
+ WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+ ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT 1;
+
 -- name: claim_due
 -- Lease due deliveries. Each subscription without a tenant, and then each tenant, gets a turn, so that no backlog delays the
 -- others. "The claim" in docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a
