@@ -52,7 +52,14 @@ TARGET_BATCH_SIZE = 200
 """Outcomes are written as soon as this many are queued. Larger batches save little."""
 
 BATCH_LINGER_SECONDS = 0.04
-"""The longest that an outcome waits for more outcomes to fill its batch."""
+"""How long outcomes are collected for a batch: one round."""
+
+BUSY_ROUND_SIZE = 16
+MAX_ROUNDS = 5
+"""A round with this many successes, and nothing else, waits for the next round.
+
+Starting the statement costs PostgreSQL as much as 25 of its rows.
+"""
 
 LONG_DELAY = timedelta(seconds=5)
 """A retry this far ahead needs no hurry: the regular polls of claims find it in time."""
@@ -116,7 +123,7 @@ class OutcomeWriter:
         """
         if not self._batch:
             timeout = LOCKED_ROW_RETRY_SECONDS if self._deferred else EMPTY_QUEUE_TIMEOUT_SECONDS
-            self._batch = self._queue.take_batch(maximum=MAX_BATCH_SIZE, within=timeout)
+            self._batch = self._collect_batch(timeout)
             self._on_taken()
         if self._batch:
             try:
@@ -135,6 +142,29 @@ class OutcomeWriter:
                     conn, self._subscriptions_to_pause, worker_id=self._worker_id
                 )
         return 0
+
+    def _collect_batch(self, timeout: float) -> list[LeaseOutcome]:
+        """Return one round of outcomes, or several under load."""
+        batch = latest = self._queue.take_batch(maximum=MAX_BATCH_SIZE, within=timeout)
+        within = min(timeout, BATCH_LINGER_SECONDS)
+        for _ in range(MAX_ROUNDS - 1):
+            if len(batch) >= TARGET_BATCH_SIZE or not self._may_postpone(latest):
+                break
+            began = self._clock()
+            latest = self._queue.take_batch(maximum=MAX_BATCH_SIZE - len(batch), within=within)
+            seconds = self._clock() - began
+            for outcome in batch:
+                outcome.postponed_seconds += seconds
+            batch = batch + latest
+        return batch
+
+    def _may_postpone(self, outcomes: Sequence[LeaseOutcome]) -> bool:
+        return (
+            len(outcomes) >= BUSY_ROUND_SIZE
+            and not self._queue.was_urgent
+            and not self._in_flight.has_recently_hit_limit
+            and all(outcome.cause is Cause.SUCCEED for outcome in outcomes)
+        )
 
     def _write_outcome_batch(self, batch: Sequence[LeaseOutcome]) -> None:
         with self._db.borrow() as conn:
@@ -272,6 +302,8 @@ class BatchQueue(Generic[_ItemT]):
         self._is_urgent = False
         self._is_waiting = False
         self._wakeup = threading.Event()
+        self.was_urgent = False
+        """Whether an item could not wait when the last batch was taken."""
 
     def put(self, item: _ItemT, *, can_wait: bool) -> None:
         """Add an item without blocking. If it cannot wait, the consumer takes its batch at once."""
@@ -296,5 +328,6 @@ class BatchQueue(Generic[_ItemT]):
         self._wakeup.clear()
         if within and self._items and not self._is_urgent and len(self._items) < self._target_size:
             self._wakeup.wait(self._linger_seconds)
+        self.was_urgent = self._is_urgent
         self._is_urgent = False
         return [self._items.popleft() for _ in range(min(maximum, len(self._items)))]

@@ -58,6 +58,8 @@ class LeaseOutcome:
         is_ours: the failure was local, so the attempt does not count.
         pauses: the response pauses the subscription.
         was_aborted: the lease was lost while the request was open, and no response arrived.
+        postponed_seconds: how long a success waited for a larger batch. Its trail row is dated
+            back by that, so that the wait does not count as the receiver's time.
     """
 
     lease: Lease
@@ -74,6 +76,7 @@ class LeaseOutcome:
     is_ours: bool = False
     pauses: bool = False
     was_aborted: bool = False
+    postponed_seconds: float = 0.0
 
 
 @dataclass(slots=True)
@@ -114,6 +117,7 @@ def record_lease_outcomes(
         "tokens": encode_bigint_array([lease.fencing_token for lease in leases]),
         "statuses": encode_bigint_array([item.status for item in settlements]),
         "latencies": encode_bigint_array([item.latency_ms for item in settlements]),
+        "postponed": encode_float_array([item.postponed_seconds for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
     }
     (written_indexes,) = fetch_all_with_raw_cursor(conn, _SQL.deliver_many, params, scalar_row)
@@ -168,6 +172,7 @@ def _transition_params(settlements: Sequence[LeaseOutcome]) -> dict[str, object]
             item.cause in _CAUSES_THAT_END_ATTEMPT for item in settlements
         ),
         "delays": encode_float_array(delays),
+        "postponed": encode_float_array(item.postponed_seconds for item in settlements),
         "refunds": encode_bigint_array(item.is_ours for item in settlements),
         "pauses": encode_bool_array(item.pauses for item in settlements),
         "notes": encode_text_array(intended_writes),

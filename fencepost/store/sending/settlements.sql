@@ -1,5 +1,7 @@
 -- Statements that end leases. The trail records the worker id and fencing token that the caller passed, not the delivery row's, so that
 -- a write that slipped past the fencing check would be visible in the trail.
+--
+-- A success that was postponed for a larger batch is dated back in the trail, but never to before its attempt.
 
 -- name: deliver_many
 -- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the positions in the batch (the
@@ -7,12 +9,13 @@
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
-    SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail
+    SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail, i.postponed, l.attempted_at
       FROM (SELECT unnest(%(numbers)s::bigint[]), unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]),
-                   unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]), jsonb_array_elements(%(details)s::jsonb))
-           AS i(n, id, token, status, latency, detail)
+                   unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]), jsonb_array_elements(%(details)s::jsonb),
+                   unnest(%(postponed)s::float8[]))
+           AS i(n, id, token, status, latency, detail, postponed)
      CROSS JOIN LATERAL (
-           SELECT d.ctid AS place FROM webhook_deliveries d
+           SELECT d.ctid AS place, d.updated_at AS attempted_at FROM webhook_deliveries d
             WHERE d.id = i.id
               AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
               AND d.fencing_token = i.token                     -- guard: this lease
@@ -27,12 +30,13 @@ moved AS (
            moved_in = pg_current_xact_id(), updated_at = h.now
       FROM held h
      WHERE d.ctid = h.place
-    RETURNING h.n, d.id, d.seq, h.token, h.status, h.latency, h.now, h.detail
+    RETURNING h.n, d.id, d.seq, h.token, h.status, h.latency, h.detail,
+              least(h.now, greatest(h.attempted_at, h.now - make_interval(secs => h.postponed))) AS ended_at
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts
            (delivery_id, seq, state, worker_id, fencing_token, http_status_code, latency_ms, detail, created_at)
-    SELECT m.id, m.seq, 'DELIVERED', %(worker_id)s, m.token, m.status, m.latency, m.detail, m.now FROM moved m
+    SELECT m.id, m.seq, 'DELIVERED', %(worker_id)s, m.token, m.status, m.latency, m.detail, m.ended_at FROM moved m
 )
 SELECT ARRAY(SELECT n FROM moved);
 
@@ -46,16 +50,16 @@ i AS MATERIALIZED (
                   %(facts)s::text[], %(is_outcomes)s::boolean[], %(delays)s::double precision[],
                   %(refunds)s::bigint[], %(statuses)s::bigint[], %(latencies)s::bigint[], %(errors)s::text[],
                   %(messages)s::text[], %(details)s::jsonb[], %(reasons)s::text[], %(responses)s::bytea[],
-                  %(pauses)s::boolean[], %(notes)s::text[])
+                  %(pauses)s::boolean[], %(notes)s::text[], %(postponed)s::float8[])
            AS i(id, token, from_state, to_state, fact, is_outcome, delay, refund, status, latency, error,
-                message, detail, reason, response, pauses, note)
+                message, detail, reason, response, pauses, note, postponed)
      LIMIT (SELECT NULL::int)
 ),
 held AS MATERIALIZED (
-    SELECT l.place, i.*
+    SELECT l.*, i.*
       FROM i
      CROSS JOIN LATERAL (
-           SELECT d.ctid AS place FROM webhook_deliveries d
+           SELECT d.ctid AS place, d.updated_at AS attempted_at FROM webhook_deliveries d
             WHERE d.id = i.id
               AND coalesce(d.worker_id, '') = %(worker_id)s     -- guard: this process
               AND d.fencing_token = i.token                     -- guard: this lease
@@ -84,7 +88,8 @@ moved AS (
       FROM held h CROSS JOIN t
      WHERE d.ctid = h.place
     RETURNING d.id, d.seq, h.token, d.subscription_id, d.attempt_count, h.to_state, h.fact, h.delay, h.status,
-              h.latency, h.message, h.detail, h.reason, h.response, h.pauses
+              h.latency, h.message, h.detail, h.reason, h.response, h.pauses,
+              least(t.now, greatest(h.attempted_at, t.now - make_interval(secs => h.postponed))) AS ended_at
 ),
 trail AS (
     INSERT INTO webhook_delivery_attempts
@@ -103,7 +108,7 @@ trail AS (
                      'reason', m.reason))
                 WHEN 'DLQ' THEN jsonb_build_object('reason', m.reason)
                 ELSE m.detail END,
-           t.now
+           m.ended_at
       FROM moved m CROSS JOIN t
 ),
 kept AS (
