@@ -202,6 +202,11 @@ class HeldLeaseRegistry:
                 has_short_turns=self._turns.of_tenant() < FULL_TURN // 2,
             )
 
+    def fan_out_turn(self) -> int:
+        """Return how many events of one tenant's backlog a fan-out takes."""
+        with self._lock:
+            return self._turns.of_fan_out()
+
     def record_round_trip(self, seconds: float) -> None:
         """Record how long a light statement took. Turns grow with the distance to the database."""
         with self._lock:

@@ -61,6 +61,12 @@ class Turns:
             return FULL_TURN
         return min(FULL_TURN, SHORT_TURN + self._for_distance)
 
+    def of_fan_out(self) -> int:
+        """Return how many events of one tenant's backlog a fan-out takes, in two round trips."""
+        if self._clock() >= self._short_until:
+            return FULL_TURN
+        return min(FULL_TURN, SHORT_TURN + self._for_distance // 2)
+
     def of_tenantless(self) -> int:
         """Return the turn that all subscriptions without a tenant share."""
         if self._clock() > self._tenant_served_at + _TENANTLESS_NEIGHBOUR_SECONDS:
