@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import select
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
@@ -36,6 +37,15 @@ MAX_EVENTS_PER_BATCH = 400
 MAX_DELIVERIES_PER_BATCH = 20_000
 BUSY_POLL_SECONDS = 0.02
 """Polling interval while busy, so that events are fanned out in batches."""
+
+_MAX_QUIET_EVENTS: Final = 4
+_QUIET_AFTER_BATCHES: Final = 2
+"""After a burst had this many batches to itself, a few events of others go ahead of the next."""
+
+LOADED_EVENTS_PER_SECOND = 500
+LOADED_BATCH_SIZE = 80
+MAX_LOADED_POLL_SECONDS = 0.06
+"""From this rate on, a poll waits for a batch whose rows cost more than starting its statements."""
 
 POLL_ABOVE_EVENTS_PER_SECOND = 250
 """Above this event rate, the fan-out polls the outbox instead of waiting for notifications."""
@@ -75,6 +85,19 @@ def _write_without_leasing(_: Connection[Any], write: _WriteBatchFunction) -> Fa
     return write(FanOutLeaseLimits(fanout.FAN_OUT_WITHOUT_LEASING.room))
 
 
+def _is_mostly_one_tenants(rows: Sequence[OutboxRow]) -> bool:
+    counts = Counter(row.tenant for row in rows)
+    return max(counts.values(), default=0) > 0.75 * len(rows)
+
+
+def _next_busy_poll_seconds(last_wait: float, events: int, seconds: float) -> float:
+    """Return the next wait, given that the last wait and batch together took ``seconds``."""
+    if events < LOADED_EVENTS_PER_SECOND * seconds:
+        return BUSY_POLL_SECONDS
+    missing_seconds = (LOADED_BATCH_SIZE - events) * seconds / events
+    return min(MAX_LOADED_POLL_SECONDS, max(BUSY_POLL_SECONDS, last_wait + missing_seconds / 2))
+
+
 class FanOutStep:
     """Encrypts plaintext payloads and creates a delivery for each matching subscription.
 
@@ -86,6 +109,7 @@ class FanOutStep:
         direct: runs the write so that it also leases deliveries for the free slots, and sends them.
         on_new: called when deliveries wait for a claim.
         on_unchecked: called after events were queued for their schema checks.
+        turn: returns how many events a batch takes from the backlog of one tenant.
     """
 
     def __init__(
@@ -101,6 +125,7 @@ class FanOutStep:
         ] = _write_without_leasing,
         lanes: EvaluationScheduler | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
+        turn: Callable[[], int] = lambda: MAX_EVENTS_PER_BATCH,
     ) -> None:
         self._db = db
         self._keyring = keyring
@@ -110,6 +135,8 @@ class FanOutStep:
         self._write_and_lease = direct
         self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
+        self._turn = turn
+        self._batches_alone = 0  # of a burst, since the last event of another tenant
         self._last_poll: OutboxPollResult | None = None
         self._sealer = BatchSealer(keyring)
         # Set if the last write left a backlog. Its oldest rows, if they were read ahead.
@@ -237,6 +264,8 @@ class FanOutStep:
         Tenants' turns are never read ahead, so a quiet tenant's event joins the very next write.
         """
         size = MAX_EVENTS_PER_BATCH
+        if is_burst := _is_mostly_one_tenants(oldest):
+            size = min(size, self._turn())
         max_bytes = fanout.MAX_PREFETCHED_PAYLOAD_BYTES
         must_count = lock or self._has_many_deliveries
         candidates = oldest or fanout.read_outbox(conn, size, max_bytes=max_bytes, lock=lock)
@@ -251,6 +280,8 @@ class FanOutStep:
                 max_bytes=max_bytes,
                 lock=lock,
             )
+        if is_burst and not must_count and (quiet := self._find_quiet_rows(candidates, oldest)):
+            return fanout.load_large_payloads(conn, quiet), oldest, False
         rows = candidates
         if must_count or any(row.must_load_payload for row in candidates):
             rows = fanout.load_large_payloads(
@@ -266,6 +297,16 @@ class FanOutStep:
         left.sort(key=lambda row: row.id)
         ahead = fanout.load_large_payloads(conn, fanout.rows_within_byte_limit(left[:size]))
         return rows, ahead, False
+
+    def _find_quiet_rows(
+        self, rows: Sequence[OutboxRow], burst: Sequence[OutboxRow]
+    ) -> Sequence[OutboxRow]:
+        """Return other tenants' rows if they are few and rare enough for a write of their own."""
+        busy = {row.tenant for row in burst}
+        others = [row for row in rows if row.tenant not in busy]
+        is_quiet = len(others) <= _MAX_QUIET_EVENTS and self._batches_alone >= _QUIET_AFTER_BATCHES
+        self._batches_alone = 0 if others else self._batches_alone + 1
+        return fanout.rows_within_byte_limit(others) if others and is_quiet else ()
 
     def _prepare_batch_writer(
         self, conn: Connection[Any], rows: Sequence[OutboxRow]
@@ -378,6 +419,7 @@ class OutboxPollScheduler:
         self._request_transaction_id: int | None = None
         self._notify_requested_at = 0.0
         self._poll_seconds = MIN_POLL_SECONDS
+        self._busy_wait = BUSY_POLL_SECONDS
         self._was_notified = False
         self._newest_outbox_id: int | None = None
         self._ignore_notify_until = -math.inf
@@ -433,12 +475,15 @@ class OutboxPollScheduler:
         self._bucket_empty_at = min(
             empty_at, now + 2 * MAX_BURST_EVENTS_BEFORE_POLLING / POLL_ABOVE_EVENTS_PER_SECOND
         )
+        self._busy_wait = _next_busy_poll_seconds(
+            self._busy_wait, published, now - self._counted_at
+        )
         self._counted_at = now
         if self._is_event_rate_high:
             self.tell_producers_not_to_notify(conn, poll)
             # Wait longer if other workers took some of the events, so that adding workers does not
             # shrink the batches.
-            return min(POLL_WITHOUT_LISTEN_SECONDS, BUSY_POLL_SECONDS * published / events)
+            return min(POLL_WITHOUT_LISTEN_SECONDS, self._busy_wait * published / events)
         return (
             self.wait_seconds_when_idle(conn, poll) if self._is_listening() else BUSY_POLL_SECONDS
         )

@@ -48,19 +48,22 @@ class BatchSealer:
         pairs = []
         index = RefsIndexUpdate()
         for row in rows:
-            payload, refs = self._ready.get(row.event_id) or self._seal_row(row, thorough=thorough)
+            ready = self._ready.pop(row.event_id, None)
+            payload, refs = ready or self._seal_row(row, thorough=thorough)
             pairs.append((row, payload))
             if refs is not None:
                 index.key = refs.key
                 index.changed |= refs.changed
                 index.missed += refs.missed
                 index.hashes += refs.hashes
-        self._ready = {}
         return pairs, index
 
     @contextmanager
     def sealing_ahead(self, conn: Connection[Any], rows: Sequence[OutboxRow]) -> Iterator[None]:
         """Seal rows for the next ``seal`` while the block runs. That call repeats what fails."""
+        ids = self._ready.keys() & {row.event_id for row in rows}
+        self._ready = {id_: self._ready[id_] for id_ in ids}
+        rows = [row for row in rows if row.event_id not in ids]
         if not rows:
             yield
             return

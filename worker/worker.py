@@ -473,6 +473,7 @@ class Worker:
             direct=self._claim_step.fan_out_and_lease,
             lanes=self._lanes,
             on_unchecked=on_unchecked,
+            turn=self.in_flight.fan_out_turn,
         )
         loop = self._make_step_thread("fanout", self._jobs.make_supervised_step("fan-out", fan_out))
         if self._settings.doorbell:

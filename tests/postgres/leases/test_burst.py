@@ -116,3 +116,23 @@ def test_turns_follow_the_distance_and_not_a_slow_statement():
     for _ in range(100):
         turns.record_round_trip(0.05)
     assert turns.of_tenant() == turns.of_tenantless() == FULL_TURN
+
+
+@pytest.mark.slow
+def test_a_quiet_tenant_goes_between_the_short_batches_of_a_burst_in_the_outbox(site, clock):
+    fan_out = site.worker.steps["fanout"]
+    count = "SELECT count(*) FROM webhook_outboxes"
+    clock.round_trip = 0.02
+    site.publish("quiet", "quiet")
+    site.db.execute(PUBLISH, {"t": "big", "n": 3 * FULL_TURN})
+    for _ in range(3):
+        fan_out()
+    (before,) = site.db.execute(count).fetchone()
+    site.db.execute(PUBLISH, {"t": "quiet", "n": 1})
+    began = clock.now
+    fan_out()
+    assert site.count()["quiet"] == 2
+    assert (clock.now - began) // clock.round_trip == 3  # as alone: read, write, attempt
+    assert site.db.execute(count).fetchone() == (before,)
+    site.publish("quiet", "quiet")  # not twice in a row
+    assert site.db.execute(count).fetchone() == (before - SHORT_TURN,)
