@@ -67,10 +67,12 @@ SELECT CASE WHEN coalesce(r.place, 1) = 1 THEN pg_current_snapshot()::text END, 
 
 -- name: encrypted_size
 -- A compressed value counts with the size that it unpacks to. fencepost/encryption/sealing.py has its layout.
+-- The casts are for tables whose unused column is text.
 greatest(octet_length(encrypted),
-         CASE WHEN octet_length(encrypted) > 6 AND substring(encrypted FOR 1) = decode('02', 'hex')
-              THEN ('x' || encode(substring(encrypted FROM 67 + get_byte(substring(encrypted FOR 6), 5) FOR 4), 'hex'))
-                   ::bit(32)::bigint END)
+         CASE WHEN octet_length(encrypted) > 6 AND substring(encrypted::bytea FOR 1) = decode('02', 'hex')
+              THEN ('x' || encode(substring(encrypted::bytea
+                                            FROM 67 + get_byte(substring(encrypted::bytea FOR 6), 5) FOR 4),
+                                  'hex'))::bit(32)::bigint END)
 
 -- name: checksum
 -- Shows whether a row is still the one that was read. Unlike xmin, it ignores columns that we do not send.
