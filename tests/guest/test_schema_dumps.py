@@ -3,7 +3,7 @@
 import pytest
 
 from support.host import run
-from support.programs import PREVIOUS, migrate_as, of_release
+from support.programs import PREVIOUS, as_if_upgraded, migrate_as, of_release
 
 AS_RAILS_DOES = ("--schema-only", "--no-privileges", "--no-owner")
 PUBLISH = """SELECT webhook_publish_json('invoice.paid', '{"invoice": 7}', 'paid-7',
@@ -31,6 +31,7 @@ def test_it_takes_events_shows_them_and_can_be_migrated(guest, db_url, empty_url
     guest.command(empty_url, "migrate")
     assert filled(empty_url) == filled(db_url)
     version = "SELECT v::text FROM fencepost_schema_version v"
+    as_if_upgraded(db_url)  # the choice to compress is data, which the dump lacks
     assert run(empty_url, version) == run(db_url, version)
     guest.move_in(empty_url)
     with guest.serving(empty_url) as application:
