@@ -100,14 +100,15 @@ def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring
         return sorted(row[0] for row in db.execute("SELECT event_id FROM webhook_deliveries"))
 
     make_subscription(db)
-    events = publish(db, "a.b", 5)
-    bad = events.pop(1)
+    events = publish(db, "a.b")
+    (bad,) = db.execute("SELECT webhook_publish_json('a.b', '{}', 'key')").fetchone()
+    events += publish(db, "a.b", 3)
     if fault == "trigger":
         refuse(db, "INSERT ON webhook_deliveries", f"NEW.event_id = '{bad}'")
     elif fault == "constraint":
         db.execute(f"ALTER TABLE webhook_payloads ADD CONSTRAINT odd CHECK (event_id <> '{bad}')")
     else:
-        other.execute("SELECT FROM webhook_events WHERE id = %s FOR UPDATE", (bad,))
+        other.execute("SELECT FROM webhook_idempotency_keys FOR UPDATE")
     idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
     step = FanOutStep(
         link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait
