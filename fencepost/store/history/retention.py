@@ -102,5 +102,4 @@ def delete_expired_trails(
 
 def read_retention_lag(conn: Connection[Any]) -> timedelta:
     """Return how long the oldest event that no pass has reached is past its retention period."""
-    lag: timedelta = fetch_value(conn, _SQL.read_retention_lag)
-    return lag
+    return fetch_value(conn, _SQL.read_retention_lag) or timedelta()
