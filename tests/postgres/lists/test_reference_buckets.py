@@ -5,6 +5,7 @@ from uuid import UUID
 
 import psycopg
 import pytest
+import requests
 
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.publish import Producer, publish
@@ -14,9 +15,12 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.references import MERGE_PAUSE_SECONDS, POLL_SECONDS, ArrangeBucketsStep
+from support.dashboard import start, stop
 from support.factories import make_subscription
 from support.moves import acting_as
-from support.programs import migrate_as, of_release
+from support.ports import free_port
+from support.programs import PREVIOUS, Program, as_if_upgraded, migrate_as, of_release
+from support.waiting import eventually
 
 FULL = 16_384
 FILL = """
@@ -165,3 +169,29 @@ def test_the_hashes_of_0_5_0_are_kept(fresh_database, environ, tmp_path):
         migrate(url)
         skip_to(conn, 1000)
         assert conn.execute(search, [id_], prepare=True).fetchall() == before
+
+
+@pytest.mark.slow
+def test_the_release_before_finds_what_a_worker_has_merged(
+    records, db_url, environ, keyring, tmp_path
+):
+    as_if_upgraded(db_url)
+    conn = records.conn
+    ids = {str(send(conn, keyring))}
+    for bucket in (1, 321):
+        skip_to(conn, bucket)
+        ids.add(str(send(conn, keyring)))
+    with Program(environ(db_url), tmp_path / "worker.log", name="new"):
+        eventually(lambda: sizes(conn) == {0: 2, -1: 2, 321: 2})
+    address = f"127.0.0.1:{free_port()}"
+    old = of_release(PREVIOUS, environ(db_url, bind=address))
+    process = start(old, tmp_path / "dashboard.log", f"http://{address}")
+    try:
+        with requests.Session() as session:
+            session.trust_env = False
+            for tenant in (None, "acme"):
+                headers = {"Authorization": f"Bearer {records.token('operator', tenant=tenant)}"}
+                page = session.get(f"http://{address}/api/v1/events?q=4711", headers=headers)
+                assert {row["id"] for row in page.json()["data"]} == ids
+    finally:
+        stop(process)
