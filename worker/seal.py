@@ -15,8 +15,6 @@ from fencepost.events import idempotency_fingerprint
 from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
 from fencepost.store.sending.fanout import NewlySealedPayload, OutboxRow
 
-_TWO_THREADS_FROM_BYTES: Final = 4096
-"""From this mean size of payloads, most of the work is compression, which needs no GIL."""
 _BEHIND_FROM_ROWS: Final = 100
 """A smaller batch shows that the fan-out keeps up, and has time to compress thoroughly."""
 
@@ -68,11 +66,8 @@ class BatchSealer:
             yield
             return
         self._load_hash_key(conn, rows)
-        size = sum(len(row.payload or b"") for row in rows) / len(rows)
-        threads = 2 if size >= _TWO_THREADS_FROM_BYTES else 1
-        with ThreadPoolExecutor(threads, thread_name_prefix="fanout-seal") as pool:
-            for first in range(threads):
-                pool.submit(self._make_ready, rows[first::threads])
+        with ThreadPoolExecutor(1, thread_name_prefix="fanout-seal") as pool:
+            pool.submit(self._make_ready, rows)
             yield
 
     def _make_ready(self, rows: Sequence[OutboxRow]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -79,7 +80,8 @@ class OutboxRow:
     key_id: str | None
     stored: bytes | None = field(repr=False)
     may_compress: bool
-    clear_refs: dict[str, str] | None = field(repr=False)
+    # JSON, parsed where it is sealed, which under a backlog is while the database writes.
+    clear_refs: str | None = field(repr=False)
     sealed_refs: bytes | None = field(repr=False)
     is_keyed: bool  # the event has an idempotency key
     is_for_one: bool  # the event is addressed to one subscription
@@ -99,7 +101,8 @@ class OutboxRow:
         """The event's references, if it has any."""
         if self.clear_refs is None and self.sealed_refs is None:
             return None
-        return StoredRefs(self.event_id, self.clear_refs, self.sealed_refs)
+        clear = json.loads(self.clear_refs) if self.clear_refs else None
+        return StoredRefs(self.event_id, clear, self.sealed_refs)
 
 
 @dataclass(slots=True)

@@ -67,7 +67,7 @@ SELECT o.id, o.event_id, e.event_type, e.content_type, e.payload_bytes, e.tenant
        CASE WHEN o.payload IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE o.payload END,
        p.key_id, CASE WHEN p.key_id IS NOT NULL AND e.payload_bytes > %(max_bytes)s::bigint THEN '' ELSE p.sealed END,
        (SELECT s.compress FROM webhook_publish_settings s) IS TRUE AS may_compress,
-       r.clear, r.sealed, e.is_keyed, e.is_for_one,
+       r.clear::text, r.sealed, e.is_keyed, e.is_for_one,
        o.event_id IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'fan-out') AS was_refused,
        e.event_type IN (SELECT t.name FROM webhook_event_types t WHERE t.validation <> 'off') AS is_checked,
        -- Sorted ranges, so that the filters' index wins even on a table that was never analysed.
