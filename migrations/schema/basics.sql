@@ -10,7 +10,7 @@ GRANT USAGE ON SCHEMA public TO fencepost_tenant;
 
 -- The schema's revision. Programs that need a revision below serves_from refuse to start.
 CREATE TABLE fencepost_schema_version (
-    version_num character varying(32) DEFAULT '0119'::character varying NOT NULL,
+    version_num character varying(32) DEFAULT '0124'::character varying NOT NULL,
     serves_from character varying(32) DEFAULT '0103'::character varying NOT NULL
 );
 ALTER TABLE ONLY fencepost_schema_version
@@ -46,13 +46,9 @@ COMMENT ON FUNCTION fencepost_now() IS 'The only clock. STABLE so that it may be
 CREATE FUNCTION fencepost_uuid7(at timestamp with time zone) RETURNS uuid
     LANGUAGE sql PARALLEL SAFE
     AS $$
-    SELECT encode(
-        set_bit(set_bit(
-            overlay(uuid_send(gen_random_uuid())
-                    PLACING substring(int8send(floor(extract(epoch FROM at) * 1000)::bigint) FROM 3)
-                    FROM 1 FOR 6),
-            52, 1), 53, 1),
-        'hex')::uuid
+    -- The milliseconds, the version, and what follows the version in a random UUID.
+    SELECT (lpad(to_hex((date_part('epoch', at) * 1e6)::bigint / 1000), 12, '0') || '7'
+            || right(gen_random_uuid()::text, 21))::uuid
     $$;
 
 

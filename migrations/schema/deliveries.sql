@@ -94,7 +94,7 @@ CREATE TRIGGER webhook_durable BEFORE UPDATE OF attempt_count, last_status ON we
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_deliveries FOR EACH ROW WHEN ((current_setting('session_replication_role'::text) = 'replica'::text)) EXECUTE FUNCTION webhook_follow_sequence('webhook_outbox_id_seq');
 ALTER TABLE webhook_deliveries ENABLE ALWAYS TRIGGER webhook_sequence;
-GRANT SELECT,INSERT ON TABLE webhook_deliveries TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_deliveries TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_deliveries TO fencepost_dashboard;
 GRANT UPDATE (current_state, seq, max_attempts, budget_start, first_attempt_at, next_attempt_at, lane, expiries, dead_reason, dead_at, discarded_at, replay_id, moved_in, updated_at, is_ordered)
     ON TABLE webhook_deliveries TO fencepost_dashboard;
@@ -297,7 +297,7 @@ ALTER TABLE ONLY webhook_bodies
 CREATE INDEX webhook_bodies_of_event ON webhook_bodies USING btree (event_id);
 ALTER TABLE ONLY webhook_bodies
     ADD CONSTRAINT body_of_payload FOREIGN KEY (event_id) REFERENCES webhook_payloads(event_id) ON DELETE CASCADE;
-GRANT SELECT,INSERT,DELETE ON TABLE webhook_bodies TO fencepost_worker;
+GRANT SELECT,INSERT,DELETE,MAINTAIN ON TABLE webhook_bodies TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_bodies TO fencepost_dashboard;
 GRANT UPDATE (content_type, sealed)
     ON TABLE webhook_bodies TO fencepost_worker;
@@ -324,7 +324,7 @@ CREATE TABLE webhook_responses (
 );
 ALTER TABLE ONLY webhook_responses
     ADD CONSTRAINT webhook_responses_pkey PRIMARY KEY (delivery_id, attempt);
-GRANT INSERT ON TABLE webhook_responses TO fencepost_worker;
+GRANT INSERT,MAINTAIN ON TABLE webhook_responses TO fencepost_worker;
 GRANT SELECT,DELETE ON TABLE webhook_responses TO fencepost_dashboard;
 
 -- What a tenant sees of it.

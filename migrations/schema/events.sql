@@ -1,7 +1,7 @@
 -- Written by `make docs`, for reading. To change the schema, add a migration.
 
 -- One row for each published event.
---   sealed_by             who encrypted the payload; NULL while it waits in clear in an outbox
+--   sealed_by             who encrypts the payload; 'fan-out' or NULL while it waits in clear in an outbox
 --   only_subscription_id  the event goes to this subscription alone
 --   written_in            the publishing transaction, recorded only while somebody listens
 --   relayed_at            when it came from a source; created_at is its time in the application
@@ -43,7 +43,7 @@ ALTER TABLE webhook_events ENABLE ALWAYS TRIGGER webhook_durable;
 CREATE TRIGGER webhook_events_references BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW EXECUTE FUNCTION webhook_erase_references();
 CREATE TRIGGER webhook_events_shared BEFORE UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN ((fencepost_tenant() IS NOT NULL)) EXECUTE FUNCTION webhook_keep_shared_payload();
 CREATE TRIGGER webhook_events_sources AFTER UPDATE OF erased_at ON webhook_events FOR EACH ROW WHEN (((new.erased_at IS NOT NULL) AND (old.erased_at IS NULL))) EXECUTE FUNCTION webhook_queue_source_erasure();
-GRANT SELECT ON TABLE webhook_events TO fencepost_worker;
+GRANT SELECT,MAINTAIN ON TABLE webhook_events TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_events TO fencepost_dashboard;
 GRANT UPDATE (erased_at)
     ON TABLE webhook_events TO fencepost_dashboard;
@@ -87,7 +87,7 @@ WITH (toast_tuple_target='4064');
 ALTER TABLE ONLY webhook_payloads ALTER COLUMN sealed SET STORAGE EXTERNAL;
 ALTER TABLE ONLY webhook_payloads
     ADD CONSTRAINT webhook_payloads_pkey PRIMARY KEY (event_id);
-GRANT SELECT,INSERT ON TABLE webhook_payloads TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_payloads TO fencepost_worker;
 GRANT SELECT,DELETE ON TABLE webhook_payloads TO fencepost_dashboard;
 
 -- What a tenant sees of it.
@@ -113,7 +113,8 @@ CREATE TABLE webhook_references (
 ALTER TABLE ONLY webhook_references
     ADD CONSTRAINT webhook_references_pkey PRIMARY KEY (event_id);
 CREATE INDEX webhook_references_missed ON webhook_references USING btree (retry_at) WHERE (retry_at IS NOT NULL);
-GRANT SELECT ON TABLE webhook_references TO fencepost_worker;
+CREATE TRIGGER webhook_references_hashes AFTER DELETE ON webhook_references REFERENCING OLD TABLE AS deleted FOR EACH STATEMENT EXECUTE FUNCTION webhook_delete_hashes();
+GRANT SELECT,MAINTAIN ON TABLE webhook_references TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_references TO fencepost_dashboard;
 GRANT UPDATE (clear, sealed, retry_at)
     ON TABLE webhook_references TO fencepost_worker;
@@ -132,30 +133,140 @@ GRANT SELECT ON TABLE public_fencepost_tenant.webhook_references TO fencepost_te
 
 
 -- Keyed hashes for the search, two for each reference: of "4711" and of "order:4711".
-CREATE TABLE webhook_reference_hashes (
-    hash uuid NOT NULL,
-    event_id uuid NOT NULL,
-    tenant text COLLATE pg_catalog."C"
+CREATE TABLE webhook_hashed_references (
+    hash uuid CONSTRAINT webhook_reference_hashes_hash_not_null NOT NULL,
+    event_id uuid CONSTRAINT webhook_reference_hashes_event_id_not_null NOT NULL,
+    tenant text COLLATE pg_catalog."C",
+    bucket integer DEFAULT webhook_newest_bucket() CONSTRAINT webhook_reference_hashes_bucket_not_null NOT NULL
 );
-ALTER TABLE ONLY webhook_reference_hashes
-    ADD CONSTRAINT webhook_reference_hashes_pkey PRIMARY KEY (event_id, hash);
-CREATE INDEX webhook_reference_hashes_search ON webhook_reference_hashes USING btree (hash, tenant, event_id);
-ALTER TABLE ONLY webhook_reference_hashes
-    ADD CONSTRAINT hash_has_reference FOREIGN KEY (event_id) REFERENCES webhook_references(event_id) ON DELETE CASCADE;
-GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
+ALTER TABLE ONLY webhook_hashed_references
+    ADD CONSTRAINT webhook_hashed_references_pkey PRIMARY KEY (event_id, hash);
+CREATE INDEX webhook_hashed_references_search ON webhook_hashed_references USING btree (bucket, hash, tenant, event_id);
+GRANT INSERT,MAINTAIN ON TABLE webhook_hashed_references TO fencepost_worker;
+
+
+-- The same without their buckets. Search here: the view names each bucket, as the index requires.
+CREATE VIEW webhook_reference_hashes AS
+ SELECT hash,
+    event_id,
+    tenant
+   FROM webhook_hashed_references h
+  WHERE (bucket = ANY ((0 || ( SELECT (ARRAY( SELECT generate_series(fencepost_merged_bucket(b.newest), '-1'::integer) AS generate_series) || ARRAY( SELECT generate_series(b.oldest, b.newest) AS generate_series))
+           FROM webhook_reference_buckets b
+          WHERE b.is_only_row))));
 GRANT SELECT ON TABLE webhook_reference_hashes TO fencepost_dashboard;
+GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
 
 -- What a tenant sees of it.
 CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
  SELECT hash,
     event_id,
     tenant
-   FROM webhook_reference_hashes r
-  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
+   FROM ( SELECT webhook_reference_hashes.hash,
+            webhook_reference_hashes.event_id,
+            webhook_reference_hashes.tenant
+           FROM webhook_reference_hashes
+          WHERE (webhook_reference_hashes.tenant = fencepost_tenant())
+          ORDER BY webhook_reference_hashes.event_id DESC) r
+  WHERE ( SELECT true
            FROM public_fencepost_tenant.webhook_events e
-          WHERE (e.id = r.event_id)));
-ALTER TABLE ONLY public_fencepost_tenant.webhook_reference_hashes ALTER COLUMN tenant SET DEFAULT fencepost_tenant();
+          WHERE (e.id = r.event_id));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
+
+
+-- The range of buckets that are not merged yet. Bucket 0 is never merged, and there is no row until it is full.
+CREATE TABLE webhook_reference_buckets (
+    is_only_row boolean DEFAULT true NOT NULL,
+    oldest integer DEFAULT 1 NOT NULL,
+    newest integer DEFAULT 1 NOT NULL,
+    CONSTRAINT webhook_reference_buckets_is_only_row_check CHECK (is_only_row)
+);
+ALTER TABLE ONLY webhook_reference_buckets
+    ADD CONSTRAINT webhook_reference_buckets_pkey PRIMARY KEY (is_only_row);
+GRANT SELECT ON TABLE webhook_reference_buckets TO fencepost_worker;
+
+
+-- The bucket for new hashes. It is small, so they change few pages of the index.
+CREATE FUNCTION webhook_newest_bucket() RETURNS integer
+    LANGUAGE plpgsql STABLE
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN coalesce((SELECT b.newest FROM webhook_reference_buckets b WHERE b.is_only_row), 0);
+END $$;
+REVOKE ALL ON FUNCTION webhook_newest_bucket() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_newest_bucket() TO fencepost_worker;
+
+
+-- The bucket into which another is merged: -1 for 1 to 256, -2 for the next 256, and so on.
+CREATE FUNCTION fencepost_merged_bucket(bucket integer) RETURNS integer
+    LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    AS $$ SELECT -((bucket + 255) / 256) $$;
+
+
+-- Begins a new bucket if the newest is full, and merges a batch of old hashes. Returns whether to go on.
+CREATE FUNCTION webhook_arrange_buckets() RETURNS boolean
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    AS $$
+DECLARE
+    bucket_rows CONSTANT integer := 16384;
+    batch_rows CONSTANT integer := 4000;
+    -- The newest buckets are not merged, since an open transaction may still add to one that has just been closed.
+    spared CONSTANT integer := 64;
+    filling integer;
+    merging integer;
+BEGIN
+    IF NOT pg_try_advisory_xact_lock(hashtextextended('webhook_arrange_buckets', 0)) THEN
+        RETURN false;
+    END IF;
+    filling := webhook_newest_bucket();
+    PERFORM FROM webhook_hashed_references h WHERE h.bucket = filling ORDER BY h.hash OFFSET bucket_rows - 1 LIMIT 1;
+    IF FOUND THEN
+        INSERT INTO webhook_reference_buckets DEFAULT VALUES
+            ON CONFLICT (is_only_row) DO UPDATE SET newest = filling + 1;
+    END IF;
+
+    -- Wait for a whole group. Merged in one run, its pages are written whole after only a few checkpoints.
+    SELECT b.oldest INTO merging FROM webhook_reference_buckets b
+     WHERE b.is_only_row AND fencepost_merged_bucket(b.newest - spared) < fencepost_merged_bucket(b.oldest);
+    IF NOT FOUND THEN
+        RETURN false;
+    END IF;
+    UPDATE webhook_hashed_references h SET bucket = fencepost_merged_bucket(merging)
+     WHERE h.ctid = ANY (ARRAY(SELECT m.ctid FROM webhook_hashed_references m WHERE m.bucket = merging
+                                ORDER BY m.hash LIMIT batch_rows FOR NO KEY UPDATE SKIP LOCKED));
+    IF FOUND THEN
+        RETURN true;
+    END IF;
+    PERFORM FROM webhook_hashed_references h WHERE h.bucket = merging ORDER BY h.hash LIMIT 1;
+    IF FOUND THEN
+        RETURN false;   -- a locked row is left, so searches must still probe this bucket
+    END IF;
+    UPDATE webhook_reference_buckets b SET oldest = merging + 1 WHERE b.is_only_row;
+    RETURN true;
+END $$;
+REVOKE ALL ON FUNCTION webhook_arrange_buckets() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_arrange_buckets() TO fencepost_worker;
+
+
+-- Deletes the hashes of deleted references.
+CREATE FUNCTION webhook_delete_hashes() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    SET plan_cache_mode TO 'force_generic_plan'
+    SET enable_seqscan TO 'off'
+    SET jit TO 'off'
+    AS $$
+BEGIN
+    DELETE FROM webhook_hashed_references h WHERE h.event_id = ANY (ARRAY(SELECT r.event_id FROM deleted r));
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION webhook_delete_hashes() FROM PUBLIC;
 
 
 -- The keys of those hashes, encrypted with the payload keys so that a rotation changes no hash.
@@ -183,6 +294,8 @@ CREATE FUNCTION webhook_index_references(hash_key uuid, event_ids uuid[], sealed
     SET plan_cache_mode TO 'force_generic_plan'
     SET enable_seqscan TO 'off'
     AS $$
+DECLARE
+    filling CONSTANT integer := webhook_newest_bucket();
 BEGIN
     -- A restore can take away a key that a worker remembers, and no search would find its hashes.
     PERFORM FROM webhook_reference_keys k WHERE k.id = hash_key;
@@ -191,12 +304,14 @@ BEGIN
     END IF;
     IF cardinality(event_ids) > 0 THEN
         UPDATE webhook_references r
-           SET clear = NULL, sealed = coalesce(sealed_refs[array_position(event_ids, r.event_id)], r.sealed),
+           SET clear = NULL, sealed = coalesce(i.sealed, r.sealed),
                retry_at = CASE WHEN r.event_id = ANY (missed) THEN fencepost_now() + interval '1 minute' END
-         WHERE r.event_id = ANY (event_ids);
+          FROM (SELECT unnest(event_ids), unnest(sealed_refs)) AS i(event_id, sealed)
+         WHERE r.event_id = ANY (ARRAY[i.event_id]);   -- unlike "=", this rules out a join that reads the whole table
     END IF;
-    INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
-    SELECT h.hash, h.event_id, (SELECT e.tenant FROM webhook_events e WHERE e.id = h.event_id)
+    -- The caller has locked each event's outbox row or its references, so no erasure can come in between.
+    INSERT INTO webhook_hashed_references (bucket, hash, event_id, tenant)
+    SELECT filling, h.hash, h.event_id, (SELECT e.tenant FROM webhook_events e WHERE e.id = h.event_id)
       FROM (SELECT unnest(hashes), unnest(hashed_ids)) AS h(hash, event_id)
         ON CONFLICT DO NOTHING;
 END $$;

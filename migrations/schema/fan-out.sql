@@ -8,7 +8,7 @@ CREATE TABLE webhook_outbox (
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
 )
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', toast_tuple_target='4064');
-ALTER TABLE ONLY webhook_outbox ALTER COLUMN payload SET STORAGE EXTERNAL;
+ALTER TABLE ONLY webhook_outbox ALTER COLUMN payload SET STORAGE MAIN;
 ALTER TABLE ONLY webhook_outbox
     ADD CONSTRAINT webhook_outbox_event_id_key UNIQUE (event_id);
 ALTER TABLE ONLY webhook_outbox
@@ -31,7 +31,7 @@ CREATE TABLE webhook_tenant_outbox (
     created_at timestamp with time zone DEFAULT fencepost_now() NOT NULL
 )
 WITH (autovacuum_vacuum_scale_factor='0', autovacuum_vacuum_threshold='2000', toast_tuple_target='4064');
-ALTER TABLE ONLY webhook_tenant_outbox ALTER COLUMN payload SET STORAGE EXTERNAL;
+ALTER TABLE ONLY webhook_tenant_outbox ALTER COLUMN payload SET STORAGE MAIN;
 ALTER TABLE ONLY webhook_tenant_outbox
     ADD CONSTRAINT webhook_tenant_outbox_event_id_key UNIQUE (event_id);
 ALTER TABLE ONLY webhook_tenant_outbox
@@ -118,7 +118,6 @@ GRANT SELECT,UPDATE ON SEQUENCE webhook_asleep_until TO fencepost_worker;
 -- Whether that time is still to come.
 CREATE FUNCTION webhook_is_worker_asleep() RETURNS boolean
     LANGUAGE plpgsql
-    SET search_path TO 'public', 'pg_temp'
     AS $$
 BEGIN
     RETURN pg_sequence_last_value('webhook_asleep_until') > date_part('epoch', fencepost_now());
@@ -176,10 +175,16 @@ CREATE FUNCTION webhook_fan_out(worker text, event_ids uuid[], positions bigint[
 DECLARE
     of_tenants bigint;   -- how many of the events are in each outbox
     plain bigint := 0;
+    tenant_rows tid[];   -- and where, which their locks keep true
+    plain_rows tid[];
     held uuid[];
     held_types text[];
     may_defer boolean;
     discarded uuid[];
+    unmarked uuid[];
+    plain_keys text[];   -- by the events' places
+    tenant_keys text[];
+    key_tenants text[];
 BEGIN
     deliveries := 0;
     -- One worker at a time, so that deliveries are created in publishing order.
@@ -189,13 +194,15 @@ BEGIN
         RETURN;
     END IF;
     -- The id must match too, because positions repeat after a restore or a failover.
-    PERFORM FROM webhook_tenant_outbox o
-     WHERE o.id = ANY (positions) AND o.event_id = event_ids[array_position(positions, o.id)] FOR UPDATE SKIP LOCKED;
-    GET DIAGNOSTICS of_tenants = ROW_COUNT;
+    SELECT count(*), array_agg(o.ctid) INTO of_tenants, tenant_rows
+      FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
+     CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_tenant_outbox o
+                          WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
     IF of_tenants < cardinality(positions) THEN
-        PERFORM FROM webhook_outbox o
-         WHERE o.id = ANY (positions) AND o.event_id = event_ids[array_position(positions, o.id)] FOR UPDATE SKIP LOCKED;
-        GET DIAGNOSTICS plain = ROW_COUNT;
+        SELECT count(*), array_agg(o.ctid) INTO plain, plain_rows
+          FROM (SELECT unnest(positions), unnest(event_ids)) AS i(id, event_id)
+         CROSS JOIN LATERAL (SELECT o.ctid FROM webhook_outbox o
+                              WHERE o.id = i.id AND o.event_id = i.event_id FOR UPDATE SKIP LOCKED) o;
         IF of_tenants + plain < cardinality(positions) THEN
             outcome := CASE WHEN (SELECT count(*) FROM webhook_outboxes o WHERE o.event_id = ANY (event_ids)) < cardinality(event_ids)
                             THEN 'taken' ELSE 'locked' END;
@@ -302,34 +309,43 @@ BEGIN
         PERFORM webhook_apply_discard_rules(discarded);
     END IF;
     IF plain > 0 THEN
-        DELETE FROM webhook_outbox o WHERE o.id = ANY (positions);
+        DELETE FROM webhook_outbox o WHERE o.ctid = ANY (plain_rows);
     END IF;
     IF of_tenants > 0 THEN
-        DELETE FROM webhook_tenant_outbox o WHERE o.id = ANY (positions);
+        DELETE FROM webhook_tenant_outbox o WHERE o.ctid = ANY (tenant_rows);
     END IF;
 
     IF num_nonnulls(VARIADIC payloads) > 0 THEN
-        WITH
-        stored AS (
-            INSERT INTO webhook_payloads (event_id, key_id, sealed)
-            SELECT * FROM (SELECT unnest(event_ids), unnest(key_ids), unnest(payloads)) AS i(id, key_id, sealed) WHERE i.sealed IS NOT NULL
-            RETURNING event_id
-        ),
-        marked AS (
-            UPDATE webhook_events e SET sealed_by = 'fan-out' WHERE e.id = ANY (ARRAY(SELECT s.event_id FROM stored s))
-            RETURNING e.tenant, e.idempotency_key AS key
-        ),
-        -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join or a plain
-        -- condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.
-        keyed AS (
-            UPDATE webhook_idempotency_keys k SET mac = macs[array_position(event_ids, k.event_id)]
-             WHERE k.key = ANY (ARRAY(SELECT m.key FROM marked m WHERE m.tenant IS NULL)) AND k.mac IS NULL
-        )
-        UPDATE webhook_tenant_idempotency_keys k SET mac = macs[array_position(event_ids, k.event_id)]
-         WHERE k.ctid = ANY (ARRAY(SELECT (SELECT t.ctid FROM webhook_tenant_idempotency_keys t
-                                            WHERE (t.key, t.tenant) >= (m.key, m.tenant) ORDER BY t.key, t.tenant LIMIT 1)
-                                     FROM marked m WHERE m.tenant IS NOT NULL))
-           AND k.mac IS NULL AND array_position(event_ids, k.event_id) IS NOT NULL;
+        INSERT INTO webhook_payloads (event_id, key_id, sealed)
+        SELECT * FROM (SELECT unnest(event_ids), unnest(key_ids), unnest(payloads)) AS i(id, key_id, sealed)
+         WHERE i.sealed IS NOT NULL;
+
+        SELECT array_agg(i.id) FILTER (WHERE e.sealed_by IS NULL),
+               array_agg(CASE WHEN e.tenant IS NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
+               array_agg(CASE WHEN e.tenant IS NOT NULL AND i.mac IS NOT NULL THEN e.idempotency_key END),
+               array_agg(e.tenant)
+          INTO unmarked, plain_keys, tenant_keys, key_tenants
+          FROM (SELECT unnest(event_ids), unnest(macs)) AS i(id, mac)
+          LEFT JOIN LATERAL (SELECT e.sealed_by, e.tenant, e.idempotency_key
+                               FROM webhook_events e WHERE e.id = i.id OFFSET 0) e ON true;
+    END IF;
+    IF unmarked IS NOT NULL THEN
+        UPDATE webhook_events e SET sealed_by = 'fan-out' WHERE e.id = ANY (unmarked);
+    END IF;
+    -- The MAC lets a later publish detect a different payload under the same idempotency key. With a join on the key or
+    -- a plain condition on the tenant, a plan that was made for an empty table could read all keys, or all of a tenant's.
+    IF num_nonnulls(VARIADIC plain_keys) > 0 THEN
+        UPDATE webhook_idempotency_keys k SET mac = i.mac
+          FROM (SELECT unnest(event_ids), unnest(macs), unnest(plain_keys)) AS i(id, mac, key)
+         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_idempotency_keys t WHERE t.key = i.key OFFSET 0) t
+         WHERE t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
+    END IF;
+    IF num_nonnulls(VARIADIC tenant_keys) > 0 THEN
+        UPDATE webhook_tenant_idempotency_keys k SET mac = i.mac
+          FROM (SELECT unnest(event_ids), unnest(macs), unnest(tenant_keys), unnest(key_tenants)) AS i(id, mac, key, tenant)
+         CROSS JOIN LATERAL (SELECT t.ctid, t.event_id FROM webhook_tenant_idempotency_keys t
+                              WHERE (t.key, t.tenant) >= (i.key, i.tenant) ORDER BY t.key, t.tenant LIMIT 1) t
+         WHERE i.key IS NOT NULL AND t.event_id = i.id AND k.ctid = t.ctid AND k.mac IS NULL;
     END IF;
     IF hash_key IS NOT NULL THEN
         PERFORM webhook_index_references(hash_key, changed_refs, sealed_refs, missed_refs, hashed_ids, hashes);
@@ -486,7 +502,7 @@ ALTER TABLE ONLY webhook_filtered
     ADD CONSTRAINT webhook_filtered_pkey PRIMARY KEY (event_id, subscription_id);
 ALTER TABLE ONLY webhook_filtered
     ADD CONSTRAINT filtered_of_event FOREIGN KEY (event_id) REFERENCES webhook_events(id) ON DELETE CASCADE;
-GRANT SELECT,INSERT ON TABLE webhook_filtered TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_filtered TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_filtered TO fencepost_dashboard;
 
 -- What a tenant sees of it.

@@ -13,31 +13,10 @@ CREATE FUNCTION webhook_publish(event_type text, payload bytea, content_type tex
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
     AS $$
-DECLARE
-    moment CONSTANT timestamptz := fencepost_now();
-    must_be_sealed boolean;
-    max_bytes integer;
-    taken record;
 BEGIN
-    SELECT s.require_sealed, s.max_payload_bytes INTO must_be_sealed, max_bytes FROM webhook_publish_settings s;
-    IF must_be_sealed THEN
-        RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege',
-            MESSAGE = 'only sealed payloads are accepted here (FENCEPOST_REQUIRE_SEALED)',
-            HINT = 'Publish with fencepost.publish() or POST /api/v1/events, which seal first.';
-    END IF;
     -- A tenant read from the caller's column brings that column's collation, which would conflict with ours.
-    taken := fencepost_take_in_one(
-        fencepost_uuid7(moment), event_type, content_type, idempotency_key, octet_length(payload), max_bytes, payload, NULL, NULL, NULL,
-        concat(coalesce(nullif(current_setting('application_name'), ''), 'sql'), '@', coalesce(host(inet_client_addr()), 'local')),
-        tenant COLLATE "default", subscription, CASE WHEN refs IS NOT NULL THEN fencepost_checked_refs(refs) END, NULL, moment);
-    IF taken.is_alike THEN
-        RETURN taken.event_id;
-    ELSIF taken.refusal IS NOT NULL THEN
-        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = taken.refusal;
-    END IF;
-    RAISE EXCEPTION USING ERRCODE = 'unique_violation',
-        MESSAGE = 'idempotency_key was used before, with another event type, content type or payload, or for another subscription',
-        CONSTRAINT = 'webhook_idempotency_keys_pkey';
+    RETURN (fencepost_take_in_event(
+        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription, payload, refs)).event_id;
 END $$;
 COMMENT ON FUNCTION webhook_publish(event_type text, payload bytea, content_type text, idempotency_key text, tenant text, refs jsonb, subscription uuid) IS 'Publish an event in this transaction: commit and it exists, roll back and it never did.';
 REVOKE ALL ON FUNCTION webhook_publish(event_type character, payload bytea, idempotency_key anyelement, content_type text, tenant anycompatible, refs jsonb, subscription uuid) FROM PUBLIC;
@@ -67,11 +46,14 @@ CREATE FUNCTION webhook_publish_json(event_type character, payload jsonb, idempo
 CREATE FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text DEFAULT NULL::text, content_type text DEFAULT 'application/json'::text, tenant text DEFAULT NULL::text, refs jsonb DEFAULT NULL::jsonb, subscription uuid DEFAULT NULL::uuid) RETURNS uuid
     LANGUAGE plpgsql SECURITY DEFINER
     SET search_path TO 'public', 'pg_temp'
-    AS $$
+    AS $_$
 BEGIN
-    RETURN webhook_publish(event_type, convert_to(payload::text, 'UTF8'), content_type, idempotency_key, tenant, refs, subscription);
-END
-$$;
+    -- The text of a jsonb value is JSON. Only its depth or a charset could be refused.
+    RETURN (fencepost_take_in_event(
+        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription,
+        convert_to(payload::text, 'UTF8'), refs,
+        is_valid_json => content_type COLLATE "C" = 'application/json' AND NOT payload @? 'strict $.**{64}')).event_id;
+END $_$;
 COMMENT ON FUNCTION webhook_publish_json(event_type text, payload jsonb, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) IS 'Publish a JSON value as an event in this transaction.';
 REVOKE ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) FROM PUBLIC;
 GRANT ALL ON FUNCTION webhook_publish_json(event_type character, payload json, idempotency_key text, content_type text, tenant text, refs jsonb, subscription uuid) TO fencepost_producer;
@@ -115,18 +97,18 @@ CREATE FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, conte
     SET search_path TO 'public', 'pg_temp'
     AS $$
 DECLARE
-    max_bytes integer;
     taken record;
 BEGIN
-    SELECT s.max_payload_bytes INTO max_bytes FROM webhook_publish_settings s;
-    taken := fencepost_take_in_one(event_id, event_type, content_type, idempotency_key, payload_bytes, max_bytes, NULL, key_id, sealed,
-                                   mac, node, tenant COLLATE "default", subscription, NULL, refs, fencepost_now());
+    taken := fencepost_take_in_event(
+        event_type, content_type, idempotency_key, tenant COLLATE "default", subscription, sealed, is_sealed => true,
+        new_id => event_id, payload_bytes => payload_bytes, key_id => key_id, mac => mac, at_node => node,
+        sealed_refs => refs);
     place := 1;
     first_event_id := taken.event_id;
-    is_duplicate := taken.is_duplicate;
-    is_alike := taken.is_alike;
     first_mac := taken.first_mac;
     refusal := taken.refusal;
+    is_duplicate := taken.is_duplicate IS TRUE;
+    is_alike := coalesce(taken.is_alike, refusal IS NULL);
     RETURN NEXT;
 END $$;
 REVOKE ALL ON FUNCTION webhook_publish_sealed_for(event_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, key_id text, sealed bytea, mac bytea, node text, tenant text, refs bytea, subscription uuid) FROM PUBLIC;
@@ -358,7 +340,7 @@ $$;
 REVOKE ALL ON FUNCTION fencepost_take_in(event_ids uuid[], event_types text[], content_types text[], idempotency_keys text[], payload_bytes integer[], clear bytea[], key_ids text[], sealed bytea[], macs bytea[], at_node text, only_for uuid) FROM PUBLIC;
 
 
--- Checks an event, and writes it with its payload, idempotency key, references and outbox row.
+-- Unused. It stays for one release, for calls that were running during the upgrade.
 CREATE FUNCTION fencepost_take_in_one(new_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, clear bytea, key_id text, sealed bytea, mac bytea, at_node text, tenant text, subscription uuid, clear_refs jsonb, sealed_refs bytea, moment timestamp with time zone, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) RETURNS record
     LANGUAGE plpgsql
     AS $$
@@ -411,6 +393,96 @@ BEGIN
     INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, clear, moment);
 END $$;
 REVOKE ALL ON FUNCTION fencepost_take_in_one(new_id uuid, event_type text, content_type text, idempotency_key text, payload_bytes integer, max_bytes integer, clear bytea, key_id text, sealed bytea, mac bytea, at_node text, tenant text, subscription uuid, clear_refs jsonb, sealed_refs bytea, moment timestamp with time zone, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) FROM PUBLIC;
+
+
+-- Checks an event, and writes it with its payload, idempotency key, references and outbox row.
+CREATE FUNCTION fencepost_take_in_event(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, clear_refs jsonb DEFAULT NULL::jsonb, is_valid_json boolean DEFAULT false, is_sealed boolean DEFAULT false, new_id uuid DEFAULT NULL::uuid, payload_bytes integer DEFAULT NULL::integer, key_id text DEFAULT NULL::text, mac bytea DEFAULT NULL::bytea, at_node text DEFAULT NULL::text, sealed_refs bytea DEFAULT NULL::bytea, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) RETURNS record
+    LANGUAGE plpgsql
+    AS $$
+#variable_conflict use_variable
+DECLARE
+    moment CONSTANT timestamptz := fencepost_now();
+    bound CONSTANT text := nullif(current_setting('fencepost.tenant', true), '');
+    must_be_sealed boolean;
+    max_bytes integer;
+    sealer text;
+    fault text;
+    earlier record;
+BEGIN
+    -- Naming the fan-out here saves it an update. Dashboards of 0.5.0 would take that for "already encrypted", but
+    -- they cannot run where payloads are compressed.
+    SELECT s.require_sealed, s.max_payload_bytes, CASE WHEN s.compress THEN 'fan-out' END
+      INTO must_be_sealed, max_bytes, sealer FROM webhook_publish_settings s;
+    IF is_sealed THEN
+        sealer := 'producer';
+        fault := coalesce(
+            CASE WHEN new_id IS NULL THEN 'event_id must not be null' END,
+            fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
+            fencepost_sealing_fault(payload_bytes, key_id, payload),
+            fencepost_node_fault(at_node),
+            CASE WHEN sealed_refs IS NOT NULL THEN fencepost_sealed_refs_fault(sealed_refs) END);
+    ELSIF must_be_sealed THEN
+        RAISE EXCEPTION USING ERRCODE = 'insufficient_privilege',
+            MESSAGE = 'only sealed payloads are accepted here (FENCEPOST_REQUIRE_SEALED)',
+            HINT = 'Publish with fencepost.publish() or POST /api/v1/events, which seal first.';
+    ELSE
+        new_id := fencepost_uuid7(moment);
+        payload_bytes := octet_length(payload);
+        at_node := concat(coalesce(nullif(current_setting('application_name'), ''), 'sql'),
+                          '@', coalesce(host(inet_client_addr()), 'local'));
+        clear_refs := CASE WHEN clear_refs IS NOT NULL THEN fencepost_checked_refs(clear_refs) END;
+        fault := coalesce(
+            fencepost_event_fault(event_type, content_type, idempotency_key, payload_bytes, max_bytes, false),
+            CASE WHEN is_valid_json IS NOT TRUE THEN fencepost_json_fault(payload, content_type) END,
+            fencepost_node_fault(at_node));
+    END IF;
+    IF fault IS NOT NULL THEN
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = fault;
+    END IF;
+
+    -- A refusal or a conflict is returned to the library, whose caller's transaction survives it.
+    tenant := coalesce(tenant, bound);
+    refusal := fencepost_address_fault(tenant, subscription, bound);
+    IF refusal IS NOT NULL THEN
+        IF is_sealed THEN
+            RETURN;
+        END IF;
+        RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value', MESSAGE = refusal;
+    ELSIF idempotency_key IS NOT NULL THEN
+        earlier := fencepost_take_key(idempotency_key, tenant, new_id, mac);
+        IF earlier.first_id <> new_id THEN
+            event_id := earlier.first_id;
+            first_mac := earlier.first_mac;
+            is_duplicate := true;
+            is_alike := fencepost_is_alike(event_id, event_type, content_type, payload_bytes, subscription);
+            IF is_alike OR is_sealed THEN
+                RETURN;
+            END IF;
+            RAISE EXCEPTION USING ERRCODE = 'unique_violation', CONSTRAINT = 'webhook_idempotency_keys_pkey',
+                MESSAGE = 'idempotency_key was used before, with another event type, content type or payload, '
+                    'or for another subscription';
+        END IF;
+    END IF;
+
+    event_id := new_id;
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, only_subscription_id, tenant,
+            created_at)
+    VALUES (new_id, event_type, content_type, payload_bytes, idempotency_key, at_node, sealer, subscription, tenant,
+            moment);
+    IF is_sealed THEN
+        INSERT INTO webhook_payloads (event_id, key_id, sealed) VALUES (new_id, key_id, payload);
+        payload := NULL;
+    END IF;
+    IF clear_refs IS NOT NULL OR sealed_refs IS NOT NULL THEN
+        INSERT INTO webhook_references (event_id, clear, sealed) VALUES (new_id, clear_refs, sealed_refs);
+    ELSIF tenant IS NULL AND subscription IS NULL THEN
+        INSERT INTO webhook_outbox (event_id, payload, created_at) VALUES (new_id, payload, moment);
+        RETURN;
+    END IF;
+    INSERT INTO webhook_tenant_outbox (event_id, tenant, payload, created_at) VALUES (new_id, tenant, payload, moment);
+END $$;
+REVOKE ALL ON FUNCTION fencepost_take_in_event(event_type text, content_type text, idempotency_key text, tenant text, subscription uuid, payload bytea, clear_refs jsonb, is_valid_json boolean, is_sealed boolean, new_id uuid, payload_bytes integer, key_id text, mac bytea, at_node text, sealed_refs bytea, OUT event_id uuid, OUT is_duplicate boolean, OUT is_alike boolean, OUT first_mac bytea, OUT refusal text) FROM PUBLIC;
 
 
 -- The same for a batch: all or none.
@@ -564,6 +636,11 @@ BEGIN
         RETURN 'key_id and sealed must not be null';
     ELSIF octet_length(key_id) > 32 OR key_id !~ '^[A-Za-z0-9_-]+$' THEN
         RETURN 'key_id must be 1 to 32 letters, digits, _ and -';
+    -- A compressed payload unpacks to no more than the size in its header: see fencepost/encryption/sealing.py.
+    ELSIF substring(sealed FOR 1) = decode('02', 'hex') AND octet_length(sealed) BETWEEN 6 AND payload_bytes + 1024 THEN
+        IF substring(sealed FROM 67 + get_byte(sealed, 5) FOR 4) <> int4send(payload_bytes) THEN
+            RETURN 'sealed must unpack to the size of the payload';
+        END IF;
     -- Sealing adds little: what is stored is about as long as was claimed.
     ELSIF octet_length(sealed) NOT BETWEEN payload_bytes AND payload_bytes + 1024 THEN
         RETURN 'sealed must be as long as the payload and what sealing adds to it';
@@ -588,14 +665,17 @@ CREATE FUNCTION fencepost_checked_refs(refs jsonb) RETURNS jsonb
     LANGUAGE plpgsql STABLE
     AS $_$
 DECLARE
-    -- What Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.
-    blank CONSTANT text := '^(?:0[9a-d]|1[c-f]|20|c285|c2a0|e19a80|e2808[0-9a]|e280a[89f]|e2819f|e38080)*$';
     names jsonb;
     name text;
-    value text;
-    kept jsonb := '{}';
-    total integer := 0;
+    value text := refs::text;
+    kept jsonb;
+    total integer;
+    blank text;
 BEGIN
+    -- Plain strings need no change, and 72 bytes of them can exceed no limit.
+    IF octet_length(value) <= 72 AND value COLLATE "C" ~ '^[{](?:"[A-Za-z0-9_.-]+": "[A-Za-z0-9_.:/@-]+"(?:, )?)+[}]$' THEN
+        RETURN refs;
+    END IF;
     IF jsonb_typeof(refs) <> 'object' THEN
         IF refs = 'null' THEN
             RETURN NULL;
@@ -603,6 +683,10 @@ BEGIN
         RAISE EXCEPTION USING ERRCODE = 'invalid_parameter_value',
             MESSAGE = 'refs must be a JSON object of names and values';
     END IF;
+    -- What Python's str.strip() removes, as UTF-8 in hex, which depends on no locale or encoding.
+    blank := '^(?:0[9a-d]|1[c-f]|20|c285|c2a0|e19a80|e2808[0-9a]|e280a[89f]|e2819f|e38080)*$';
+    kept := '{}';
+    total := 0;
     names := jsonb_path_query_array(refs, '$.keyvalue().key');
     FOR n IN 0 .. jsonb_array_length(names) - 1 LOOP
         name := names ->> n;
@@ -775,11 +859,12 @@ END $_$;
 REVOKE ALL ON FUNCTION fencepost_json_fault(payload bytea, content_type text) FROM PUBLIC;
 
 
--- The settings that the publishing functions enforce. `fencepost migrate` writes them.
+-- The settings that the publishing functions enforce. `fencepost migrate` and `fencepost compression` write them.
 CREATE TABLE webhook_publish_settings (
     is_only_row boolean DEFAULT true NOT NULL,
     require_sealed boolean DEFAULT false NOT NULL,
     max_payload_bytes integer DEFAULT 262144 NOT NULL,
+    compress boolean,
     CONSTRAINT webhook_publish_settings_is_only_row_check CHECK (is_only_row),
     CONSTRAINT webhook_publish_settings_max_payload_bytes_check CHECK ((max_payload_bytes > 0))
 );
@@ -787,6 +872,20 @@ ALTER TABLE ONLY webhook_publish_settings
     ADD CONSTRAINT webhook_publish_settings_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_publish_settings TO fencepost_worker;
+
+
+-- Tells producers whether to compress payloads before they encrypt them.
+CREATE FUNCTION webhook_is_compressing() RETURNS boolean
+    LANGUAGE plpgsql STABLE SECURITY DEFINER
+    SET search_path TO 'public', 'pg_temp'
+    AS $$
+BEGIN
+    RETURN (SELECT s.compress FROM webhook_publish_settings s) IS TRUE;
+END $$;
+REVOKE ALL ON FUNCTION webhook_is_compressing() FROM PUBLIC;
+GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_dashboard;
+GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_producer;
+GRANT ALL ON FUNCTION webhook_is_compressing() TO fencepost_tenant;
 
 
 -- The events that wait for fan-out, for an application's tests. The payload is NULL if the producer encrypted it.
@@ -816,10 +915,11 @@ CREATE TABLE webhook_idempotency_keys (
     key text NOT NULL COLLATE pg_catalog."C",
     event_id uuid NOT NULL,
     mac bytea
-);
+)
+WITH (fillfactor='50');
 ALTER TABLE ONLY webhook_idempotency_keys
     ADD CONSTRAINT webhook_idempotency_keys_pkey PRIMARY KEY (key);
-GRANT SELECT ON TABLE webhook_idempotency_keys TO fencepost_worker;
+GRANT SELECT,MAINTAIN ON TABLE webhook_idempotency_keys TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_idempotency_keys TO fencepost_dashboard;
 GRANT UPDATE (mac)
     ON TABLE webhook_idempotency_keys TO fencepost_worker;
@@ -840,11 +940,12 @@ CREATE TABLE webhook_tenant_idempotency_keys (
     tenant text NOT NULL COLLATE pg_catalog."C",
     event_id uuid NOT NULL,
     mac bytea
-);
+)
+WITH (fillfactor='50');
 ALTER TABLE ONLY webhook_tenant_idempotency_keys
     ADD CONSTRAINT webhook_tenant_idempotency_keys_pkey PRIMARY KEY (key, tenant);
 CREATE INDEX webhook_tenant_idempotency_keys_of_tenant ON webhook_tenant_idempotency_keys USING btree (tenant, event_id) INCLUDE (key);
-GRANT SELECT ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;
+GRANT SELECT,MAINTAIN ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_tenant_idempotency_keys TO fencepost_dashboard;
 GRANT UPDATE (mac)
     ON TABLE webhook_tenant_idempotency_keys TO fencepost_worker;

@@ -135,6 +135,8 @@ CREATE TABLE webhook_rollup_progress (
     folded_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
     summed_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
     halves_upto timestamp with time zone DEFAULT '1970-01-01 00:00:00+00'::timestamp with time zone NOT NULL,
+    summing timestamp with time zone[],
+    summed_id uuid,
     CONSTRAINT webhook_rollup_progress_is_only_row_check CHECK (is_only_row)
 )
 WITH (fillfactor='10');
@@ -142,7 +144,7 @@ ALTER TABLE ONLY webhook_rollup_progress
     ADD CONSTRAINT webhook_rollup_progress_pkey PRIMARY KEY (is_only_row);
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_rollup_progress TO fencepost_dashboard;
-GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto)
+GRANT UPDATE (upto, pending, begun_at, ran_at, as_of, folded_upto, summed_upto, halves_upto, summing, summed_id)
     ON TABLE webhook_rollup_progress TO fencepost_worker;
 
 -- What a tenant sees of it.

@@ -27,7 +27,7 @@ CREATE TRIGGER webhook_trail_append_only AFTER DELETE OR UPDATE ON webhook_deliv
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_append_only;
 CREATE TRIGGER webhook_trail_no_truncate BEFORE TRUNCATE ON webhook_delivery_attempts FOR EACH STATEMENT EXECUTE FUNCTION webhook_refuse_change();
 ALTER TABLE webhook_delivery_attempts ENABLE ALWAYS TRIGGER webhook_trail_no_truncate;
-GRANT SELECT,INSERT ON TABLE webhook_delivery_attempts TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_delivery_attempts TO fencepost_worker;
 GRANT SELECT,INSERT ON TABLE webhook_delivery_attempts TO fencepost_dashboard;
 
 -- What a tenant sees of it.
@@ -153,7 +153,7 @@ CREATE INDEX webhook_fenced_writes_noted ON webhook_fenced_writes USING btree (n
 CREATE INDEX webhook_fenced_writes_written ON webhook_fenced_writes USING btree (written_in);
 CREATE TRIGGER webhook_sequence AFTER INSERT ON webhook_fenced_writes FOR EACH ROW EXECUTE FUNCTION webhook_follow_sequence('webhook_fenced_writes_id_seq');
 ALTER TABLE webhook_fenced_writes ENABLE REPLICA TRIGGER webhook_sequence;
-GRANT SELECT,INSERT ON TABLE webhook_fenced_writes TO fencepost_worker;
+GRANT SELECT,INSERT,MAINTAIN ON TABLE webhook_fenced_writes TO fencepost_worker;
 GRANT SELECT ON TABLE webhook_fenced_writes TO fencepost_dashboard;
 
 -- What a tenant sees of it.
