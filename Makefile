@@ -57,7 +57,7 @@ REPEATED := -m 'versions or not slow'
 BESIDE_SLOW := test-deploy test-languages test-encrypted test-slow.requests
 CI_STAGES := 'lint workflows fuzz pins' 'test test-slow.hosts' 'test-slow.main $(BESIDE_SLOW)' \
     'test-slow.browser test-browsers' test-slow.alone test-wire
-RELEASE_STAGES := dist test-installs test-bare test-guest test-pg15 test-lowest test-newest fuzz-long chaos mutants
+RELEASE_STAGES := dist test-installs test-bare test-guest test-growth test-pg15 test-lowest test-newest fuzz-long chaos mutants
 
 # The Node that comes with Playwright needs libatomic on Linux.
 PLAYWRIGHT := chromium libatomic1
@@ -166,6 +166,9 @@ test-encrypted: needs.pg15 setup ## connections to PostgreSQL over TLS
 
 test-installs: needs.installs setup ## the tutorial and the README, installed from the sdist, from git, and by uv and Poetry
 	$(PYTEST) -m release tests/manual
+
+test-growth: setup ## sixty simulated days, in which no table or index may outgrow what it keeps
+	$(PYTEST) -m release tests/postgres/erasing/test_growth.py
 
 test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(BARE)
