@@ -59,6 +59,7 @@ class DeleteExpiredRecordsStep:
             partial(delete_old_incidents, keep=keep),
             partial(refusals.prune_discarded_refusals, keep=keep),
             partial(erasures.prune, keep=keep),
+            refusals.erase_for_removed_tenants,
             delete_stale_refusals,
             prune_missing_key_records,
             delete_old_release_reasons,
@@ -66,7 +67,6 @@ class DeleteExpiredRecordsStep:
         ]
         has_more: list[bool] = []
         with self._db.borrow() as conn, ExitStack() as tasks:
-            tasks.callback(refusals.erase_for_removed_tenants, conn)
             for delete in deletes:
                 tasks.callback(lambda each: has_more.append(each(conn)), delete)
         return 0 if any(has_more) else IDLE_POLL_SECONDS

@@ -248,7 +248,8 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
         conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
     conn.execute(_SQL.remove, params)
     accounts.end_tenant_access(conn, tenant)
-    refusals.erase_for_removed_tenants(conn)
+    while refusals.erase_for_removed_tenants(conn):
+        pass
     return _audit_and_reload_tenant(conn, "remove", tenant, actor, {"endpoints": endpoints})
 
 

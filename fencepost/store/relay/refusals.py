@@ -142,9 +142,9 @@ def retry_rows_that_lacked_key(conn: Connection[Any], lease: SourceLease) -> Non
     conn.execute(_SQL.retry_keyless, lease.fencing_sql_params)
 
 
-def erase_for_removed_tenants(conn: Connection[Any]) -> None:
-    """Discard the refused rows of removed tenants, and erase their content."""
-    conn.execute(_SQL.erase, {"reason": TENANT_REMOVED_REASON})
+def erase_for_removed_tenants(conn: Connection[Any]) -> bool:
+    """Discard and erase a batch of removed tenants' refused rows. Return if more may be left."""
+    return delete_batch(conn, _SQL.erase, reason=TENANT_REMOVED_REASON)
 
 
 def prune_discarded_refusals(conn: Connection[Any], *, keep: timedelta) -> bool:

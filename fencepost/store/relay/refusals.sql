@@ -108,7 +108,7 @@ UPDATE webhook_source_refusals
                          JOIN webhook_tenants t ON t.id = m.tenant
                          JOIN webhook_source_refusals r ON r.tenant = t.id
                         WHERE r.state <> 'discarded' AND (t.removed_at IS NOT NULL OR r.published_at < t.created_at)
-                        ORDER BY r.id FOR NO KEY UPDATE OF r))
+                        ORDER BY r.id LIMIT %(limit)s FOR NO KEY UPDATE OF r))
 
 -- name: forget_discarded
 DELETE FROM webhook_source_refusals
