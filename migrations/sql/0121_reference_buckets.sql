@@ -25,13 +25,16 @@ LANGUAGE sql IMMUTABLE PARALLEL SAFE AS $$ SELECT -((bucket + 255) / 256) $$;
 
 ALTER TABLE webhook_hashed_references ALTER bucket SET DEFAULT webhook_newest_bucket();
 
+CREATE VIEW webhook_buckets_in_use AS
+SELECT unnest(0 || (SELECT ARRAY(SELECT generate_series(fencepost_merged_bucket(b.newest), -1))
+                           || ARRAY(SELECT generate_series(b.oldest, b.newest))
+                      FROM webhook_reference_buckets b WHERE b.is_only_row)) AS bucket;
+
 -- Every row meets the condition. It only lets a query for a hash use the index.
 CREATE VIEW webhook_reference_hashes AS
 SELECT h.hash, h.event_id, h.tenant
   FROM webhook_hashed_references h
- WHERE h.bucket = ANY (0 || (SELECT ARRAY(SELECT generate_series(fencepost_merged_bucket(b.newest), -1))
-                                    || ARRAY(SELECT generate_series(b.oldest, b.newest))
-                               FROM webhook_reference_buckets b WHERE b.is_only_row));
+ WHERE h.bucket = ANY (ARRAY(SELECT b.bucket FROM webhook_buckets_in_use b));
 
 CREATE FUNCTION webhook_arrange_buckets() RETURNS boolean
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT

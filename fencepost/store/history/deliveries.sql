@@ -139,9 +139,10 @@ SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS
  WHERE e.id = ANY (%(waiting)s::uuid[] || ARRAY(
        SELECT h.event_id
          FROM unnest(%(hashes)s::uuid[]) AS of(hash)
+        CROSS JOIN webhook_buckets_in_use b   -- the index is in order only within each
         CROSS JOIN LATERAL (
-              SELECT h.event_id FROM webhook_reference_hashes h
-               WHERE h.hash = of.hash AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
+              SELECT h.event_id FROM webhook_hashed_references h
+               WHERE h.bucket = b.bucket AND h.hash = of.hash AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
                ORDER BY h.event_id DESC LIMIT %(limit)s) h))
  ORDER BY e.id DESC
  LIMIT %(limit)s

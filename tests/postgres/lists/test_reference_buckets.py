@@ -195,3 +195,23 @@ def test_the_release_before_finds_what_a_worker_has_merged(
                 assert {row["id"] for row in page.json()["data"]} == ids
     finally:
         stop(process)
+
+
+@pytest.mark.slow
+def test_a_tenants_search_reads_only_the_newest_of_many_matches(db, keyring):
+    first = send(db, keyring)
+    db.execute(
+        "SELECT webhook_publish_json('a.b', '1', tenant => 'acme') FROM generate_series(1, 2000)"
+    )
+    db.execute(
+        "INSERT INTO webhook_reference_hashes SELECT h.hash, e.id, e.tenant"
+        " FROM webhook_reference_hashes h, webhook_events e WHERE e.id <> %s",
+        [first],
+    )
+    db.execute(FILL, [4000])
+    db.execute("ANALYZE webhook_hashed_references")
+    with db.transaction():
+        before = count_reads(db, "webhook_hashed_references")
+        confine_to_tenant(db, "acme")
+        assert hits(db, keyring)
+        assert count_reads(db, "webhook_hashed_references") - before < 200
