@@ -14,7 +14,7 @@ from psycopg import Connection
 from psycopg.pq import TransactionStatus
 
 from fencepost.store.connections import connect, set_short_lock_timeout
-from fencepost.store.installation import bloat
+from fencepost.store.installation import bloat, checks
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
 from fencepost.store.sending.refused_rows import first_line_of_error
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -89,8 +89,11 @@ class RebuildIndexesStep:
                 name="fencepost reindex",
                 statement_limit=REBUILD_TIMEOUT,
             )
-            if not (bloat.try_lock_rebuilds(builder) and bloat.drop_unfinished_indexes(builder)):
+            if not bloat.try_lock_rebuilds(builder):
                 return False
+            if not bloat.drop_unfinished_indexes(builder):
+                for name in bloat.list_abandoned_indexes(builder):
+                    log.warning("index.not_dropped index=%s advice='run fencepost doctor'", name)
         elif bloat.is_rebuild_done(builder):
             log.info("index.rebuilt index=%s", self._index_name)
         else:
@@ -103,6 +106,9 @@ class RebuildIndexesStep:
         return index is not None
 
     def _next_index(self, conn: Connection[Any]) -> bloat.BloatedIndex | None:
+        # Rows that vacuum cannot remove yet look like bloat, and a rebuild would keep them.
+        if bloat.is_dump_running(conn) or checks.list_under_vacuumed_tables(conn):
+            return None
         with conn.transaction():
             set_short_lock_timeout(conn)
             indexes = bloat.list_bloated_indexes(conn, factor=BLOAT_FACTOR, slack=SLACK_BYTES)

@@ -70,7 +70,7 @@ class DeleteOldDeliveriesStep:
         with self._db.borrow() as conn:
             try:
                 has_events = self._events.run(conn)
-                is_behind = has_events and retention.read_retention_lag(conn) > retention.FAR_BEHIND
+                is_behind = has_events and self._is_far_behind(conn)
                 while is_behind and has_events and self._clock() - began < HURRIED_TURN_SECONDS:
                     has_events = self._events.run(conn)
             finally:
@@ -80,6 +80,9 @@ class DeleteOldDeliveriesStep:
         # A rest as long as the turn leaves half of the time for sending.
         took = self._clock() - began
         return took * HURRIED_REST_SHARE if is_behind else took
+
+    def _is_far_behind(self, conn: Connection[Any]) -> bool:
+        return retention.read_retention_lag(conn, self._keep) > retention.FAR_BEHIND
 
     def _delete_events(self, conn: Connection[Any], size: int) -> bool:
         gone = retention.delete_expired_events(conn, keep=self._keep, size=size)

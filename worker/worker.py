@@ -305,13 +305,18 @@ class Worker:
             self._make_job_that_slows_when_idle(
                 "erasure", upkeep.TenantErasureStep(db, clock=monotonic_seconds)
             ),
-            self._jobs.make_supervised_step("indexes", self._rebuilds),
+            *self._make_rebuild_jobs(),
             self._jobs.make_supervised_step(
                 "retention", DeleteOldDeliveriesStep(db, keep=keep, clock=monotonic_seconds)
             ),
             *self._make_audit_retention_jobs(),
             clock=monotonic_seconds,
         )
+
+    def _make_rebuild_jobs(self) -> list[StepFunction]:
+        if not self._settings.rebuild_indexes:
+            return []
+        return [self._jobs.make_supervised_step("indexes", self._rebuilds)]
 
     def _make_audit_retention_jobs(self) -> list[StepFunction]:
         if (days := self._settings.audit_retention_days) is None:

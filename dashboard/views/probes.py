@@ -312,7 +312,7 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
     yield _make_gauge(
         "retention_behind_seconds",
         "How far the deletion of old events is behind. Up to an hour is normal.",
-        read_retention_lag(conn).total_seconds(),
+        read_retention_lag(conn, timedelta(days=ctx.settings.retention_days)).total_seconds(),
     )
 
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
+from datetime import timedelta
 from ipaddress import ip_address
 from itertools import chain
 from pathlib import Path
@@ -54,8 +55,8 @@ from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health import diagnoses, mail
 from fencepost.store.history import retention
+from fencepost.store.installation import bloat, environment
 from fencepost.store.installation import checks as database_checks
-from fencepost.store.installation import environment
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import compression, publish
 from fencepost.store.schema import check_schema_compatible, current_revision, head_revision
@@ -211,7 +212,7 @@ def _check_single_database(
     yield from check_workers_and_queue(conn)
     yield from check_holds(conn)
     yield from check_background_jobs(conn)
-    yield from check_retention(conn)
+    yield from check_retention(conn, settings.retention_days)
     yield from check_sources(conn, settings)
     yield from check_worker_headers_match(conn, settings)
     yield from check_rows_database_refused(conn)
@@ -434,9 +435,9 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
 
 
-def check_retention(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+def check_retention(conn: Connection[Any], days: int) -> Iterator[DoctorFinding]:
     """Warn if the deletion of old events is far behind."""
-    lag = retention.read_retention_lag(conn)
+    lag = retention.read_retention_lag(conn, timedelta(days=days))
     if lag > retention.FAR_BEHIND:
         yield DoctorFinding(
             "warning",
@@ -658,7 +659,15 @@ def _check_table_and_index_bloat(conn: Connection[Any]) -> Iterator[DoctorFindin
             " bloat",
             f"REINDEX INDEX CONCURRENTLY {index.name}",
         )
-    if not unvacuumed_tables and not bloated_indexes:
+    abandoned_indexes = bloat.list_abandoned_indexes(conn)
+    for name in abandoned_indexes:
+        yield DoctorFinding(
+            "warning",
+            "bloat",
+            f"an interrupted rebuild has left the index {name}, which slows writes",
+            f"DROP INDEX CONCURRENTLY {name}",
+        )
+    if not (unvacuumed_tables or bloated_indexes or abandoned_indexes):
         yield DoctorFinding("ok", "bloat", "tables and indexes are not bloated")
 
 

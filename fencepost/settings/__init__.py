@@ -299,6 +299,11 @@ class Settings:
         default=str(DEFAULT_RETENTION.days),
         unit="days",
     )
+    rebuild_indexes: bool = declare_setting(
+        read.parse_bool,
+        "`0` keeps workers from [rebuilding indexes](../guides/maintenance.md#disk-space)",
+        default="1",
+    )
     audit_retention_days: int | None = declare_setting(
         read.integer_parser(30, 36500),
         "days to keep audit entries, finished bulk actions and tenants' ended tokens; at least 30,"

@@ -100,6 +100,9 @@ def delete_expired_trails(
         return fetch_value(conn, _SQL.expire_trail, {"keep": keep, "size": size}) is not None
 
 
-def read_retention_lag(conn: Connection[Any]) -> timedelta:
-    """Return how long the oldest event that no pass has reached is past its retention period."""
-    return fetch_value(conn, _SQL.read_retention_lag) or timedelta()
+def read_retention_lag(conn: Connection[Any], keep: timedelta) -> timedelta:
+    """Return how long the oldest event that no pass has reached is past its retention period.
+
+    ``keep`` applies until a worker's first batch has recorded its own setting.
+    """
+    return fetch_value(conn, _SQL.read_retention_lag, {"keep": keep}) or timedelta()

@@ -31,7 +31,7 @@ SELECT EXISTS (
 -- name: read_retention_lag
 SELECT greatest(interval '0', (
     SELECT fencepost_now() - r.keep - e.created_at
-      FROM webhook_retention r
+      FROM (SELECT last_id, passed_id, coalesce(keep, %(keep)s) AS keep FROM webhook_retention) r
      CROSS JOIN LATERAL (SELECT e.id, e.created_at FROM webhook_events e
                           WHERE e.id > greatest(r.last_id, r.passed_id) ORDER BY e.id LIMIT 1) e
      WHERE e.id < fencepost_uuid7_floor(fencepost_now() - r.keep)))

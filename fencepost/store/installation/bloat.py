@@ -13,7 +13,7 @@ import psycopg
 from psycopg import Connection
 from psycopg.pq import ExecStatus
 
-from fencepost.store.lists import fetch_all, fetch_value
+from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import MIGRATION_LOCK_KEY
 
@@ -38,6 +38,16 @@ def list_bloated_indexes(conn: Connection[Any], *, factor: int, slack: int) -> l
 def has_unfinished_index(conn: Connection[Any]) -> bool:
     """Return whether a rebuild is running, or was interrupted and has left a copy of its index."""
     return bool(fetch_value(conn, _SQL.has_unfinished_index))
+
+
+def list_abandoned_indexes(conn: Connection[Any]) -> list[str]:
+    """List the copies that interrupted rebuilds have left, with their names quoted for SQL."""
+    return fetch_column(conn, _SQL.list_abandoned_indexes, {})
+
+
+def is_dump_running(conn: Connection[Any]) -> bool:
+    """Return whether ``pg_dump`` is connected. A rebuild could not finish before it does."""
+    return bool(fetch_value(conn, _SQL.is_dump_running))
 
 
 def drop_unfinished_indexes(conn: Connection[Any]) -> bool:

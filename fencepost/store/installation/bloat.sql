@@ -3,7 +3,9 @@
 -- number of entries is only known as of the last vacuum or analyze. Partitions count as their parent, which has the grants.
 SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::bigint AS bytes,
        bool_and(CASE WHEN current_setting('server_version_num')::int < 170000 THEN false
-                     ELSE has_table_privilege(coalesce(pg_partition_root(t.oid), t.oid), 'MAINTAIN') END) AS may_rebuild
+                     ELSE has_table_privilege(coalesce(pg_partition_root(t.oid), t.oid), 'MAINTAIN') END
+                -- Otherwise copies could pile up on a table that is too busy to drop them.
+                AND t.oid NOT IN (SELECT u.table_id FROM webhook_unfinished_indexes u)) AS may_rebuild
   FROM pg_index x
   JOIN pg_class i ON i.oid = x.indexrelid
   JOIN pg_class t ON t.oid = x.indrelid
@@ -25,6 +27,15 @@ SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::
 
 -- name: has_unfinished_index
 SELECT EXISTS (SELECT FROM webhook_unfinished_indexes)
+
+-- name: list_abandoned_indexes
+SELECT format('%%I.%%I', current_schema(), i.relname)
+  FROM webhook_unfinished_indexes u JOIN pg_class i ON i.oid = u.index_id
+ WHERE NOT EXISTS (SELECT FROM pg_stat_progress_create_index p WHERE p.datname = current_database())
+ ORDER BY 1
+
+-- name: is_dump_running
+SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_dump')
 
 -- name: drop_unfinished_index
 SELECT webhook_drop_unfinished_index()

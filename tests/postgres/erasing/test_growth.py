@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
+from fencepost.cli.doctor import check_schema_encoding_bloat
 from fencepost.store.installation import bloat
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
 from fencepost.store.schema import MIGRATION_LOCK_KEY
@@ -112,6 +113,32 @@ def test_a_rebuild_gives_way_to_a_migration_and_its_remains_go(db, rebuilds, sup
     assert bloat.has_unfinished_index(db)
     eventually(lambda: rebuilds() == reindex.CHECK_SECONDS and pages(db)[TRAIL_KEY] == 2)
     assert not bloat.has_unfinished_index(db)
+
+
+def test_a_copy_on_a_busy_table_is_reported_and_stops_no_other_rebuild(db, rebuilds, superuser_url):
+    thin_out_trail(db)
+    db.execute(
+        "INSERT INTO webhook_idempotency_keys"
+        " SELECT n, gen_random_uuid() FROM generate_series(1, 2) n"
+    )
+    with pytest.raises(psycopg.errors.UniqueViolation):
+        db.execute(
+            "CREATE UNIQUE INDEX CONCURRENTLY webhook_a_ccnew ON webhook_idempotency_keys ((1))"
+        )
+    with psycopg.connect(superuser_url) as application:
+        application.execute("LOCK webhook_idempotency_keys IN ROW EXCLUSIVE MODE")
+        rebuild_all(db, rebuilds)
+    assert pages(db)[TRAIL_KEY] == 2
+    (finding,) = (each for each in check_schema_encoding_bloat(db) if each.subject == "bloat")
+    db.execute(finding.mend)
+    assert not bloat.has_unfinished_index(db)
+
+
+def test_no_rebuild_begins_during_a_dump(db, rebuilds, superuser_url):
+    thin_out_trail(db)
+    with psycopg.connect(superuser_url, application_name="pg_dump"):
+        assert rebuilds() == reindex.CHECK_SECONDS
+    assert pages(db)[TRAIL_KEY] > 8
 
 
 @pytest.mark.release

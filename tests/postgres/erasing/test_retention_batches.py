@@ -191,7 +191,7 @@ def test_many_kept_dead_letters_are_reread_only_daily(db, step):
 def test_rests_shrink_and_doctor_warns_only_when_far_behind(db, step):
     def warnings():
         with db.transaction(), acting_as(db, "dashboard"):
-            return [each.subject for each in check_retention(db)]
+            return [each.subject for each in check_retention(db, 30)]
 
     make_events(db, 5)
     db.execute("UPDATE webhook_events SET payload_bytes = 2e7")  # one for each batch
@@ -214,3 +214,10 @@ def test_plans_made_for_empty_tables_read_only_the_batch(db, keyring):
     overdue(db, hours=1)
     assert entries_read(db, lambda: expire(db, 4)) < 300
     assert count(db, "events") < 300
+
+
+def test_a_lag_shows_before_any_batch_has_succeeded(db):
+    db.execute("SELECT webhook_publish_json('a.b', '{}')")
+    pass_time(db, 40 * 86400)
+    assert list(check_retention(db, 30))
+    assert not list(check_retention(db, 90))
