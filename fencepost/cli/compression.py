@@ -43,6 +43,7 @@ def turn_on() -> None:
         set_compression(db, compress=True)
     click.echo("Compression is on. Producers follow within a minute.")
     click.echo("Workers of 0.5.0 no longer start, and its dashboards report not ready.")
+    click.echo("Upgrade its commands too: their `keys list` calls compressed payloads damaged.")
 
 
 @compression_command.command("off", examples=("fencepost compression off",))
