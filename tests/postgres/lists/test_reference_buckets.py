@@ -189,6 +189,7 @@ def test_the_release_before_finds_what_a_worker_has_merged(
     try:
         with requests.Session() as session:
             session.trust_env = False
+            session.headers["Connection"] = "close"  # an open one could delay the shutdown
             for tenant in (None, "acme"):
                 headers = {"Authorization": f"Bearer {records.token('operator', tenant=tenant)}"}
                 page = session.get(f"http://{address}/api/v1/events?q=4711", headers=headers)
