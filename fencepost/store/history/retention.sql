@@ -29,9 +29,12 @@ SELECT EXISTS (
        AND c.relowner = 'fencepost_owner'::regrole)
 
 -- name: read_retention_lag
+-- Until the first batch after an upgrade, nothing says which old events earlier passes had to keep. So the lag is at
+-- most the time for which that batch has been due.
 SELECT greatest(interval '0', (
-    SELECT fencepost_now() - r.keep - e.created_at
-      FROM (SELECT last_id, passed_id, coalesce(keep, %(keep)s) AS keep FROM webhook_retention) r
+    SELECT least(b.border - e.created_at, CASE WHEN r.keep IS NULL THEN fencepost_now() - r.due_at END)
+      FROM webhook_retention r
+     CROSS JOIN LATERAL (SELECT fencepost_now() - coalesce(r.keep, %(keep)s) AS border) b
      CROSS JOIN LATERAL (SELECT e.id, e.created_at FROM webhook_events e
                           WHERE e.id > greatest(r.last_id, r.passed_id) ORDER BY e.id LIMIT 1) e
-     WHERE e.id < fencepost_uuid7_floor(fencepost_now() - r.keep)))
+     WHERE e.id < fencepost_uuid7_floor(b.border)))
