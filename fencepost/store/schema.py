@@ -81,6 +81,7 @@ def migrate(
         with _explain_migration_errors(conn, schema):
             current = _detect_installed_revision(conn)
             if current is not None and current > head_revision():
+                say("Note: a newer release made this schema. After a restore, migrate with that.")
                 check_schema_compatible(conn)
                 return current
             if current is not None:

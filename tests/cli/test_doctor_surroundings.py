@@ -127,6 +127,7 @@ def test_a_newer_schema_that_serves_is_a_warning(
     owner.execute("UPDATE fencepost_schema_version SET version_num = '9999'")
     (found,) = findings(fencepost, allow_networks=None)
     assert found.startswith("warning  schema: it is at 9999, newer than this version needs")
+    assert "a newer release" in fencepost.run("migrate").stderr
     owner.execute("UPDATE fencepost_schema_version SET serves_from = '9999'")
     (found,) = findings(fencepost, allow_networks=None)
     assert found.startswith("problem  schema: The schema is at 9999 and serves versions from 9999")
