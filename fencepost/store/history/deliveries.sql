@@ -142,8 +142,9 @@ SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS
         CROSS JOIN webhook_buckets_in_use b   -- the index is in order only within each
         CROSS JOIN LATERAL (
               SELECT h.event_id FROM webhook_hashed_references h
-               WHERE h.bucket = b.bucket AND h.hash = of.hash AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
-               ORDER BY h.event_id DESC LIMIT %(limit)s) h))
+               WHERE h.bucket = b.bucket AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
+                 AND h.hash BETWEEN of.hash AND of.hash   -- with "=", the primary key could supply the order
+               ORDER BY h.hash DESC, h.event_id DESC LIMIT %(limit)s) h))
  ORDER BY e.id DESC
  LIMIT %(limit)s
 
