@@ -143,6 +143,19 @@ ALTER TABLE ONLY webhook_hashed_references
     ADD CONSTRAINT webhook_hashed_references_pkey PRIMARY KEY (event_id, hash);
 CREATE INDEX webhook_hashed_references_search ON webhook_hashed_references USING btree (bucket, hash, tenant, event_id);
 GRANT INSERT,MAINTAIN ON TABLE webhook_hashed_references TO fencepost_worker;
+GRANT SELECT ON TABLE webhook_hashed_references TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_hashed_references AS
+ SELECT hash,
+    event_id,
+    tenant,
+    bucket
+   FROM webhook_hashed_references r
+  WHERE ((tenant = fencepost_tenant()) AND ( SELECT true
+           FROM public_fencepost_tenant.webhook_events e
+          WHERE (e.id = r.event_id)));
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_hashed_references TO fencepost_tenant;
 
 
 -- The same without their buckets. Search here: the view names each bucket, as the index requires.
@@ -151,9 +164,8 @@ CREATE VIEW webhook_reference_hashes AS
     event_id,
     tenant
    FROM webhook_hashed_references h
-  WHERE (bucket = ANY ((0 || ( SELECT (ARRAY( SELECT generate_series(fencepost_merged_bucket(b.newest), '-1'::integer) AS generate_series) || ARRAY( SELECT generate_series(b.oldest, b.newest) AS generate_series))
-           FROM webhook_reference_buckets b
-          WHERE b.is_only_row))));
+  WHERE (bucket = ANY (ARRAY( SELECT b.bucket
+           FROM webhook_buckets_in_use b)));
 GRANT SELECT ON TABLE webhook_reference_hashes TO fencepost_dashboard;
 GRANT SELECT,INSERT ON TABLE webhook_reference_hashes TO fencepost_worker;
 
@@ -172,6 +184,20 @@ CREATE VIEW public_fencepost_tenant.webhook_reference_hashes AS
            FROM public_fencepost_tenant.webhook_events e
           WHERE (e.id = r.event_id));
 GRANT SELECT ON TABLE public_fencepost_tenant.webhook_reference_hashes TO fencepost_tenant;
+
+
+-- Every bucket that may have hashes.
+CREATE VIEW webhook_buckets_in_use AS
+ SELECT unnest((0 || ( SELECT (ARRAY( SELECT generate_series(fencepost_merged_bucket(b.newest), '-1'::integer) AS generate_series) || ARRAY( SELECT generate_series(b.oldest, b.newest) AS generate_series))
+           FROM webhook_reference_buckets b
+          WHERE b.is_only_row))) AS bucket;
+GRANT SELECT ON TABLE webhook_buckets_in_use TO fencepost_dashboard;
+
+-- What a tenant sees of it.
+CREATE VIEW public_fencepost_tenant.webhook_buckets_in_use AS
+ SELECT bucket
+   FROM webhook_buckets_in_use;
+GRANT SELECT ON TABLE public_fencepost_tenant.webhook_buckets_in_use TO fencepost_tenant;
 
 
 -- The range of buckets that are not merged yet. Bucket 0 is never merged, and there is no row until it is full.

@@ -74,6 +74,7 @@ CREATE VIEW webhook_unfinished_indexes AS
      JOIN pg_class i ON ((i.oid = x.indexrelid)))
      JOIN pg_namespace n ON ((n.oid = i.relnamespace)))
   WHERE ((NOT x.indisvalid) AND (i.relname ~ '^webhook_.*_cc(new|old)[0-9]*$'::text) AND (n.nspname = "current_schema"()) AND (pg_get_userbyid(i.relowner) = 'fencepost_owner'::name));
+GRANT SELECT ON TABLE webhook_unfinished_indexes TO fencepost_dashboard;
 GRANT SELECT ON TABLE webhook_unfinished_indexes TO fencepost_worker;
 
 
