@@ -33,7 +33,7 @@ def pack(data: bytes, *, thorough: bool = False) -> bytes | None:
         return None
     if not _looks_compressible(bytes(data)):
         return None
-    packed = zlib.compress(data, level, _RAW_DEFLATE)
+    packed = _deflate(data, level)
     return packed if len(packed) <= _MAX_RATIO * len(data) else None
 
 
@@ -49,11 +49,18 @@ def unpack(packed: bytes, size: int) -> bytes:
     return data
 
 
+def _deflate(data: bytes, level: int) -> bytes:
+    """Fit zlib's tables to the data. Allocating the default ones costs more than packing 2 kB."""
+    bits = min(zlib.MAX_WBITS, len(data).bit_length())
+    stream = zlib.compressobj(level, wbits=-bits, memLevel=bits - 7)
+    return stream.compress(data) + stream.flush()
+
+
 def _looks_compressible(data: bytes) -> bool:
     """Judge by samples, because zlib is slowest on data that it cannot shrink."""
     spread = data[:: len(data) // _SAMPLE_BYTES]
     if spread.count(b'"') >= _MIN_QUOTES_IN_SAMPLE:  # JSON with many fields needs no trial
         return True
     middle = len(data) // 2
-    trial = zlib.compress(data[middle : middle + _SAMPLE_BYTES], _QUICK_LEVEL, _RAW_DEFLATE)
+    trial = _deflate(data[middle : middle + _SAMPLE_BYTES], _QUICK_LEVEL)
     return len(trial) <= _MAX_SAMPLE_RATIO * _SAMPLE_BYTES
