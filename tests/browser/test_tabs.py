@@ -26,9 +26,15 @@ def sender(make_site, product):
     stop(site.process)
 
 
+def click(target):
+    """Chromium can send the mouse to the outer page just after a frame of another site loads."""
+    expect(target).to_be_visible()
+    target.dispatch_event("click")
+
+
 def press(frame, name, role="button"):
     with frame.expect_navigation():
-        frame.get_by_role(role, name=name, exact=True).click()
+        click(frame.get_by_role(role, name=name, exact=True))
 
 
 def add_endpoint(frame, records, name):
@@ -80,7 +86,7 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         records.give_payload(sent, payload := b'"%s"' % (b"x" * 70_000))
         acme.goto(f"{acme.url.partition('/subscriptions')[0]}/deliveries/{sent}")
         with page.expect_download() as download:
-            acme.locator('a[href$="/payload"]').first.click()
+            click(acme.locator('a[href$="/payload"]').first)
         assert download.value.path().read_bytes() == payload
 
 
