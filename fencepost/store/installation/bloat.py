@@ -13,6 +13,7 @@ import psycopg
 from psycopg import Connection
 from psycopg.pq import ExecStatus
 
+from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import MIGRATION_LOCK_KEY
@@ -31,7 +32,7 @@ class BloatedIndex:
 
 def list_bloated_indexes(conn: Connection[Any], *, factor: int, slack: int) -> list[BloatedIndex]:
     """List the indexes over ``factor`` times the size of their entries plus ``slack`` bytes."""
-    params = {"factor": factor, "slack": slack}
+    params = {"factor": factor, "slack": slack, "first_version": FIRST_VERSION_WITH_MAINTAIN}
     return fetch_all(conn, BloatedIndex, _SQL.list_bloated_indexes, params)
 
 

@@ -2,7 +2,7 @@
 -- An entry takes 12 bytes and its columns; one whose width the role cannot see counts as 32. For a partial index, the
 -- number of entries is only known as of the last vacuum or analyze. Partitions count as their parent, which has the grants.
 SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::bigint AS bytes,
-       bool_and(CASE WHEN current_setting('server_version_num')::int < 170000 THEN false
+       bool_and(CASE WHEN current_setting('server_version_num')::int < %(first_version)s THEN false
                      ELSE has_table_privilege(coalesce(pg_partition_root(t.oid), t.oid), 'MAINTAIN') END
                 -- Otherwise copies could pile up on a table that is too busy to drop them.
                 AND t.oid NOT IN (SELECT u.table_id FROM webhook_unfinished_indexes u)) AS may_rebuild
