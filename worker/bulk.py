@@ -158,7 +158,7 @@ class BulkDiscardStep:
         return IDLE_POLL_SECONDS if is_waiting else 0.0
 
     def _run_batch(self, conn: Connection[Any], discard: Discard) -> Discard:
-        """Let an index find the next deliveries. If that times out, walk the table in parts."""
+        """Find the next deliveries by an index. If that times out, walk the table in parts."""
         if size := self._timed_out.get(discard.id):
             with size.up_to(SLOW_DISCARD_LOOKS) as looks:
                 limit = min(looks, bulk.DISCARD_BATCH_SIZE)

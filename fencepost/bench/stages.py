@@ -62,7 +62,7 @@ class MeteredWorker:
     pool: RunningSubprocesses
 
     def order(self, do: str, **details: str) -> Any:  # noqa: ANN401
-        """Give an order and return its answer."""
+        """Send a command to the worker, and return its answer."""
         assert self.process.stdin  # noqa: S101 - stdin and stdout are pipes
         assert self.process.stdout  # noqa: S101
         with suppress(BrokenPipeError):

@@ -293,7 +293,7 @@ def _try_membership_lock(conn: Connection[Any]) -> bool:
 
 
 def keep_members(owner: Connection[Any]) -> None:
-    """Let no node join or leave until this transaction ends, or raise ConflictError."""
+    """Block joins and departures until this transaction ends, or raise ConflictError."""
     query = "SELECT pg_try_advisory_xact_lock(%(key)s)"
     if not fetch_value(owner, query, {"key": _MEMBERSHIP_LOCK_KEY}):
         raise ConflictError("a node is joining or leaving; try again when it has finished")

@@ -58,7 +58,7 @@ def rebuilds(link, db_url, monkeypatch):
 
 
 def rebuild_all(db, step):
-    """Let the worker rebuild. Before PostgreSQL 17 it may not, and an operator does."""
+    """Run the worker's rebuilds, or before PostgreSQL 17 those of an operator."""
     eventually(lambda: step() == reindex.CHECK_SECONDS)
     if db.info.server_version < FIRST_VERSION_WITH_MAINTAIN:
         for index in bloat.list_bloated_indexes(db, factor=3, slack=4 * PAGE):
