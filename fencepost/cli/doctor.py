@@ -200,6 +200,7 @@ def _check_single_database(
     yield from check_replica_for_exports(settings)
     yield from check_owners_and_grants(conn, settings.schema)
     check_schema_compatible(conn)
+    yield from check_primary_keys(conn)
     yield from check_revision_and_triggers(conn)
     yield from check_publish_limits_match(conn, settings)
     environments = environment.read_accepted_environments(conn, settings.environment)
@@ -372,6 +373,17 @@ def check_compression_chosen(conn: Connection[Any]) -> Iterator[DoctorFinding]:
             "compression",
             "payloads are stored uncompressed, which takes more disk and WAL",
             "once you will not return to 0.5.0, run: fencepost compression on (or off, to decline)",
+        )
+
+
+def check_primary_keys(conn: Connection[Any]) -> Iterator[DoctorFinding]:
+    """Report tables without a primary key, which a restore with errors leaves behind."""
+    if tables := database_checks.list_tables_without_primary_key(conn):
+        yield DoctorFinding(
+            "problem",
+            "schema",
+            f"rows may be doubled, because these tables have no primary key: {', '.join(tables)}",
+            "if a restore reported errors, repeat it into an empty database",
         )
 
 

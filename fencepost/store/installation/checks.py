@@ -72,6 +72,11 @@ def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
     return fetch_column(conn, _SQL.list_disabled_triggers)
 
 
+def list_tables_without_primary_key(conn: Connection[Any]) -> list[str]:
+    """List our tables that have lost their primary key."""
+    return fetch_column(conn, _SQL.list_tables_without_primary_key)
+
+
 def read_worker_heartbeats(conn: Connection[Any]) -> list[WorkerHeartbeat]:
     """List the workers that have not shut down, latest heartbeat first."""
     return fetch_all(conn, WorkerHeartbeat, _SQL.read_workers)

@@ -18,6 +18,13 @@ SELECT t.tgrelid::regclass || '.' || t.tgname
         OR t.tgrelid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass))
  ORDER BY 1;
 
+-- name: list_tables_without_primary_key
+SELECT c.relname::text
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = current_schema() AND c.relowner = 'fencepost_owner'::regrole AND c.relkind = 'r'
+   AND NOT c.relispartition AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary)
+ ORDER BY 1;
+
 -- name: read_workers
 SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds, clock_ahead
   FROM webhook_workers
