@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 from psycopg import Connection
 
 from fencepost.errors import ConflictError
 from fencepost.operations.context import OperationContext
-from fencepost.store.fleet import Node, membership, read_fleet
+from fencepost.store.fleet import membership, read_fleet
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.publishing import compression
 from fencepost.store.schema import check_schema_compatible
@@ -24,19 +22,26 @@ def set_compression(ctx: OperationContext, *, compress: bool) -> None:
         membership.keep_members(owner)
         if {node.id for node in read_fleet(owner)} != {node.id for node in ctx.fleet}:
             raise ConflictError("a node has just joined or left; try again")
-        _on_every_node(ctx, check_schema_compatible)
+        nodes = _connect_to_every_node(ctx)
+        for conn in nodes:
+            check_schema_compatible(conn)
         if compress:
-            _on_every_node(ctx, compression.check_no_old_workers)
+            compression.check_no_old_workers(*nodes)
             # Moves and the relay take payloads to other nodes, so all are ready before one begins.
-            _on_every_node(ctx, compression.shut_out_old_programs)
+            for conn in nodes:
+                with conn.transaction():
+                    compression.shut_out_old_programs(conn)
         compression.save_choice(owner, compress=compress)
         write_audit_entry(owner, actor=actor, action=action, target="-")
-    _on_every_node(ctx, partial(compression.save_choice, compress=compress))
+    for conn in nodes:
+        with conn.transaction():
+            compression.save_choice(conn, compress=compress)
 
 
-def _on_every_node(ctx: OperationContext, work: Callable[[Connection[Any]], None]) -> None:
+def _connect_to_every_node(ctx: OperationContext) -> list[Connection[Any]]:
     """Unlike ``run_on_each_node``, raise if a node is away."""
-    nodes: Sequence[Node | None] = ctx.fleet.nodes or (None,)
-    for node in nodes:
-        with ctx.using_node(node), ctx.transaction() as conn:
-            work(conn)
+    conns = []
+    for node in ctx.fleet:
+        with ctx.using_node(node):
+            conns.append(ctx.conn)
+    return conns or [ctx.conn]

@@ -318,7 +318,18 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
     if not wrong_settings:
         return
     login, database = map(sql.Identifier, identity_rows[0])
-    statements = [sql.SQL("GRANT {} TO {}").format(sql.Identifier(wanted["role"]), login)]
+    statements = []
+    remedy = "Connect directly, or run as an administrator"
+    if wanted["role"] == "fencepost_owner" and "role" in wrong_settings:
+        # The login that migrates may own the application's tables, and would lose its rights there.
+        login = sql.Identifier("webhooks_admin")
+        statements.append(sql.SQL("CREATE ROLE {} LOGIN").format(login))
+        remedy = (
+            "Unless you can connect directly, use a new login for this command. Give it a password,"
+            " after you have run this on every node as an administrator"
+        )
+        wrong_settings = list(wanted)
+    statements.append(sql.SQL("GRANT {} TO {}").format(sql.Identifier(wanted["role"]), login))
     for name in wrong_settings:
         # search_path is a list, so each of its schemas needs a literal of its own.
         values = wanted[name].rsplit(", ", 1) if name == "search_path" else [wanted[name]]
@@ -333,8 +344,7 @@ def _require_session_settings(conn: Connection[Any], wanted: Mapping[str, str]) 
     fix_sql = "; ".join(requote(one.as_string(conn)) for one in statements)
     raise SettingsError(
         "The database is reached through a pooler in transaction mode, so each program needs its"
-        " own login with the required settings. Connect directly, or run as an administrator:"
-        f" {fix_sql}; and let the pooler RECONNECT"
+        f" own login with the required settings. {remedy}: {fix_sql}; and let the pooler RECONNECT"
     )
 
 

@@ -2,12 +2,16 @@
 
 from contextlib import closing
 
+import psycopg
+import pytest
+
 from fencepost.publish import Producer, publish
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.publishing import compression
 from support.commands import Commands, findings
 from support.payloads import invoice, is_compressed
+from support.postgres import pooling
 from support.programs import as_if_upgraded
 
 
@@ -21,12 +25,14 @@ def test_nodes_join_switch_and_move_payloads_as_one(servers, environ, keyring):
     as_if_upgraded(servers.start("a").url)
     fleet = servers.join("b")
     commands = Commands(environ, fleet.a.url)
-    fleet.b.records.beat("old")
-    fleet.b.rows("UPDATE webhook_workers SET revision = '0103', beat_at = now() + '1 hour'")
-    assert "payloads: old." in commands.run("compression", "on", status=1).stderr
+    for node in fleet:
+        node.records.beat(f"old-{node.name}")
+        node.rows("UPDATE webhook_workers SET revision = '0103', beat_at = now() + '1 hour'")
+    assert "payloads: old-a, old-b." in commands.run("compression", "on", status=1).stderr
     assert states(fleet) == {(None, True)}
 
-    fleet.b.rows("DELETE FROM webhook_workers")
+    for node in fleet:
+        node.rows("DELETE FROM webhook_workers")
     Commands(environ, fleet.b.url).run("compression", "on")
     assert states(fleet) == {(True, False)}
     fleet.tenant("acme", "a")
@@ -46,3 +52,22 @@ def test_nodes_join_switch_and_move_payloads_as_one(servers, environ, keyring):
     fleet.b.crash()
     assert "node b" in commands.run("compression", "on", status=1).stderr
     assert compression.read_choice(fleet.a.records.conn) is False
+
+
+@pytest.mark.programs
+def test_the_advice_for_a_pooled_node_works_and_leaves_the_migrating_login_alone(servers, environ):
+    owner = servers.start("a")
+    node = servers.start("b")
+    with pooling(node.url, connections=5) as pooler:
+        Commands(environ, owner.superuser_url).run(
+            "node", "join", "b", node.superuser_url, "--address", pooler.url("fencepost")
+        )
+        error = Commands(environ, owner.url).run("compression", "off", status=1).stderr
+        advice = error.partition("administrator: ")[2].partition("; and let")[0]
+        for each in servers:
+            each.rows(advice)
+        url = owner.url.replace("//fencepost@", "//webhooks_admin@")
+        Commands(environ, url).run("compression", "off")
+    assert states(servers) == {(False, False)}
+    with psycopg.connect(node.url) as conn:
+        assert conn.execute("SELECT current_user").fetchone() == ("fencepost",)

@@ -28,9 +28,14 @@ def save_choice(conn: Connection[Any], *, compress: bool | None) -> None:
     conn.execute(_SQL.save_choice, {"compress": compress})
 
 
-def check_no_old_workers(conn: Connection[Any]) -> None:
+def check_no_old_workers(*nodes: Connection[Any]) -> None:
     """Raise ConflictError if a running worker cannot read compressed payloads."""
-    if workers := fetch_column(conn, _SQL.list_old_workers, {"revision": REVISION}):
+    workers = [
+        worker
+        for conn in nodes
+        for worker in fetch_column(conn, _SQL.list_old_workers, {"revision": REVISION})
+    ]
+    if workers:
         raise ConflictError(
             f"these workers cannot read compressed payloads: {', '.join(workers)}. Upgrade or stop"
             " them first. One that was killed counts for a minute."
