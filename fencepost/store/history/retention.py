@@ -103,6 +103,7 @@ def delete_expired_trails(
 def read_retention_lag(conn: Connection[Any], keep: timedelta) -> timedelta:
     """Return how long the oldest event that no pass has reached is past its retention period.
 
+    An event that a pass has kept counts from when the next full pass is due.
     ``keep`` applies until a worker's first batch has recorded its own setting.
     """
     return fetch_value(conn, _SQL.read_retention_lag, {"keep": keep}) or timedelta()

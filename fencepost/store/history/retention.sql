@@ -29,12 +29,21 @@ SELECT EXISTS (
        AND c.relowner = 'fencepost_owner'::regrole)
 
 -- name: read_retention_lag
--- Until the first batch after an upgrade, nothing says which old events earlier passes had to keep. So the lag is at
--- most the time for which that batch has been due.
-SELECT greatest(interval '0', (
-    SELECT least(b.border - e.created_at, CASE WHEN r.keep IS NULL THEN fencepost_now() - r.due_at END)
-      FROM webhook_retention r
-     CROSS JOIN LATERAL (SELECT fencepost_now() - coalesce(r.keep, %(keep)s) AS border) b
-     CROSS JOIN LATERAL (SELECT e.id, e.created_at FROM webhook_events e
-                          WHERE e.id > greatest(r.last_id, r.passed_id) ORDER BY e.id LIMIT 1) e
-     WHERE e.id < fencepost_uuid7_floor(b.border)))
+SELECT greatest(interval '0', unseen.lag, kept.lag)
+  FROM webhook_retention r
+ CROSS JOIN LATERAL (SELECT fencepost_now() - coalesce(r.keep, %(keep)s) AS border) b
+  -- Until the first batch after an upgrade, nothing says which old events earlier passes had to keep. So the lag is at
+  -- most the time for which that batch has been due.
+  LEFT JOIN LATERAL (
+       SELECT e.id, least(b.border - e.created_at, CASE WHEN r.keep IS NULL THEN fencepost_now() - r.due_at END) AS lag
+         FROM webhook_events e
+        WHERE e.id > greatest(r.last_id, r.passed_id)
+        ORDER BY e.id LIMIT 1) unseen ON unseen.id < fencepost_uuid7_floor(b.border)
+  -- Only a full pass finds out which kept events can go now, so those ahead of it are as late as it is.
+  LEFT JOIN LATERAL (
+       SELECT least(b.border - e.created_at, fencepost_now() - r.full_due_at) AS lag
+         FROM webhook_events e
+        WHERE e.id > CASE WHEN r.kept_rows IS NULL THEN '00000000-0000-0000-0000-000000000000' ELSE r.last_id END
+          AND e.id < r.passed_id AND isfinite(r.full_due_at)
+        ORDER BY e.id LIMIT 1) kept ON true
+ LIMIT 1

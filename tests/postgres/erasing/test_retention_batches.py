@@ -223,3 +223,21 @@ def test_a_lag_shows_before_any_batch_has_succeeded(db):
     assert not list(check_retention(db, 90))
     db.execute("UPDATE webhook_retention SET due_at = fencepost_now()")  # as 0.5.0's passes do
     assert not list(check_retention(db, 30))
+
+
+@pytest.mark.parametrize(("kept_rows", "hours_late"), [(0, 29), (10**7, 5)])
+def test_kept_events_lag_until_an_overdue_full_pass_reaches_them(db, step, kept_rows, hours_late):
+    def lag_hours(*, at):
+        overdue(db, hours=at)
+        return round(retention.read_retention_lag(db, KEEP) / timedelta(hours=1))
+
+    make_events(db, 2, end=bury)
+    db.execute("UPDATE webhook_retention SET kept_rows = %s", (kept_rows,))
+    finish(step)
+    assert lag_hours(at=1) == 0
+    assert lag_hours(at=30) == hours_late
+    expire(db, 1)
+    assert lag_hours(at=32) == hours_late + 2
+    while count(db, "events WHERE id > (SELECT last_id FROM webhook_retention)"):
+        assert not expire(db, 1).is_over
+    assert lag_hours(at=32) == 0
