@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -12,44 +13,32 @@ from psycopg import Connection
 
 from fencepost.store.history import retention
 from fencepost.store.sending.refused_rows import first_line_of_error
+from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.loop import ReconnectingDbConnection
 
 log = logging.getLogger(__name__)
 
 IDLE_POLL_SECONDS: Final = 60.0
 
-QUICK_BATCH_SECONDS: Final = 2.0
-"""A batch that has shrunk grows again while it takes less than this."""
-
 HURRIED_TURN_SECONDS: Final = 0.5
 HURRIED_REST_SHARE: Final = 0.1
 """When far behind, a turn is about as long as other heavy jobs', and its rest this share of it."""
 
 
-class _Batches:
-    """Batches of one kind, which shrink after an error and grow again while they are quick."""
-
-    def __init__(
-        self, delete: Callable[[Connection[Any], int], bool], clock: Callable[[], float]
-    ) -> None:
-        self._delete = delete
-        self._clock = clock
-        self._size = retention.FULL_BATCH_SIZE
-
-    def run(self, conn: Connection[Any]) -> bool:
-        """Run one batch, and return whether more remain."""
-        began = self._clock()
-        try:
-            has_more = self._delete(conn, self._size)
-        except psycopg.Error as error:
-            if self._size == 1 or not retention.may_smaller_batch_help(conn, error):
-                raise
-            self._size = max(1, self._size // 8)
-            log.warning("retention.shrunk size=%d error=%r", self._size, first_line_of_error(error))
-            return True
-        if self._clock() - began < QUICK_BATCH_SECONDS:
-            self._size = min(2 * self._size, retention.FULL_BATCH_SIZE)
-        return has_more
+def _run_batch(
+    delete: Callable[[Connection[Any], int], bool], size: BatchSize, conn: Connection[Any]
+) -> bool:
+    """Return whether more batches remain. An error is raised unless the next one is smaller."""
+    full = retention.FULL_BATCH_SIZE
+    tried = size.of(full)
+    try:
+        with size.up_to(full, partial(retention.may_smaller_batch_help, conn)):
+            return delete(conn, tried)
+    except psycopg.Error as error:
+        if size.of(full) == tried:
+            raise
+        log.warning("retention.shrunk size=%d error=%r", size.of(full), first_line_of_error(error))
+        return True
 
 
 class DeleteOldDeliveriesStep:
@@ -61,20 +50,20 @@ class DeleteOldDeliveriesStep:
         self._db = db
         self._keep = keep
         self._clock = clock
-        self._events = _Batches(self._delete_events, clock)
-        self._trails = _Batches(self._delete_trails, clock)
+        self._expire_events = partial(_run_batch, self._delete_events, BatchSize())
+        self._expire_trails = partial(_run_batch, self._delete_trails, BatchSize())
 
     def __call__(self) -> float:
         """Delete events and orphaned trails. An error in one does not keep the other waiting."""
         began = self._clock()
         with self._db.borrow() as conn:
             try:
-                has_events = self._events.run(conn)
+                has_events = self._expire_events(conn)
                 is_behind = has_events and self._is_far_behind(conn)
                 while is_behind and has_events and self._clock() - began < HURRIED_TURN_SECONDS:
-                    has_events = self._events.run(conn)
+                    has_events = self._expire_events(conn)
             finally:
-                has_trails = not conn.closed and self._trails.run(conn)
+                has_trails = not conn.closed and self._expire_trails(conn)
         if not (has_events or has_trails):
             return IDLE_POLL_SECONDS
         # A rest as long as the turn leaves half of the time for sending.

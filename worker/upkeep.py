@@ -182,9 +182,7 @@ class TenantErasureStep:
             if (tenant := tenants.next_tenant_to_erase(conn)) is None:
                 return ERASURE_POLL_SECONDS
             with self._size.up_to(tenants.ERASE_BATCH_SIZE) as rows:
-                has_more = tenants.erase_tenant_data_batch(
-                    conn, tenant, maximum=rows, raises_timeouts=True
-                )
+                has_more = tenants.erase_batch(conn, tenant, rows)
         # If more data remains, pause for as long as the batch took, to leave time for
         # sending. Otherwise pause briefly, so as not to spin while another worker is erasing this
         # tenant.

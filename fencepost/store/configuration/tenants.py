@@ -259,12 +259,16 @@ def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
 
 
 def erase_tenant_data_batch(
-    conn: Connection[Any],
-    tenant: str,
-    *,
-    maximum: int = ERASE_BATCH_SIZE,
-    raises_timeouts: bool = False,
+    conn: Connection[Any], tenant: str, *, maximum: int = ERASE_BATCH_SIZE
 ) -> bool:
+    """Like ``erase_batch``, but leave a batch that times out to the workers."""
+    try:
+        return erase_batch(conn, tenant, maximum)
+    except psycopg.errors.QueryCanceled:
+        return False
+
+
+def erase_batch(conn: Connection[Any], tenant: str, maximum: int) -> bool:
     """Discard and erase a batch of a removed tenant's data. Return whether more can be done now.
 
     An event is skipped for now while it is in the outbox, is being sent, or has an unfinished
@@ -273,9 +277,9 @@ def erase_tenant_data_batch(
     try:
         with conn.transaction():
             return bool(fetch_value(conn, _SQL.erase_batch, {"id": tenant, "maximum": maximum}))
+    except psycopg.errors.QueryCanceled:
+        raise
     except psycopg.Error as error:
-        if raises_timeouts and isinstance(error, psycopg.errors.QueryCanceled):
-            raise
         if is_transient_error(error):
             return False
         raise

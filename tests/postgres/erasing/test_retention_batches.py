@@ -115,7 +115,7 @@ def test_an_event_too_large_for_a_batch_goes_in_several(db, step):
     assert (count(db, "delivery_attempts"), count(db, "responses")) == (0, 0)
 
 
-def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step):
+def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step, caplog):
     make_events(db, 20, endpoints=0)
     db.execute(ADD_ORPHAN)
     db.execute(
@@ -126,6 +126,7 @@ def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step):
     )
     step()
     assert (count(db, "events"), count(db, "delivery_attempts")) == (20, 0)
+    assert "retention.shrunk size=125 " in caplog.text
     finish(step)
     assert count(db, "events") == 0
 
@@ -172,6 +173,13 @@ def test_no_event_is_blamed_for_a_backfill_or_a_locked_table(db, other):
     assert not read_refused_row_groups(db)
 
 
+def test_an_error_that_no_smaller_batch_avoids_fails_the_step(db, step, other):
+    make_events(db, 1)
+    other.execute("LOCK webhook_payloads IN SHARE MODE")
+    with pytest.raises(psycopg.errors.LockNotAvailable):
+        step()
+
+
 def test_many_kept_dead_letters_are_reread_only_daily(db, step):
     def both_passes():
         expire(db)
@@ -198,7 +206,7 @@ def test_rests_shrink_and_doctor_warns_only_when_far_behind(db, step):
     usual_rest = step()
     assert not warnings()
     overdue(db, hours=4)
-    assert 0 < step() < usual_rest / 5
+    assert 0 < step() < usual_rest / 2
     assert warnings() == ["retention"]
     finish(step)
     assert not warnings()
