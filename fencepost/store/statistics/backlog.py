@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from datetime import datetime, timedelta
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, cast
@@ -74,7 +74,7 @@ HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
 _OLDEST_DLQ_SCAN_LIMIT: Final = 100
 
 DEAD_LETTERS_PER_RECOUNT: Final = 500_000
-"""A batch may be larger, because it never splits a subscription."""
+"""A batch may be larger, because it never splits those of a group that died at the same time."""
 
 DLQ_SIZE_CACHE_THRESHOLD: Final = 10_000
 """Up to this many dead letters are counted on request (10 ms). Workers cache larger counts."""
@@ -552,10 +552,10 @@ def is_dlq_recount_due(conn: Connection[Any]) -> bool:
 
 
 class RecountPosition(NamedTuple):
-    """When a recount began, the last subscription that it has counted, and its time so far."""
+    """When a recount began, the group that it has counted in part, and its time so far."""
 
     as_of: datetime
-    after: UUID = UUID(int=0)
+    group: DeadLetterTally
     spent: timedelta = timedelta()
 
 
@@ -572,16 +572,18 @@ def recount_dead_letters(
     """
     if not (fetch_value(conn, _SQL.take_count) and (position or is_dlq_recount_due(conn))):
         return None
-    position = position or RecountPosition(read_database_time(conn))
-    params = {**position._asdict(), "rows": rows}
+    if position is None:
+        now = read_database_time(conn)
+        before_all = DeadLetterTally(UUID(int=0), "", -1, 0, now, now)
+        position = RecountPosition(now, before_all)
+    params = {**position._asdict(), **asdict(position.group), "rows": rows}
     conn.execute(_SQL.pin_plan)
-    upto = fetch_value(conn, _SQL.end_of_recount_batch, params)
-    conn.execute(_SQL.recount, {**params, "upto": upto or UUID("f" * 32)}, prepare=False)
-    if upto is None:
+    unfinished = conn.execute(_SQL.recount, params, prepare=False).fetchone()
+    if unfinished is None:
         conn.execute(_SQL.note_counted, params)
         return None
     ((spent,),) = conn.execute(_SQL.note_partly_counted, params)
-    return RecountPosition(position.as_of, upto, spent)
+    return RecountPosition(position.as_of, DeadLetterTally(*unfinished), spent)
 
 
 def read_dead_letter_groups(

@@ -10,38 +10,54 @@ SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 -- name: pin_plan
 -- Force an index-only scan for the recount of dead letters: it takes a third of the time even if half the rows are dead letters. Use no
 -- parallel workers, because the count is not urgent and sending needs the cores.
-SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)
-
--- name: end_of_recount_batch
--- The last subscription of a batch, by the previous counts. There is no row if all the rest fit in the batch.
-SELECT g.subscription_id
-  FROM (SELECT c.subscription_id, sum(c.count) OVER (ORDER BY c.subscription_id) AS total
-          FROM webhook_dead_groups c WHERE c.subscription_id > %(after)s) g
- WHERE g.total >= %(rows)s
- ORDER BY g.subscription_id
- LIMIT 1
+-- A sort would read past the end of the batch.
+SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true),
+       set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
+       set_config('jit', 'off', true)
 
 -- name: recount
--- Recounts some subscriptions into webhook_dead_groups. Groups that have not changed are not rewritten.
+-- Counts the next dead letters into webhook_dead_groups. Groups that have not changed are not rewritten.
+-- The last group of a full batch may go on, so it is returned instead, and the next batch adds to it.
 WITH
+batch AS MATERIALIZED (
+    SELECT subscription_id, error, status, count(*) AS count, min(dead_at) AS first_at, max(dead_at) AS last_at
+      FROM (SELECT subscription_id, coalesce(last_error, '') AS error, coalesce(last_status, 0) AS status, dead_at
+              FROM webhook_deliveries
+             WHERE dead_at IS NOT NULL AND discarded_at IS NULL
+               AND (subscription_id, coalesce(last_error, ''), coalesce(last_status, 0), dead_at)
+                   > (%(subscription_id)s, %(error)s::text, %(status)s::int, %(last_at)s)
+             ORDER BY 1, 2, 3, 4
+             FETCH FIRST (%(rows)s) ROWS WITH TIES) d
+     GROUP BY 1, 2, 3
+),
 counted AS MATERIALIZED (
-    SELECT d.subscription_id, coalesce(d.last_error, '') AS error, coalesce(d.last_status, 0) AS status,
-           count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at
-      FROM webhook_deliveries d
-     WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL
-       AND d.subscription_id > %(after)s AND d.subscription_id <= %(upto)s
-     GROUP BY d.subscription_id, coalesce(d.last_error, ''), coalesce(d.last_status, 0)
+    SELECT subscription_id, error, status, sum(count)::bigint AS count, min(first_at) AS first_at, max(last_at) AS last_at
+      FROM (SELECT * FROM batch
+            UNION ALL
+            SELECT %(subscription_id)s, %(error)s, %(status)s, %(count)s, %(first_at)s, %(last_at)s
+             WHERE %(count)s > 0) g
+     GROUP BY 1, 2, 3
+),
+unfinished AS MATERIALIZED (
+    SELECT * FROM counted WHERE (SELECT sum(count) FROM batch) >= %(rows)s ORDER BY 1 DESC, 2 DESC, 3 DESC LIMIT 1
 ),
 forgotten AS (
-    DELETE FROM webhook_dead_groups c
-     WHERE c.subscription_id > %(after)s AND c.subscription_id <= %(upto)s
-       AND NOT EXISTS (SELECT FROM counted n
-                        WHERE n.subscription_id = c.subscription_id AND n.error = c.error AND n.status = c.status)
+    DELETE FROM webhook_dead_groups
+     WHERE (subscription_id, error, status) IN (
+           SELECT subscription_id, error, status FROM webhook_dead_groups
+            WHERE (subscription_id, error, status) > (%(subscription_id)s, %(error)s, %(status)s)
+              AND (subscription_id, error, status) < ALL (SELECT subscription_id, error, status FROM unfinished)
+              AND subscription_id <= coalesce((SELECT subscription_id FROM unfinished), repeat('f', 32)::uuid)
+           EXCEPT SELECT subscription_id, error, status FROM counted)
+),
+written AS (
+    INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count, first_at, last_at)
+    SELECT * FROM counted EXCEPT SELECT * FROM unfinished
+    ON CONFLICT (subscription_id, error, status)
+    DO UPDATE SET count = excluded.count, first_at = excluded.first_at, last_at = excluded.last_at
+     WHERE (c.count, c.first_at, c.last_at) IS DISTINCT FROM (excluded.count, excluded.first_at, excluded.last_at)
 )
-INSERT INTO webhook_dead_groups AS c (subscription_id, error, status, count, first_at, last_at)
-SELECT * FROM counted
-ON CONFLICT (subscription_id, error, status) DO UPDATE SET count = excluded.count, first_at = excluded.first_at, last_at = excluded.last_at
- WHERE (c.count, c.first_at, c.last_at) IS DISTINCT FROM (excluded.count, excluded.first_at, excluded.last_at)
+SELECT * FROM unfinished
 
 -- name: note_partly_counted
 -- Other workers start over only if this one stops counting.

@@ -66,17 +66,32 @@ def test_expired_records_go_in_batches(records, link, monkeypatch):
     assert (step(), records.value(count)) == (upkeep.IDLE_POLL_SECONDS, 1)
 
 
-def test_dead_letters_are_recounted_some_subscriptions_at_a_time(records, link, monkeypatch):
-    monkeypatch.setattr(backlog, "DEAD_LETTERS_PER_RECOUNT", 3)
-    dead = [records.dead(records.subscription(name).id, 2) for name in "abc"]
+def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, link, monkeypatch):
+    def counts():
+        query = "SELECT array_agg(count ORDER BY subscription_id) FROM webhook_dead_groups"
+        return records.value(query)
+
+    monkeypatch.setattr(backlog, "DEAD_LETTERS_PER_RECOUNT", 2)
+    first, large, last = sorted(records.subscription(name).id for name in "abc")
+    dead = [records.dead(sub, 1)[0] for sub in (first, *[large] * 5, last)]
     step = upkeep.CountDeadLettersStep(link)
-    step()
-    for ids in dead:
-        records.discard(ids[0])
+    rest = upkeep.DLQ_RECOUNT_INTERVAL_SECONDS
+    assert [(step(), counts()) for _ in range(4)] == [*[(0, [1])] * 3, (rest, [1, 5, 1])]
+    for id_ in dead[::3]:
+        records.discard(id_)
     pass_time(records.conn, 86_400)
-    total = "SELECT sum(count) FROM webhook_dead_groups"
-    assert (step(), records.value(total)) == (0, 4)
-    assert (step(), records.value(total)) == (upkeep.DLQ_RECOUNT_INTERVAL_SECONDS, 3)
+    assert [(step(), counts()) for _ in range(3)] == [(0, [5, 1]), (0, [5, 1]), (rest, [4])]
+    times = "SELECT ARRAY[min(dead_at), max(dead_at)] FROM webhook_deliveries"
+    stored = records.value("SELECT ARRAY[first_at, last_at] FROM webhook_dead_groups")
+    assert stored == records.value(f"{times} WHERE discarded_at IS NULL")
+
+
+def test_a_recount_misses_none_that_died_at_the_same_time(records):
+    stop_time(records.conn, records.value("SELECT now() + interval '1 hour'"))
+    records.dead(records.subscription().id, 3)
+    position = backlog.recount_dead_letters(records.conn, rows=2)
+    assert backlog.recount_dead_letters(records.conn, position, rows=2) is None
+    assert records.value("SELECT count FROM webhook_dead_groups") == 3
 
 
 def test_old_hours_are_deleted_and_days_summed_in_batches(records, monkeypatch):

@@ -222,6 +222,16 @@ def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:
     assert sum(row.count for row in found.rows) == DEAD
 
 
+def test_a_batch_of_a_recount_reads_only_its_part_of_a_subscription(crowd: Explained) -> None:
+    with crowd.conn.transaction(force_rollback=True):
+        crowd.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '-infinity'")
+        position = recount_dead_letters(crowd.conn, rows=2_500)
+        crowd.plans.clear()
+        recount_dead_letters(crowd.conn, position, rows=10)
+    (scan,) = [node for node in crowd.nodes() if "deliveries" in node.get("Relation Name", "")]
+    assert scan["Shared Hit Blocks"] + scan["Shared Read Blocks"] < 12
+
+
 def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) -> None:
     with crowd.conn.transaction():
         recount_dead_letters(crowd.conn)
