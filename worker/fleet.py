@@ -98,28 +98,36 @@ class SyncWithOwnerNodeStep:
             if calls_left > 0 and not fleet.is_report_to_owner_due(conn):
                 self._calls_until_exchange = calls_left
                 return pause
-            url = nodes.owner.url(self._url)
-            name = "fencepost worker reports"
+        url = nodes.owner.url(self._url)
+        name = "fencepost worker reports"
+        try:
+            # Connecting can take seconds, in which other jobs need the local connection.
+            owner = connect(url, role="worker", schema=self._schema, name=name)
+        except DatabaseUnavailableError as error:
+            self._note_owner_away(nodes.owner, error)
+            return pause
+        with closing(owner), self._db.borrow() as conn:
             try:
-                with (
-                    translate_database_errors(),
-                    connect(url, role="worker", schema=self._schema, name=name) as owner,
-                ):
+                with translate_database_errors():
                     report_count = fleet.report_row_changes_to_owner(conn, owner)
                     # The owner node is upgraded last, so it may lack a table that these read.
                     with suppress(UndefinedTable):
                         edits.embargo_missing_edits(conn, owner)
                         exchange_holds(conn, owner)
-                    self._calls_until_exchange = CALLS_PER_HOLD_EXCHANGE
             except DatabaseUnavailableError as error:
-                if not self._is_owner_unreachable and not conn.broken:
-                    log.warning("owner.away node=%s error=%r", nodes.owner.name, str(error))
-                    self._is_owner_unreachable = True
+                if not conn.broken:
+                    self._note_owner_away(nodes.owner, error)
                 return pause
+        self._calls_until_exchange = CALLS_PER_HOLD_EXCHANGE
         if self._is_owner_unreachable:
             log.info("owner.back node=%s", nodes.owner.name)
             self._is_owner_unreachable = False
         return 0.0 if report_count == fleet.MAX_ROW_CHANGES_PER_REPORT else pause
+
+    def _note_owner_away(self, owner: fleet.Node, error: Exception) -> None:
+        if not self._is_owner_unreachable:
+            log.warning("owner.away node=%s error=%r", owner.name, str(error))
+        self._is_owner_unreachable = True
 
 
 class RecoverTenantMovesStep:

@@ -86,7 +86,7 @@ MAX_CONNECTIONS: Final = {
     "fanout": 1,
     "settle": 1,
     "heartbeat": 1,
-    "upkeep": 3,  # two threads run long jobs, which leaves one for leases and mail
+    "upkeep": 3,  # heavy jobs and alerts can take long, which leaves one for the rest
     "relay": 3,
 }
 """The connections for each purpose. A twelfth is opened briefly, to load keys or to sign off."""
@@ -261,7 +261,7 @@ class Worker:
             checks_loop,
             self._make_step_thread("reaper", self._make_job_that_slows_when_idle("reaper", reaper)),
             self._make_step_thread("background", self._make_heavy_database_jobs(throttle)),
-            self._make_step_thread("upkeep", self._make_quick_database_jobs(keyring)),
+            *self._make_quick_job_loops(keyring),
             self._make_source_leases_loop(keyring, endpoint_keyring),
         ]
         self._mail_loops = self._make_mail_loops() if settings.smtp_url else []
@@ -328,8 +328,8 @@ class Worker:
             for kind in old_records.BATCH_SIZE_BY_KIND
         ]
 
-    def _make_quick_database_jobs(self, keyring: Keyring) -> RoundRobinSteps:
-        """Return the quick jobs. They have a thread so that heavy jobs cannot delay them."""
+    def _make_quick_job_loops(self, keyring: Keyring) -> list[StepLoopThread]:
+        """Return the quick jobs' threads. A job that waits for a node delays no local one."""
         db = self._upkeep_db
         settings = self._settings
         producer = Producer(keyring, settings.schema, settings.node_name)
@@ -362,7 +362,7 @@ class Worker:
         moves = RecoverTenantMovesStep(
             db, url=url, schema=settings.schema, worker_id=self.worker_id
         )
-        return RoundRobinSteps(
+        local_jobs = RoundRobinSteps(
             self._make_job_that_slows_when_idle(
                 "upkeep", upkeep.DeleteExpiredRecordsStep(db, keep=keep)
             ),
@@ -373,19 +373,30 @@ class Worker:
             self._make_job_that_slows_when_idle("incidents", incidents),
             self._jobs.make_supervised_step("deferrals", deferrals),
             self._make_job_that_slows_when_idle("routes", self._failing_routes),
-            self._make_job_that_slows_when_idle(
-                "accounts", health.SettleIncidentsStep(db, url=url, schema=settings.schema)
-            ),
-            self._jobs.make_supervised_step("alerts", alerts),
             self._jobs.make_supervised_step("notices", notices),
             self._jobs.make_supervised_step("slowdowns", slowdowns),
-            self._make_job_that_slows_when_idle(
-                "fleet reports", SyncWithOwnerNodeStep(db, url=url, schema=settings.schema)
-            ),
             self._make_job_that_slows_when_idle("moves", moves),
             self._jobs.track_failures("idle check", self._idle_detector),
             clock=monotonic_seconds,
         )
+        jobs_asking_all_nodes = RoundRobinSteps(
+            self._make_job_that_slows_when_idle(
+                "accounts", health.SettleIncidentsStep(db, url=url, schema=settings.schema)
+            ),
+            self._jobs.make_supervised_step("alerts", alerts),
+            clock=monotonic_seconds,
+        )
+        jobs_asking_owner = RoundRobinSteps(
+            self._make_job_that_slows_when_idle(
+                "fleet reports", SyncWithOwnerNodeStep(db, url=url, schema=settings.schema)
+            ),
+            clock=monotonic_seconds,
+        )
+        return [
+            self._make_step_thread("upkeep", local_jobs),
+            self._make_step_thread("alerts", jobs_asking_all_nodes),
+            self._make_step_thread("reports", jobs_asking_owner),
+        ]
 
     def _make_source_leases_loop(
         self, keyring: Keyring, endpoint_keyring: Keyring

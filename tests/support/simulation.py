@@ -273,9 +273,10 @@ class Simulation:
 
     def run_jobs(self, name: str) -> None:
         """Let the next worker run its due jobs: those of ``background`` or of ``upkeep``."""
-        step = self._next_worker(name).steps[name]
-        while step() == 0:
-            pass
+        steps = self._next_worker(name).steps
+        for thread in ("upkeep", "alerts", "reports") if name == "upkeep" else (name,):
+            while steps[thread]() == 0:
+                pass
 
     def finish_bulk_actions(self) -> None:
         """Let the workers carry out the replays and discards that run, and send nothing."""
