@@ -437,7 +437,9 @@ def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     conn.execute("VACUUM (ANALYZE)")
     _open_incidents(conn, plan, writer)
     with conn.transaction():
-        recount_dead_letters(conn)
+        position = recount_dead_letters(conn)
+        while position:
+            position = recount_dead_letters(conn, position)
     while (day := rollups.read_rollup_progress(conn).whole_day) is not None:
         with conn.transaction():
             rollups.write_sums_ending_with_day(conn, day)

@@ -1039,6 +1039,20 @@ FAULTS: Final = [
         "_DELIVERIES_PER_MS: Final = 0",
         ("tests/postgres/leases/test_burst.py",),
     ),
+    Fault(
+        "retention's lag leaves out the events that a pass has kept",
+        "fencepost/store/history/retention.sql",
+        "unseen.lag, kept.lag",
+        "unseen.lag",
+        ("tests/postgres/erasing/test_retention_batches.py",),
+    ),
+    Fault(
+        "a recount skips dead letters that died at the same time",
+        "fencepost/store/statistics/backlog.sql",
+        "ROWS WITH TIES",
+        "ROWS ONLY",
+        ("tests/postgres/erasing/test_bounded_steps.py",),
+    ),
 ]
 
 
