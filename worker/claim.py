@@ -53,6 +53,9 @@ MIN_CLAIM_INTERVAL_SECONDS = 0.02
 
 MAX_DELIVERIES_PER_CLAIM = 400
 
+MAX_LEASES_PER_FAN_OUT = 500
+"""A full batch, and the turns of other tenants. Even one delivery left over costs two claims."""
+
 CLAIM_LOCK_TIMEOUT_SECONDS = 0.1
 """How long the fan-out waits for a claim to end before it goes on without leasing."""
 
@@ -312,7 +315,7 @@ class ClaimStep:
         ):
             return _NO_CAPACITY
         capacity = self._available_capacity(
-            MAX_DELIVERIES_PER_CLAIM, only_answering=self._shortlist.is_rationing
+            2 * MAX_LEASES_PER_FAN_OUT, only_answering=self._shortlist.is_rationing
         )
         # The fan-out leases only new deliveries. If older ones may be waiting, leave half of the
         # requests that the worker can still start to the next claim.
@@ -324,7 +327,7 @@ class ClaimStep:
         if self._reserved_slots:
             slots = max(0, slots - self._reserved_slots)
             capacity = capacity.without(self._shortlist.parties or ())
-        return replace(capacity, slots=slots)
+        return replace(capacity, slots=min(slots, MAX_LEASES_PER_FAN_OUT))
 
     @property
     def has_recent_or_upcoming_work(self) -> bool:

@@ -54,9 +54,6 @@ MAX_BATCH_LARGE_PAYLOAD_BYTES = 2 * 1024 * 1024
 """The most bytes of larger payloads, which are read separately, in one fan-out batch."""
 
 _FIRST_FENCING_TOKEN: Final = 1
-_MAX_SHARES_PER_FAN_OUT: Final = 64
-"""How many of the newest per-subscription shares a fan-out passes to the database. A larger share
-that is left out counts as the default, and a later claim leases the remaining deliveries."""
 
 
 @dataclass(slots=True)
@@ -316,26 +313,23 @@ class FanOutLeaseLimits:
     environment: str | None = None
     is_bounded: bool = True
 
-    def sql_params(self) -> dict[str, object]:
+    def sql_params(self, events: int) -> dict[str, object]:
         """Return the leasing arguments of the SQL function ``webhook_fan_out``."""
         capacity = self.room
-        # A raised share may be left out only if the default gives its subscription some room.
-        slots_by_subscription = {
-            id_: share for id_, share in capacity.shares.items() if not 0 < capacity.share <= share
-        }
-        slots_by_subscription.update(list(capacity.shares.items())[-_MAX_SHARES_PER_FAN_OUT:])
-        slots_by_subscription |= {
-            id_: capacity.shares.get(id_, capacity.share) - held
-            for id_, held in capacity.held.items()
-        }
+        rooms = dict(capacity.shares)
+        for id_, held in capacity.held.items():
+            rooms[id_] = rooms.get(id_, capacity.share) - held
+        # An event makes at most one delivery for a subscription, so more room changes nothing.
+        if events <= capacity.share:
+            rooms = {id_: room for id_, room in rooms.items() if room < events}
         return {
             "max_deliveries": MAX_BATCH_DELIVERIES_PER_TENANT if self.is_bounded else None,
             "lease": self.lease,
             "environment": self.environment,
             "slots": capacity.slots,
             "room": capacity.share,
-            "subscriptions": encode_uuid_array(slots_by_subscription),
-            "rooms": encode_bigint_array(slots_by_subscription.values()),
+            "subscriptions": encode_uuid_array(rooms),
+            "rooms": encode_bigint_array(rooms.values()),
             "tenant_room": capacity.slots if capacity.tenant_room is None else capacity.tenant_room,
             "tenants": encode_text_array(capacity.tenant_rooms),
             "tenant_rooms": encode_bigint_array(capacity.tenant_rooms.values()),
@@ -393,7 +387,7 @@ def fan_out(
         "filtered_events": encode_uuid_array(one.event_id for one in filtered),
         "filtered_subscriptions": encode_uuid_array(one.subscription_id for one in filtered),
         "conditions": encode_text_array(one.condition for one in filtered),
-        **leasing.sql_params(),
+        **leasing.sql_params(len(rows)),
     }
     results = fetch_all_with_raw_cursor(conn, _FAN_OUT_SQL, params, tuple_row)
     return _parse_fan_out_result(rows, results, worker_id)

@@ -20,6 +20,7 @@ from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker import hooks
+from fencepost.worker.fanout import MAX_EVENTS_PER_BATCH
 from fencepost.worker.loop import ReconnectingDbConnection, StepLoopThread
 from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
@@ -102,6 +103,20 @@ def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send
     made = fan_out_and_lease(conn, room)
     assert Counter(one.subscription_id for one in made.claimed) == {new: 2, grown: 3}
     assert list(made.payloads) == events[:3]
+
+
+def test_the_grown_shares_of_many_subscriptions_all_count(conn, send):
+    shares = {make_subscription(conn): 3} | {UUID(int=n): 3 for n in range(200)}
+    send(conn, 3)
+    room = FreeWorkerCapacity(slots=100, share=2, shares=shares)
+    assert len(fan_out_and_lease(conn, room).claimed) == 3
+
+
+def test_a_lone_event_waits_for_a_full_subscription(conn, send):
+    free, full = make_subscription(conn), make_subscription(conn)
+    send(conn)
+    room = FreeWorkerCapacity(slots=100, share=2, shares={free: 4}, held={free: 3, full: 2})
+    assert [one.subscription_id for one in fan_out_and_lease(conn, room).claimed] == [free]
 
 
 @pytest.mark.parametrize(
@@ -309,6 +324,14 @@ def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_agai
     send(db, tenant="acme")
     deliver(worker)
     assert len(sent) == 1
+
+
+def test_a_full_batch_and_other_tenants_turns_leave_nothing_to_the_claim(db, worker, send):
+    send(db)
+    with mock.patch.object(fanout, "fan_out", wraps=fanout.fan_out) as write:
+        worker.steps["fanout"]()
+    room = write.call_args.kwargs["leasing"].room
+    assert MAX_EVENTS_PER_BATCH < room.slots <= room.free // 2
 
 
 def test_a_draining_worker_leases_nothing(db, worker, send, endpoint_keyring):
