@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ from uuid import UUID
 
 from psycopg import Connection
 
+from fencepost.encryption import deflate
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import idempotency_fingerprint
 from fencepost.store.history.events import RefHashKey, RefsIndexUpdate, get_or_create_ref_hash_key
@@ -18,10 +20,21 @@ from fencepost.store.sending.fanout import NewlySealedPayload, OutboxRow
 _BEHIND_FROM_ROWS: Final = 100
 """A smaller batch shows that the fan-out keeps up, and has time to compress thoroughly."""
 
+_LOADED_FROM_ROWS: Final = 20
+"""From here on, small payloads stay as they are: zlib costs more than encrypting them."""
+
+_HEAD_START_SECONDS_PER_ROW: Final = 8e-6
+"""Time for the write to be sent. Beside sealing, each of its system calls waits for the GIL."""
+
 
 class _Sealed(NamedTuple):
     payload: NewlySealedPayload | None
     refs: RefsIndexUpdate | None
+
+
+def _has_time_for(row: OutboxRow, batch_size: int) -> bool:
+    is_small = row.size < deflate.MIN_BYTES
+    return batch_size < (_LOADED_FROM_ROWS if is_small else _BEHIND_FROM_ROWS)
 
 
 class BatchSealer:
@@ -42,12 +55,11 @@ class BatchSealer:
     ) -> tuple[list[tuple[OutboxRow, NewlySealedPayload | None]], RefsIndexUpdate]:
         """Return the rows with their payloads, and their references, as ``fan_out`` takes them."""
         self._load_hash_key(conn, rows)
-        thorough = len(rows) < _BEHIND_FROM_ROWS
         pairs = []
         index = RefsIndexUpdate()
         for row in rows:
             ready = self._ready.pop(row.event_id, None)
-            payload, refs = ready or self._seal_row(row, thorough=thorough)
+            payload, refs = ready or self._seal_row(row, thorough=_has_time_for(row, len(rows)))
             pairs.append((row, payload))
             if refs is not None:
                 index.key = refs.key
@@ -67,6 +79,7 @@ class BatchSealer:
             return
         self._load_hash_key(conn, rows)
         with ThreadPoolExecutor(1, thread_name_prefix="fanout-seal") as pool:
+            pool.submit(threading.Event().wait, len(rows) * _HEAD_START_SECONDS_PER_ROW)
             pool.submit(self._make_ready, rows)
             yield
 

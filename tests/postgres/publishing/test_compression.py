@@ -93,7 +93,7 @@ def test_a_claims_byte_budget_counts_the_bytes_as_published(site):
 
 
 def test_the_fan_out_compresses_small_payloads_only_while_it_keeps_up(site):
-    for count, expected in ((1, True), (100, False)):
+    for count, expected in ((1, True), (20, False)):
         ids = [publish_by_sql(site, invoice(2000)) for _ in range(count)]
         site.worker.fan_out_without_room()
         assert is_compressed(site.db, ids[0]) == expected
