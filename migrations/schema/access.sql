@@ -312,6 +312,7 @@ CREATE FUNCTION webhook_prune_actions(keep interval, after_id bigint, most integ
     AS $_$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
+    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     old bigint[];
 BEGIN
     old := ARRAY(SELECT o.id FROM (SELECT o.id, o.created_at FROM webhook_operator_actions o
@@ -324,7 +325,10 @@ BEGIN
                SELECT CASE WHEN o.outcome = 'done' AND o.target ~ '^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$'
                            THEN o.target::uuid END AS id) t
          WHERE o.id = ANY (old)
-           AND CASE WHEN o.action LIKE 'delivery.%' THEN (SELECT true FROM webhook_deliveries d WHERE d.id = t.id)
+           AND CASE WHEN (o.action LIKE 'delivery.%' OR o.action = 'event.erase') AND t.id IS NOT NULL
+                         AND moved <> '{}' AND (o.tenant IS NULL OR o.tenant = ANY (moved))
+                    THEN true                          -- its target may be kept on another node
+                    WHEN o.action LIKE 'delivery.%' THEN (SELECT true FROM webhook_deliveries d WHERE d.id = t.id)
                     WHEN o.action LIKE 'replay.%' THEN (SELECT true FROM webhook_replays r WHERE r.id = t.id)
                     WHEN o.action LIKE 'discard.%' THEN (SELECT true FROM webhook_discards r WHERE r.id = t.id)
                     WHEN o.action = 'event.erase' THEN (SELECT true FROM webhook_events e WHERE e.id = t.id)
@@ -346,6 +350,7 @@ CREATE FUNCTION webhook_prune_replays(keep interval, after_id uuid, most integer
     AS $$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
+    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     most_read CONSTANT integer := 5000;
     old uuid[];
     expired uuid[];
@@ -359,6 +364,10 @@ BEGIN
          WHERE r.id = ANY (old) AND CASE r.state WHEN 'DRAFT' THEN r.expires_at ELSE r.finished_at END < border
            -- Without this portion, the sums of a fleet's replay would be wrong.
            AND (SELECT count(*) < 2 FROM jsonb_object_keys(r.nodes))
+           -- Its deliveries may be kept on another node.
+           AND NOT EXISTS (SELECT FROM webhook_replay_parts p JOIN webhook_subscriptions s ON s.id = p.subscription_id
+                            WHERE moved <> '{}' AND p.replay_id = r.id AND p.requeued > 0
+                              AND (s.tenant = '*' OR s.tenant = ANY (moved)))
            -- A delivery names only its last replay. So this one stays while any that it may have moved is kept.
            AND (SELECT count(*) < most_read AND bool_or(d.updated_at >= r.started_at) IS NOT TRUE
                   FROM (SELECT d.updated_at FROM webhook_replay_parts p
@@ -387,6 +396,7 @@ CREATE FUNCTION webhook_prune_discards(keep interval, after_id uuid, most intege
     AS $$
 DECLARE
     border CONSTANT timestamptz := webhook_audit_border(keep);
+    moved CONSTANT text[] := ARRAY(SELECT t.tenant FROM webhook_residents t WHERE t.state IN ('leaving', 'gone'));
     most_read CONSTANT integer := 5000;
     old uuid[];
 BEGIN
@@ -400,6 +410,7 @@ BEGIN
            AND (SELECT count(*) < 2 FROM jsonb_object_keys(r.nodes))
            AND NOT r.filter ? 'unsent'                 -- its rule still applies
            -- A tenant's timelines find its own discards here.
+           AND (r.discarded > 0 AND r.tenant = ANY (moved)) IS NOT TRUE
            AND (SELECT count(*) < most_read AND bool_or(d.updated_at >= r.started_at) IS NOT TRUE
                   FROM (SELECT d.updated_at FROM webhook_deliveries d
                          WHERE r.discarded > 0 AND d.tenant >= r.tenant

@@ -145,7 +145,15 @@ _TENANTS: Final = (
     "tests/postgres/publishing/test_publish_tenants.py",
     "tests/dashboard/test_foreign_ids.py",
 )
+_CONDITIONS: Final = ("tests/postgres/schema/test_trigger_conditions.py",)
 _WATCHES: Final = {
+    "webhook_discards_rule": _CONDITIONS,
+    "webhook_incidents_end": _CONDITIONS,
+    "webhook_subscriptions_cause": _CONDITIONS,
+    "webhook_subscriptions_was_off": _CONDITIONS,
+    "webhook_event_types_access": ("tests/dashboard/test_account.py",),
+    "webhook_tenants_features": ("tests/dashboard/test_account.py",),
+    "webhook_workers_orphans": ("tests/postgres/outages/test_down_endpoints.py",),
     "webhook_subscriptions_tenant": _TENANTS,
     "webhook_subscriptions_removed_tenant": _TENANTS,
     "webhook_subscriptions_redirect": ("tests/api/test_tenant_routes.py",),

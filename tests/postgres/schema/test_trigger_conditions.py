@@ -1,0 +1,71 @@
+"""Triggers that fill in columns or take locks act only on the changes that they are for."""
+
+import pytest
+from psycopg.types.json import Jsonb
+
+from support.factories import make_subscription
+
+PAUSE = "state = 'paused', paused_at = now(), paused_reason = 'x'"
+UNSENT = {"unsent": True}
+
+
+def change_subscription(db, assignments, returning):
+    query = f"UPDATE webhook_subscriptions SET {assignments} RETURNING {returning}"
+    return db.execute(query).fetchone()[0]
+
+
+def test_a_stated_stop_cause_survives_an_edit_and_a_resume(db):
+    make_subscription(db)
+    for change in (
+        f"{PAUSE}, stop_cause = 'customer'",
+        "state = state",
+        "state = 'active', paused_at = NULL, paused_reason = NULL",
+    ):
+        assert change_subscription(db, change, "stop_cause") == "customer"
+
+
+def test_editing_the_types_of_a_subscription_that_is_off_begins_a_new_period(db):
+    make_subscription(db)
+    assert len(change_subscription(db, f"{PAUSE}, off_at = now()", "off_periods")) == 1
+    before, after = change_subscription(db, "event_types = '{a.b}'", "off_periods")
+    assert (after["since"], after["event_types"]) == (before["until"], ["a.b"])
+
+
+@pytest.mark.parametrize(
+    ("closed_at", "stated", "stored"),
+    [(None, None, None), ("now", None, "off"), ("now", "removed", "removed")],
+)
+def test_an_incidents_end_is_guessed_only_if_it_closes_without_one(db, closed_at, stated, stored):
+    found = db.execute(
+        "INSERT INTO webhook_incidents (id, subscription_id, health, cause, began_at,"
+        " first_failure_id, first_failure_seq, last_failure_id, last_failure_seq, last_failure_at,"
+        " oldest_delivery_id, closed_at, ended_by)"
+        " VALUES (%(id)s, %(id)s, 'failing', 'dns', now(), %(id)s, 1, %(id)s, 1, now(), %(id)s,"
+        " %(closed_at)s, %(stated)s) RETURNING ended_by",
+        {"id": make_subscription(db), "closed_at": closed_at, "stated": stated},
+    )
+    assert found.fetchone() == (stored,)
+
+
+@pytest.mark.parametrize(
+    ("state", "tenant", "scope", "locks"),
+    [
+        ("DRAFT", None, UNSENT, True),
+        ("RUNNING", None, UNSENT, False),
+        ("DRAFT", "acme", UNSENT, False),
+        ("DRAFT", None, {}, False),
+    ],
+)
+def test_only_starting_an_operators_discard_of_unsent_events_locks_the_fan_out(
+    db, state, tenant, scope, locks
+):
+    db.execute(
+        "INSERT INTO webhook_discards (id, filter, snapshot, reason, matched, eligible, created_by,"
+        " created_at, expires_at, started_by, started_at, state)"
+        " VALUES (gen_random_uuid(), %s, pg_current_snapshot(), 'x', 1, 1, 'dana',"
+        " now(), now(), 'dana', now(), %s)",
+        (Jsonb(scope), state),
+    )
+    db.execute("UPDATE webhook_discards SET state = 'RUNNING', tenant = %s", (tenant,))
+    held = db.execute("SELECT FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+    assert bool(held.rowcount) == locks
