@@ -6,14 +6,15 @@ An input fails if it raises, depends on how it is split, or exceeds the time or 
 import argparse
 import shutil
 import sys
-from pathlib import Path
 
 import atheris
+
+from support import ROOT
 
 with atheris.instrument_imports(include=["fencepost.worker.transport"]):
     from support.responses import SAMPLES, check
 
-FOLDER = Path(__file__).parents[1] / ".cache" / "fuzz"
+FOLDER = ROOT / ".cache" / "fuzz"
 LIMITS = ["-timeout=10", "-rss_limit_mb=512", "-malloc_limit_mb=32", "-max_len=1024"]
 CONTROL_BYTES = 7
 

@@ -29,11 +29,12 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.schema import migrate
+from support import ROOT
 from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
 from support.invariants import broken
 from support.programs import Running
-from support.random_faults import ROOT, RandomFaults, environ_of
+from support.random_faults import RandomFaults, environ_of
 from support.waiting import eventually
 
 BATCH: Final = 50
@@ -159,7 +160,7 @@ def soak(
 @contextmanager
 def flaky_receiver(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
     """Run a receiver that logs to ``folder / "requests"``, and yield its URL and process."""
-    script = Path(__file__).parent / "support/flaky_receiver.py"
+    script = ROOT / "tests/support/flaky_receiver.py"
     command = [sys.executable, str(script), "--log", str(folder / "requests"), "--seed", str(seed)]
     command += ["--root", str(folder / ROOT)]
     log = folder / "flaky.log"

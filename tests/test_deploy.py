@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-from pathlib import Path
 
 import kubernetes_validate
 import pytest
@@ -12,8 +11,8 @@ import yaml
 
 from fencepost.cli.run import SHUTDOWN_GRACE_SECONDS
 from fencepost.settings import Settings
+from support import ROOT
 
-ROOT = Path(__file__).resolve().parent.parent
 BASE = ROOT / "deploy/kubernetes"
 OBJECTS = {
     f"{each['kind']}/{each['metadata']['name']}": each

@@ -13,8 +13,9 @@ from click.testing import CliRunner
 from fencepost.cli.run import units_command
 from fencepost.settings import Settings
 from fencepost.worker.worker import OUTCOME_WRITE_GRACE_SECONDS
+from support import ROOT
 
-UNITS = sorted((Path(__file__).parents[1] / "deploy/systemd").glob("*.service"))
+UNITS = sorted((ROOT / "deploy/systemd").glob("*.service"))
 MOST_EXPOSED = "15"
 """Tenths: systemd's scale ends at 10.0, and a unit that says nothing has 9.2 or more."""
 

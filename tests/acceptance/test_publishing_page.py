@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import subprocess
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,12 +14,13 @@ import psycopg
 import pytest
 
 from fencepost.publish import _producer_of_this_process
+from support import ROOT
 from support.doors import django_at
 from support.example_receivers import COMMANDS, ExampleReceiver, node_environ
 from support.installation import Fencepost
 from support.waiting import eventually
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/guides/publishing.md"
+PAGE = ROOT / "docs/guides/publishing.md"
 # The trigger's block has its own test, tests/guest/test_recipes.py.
 BLOCKS = re.findall(
     r"```(python|sql|js|diff)\n(?!CREATE FUNCTION)(.*?)```",

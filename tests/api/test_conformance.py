@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from support import ROOT
 from support.dashboard import Role
 from support.records import Records
 from support.tour import tour
 
-TESTS = Path(__file__).parent.parent
+TESTS = ROOT / "tests"
 SHORT = (
     "--phases",
     "examples,coverage,stateful",

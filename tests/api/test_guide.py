@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from support import ROOT
 from support.dashboard import Role
 from support.programs import Running
 from support.receiver import Receiver
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/api.md"
+GUIDE = ROOT / "docs/guides/api.md"
 
 
 def blocks(language: str) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from openapi_spec_validator import validate
 
 from fencepost.dashboard.api.openapi import describe_api, is_documented_route
 from fencepost.shapes.descriptions import FIELD_DESCRIPTIONS
+from support import ROOT
 from support.dashboard import Api
 
 METHODS = {"get", "post", "patch", "delete"}
@@ -87,7 +87,7 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
 
 
 def test_anyone_may_read_it_and_the_repository_has_it(api: Api, document: dict[str, Any]) -> None:
-    committed = Path(__file__).parents[2] / "docs" / "openapi.json"
+    committed = ROOT / "docs" / "openapi.json"
     assert api.client.get("/openapi.json").json == document == json.loads(committed.read_bytes())
 
 

@@ -11,8 +11,8 @@ import psutil
 import pytest
 import requests
 
+from support import ROOT
 from support.containers import PATH, Image, bootstrap, online, run_step
-from support.manual import ROOT
 from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually

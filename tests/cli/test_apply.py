@@ -7,7 +7,6 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -20,6 +19,7 @@ from fencepost.store.configuration.subscriptions import read_subscription_secret
 from fencepost.store.connections import connect
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
+from support import ROOT
 from support.commands import Commands
 from support.waiting import eventually
 
@@ -414,7 +414,7 @@ def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
 
 
 def test_the_file_in_the_reference_applies(apply, monkeypatch, tmp_path):
-    manual = (Path(__file__).parents[2] / "docs/reference/configuration.md").read_text()
+    manual = (ROOT / "docs/reference/configuration.md").read_text()
     monkeypatch.setenv("PAGER_URL", URL)
     monkeypatch.setenv("BILLING_KEY", "hush")
     monkeypatch.setenv("BILLING_DATABASE_URL", f"postgresql://relay@/billing?host={tmp_path}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from flask.testing import FlaskClient
@@ -12,11 +11,11 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.views.probes import SOURCE_GAUGE_HELP_TEXTS
 from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_rollup_progress
 from fencepost.worker import metrics as worker_metrics
+from support import ROOT
 from support.factories import pass_time
 from support.moves import roll
 from support.records import Records
 
-ROOT = Path(__file__).resolve().parents[2]
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
 
 

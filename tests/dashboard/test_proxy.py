@@ -3,7 +3,6 @@
 import html
 import re
 import threading
-from pathlib import Path
 
 import pytest
 from werkzeug.serving import make_server
@@ -12,12 +11,12 @@ from werkzeug.test import Client
 from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.dashboard.ui.errors import safe_redirect_path
+from support import ROOT
 from support.records import PASSWORD
 from support.tour import FOR_STRANGERS, faults, tour
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
 PREFIX = {"X-Forwarded-Prefix": "/webhooks"}
 
 

@@ -9,7 +9,6 @@ import time
 from contextlib import closing
 from datetime import timedelta
 from importlib import import_module
-from pathlib import Path
 from types import SimpleNamespace
 
 import psycopg
@@ -39,12 +38,12 @@ from fencepost.worker.health import UpdateAlertsStep
 from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.settle import OutcomeWriter
+from support import ROOT
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import stop_time
 from support.moves import LEASE, WORKER, attempt_claimed, roll, tracker
 
-ROOT = Path(__file__).parents[2]
 MINUTE = timedelta(minutes=1)
 
 

@@ -9,6 +9,7 @@ import pytest
 from flask import Flask
 
 from fencepost.resources import resource_path
+from support import ROOT
 
 TEMPLATES = sorted(path for path in resource_path("templates").rglob("*") if path.is_file())
 MAIL = resource_path("templates") / "mail"
@@ -50,6 +51,6 @@ def test_every_form_that_posts_has_a_token() -> None:
 
 
 def test_python_code_of_ours_marks_no_text_as_safe() -> None:
-    for path in (Path(__file__).parents[2] / "dashboard").rglob("*.py"):
+    for path in (ROOT / "dashboard").rglob("*.py"):
         is_renderer = path.name == "markdown.py"  # see test_customers_words.py
         assert ("Markup" in path.read_text()) == is_renderer, path

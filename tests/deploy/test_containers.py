@@ -20,6 +20,7 @@ import pytest
 import requests
 import yaml
 
+from support import ROOT
 from support.containers import Container, Image, build, run_step
 from support.dashboard import form_token
 from support.installation import PASSWORD
@@ -27,7 +28,6 @@ from support.network import Host
 from support.receiver import Answer, Receiver
 from support.waiting import eventually
 
-ROOT = Path(__file__).resolve().parents[2]
 MANUAL = (ROOT / "docs/guides/containers.md").read_text(encoding="utf-8")
 FOR_THE_RECEIVER = ["FENCEPOST_ALLOW_HTTP=1", "FENCEPOST_ALLOW_NETWORKS=127.0.0.0/8"]
 POD = {"status.podIP": "127.0.0.7", "metadata.namespace": "webhooks"}

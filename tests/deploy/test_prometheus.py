@@ -8,7 +8,6 @@ import re
 import signal
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from string import Template
 from types import SimpleNamespace
 
@@ -17,13 +16,13 @@ import pytest
 import requests
 import yaml
 
+from support import ROOT
 from support.grafana import DASHBOARD, QUERIES
 from support.installation import Fencepost
 from support.ports import free_port
 from support.programs import Running
 from support.waiting import eventually
 
-ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
 

@@ -4,7 +4,6 @@ import html
 import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -24,12 +23,12 @@ from fencepost.store.each_node import sequential_node_reader
 from fencepost.store.history import outages
 from fencepost.store.statistics import backlog, figures
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
+from support import ROOT
 from support.dashboard import assert_nothing_internal, portal_client, tiles
 from support.moves import roll
 from support.records import add_minute
 from support.waiting import eventually
 
-ROOT = Path(__file__).parents[2]
 SPAN = r"(\d[\d,.]*\s(ms|s|min|h|d|y)\b\s?)+"
 VARYING = re.compile(
     r"[0-9a-f]{8}-[0-9a-f-]{27}|\b[0-9a-f]{6,8}\b|\d{4}-\d\d-\d\d[T ][\d:.]+|just now"

@@ -6,8 +6,9 @@ import shlex
 import psycopg
 import pytest
 
+from support import ROOT
 from support.host import run, tool
-from support.manual import ROOT, guide
+from support.manual import guide
 
 
 def test_the_owner_restores_a_data_only_dump(guest, url, empty_url, tmp_path, monkeypatch):

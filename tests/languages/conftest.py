@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from support import ROOT
 from support.toolchains import TOOLCHAINS
-
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="session")

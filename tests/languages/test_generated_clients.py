@@ -1,18 +1,18 @@
 """Clients that generators make of the OpenAPI document, at their defaults, do everyday work."""
 
 import os
-from pathlib import Path
 
 import pytest
 
 from fencepost.store.access.accounts import create_token
 from fencepost.store.history.events import read_decrypted_payload
+from support import ROOT
 from support.dashboard import start, stop
 from support.ports import free_port
 
 GENERATOR = "org.openapitools:openapi-generator-cli:7.27.0"
 GO_GENERATOR = "github.com/oapi-codegen/oapi-codegen/v2/cmd/oapi-codegen"
-DOCUMENT = Path(__file__).parents[2] / "docs" / "openapi.json"
+DOCUMENT = ROOT / "docs" / "openapi.json"
 
 
 def typescript(run, copy_of, url):

@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.store.history import events
 from fencepost.store.relay.outbox import outbox_table_ddl
-from support.manual import ROOT
+from support import ROOT
 from support.relay import Application, Relaying
 from support.toolchains import rails_database
 

@@ -6,11 +6,11 @@ They connect as a new user's would: to ``fencepost up``, with what ``database-ur
 import json
 import os
 import sys
-from pathlib import Path
 
 import psycopg
 import pytest
 
+from support import ROOT
 from support.commands import Terminal
 from support.ports import free_port
 from support.receiver import Receiver
@@ -27,7 +27,7 @@ EXAMPLES = {
     "asyncpg": ("python", sys.executable, "with_asyncpg.py"),
     "psycopg2": ("python", sys.executable, "with_psycopg2.py"),
 }
-FOLDER = Path(__file__).parents[2] / "examples" / "producers"
+FOLDER = ROOT / "examples" / "producers"
 
 
 @pytest.fixture(scope="module")

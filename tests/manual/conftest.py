@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from support.manual import ROOT, copy_venv, install_as_told
+from support import ROOT
+from support.manual import copy_venv, install_as_told
 
 
 @pytest.fixture(scope="module")

@@ -6,8 +6,9 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
+from support import ROOT
 from support.commands import Terminal, steps
-from support.manual import INCIDENT_STORIES, ROOT, TUTORIAL, guide, running_up
+from support.manual import INCIDENT_STORIES, TUTORIAL, guide, running_up
 from support.ports import free_port
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,9 @@ import tomllib
 import pytest
 from uv import find_uv_bin
 
+from support import ROOT
 from support.commands import Terminal, steps
-from support.manual import OUTSIDE, ROOT
+from support.manual import OUTSIDE
 from support.ports import free_port
 from support.waiting import eventually
 

@@ -13,8 +13,8 @@ from fencepost.cli.root import cli
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
 from fencepost.settings import Settings
+from support import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 SETTINGS = {f"FENCEPOST_{name.upper()}" for name in Settings.__dataclass_fields__}
 

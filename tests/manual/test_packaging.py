@@ -16,8 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from support import ROOT
 from support.commands import Terminal
-from support.manual import ROOT, TUTORIAL, install_as_told, running_up
+from support.manual import TUTORIAL, install_as_told, running_up
 from support.ports import free_port
 from support.waiting import eventually
 

@@ -8,7 +8,6 @@ import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from importlib.resources import files
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 from urllib.parse import quote_plus
@@ -16,6 +15,7 @@ from urllib.parse import quote_plus
 import pytest
 from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
 
+from support import ROOT
 from support.waiting import LIMIT
 
 TELL_VIOLATIONS = (
@@ -25,7 +25,7 @@ TELL_VIOLATIONS = (
 """A script for every page: what the policy blocks is said on the console, whatever it is."""
 ELSEWHERE = "fencepost.test"
 """A name of this machine that is no loopback address to the browser: it trusts those alone."""
-_FIND_CHROMIUM = Path(__file__).resolve().parents[2] / "scripts/chromium.sh"
+_FIND_CHROMIUM = ROOT / "scripts/chromium.sh"
 SHELL = "chromium-headless-shell"
 """The same engine without a browser's windows and settings. It takes half the processor time."""
 

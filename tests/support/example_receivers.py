@@ -15,10 +15,11 @@ from typing import Final, Self
 
 import psycopg
 
+from support import ROOT
 from support.ports import free_port
 from support.waiting import eventually
 
-FOLDER: Final = Path(__file__).resolve().parents[2] / "examples" / "receivers"
+FOLDER: Final = ROOT / "examples" / "receivers"
 
 _PYTHON: Final = (sys.executable, "-m")
 _GUNICORN: Final = (
@@ -91,7 +92,6 @@ class ExampleReceiver:
 
 # Node, for the JavaScript in the documents and examples
 
-ROOT: Final = Path(__file__).resolve().parents[2]
 _PACKAGES: Final = Path(sys.prefix) / "node"
 
 

@@ -5,7 +5,7 @@ import shlex
 from contextlib import contextmanager
 
 from fencepost.worker.worker import Worker
-from support.manual import ROOT
+from support import ROOT
 from support.workers import WorkerThread
 
 SECRET = "an old secret"

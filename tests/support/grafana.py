@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
-DASHBOARD = json.loads((Path(__file__).parents[2] / "deploy/grafana/fencepost.json").read_bytes())
+from support import ROOT
+
+DASHBOARD = json.loads((ROOT / "deploy/grafana/fencepost.json").read_bytes())
 QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]

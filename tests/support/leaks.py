@@ -13,6 +13,7 @@ import requests
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
+from support import ROOT
 from support.installation import Fencepost, HttpApi
 
 STEM = "Xq7marked9Zk"
@@ -53,7 +54,7 @@ def _forms(text: bytes) -> Iterator[tuple[str, bytes]]:
 
 # What an installation leaves in its database, files and logs
 
-DOCS: Final = Path(__file__).parents[2] / "docs/reference/security.md"
+DOCS: Final = ROOT / "docs/reference/security.md"
 
 CLEAR: Final[Mapping[str, tuple[str, ...]]] = {
     "event types and idempotency keys": ("cleartype", "clearkey"),

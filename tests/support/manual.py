@@ -7,11 +7,11 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from support import ROOT
 from support.commands import Terminal, steps
 from support.ports import free_port
 from support.waiting import eventually
 
-ROOT = Path(__file__).resolve().parents[2]
 OUTSIDE = os.environ | {
     "PATH": f"{sys.base_prefix}/bin{os.pathsep}{os.environ['PATH']}",  # the Python under test
     "PIP_CONSTRAINT": str(ROOT / "constraints.txt"),

@@ -9,9 +9,10 @@ import sys
 import tomllib
 from pathlib import Path
 
+from support import ROOT
 from support.containers import bootstrap, run_step
 
-CLONE = Path(__file__).resolve().parents[2]
+CLONE = ROOT
 SUITE = "trixie"
 PACKAGES = (
     "linux-image-cloud-amd64 systemd-sysv udev dbus iproute2 procps ca-certificates openssl curl"

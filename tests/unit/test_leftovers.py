@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from support.manual import ROOT
+from support import ROOT
 
 pytestmark = pytest.mark.slow
 

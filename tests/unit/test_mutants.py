@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from mutants import faults, guards
 from mutants.tree import FAILED
-
-ROOT = Path(__file__).resolve().parent.parent.parent
+from support import ROOT
 
 
 def test_every_fault_finds_its_place_and_its_tests() -> None:

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-SCRIPTS = Path(__file__).resolve().parent.parent.parent / "scripts"
+from support import ROOT
+
+SCRIPTS = ROOT / "scripts"
 SHELL = shutil.which("sh") or "sh"
 
 

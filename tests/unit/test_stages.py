@@ -7,7 +7,7 @@ import sys
 import pytest
 import yaml
 
-from support.manual import ROOT
+from support import ROOT
 
 # Without the flags of the make that runs these tests.
 ENVIRON = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -1,11 +1,10 @@
 """Python and the .sql files name the same statements. A typo would show only when it runs."""
 
 import re
-from pathlib import Path
 
 from fencepost.store.queries import load_named_statements
+from support import ROOT
 
-ROOT = Path(__file__).parents[2]
 STORE = ROOT / "fencepost/store"
 SOURCES = {
     path: path.read_text(encoding="utf-8")

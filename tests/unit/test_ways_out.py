@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent.parent
+from support import ROOT
+
 ABLE = {
     "aiohttp", "asyncio", "ftplib", "http.client", "httpx", "pycurl", "requests", "smtplib",
     "socket", "telnetlib", "urllib.request", "urllib3", "xmlrpc.client",

@@ -4,7 +4,6 @@ import random
 import re
 from contextlib import closing, contextmanager
 from datetime import timedelta
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -17,12 +16,13 @@ from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.sending import bulk
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import AuditRetentionStep
+from support import ROOT
 from support.factories import pass_time
 from support.waiting import Clock
 from support.workers import SteppedWorker
 
 DAY = 86_400
-PAGE = Path(__file__).parents[3] / "docs/reference/what-is-kept.md"
+PAGE = ROOT / "docs/reference/what-is-kept.md"
 
 
 @pytest.fixture

@@ -14,7 +14,6 @@ from dataclasses import replace
 from datetime import timedelta
 from email import message_from_bytes, policy
 from email.message import EmailMessage
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -39,6 +38,7 @@ from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
+from support import ROOT
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.moves import bury, deliver, fail, follow_alerts, roll, tracker
 from support.ports import free_port
@@ -429,7 +429,7 @@ def test_a_worker_sends_it_over_implicit_tls(db, serve, configured):
 
 @pytest.mark.slow
 def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
-    manual = (Path(__file__).parents[3] / "docs/guides/monitoring.md").read_text()
+    manual = (ROOT / "docs/guides/monitoring.md").read_text()
     recipe = re.search(r"fencepost subscription add pagerduty.*?(?=```)", manual, re.DOTALL)[0]
     words, db = shlex.split(recipe.replace("\\\n", "")), records.conn
     given = {name: words[words.index(f"--{name}") + 1] for name in ("filter", "transform")}

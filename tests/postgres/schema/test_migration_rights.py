@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import uuid
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -14,8 +13,7 @@ from fencepost.errors import SchemaError
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.store.installation import rights
 from fencepost.store.schema import head_revision, migrate
-
-ROOT = Path(__file__).resolve().parents[3]
+from support import ROOT
 
 
 @pytest.fixture
