@@ -1,5 +1,5 @@
 # One image for every program: docker build -f Containerfile -t fencepost .
-# tests/deploy runs these steps, and knows only the instructions that are used here.
+# tests/system/deploy runs these steps, and knows only the instructions that are used here.
 
 FROM debian:13-slim AS base
 RUN apt-get update \

@@ -13,6 +13,7 @@ ATHERIS_VERSION := 3.0.0
 ATHERIS := $(VENV)/atheris-$(ATHERIS_VERSION)
 PG15_BIN ?= /usr/lib/postgresql/15/bin
 PYTEST := $(BIN)/python -m pytest
+RUN := PYTHONPATH=tests $(BIN)/python -m
 # Each file stays in one process, so that its large fixtures are built once.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 PRETTIER := PATH="$$PATH:$(BIN)" $(BIN)/../node/node_modules/.bin/prettier --print-width 100
@@ -21,36 +22,37 @@ CODE := fencepost worker dashboard migrations tests scripts benchmarks examples
 # What `make test` runs; `make test-slow` runs the rest.
 QUICK := (quick or not (slow or programs or linux))
 # Playwright keeps an event loop running, so its tests get their own processes.
-BROWSER := tests/browser tests/acceptance/test_real_input.py
+BROWSER := tests/system/browser tests/system/acceptance/test_real_input.py
 # These measure timing, so nothing runs beside them.
-ALONE := tests/chaos/test_limits.py tests/chaos/test_ramp.py tests/cli/test_bench_receiver.py
+ALONE := tests/system/chaos/test_limits.py tests/system/chaos/test_ramp.py tests/cli/test_bench_receiver.py
 # Tests that need more of PostgreSQL than the packaged one has: TLS.
-ENCRYPTED := tests/encrypted
+ENCRYPTED := tests/system/database_tls
 # Tests that need root: network namespaces, a full disk and Postfix.
-HOSTS := tests/hosts
+HOSTS := tests/system/hosts
 # Tests of the image, in a Debian root, and of the Grafana queries, in Prometheus.
-DEPLOY := tests/deploy
+DEPLOY := tests/system/deploy
 # Tests of the systemd units, in a virtual machine.
-SYSTEMD := tests/systemd
+SYSTEMD := tests/system/systemd
 # Tests that need Node, Go, Java, Ruby and PHP, and fetch their packages.
-LANGUAGES := tests/languages
+LANGUAGES := tests/system/languages
 # Tests against nginx, Apache, HAProxy and other real servers.
-WIRE := tests/wire
+WIRE := tests/system/wire
 # Tests in Firefox and WebKit.
-OTHER_BROWSERS := tests/other_browsers
+OTHER_BROWSERS := tests/system/other_browsers
 # Tests of the README's two commands, in a bare Debian 12.
-BARE := tests/bare
+BARE := tests/system/bare
 APART := $(LANGUAGES) $(ALONE) $(HOSTS) $(ENCRYPTED) $(DEPLOY) $(SYSTEMD) $(WIRE) $(OTHER_BROWSERS) $(BARE)
 NOT_APART := $(addprefix --ignore=,$(APART) $(BROWSER))
 AS_ROOT := $(if $(filter-out 0,$(shell id -u)),sudo -E env PYTHONDONTWRITEBYTECODE=1)
 # These run again with the fallback transport.
-ALSO_WITH_REQUESTS := tests/chaos/test_crashes.py tests/acceptance/test_split_brain.py tests/postgres/sending/test_worker.py
-# The tests that depend most on the versions of Python and libraries.
-ELSEWHERE := tests/unit tests/transport tests/postgres/sending/test_worker.py $(wildcard tests/postgres/*/test_publish*.py)
+ALSO_WITH_REQUESTS := tests/system/chaos/test_crashes.py tests/system/acceptance/test_split_brain.py tests/worker/test_worker.py
+# The tests of all that is below the dashboard and the commands.
+CORE := $(addprefix tests/,access bench catalogue deliveries encryption expressions health history local migrations \
+    publishing receiver relay settings stats store subscriptions worker)
 # The tests that depend on the version of PostgreSQL.
-OF_THE_SERVER := tests/fleet/test_embargoes.py tests/fleet/test_membership.py tests/fleet/test_removal.py tests/postgres
-# What of them is repeated on other versions.
-REPEATED := -m 'versions or not slow'
+SERVER_TESTS := $(addprefix tests/fleet/test_,embargoes.py membership.py removal.py) $(CORE) --ignore=tests/worker/transport
+# Which tests are repeated on other versions.
+REPEATED := -m '(versions or not slow) and not release'
 
 # The stages of CI and of a release. Targets in the same quotes run two at a time.
 # Those that mostly wait for downloads or leases run beside the slow tests; those that measure time run alone.
@@ -105,7 +107,8 @@ demo: $(DEMO) ## run everything on an embedded PostgreSQL, with receivers and tr
 	@$(BIN)/fencepost demo
 
 check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and fencing
-	$(PYTEST) -q -n auto --maxprocesses 4 tests/unit tests/postgres/leases/test_leases.py
+	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
+	$(PYTEST) -q tests/worker/leases/test_leases.py
 
 test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
 test.main: needs.test setup
@@ -147,7 +150,7 @@ test-browsers: needs.browsers setup ## the main jobs of dashboard and portal in 
 	$(PYTEST) $(OTHER_BROWSERS)
 
 fuzz: $(ATHERIS) ## fuzz the HTTP response parser; FUZZ_SECONDS=15; needs Linux on x86-64
-	$(BIN)/python tests/fuzz_responses.py --seconds $(or $(FUZZ_SECONDS),15)
+	PYTHONPATH=tests $(BIN)/python tests/worker/transport/fuzz_responses.py --seconds $(or $(FUZZ_SECONDS),15)
 
 fuzz-long: ## the same for five minutes
 	@$(MAKE) fuzz FUZZ_SECONDS=300
@@ -168,26 +171,26 @@ test-installs: needs.installs setup ## the tutorial and the README, installed fr
 	$(PYTEST) -m release tests/manual
 
 test-growth: setup ## sixty simulated days, in which no table or index may outgrow what it keeps
-	$(PYTEST) -m release tests/postgres/erasing/test_growth.py
+	$(PYTEST) -m release tests/history/test_growth.py
 
 test-bare: needs.bare setup ## `make demo` and `make test` of the last commit, as a plain user of a bare Debian 12; needs root
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(BARE)
 
 test-guest: needs.pg15 setup ## dumps, restores, replication and pg_upgrade beside a busy application; CI runs a part
-	TEST_PG15_BIN='$(PG15_BIN)' $(PYTEST) -n 2 tests/guest
+	TEST_PG15_BIN='$(PG15_BIN)' $(PYTEST) -n 2 tests/system/guest
 
 test-pg15: needs.pg15 needs.slow setup ## the tests on PostgreSQL again, on the oldest version that is supported
-	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(OF_THE_SERVER)
+	TEST_PG_BIN='$(PG15_BIN)' $(PYTEST) -n 2 $(BY_FILE) $(REPEATED) $(SERVER_TESTS)
 
 test-lowest: $(VENV)/lowest/bin/pytest ## a part of the tests with the lowest versions that pyproject.toml allows
-	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(REPEATED) $(ELSEWHERE) tests/cli/test_up.py tests/dashboard/test_pages.py tests/api/test_fast_path.py
+	$(VENV)/lowest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE) tests/cli/test_up.py tests/dashboard/views/test_pages.py tests/dashboard/api/test_fast_path.py
 
 $(VENV)/lowest/bin/pytest: pyproject.toml scripts/lowest.py | $(SETUP)
 	@$(BIN)/python scripts/lowest.py >$(VENV)/lowest.txt
 	@PYTHON=$(BIN)/python sh scripts/setup.sh $(VENV)/lowest server,embedded,kms,test $(VENV)/lowest.txt
 
-test-newest: needs.conda $(VENV)/newest/bin/pytest ## the unit, transport and publishing tests on the newest Python; needs micromamba
-	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(ELSEWHERE)
+test-newest: needs.conda $(VENV)/newest/bin/pytest ## a part of the tests on the newest Python; needs micromamba
+	$(VENV)/newest/bin/python -m pytest -n auto --maxprocesses 4 $(BY_FILE) $(REPEATED) $(CORE)
 
 $(VENV)/newest/bin/pytest: pyproject.toml constraints.txt | setup
 	@micromamba create -y -q -p $(VENV)/python -c conda-forge 'python<3.16'
@@ -197,7 +200,7 @@ test-servers: needs.conda setup ## the tests on PostgreSQL on versions 16 and 17
 	@sh scripts/servers.sh $(VENV)/servers
 	for version in 16 17; do \
 	    PATH="$(abspath $(VENV))/servers/bin:$$PATH" TEST_PG_BIN='$(abspath $(VENV))/servers/postgresql-'$$version/bin \
-	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) tests/postgres || exit 1; \
+	        $(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m 'not release' $(SERVER_TESTS) || exit 1; \
 	done
 
 test-languages: needs.languages toolchains ## generated clients, the producers' examples and the senders' libraries; needs Debian
@@ -216,38 +219,38 @@ test-systemd: needs.systemd setup ## the manual's installation, on a Debian in Q
 	$(AS_ROOT) env PATH="$$PATH:/usr/sbin" $(PYTEST) -p no:cacheprovider -v $(SYSTEMD)
 
 conformance: setup ## fuzz the HTTP API against its OpenAPI document
-	TEST_EXAMPLES=200 $(PYTEST) -s tests/api/test_conformance.py
+	TEST_EXAMPLES=200 $(PYTEST) -s tests/dashboard/api/test_conformance.py
 
 model: model.steps model.people model.outages model.sources ## random sequences of workers, people and faults; STORIES=300, HISTORIES=100, OUTAGES=100, SOURCES=100, SEED=7
 model.steps: setup
-	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/postgres/sending/test_model.py
+	TEST_MODEL='$(or $(STORIES),300)' $(PYTEST) -s tests/system/simulation/test_model.py
 model.people: setup
-	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -s tests/postgres/sending/test_histories.py
+	TEST_HISTORIES='$(or $(HISTORIES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) -s tests/system/simulation/test_histories.py
 model.outages: setup
-	TEST_OUTAGES='$(or $(OUTAGES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/postgres/outages/test_seeded_outages.py
+	TEST_OUTAGES='$(or $(OUTAGES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/worker/outages/test_seeded_outages.py
 model.sources: setup
-	TEST_SOURCES='$(or $(SOURCES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/postgres/relay/test_seeded_sources.py
+	TEST_SOURCES='$(or $(SOURCES),100)' TEST_SEED=$(or $(SEED),$$$$000) $(PYTEST) tests/relay/test_seeded_sources.py
 
 mutants: setup ## check that the tests catch injected bugs; SAMPLE=5 for a few
-	PYTHONPATH=tests nice $(BIN)/python -m mutants $(if $(SAMPLE),--sample $(SAMPLE))
+	$(RUN) mutants $(if $(SAMPLE),--sample $(SAMPLE))
 
 chaos: needs.slow setup ## inject every fault of the catalogue and report the results; SEED=7 repeats a run
-	AS_ROOT='$(AS_ROOT)' $(BIN)/python tests/trial_runs.py $(if $(SEED),--seed $(SEED))
+	AS_ROOT='$(AS_ROOT)' $(RUN) system.chaos.report $(if $(SEED),--seed $(SEED))
 
 browser: needs.browser setup ## the dashboard in Chromium, with axe-core on every page
 	$(PYTEST) -n 2 $(BY_FILE) $(BROWSER)
 
 soak: setup ## a million deliveries under random faults, in under an hour; DELIVERIES=20000 for fewer
-	$(BIN)/python tests/soak.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
+	$(RUN) system.soak.single $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
 soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move
-	$(BIN)/python tests/soak_fleet.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
+	$(RUN) system.soak.fleet $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
 soak-relay: setup ## the same from two applications' outbox tables; FLEET=1 for three nodes
-	$(BIN)/python tests/soak_relay.py $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED)) $(if $(FLEET),--fleet)
+	$(RUN) system.soak.relay $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED)) $(if $(FLEET),--fleet)
 
 screenshots: needs.browser setup ## every page in both themes, 1280 and 320 pixels wide, into screenshots/
-	$(PYTEST) tests/browser/gallery.py
+	$(PYTEST) tests/system/browser/gallery.py
 
 pictures: needs.browser setup ## the manual's pictures, from a fresh demo
 	$(BIN)/python scripts/pictures.py

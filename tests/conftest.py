@@ -38,12 +38,17 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
+from fencepost.store.connections import connect
 from fencepost.store.schema import migrate
+from fencepost.worker.bulk import BulkReplayStep
+from fencepost.worker.loop import ReconnectingDbConnection
 from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
 from support.fleet import Servers, make_template
 from support.markup import compact_test_responses
+from support.moves import acting_as, make_step
 from support.records import Records
+from support.waiting import Clock
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright
 pytest_plugins = ["support.leftovers", "support.evaluators"]
@@ -56,25 +61,26 @@ TEMPLATE = "fencepost_template"
 SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
 # Their slow tests, too, run again on other versions of PostgreSQL, Python and the libraries.
 DEPEND_ON_VERSIONS = (
-    "api/test_fast_path.py",
-    "encrypted/*",
+    "dashboard/api/test_fast_path.py",
+    "database_tls/*",
     "fleet/test_embargoes.py",
     "fleet/test_membership.py",
     "fleet/test_removal.py",
-    "postgres/*/test_*claims.py",
-    "postgres/*/test_*plans.py",
-    "postgres/servers/test_database_settings.py",
-    "postgres/lists/test_dead_groups.py",
-    "postgres/publishing/test_durability.py",
-    "postgres/schema/test_every_path.py",
-    "postgres/*/test_migration*.py",
-    "postgres/*/test_publish*.py",
-    "postgres/schema/test_roles.py",
-    "postgres/*/test_rollup*.py",
-    "postgres/figures/test_stats.py",
-    "postgres/sending/test_worker.py",
+    "leases/test_*claims.py",
+    "test_*plans.py",
+    "store/test_database_settings.py",
+    "stats/test_dead_groups.py",
+    "publishing/test_durability.py",
+    "migrations/test_every_path.py",
+    "migrations/test_migration*.py",
+    "publishing/test_publish*.py",
+    "migrations/test_roles.py",
+    "stats/test_rollup*.py",
+    "stats/test_stats.py",
+    "worker/test_worker.py",
     "transport/*",
-    "unit/*",
+    "catalogue/*",
+    "expressions/*",
 )
 _OWN_FOLDER = pytest.StashKey[str]()
 
@@ -144,6 +150,8 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.parent.name in SLOW_FOLDERS:
             item.add_marker(pytest.mark.slow)
+        if {"server", "node_template"}.isdisjoint(item.fixturenames):
+            item.add_marker(pytest.mark.unit)
         if _depends_on_versions(item.path):
             item.add_marker(pytest.mark.versions)
 
@@ -188,6 +196,11 @@ def _compile_url_builders_on_use():
 
     with patch.object(Rule, "_compile_builder", compile_later):
         yield
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
 
 
 # keys and settings
@@ -388,6 +401,35 @@ def records(superuser_url: str, endpoint_keyring: Keyring, keyring: Keyring) -> 
     found = Records(superuser_url, endpoint_keyring, keyring)
     yield found
     found.close()
+
+
+@pytest.fixture
+def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
+    """A superuser's transaction that is rolled back; who must commit has a ``db`` of their own."""
+    with superuser.transaction(force_rollback=True):
+        yield superuser
+
+
+@pytest.fixture
+def dashboards_rights(db: Connection[Any]) -> Iterator[None]:
+    """Let the test's own ``db`` do what the dashboard may, and no more."""
+    with acting_as(db, "dashboard"):
+        yield
+
+
+@pytest.fixture
+def people(db_url: str) -> Iterator[Connection[Any]]:
+    """A connection with the rights of the dashboard."""
+    with connect(db_url, role="dashboard") as connection:
+        yield connection
+
+
+@pytest.fixture
+def replay_step(db_url: str) -> Iterator[BulkReplayStep]:
+    """What a worker does for bulk replays: each call makes a batch."""
+    link = ReconnectingDbConnection(db_url, name="test replay")
+    yield make_step(link)
+    link.close()
 
 
 # fleets

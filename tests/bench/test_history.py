@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from flask import Flask
-from history import continue_clock, make_history
 from history_model import Plan
 from pages import addresses, read_samples, regions_of
 from psycopg import Connection
@@ -22,9 +21,10 @@ from fencepost.store.access import accounts, logins
 from fencepost.store.connections import connect
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.statistics import rollups
+from history import continue_clock, make_history
 from support import invariants
 
-pytestmark = [pytest.mark.postgres, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 Sums = Mapping[tuple[Any, ...], tuple[Any, ...]]
 

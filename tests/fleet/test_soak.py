@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from functools import partial
 
-import soak_relay
-from soak import run_in_folder
-from soak_fleet import Endpoint, judge_arrivals, soak
 from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER
+from system.soak import relay as soak_relay
+from system.soak.fleet import Endpoint, judge_arrivals, soak
+from system.soak.single import run_in_folder
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
 ACKNOWLEDGED = {(1, "t"): "first", (3, "t"): "second", (5, "t"): "third"}

@@ -23,7 +23,7 @@ from fencepost.local.postgres import EmbeddedServer, PostgresCluster, ensure_dat
 from fencepost.settings import Settings
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.postgres, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 MakeServer = Callable[..., EmbeddedServer]
 

@@ -1,6 +1,6 @@
 """Takes the place of `systemctl`: runs the units below $ROOT with their commands and settings.
 
-It has no sandbox and no other user. ``tests/systemd`` has the real one.
+It has no sandbox and no other user. ``tests/system/systemd`` has the real one.
 """
 
 import fcntl

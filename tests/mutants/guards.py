@@ -14,43 +14,43 @@ from mutants.mutant import INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, M
 _GUARD: Final = re.compile(r"^ *AND .*-- guard: (.+)$")
 _MOVE: Final = re.compile(r"^ +\(State\.(\w+), Cause\.(\w+)\): _move\(.*\n", re.MULTILINE)
 _RELAY: Final = (
-    "tests/postgres/relay/test_leases.py",
-    "tests/postgres/relay/test_exactly_once.py",
-    "tests/postgres/relay/test_refused_rows.py",
-    "tests/postgres/relay/test_finished_rows.py",
-    "tests/postgres/relay/test_shared_ids.py",
+    "tests/relay/test_leases.py",
+    "tests/relay/test_exactly_once.py",
+    "tests/relay/test_refused_rows.py",
+    "tests/relay/test_finished_rows.py",
+    "tests/relay/test_shared_ids.py",
 )
 _NOTICE: Final = {
-    "deferrals.sql": ("tests/postgres/outages/test_held_deliveries.py",),
+    "deferrals.sql": ("tests/worker/outages/test_held_deliveries.py",),
     "leases.sql": (
         LEASES,
         INTERLEAVINGS,
-        "tests/postgres/leases/test_flow.py",
+        "tests/worker/leases/test_limits_and_order.py",
         TENANT_CLAIMS,
         PATHS,
         MODEL,
-        "tests/postgres/outages/test_held_deliveries.py",
+        "tests/worker/outages/test_held_deliveries.py",
     ),
-    "settlements.sql": (LEASES, "tests/postgres/leases/test_settlements.py", INTERLEAVINGS),
+    "settlements.sql": (LEASES, "tests/worker/leases/test_settlements.py", INTERLEAVINGS),
     "subscriptions.sql": (
-        "tests/postgres/configuration/test_subscriptions.py",
-        "tests/dashboard/test_off.py",
-        "tests/postgres/health/test_pausing.py",
-        "tests/postgres/leases/test_settlements.py",
+        "tests/subscriptions/test_subscriptions.py",
+        "tests/dashboard/views/test_off.py",
+        "tests/health/test_pausing.py",
+        "tests/worker/leases/test_settlements.py",
     ),
-    "events.sql": ("tests/postgres/erasing/test_erasure.py",),
-    "bodies.sql": ("tests/postgres/fan_out/test_filters.py",),
+    "events.sql": ("tests/history/test_erasure.py",),
+    "bodies.sql": ("tests/expressions/test_sending.py",),
     "finished.sql": _RELAY,
-    "outbox.sql": (*_RELAY, "tests/postgres/relay/test_turns.py", "tests/fleet/test_relay.py"),
-    "readers.sql": ("tests/postgres/relay/test_one_reader.py",),
+    "outbox.sql": (*_RELAY, "tests/relay/test_turns.py", "tests/fleet/test_relay.py"),
+    "readers.sql": ("tests/relay/test_one_reader.py",),
     "sources.sql": _RELAY,
     "intake.sql": _RELAY,
     "refusals.sql": _RELAY,
     "fleet.sql": ("tests/fleet/test_membership.py",),
     "bulk.sql": (
-        "tests/postgres/bulk/test_requeue.py",
-        "tests/postgres/bulk/test_replay_step.py",
-        "tests/postgres/bulk/test_discards.py",
+        "tests/deliveries/bulk/test_requeue.py",
+        "tests/deliveries/bulk/test_replay_step.py",
+        "tests/deliveries/bulk/test_discards.py",
     ),
 }
 
@@ -81,7 +81,7 @@ def of_moves(root: Path) -> Iterator[Mutant]:
     text = (root / file).read_text(encoding="utf-8")
     for found in _MOVE.finditer(text):
         name = f"nothing leads on from {found[1]} by {found[2]}"
-        tests = ("tests/unit/test_states.py",) if found[2] == "SEAL" else (PATHS,)
+        tests = ("tests/deliveries/test_states.py",) if found[2] == "SEAL" else (PATHS,)
         yield Mutant(name, file, text[: found.start()] + text[found.end() :], tests)
 
 
@@ -130,22 +130,22 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
             yield _migration(conn, f"{name}: without {clause}", statement, head, *_GUARDS)
 
 
-_CHECKS: Final = "tests/postgres/schema/test_constraints.py"
+_CHECKS: Final = "tests/migrations/test_constraints.py"
 _USES: Final = {
-    "webhook_discards": "tests/postgres/bulk/test_discards.py",
-    "webhook_replays": "tests/postgres/bulk/test_replay_step.py",
-    "webhook_users": "tests/dashboard/test_single_sign_on.py",
+    "webhook_discards": "tests/deliveries/bulk/test_discards.py",
+    "webhook_replays": "tests/deliveries/bulk/test_replay_step.py",
+    "webhook_users": "tests/dashboard/access/test_single_sign_on.py",
 }
 """Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
-_GUARDS: Final = ("tests/postgres/schema/test_guards.py",)
+_GUARDS: Final = ("tests/migrations/test_guards.py",)
 _TENANTS: Final = (
-    "tests/dashboard/test_bound_access.py",
-    "tests/postgres/erasing/test_tenant_removal.py",
-    "tests/api/test_tenant_routes.py",
-    "tests/postgres/publishing/test_publish_tenants.py",
-    "tests/dashboard/test_foreign_ids.py",
+    "tests/dashboard/access/test_bound_access.py",
+    "tests/history/test_tenant_removal.py",
+    "tests/dashboard/api/test_tenant_routes.py",
+    "tests/publishing/test_publish_tenants.py",
+    "tests/dashboard/access/test_foreign_ids.py",
 )
-_CONDITIONS: Final = ("tests/postgres/schema/test_trigger_conditions.py",)
+_CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
 _WATCHES: Final = {
     "webhook_discards_rule": _CONDITIONS,
     "webhook_incidents_end": _CONDITIONS,
@@ -153,35 +153,35 @@ _WATCHES: Final = {
     "webhook_subscriptions_was_off": _CONDITIONS,
     "webhook_event_types_access": ("tests/dashboard/test_account.py",),
     "webhook_tenants_features": ("tests/dashboard/test_account.py",),
-    "webhook_workers_orphans": ("tests/postgres/outages/test_down_endpoints.py",),
+    "webhook_workers_orphans": ("tests/worker/outages/test_down_endpoints.py",),
     "webhook_subscriptions_tenant": _TENANTS,
     "webhook_subscriptions_removed_tenant": _TENANTS,
-    "webhook_subscriptions_redirect": ("tests/api/test_tenant_routes.py",),
+    "webhook_subscriptions_redirect": ("tests/dashboard/api/test_tenant_routes.py",),
     "webhook_tenants_removal": _TENANTS,
-    "webhook_events_sources": ("tests/postgres/relay/test_erasure.py",),
-    "webhook_tenants_sources": ("tests/postgres/relay/test_erasure.py",),
+    "webhook_events_sources": ("tests/relay/test_erasure.py",),
+    "webhook_tenants_sources": ("tests/relay/test_erasure.py",),
     "webhook_tenant_outbox_erasures": _TENANTS,
     "webhook_tenant_tokens_admit": _TENANTS,
     "webhook_tenant_sessions_admit": _TENANTS,
     "webhook_events_shared": _TENANTS,
     "webhook_trail_own": _TENANTS,
-    "webhook_events_references": ("tests/api/test_tenant_story.py",),
-    "webhook_references_hashes": ("tests/postgres/lists/test_reference_buckets.py",),
-    "webhook_event_types_version": ("tests/postgres/fan_out/test_schema_checks.py",),
+    "webhook_events_references": ("tests/dashboard/api/test_tenant_features.py",),
+    "webhook_references_hashes": ("tests/history/test_reference_buckets.py",),
+    "webhook_event_types_version": ("tests/catalogue/test_schema_checks.py",),
     "webhook_tenants_flow": (TENANT_CLAIMS,),
-    "webhook_subscriptions_bodies": ("tests/postgres/fan_out/test_filters.py",),
-    "webhook_workers_admit": ("tests/postgres/leases/test_gate.py",),
-    "webhook_tenant_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
-    "webhook_subscriptions_flow": ("tests/postgres/leases/test_flow.py",),
-    "webhook_outbox_doorbell": ("tests/postgres/publishing/test_doorbell.py",),
-    "webhook_deliveries_replayed": ("tests/postgres/bulk/test_replay_outcomes.py",),
+    "webhook_subscriptions_bodies": ("tests/expressions/test_sending.py",),
+    "webhook_workers_admit": ("tests/worker/leases/test_revisions.py",),
+    "webhook_tenant_outbox_doorbell": ("tests/publishing/test_notifications.py",),
+    "webhook_subscriptions_flow": ("tests/worker/leases/test_limits_and_order.py",),
+    "webhook_outbox_doorbell": ("tests/publishing/test_notifications.py",),
+    "webhook_deliveries_replayed": ("tests/deliveries/bulk/test_replay_outcomes.py",),
     "webhook_rollups_keep_totals": ("tests/dashboard/test_metrics.py",),
-    "webhook_durable": ("tests/postgres/publishing/test_durability.py",),
-    "webhook_subscriptions_types": ("tests/postgres/fan_out/test_former_types.py",),
-    "webhook_subscriptions_off": ("tests/dashboard/test_off.py",),
-    "webhook_sequence": ("tests/guest/test_catalogue.py",),
-    "webhook_operator_actions_doorbell": ("tests/guest/test_costs.py",),
-    "webhook_tenants_forget_answers": ("tests/api/test_idempotency_keys.py",),
+    "webhook_durable": ("tests/publishing/test_durability.py",),
+    "webhook_subscriptions_types": ("tests/worker/fanout/test_former_types.py",),
+    "webhook_subscriptions_off": ("tests/dashboard/views/test_off.py",),
+    "webhook_sequence": ("tests/system/guest/test_catalogue.py",),
+    "webhook_operator_actions_doorbell": ("tests/system/guest/test_costs.py",),
+    "webhook_tenants_forget_answers": ("tests/dashboard/api/test_idempotency_keys.py",),
 }
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-MODEL: Final = "tests/postgres/sending/test_model.py"
-HISTORIES: Final = "tests/postgres/sending/test_histories.py"
-LEASES: Final = "tests/postgres/leases/test_leases.py"
-INTERLEAVINGS: Final = "tests/postgres/leases/test_interleavings.py"
-TENANT_CLAIMS: Final = "tests/postgres/leases/test_tenant_claims.py"
-PATHS: Final = "tests/postgres/schema/test_every_path.py"
+MODEL: Final = "tests/system/simulation/test_model.py"
+HISTORIES: Final = "tests/system/simulation/test_histories.py"
+LEASES: Final = "tests/worker/leases/test_leases.py"
+INTERLEAVINGS: Final = "tests/worker/leases/test_interleavings.py"
+TENANT_CLAIMS: Final = "tests/worker/leases/test_tenant_claims.py"
+PATHS: Final = "tests/migrations/test_every_path.py"
 
 
 @dataclass(frozen=True, slots=True)

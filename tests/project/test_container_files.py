@@ -1,4 +1,4 @@
-"""Quick checks of the container files. tests/deploy runs them."""
+"""Quick checks of the container files. tests/system/deploy runs them."""
 
 from __future__ import annotations
 

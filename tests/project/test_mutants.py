@@ -40,6 +40,6 @@ def test_a_condition_is_divided_at_its_top(condition: str, left: int) -> None:
 @pytest.mark.parametrize("name", ["test_a", "test_a[b-1]", "test_a[count = count - 1]"])
 @pytest.mark.parametrize("why", ["", " - assert [] == [1]"])
 def test_who_noticed_is_read_from_what_pytest_says(name: str, why: str) -> None:
-    found = FAILED.search(f"..F\nFAILED tests/unit/test_x.py::{name}{why}\n1 failed in 0.1s\n")
+    found = FAILED.search(f"..F\nFAILED tests/test_x.py::{name}{why}\n1 failed in 0.1s\n")
     assert found is not None
-    assert found[1] == f"tests/unit/test_x.py::{name}"
+    assert found[1] == f"tests/test_x.py::{name}"

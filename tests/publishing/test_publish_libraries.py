@@ -37,8 +37,6 @@ from support.factories import report_worker, subscribe
 from support.programs import Program
 from support.receiver import Receiver
 
-pytestmark = pytest.mark.postgres
-
 Environ = Callable[..., dict[str, str]]
 HOSTILE = (
     (b'{"b":1,  "a":1.10}\n', "application/json"),

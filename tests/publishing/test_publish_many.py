@@ -23,8 +23,6 @@ from fencepost.store.schema import migrate
 from support.factories import report_worker
 from support.moves import acting_as
 
-pytestmark = pytest.mark.postgres
-
 
 @pytest.fixture
 def producer(keyring: Keyring) -> Producer:

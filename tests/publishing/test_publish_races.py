@@ -17,8 +17,6 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from support.waiting import eventually
 
-pytestmark = pytest.mark.postgres
-
 AT_ONCE = 50
 
 

@@ -14,8 +14,6 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.store.publishing import publish
 from fencepost.store.schema import migrate
 
-pytestmark = pytest.mark.postgres
-
 ACCEPTED = "SELECT webhook_publish('order.paid', '[]')"
 SEALED = """
 SELECT * FROM webhook_publish_sealed(

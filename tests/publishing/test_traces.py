@@ -23,8 +23,6 @@ from support.receiver import Answer, Receiver, in_turn
 from support.samples import INVALID, TRACE, VALID
 from support.workers import WorkerThread
 
-pytestmark = pytest.mark.postgres
-
 TRACED: Final = VALID[0]
 OTHER: Final = TRACED.replace("0af7", "1bf8")
 

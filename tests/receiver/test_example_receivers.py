@@ -17,8 +17,6 @@ from fencepost.subscriptions import signing
 from support import signatures
 from support.example_receivers import COMMANDS, FOLDER, ExampleReceiver
 
-pytestmark = pytest.mark.postgres
-
 SECRET = signing.generate_secret()
 PAID = {"type": "invoice.paid", "invoice": "inv-1 é", "amount": 1999}
 

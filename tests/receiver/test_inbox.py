@@ -19,8 +19,6 @@ from fencepost.receiver import Inbox, MalformedHeaderError, MissingHeaderError
 from support import doors
 from support.waiting import eventually
 
-pytestmark = pytest.mark.postgres
-
 EVENT = "0193b6f2-7c1e-7000-8000-000000000001"
 
 

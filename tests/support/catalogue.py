@@ -4,11 +4,13 @@
 
     # A worker
     6 killed after the outcome | SIGKILL at the moment `settled`
-      chaos/crashes: killed after the outcome nothing more is sent
+      system/chaos/crashes: killed after the outcome nothing more is sent
 
-is a subject, a trial with its number and a note, and ``tests/chaos/test_crashes.py`` with its
+is a subject, a trial with its number and a note, and ``tests/system/chaos/test_crashes.py`` with its
 ``test_killed_after_the_outcome_nothing_more_is_sent``. ``not tried:`` says why there is no test.
 """
+
+# ruff: noqa: E501 - a test's name stays on one line
 
 from __future__ import annotations
 
@@ -97,186 +99,186 @@ FAULTS: Final = read("""
 # A worker
 
 1 killed before its claim commits | SIGKILL within the statement; its session ends, or lives
-  chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: killed within a statement it happens whole or not at all
 2 killed after its claim | SIGKILL at the moment `claimed`
-  chaos/crashes: killed before attempted no attempt is used
+  system/chaos/crashes: killed before attempted no attempt is used
 3 killed before the request leaves | SIGKILL at the moment `attempted`
-  chaos/crashes: killed before the request left the receiver sees one
+  system/chaos/crashes: killed before the request left the receiver sees one
 4 killed while the receiver thinks | SIGKILL with five requests open
-  chaos/interleavings: c04 leases come back without their workers row
+  system/chaos/interleavings: c04 leases come back without their workers row
 5 killed between answer and outcome | SIGKILL at the moment `answered`
-  chaos/crashes: killed after attempted the attempt is given back and the duplicate is told
+  system/chaos/crashes: killed after attempted the attempt is given back and the duplicate is told
 6 killed after the outcome | SIGKILL at the moment `settled`
-  chaos/crashes: killed after the outcome nothing more is sent
+  system/chaos/crashes: killed after the outcome nothing more is sent
 7 killed within a batch | SIGKILL while heartbeats or outcomes are written and not committed
-  chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: killed within a statement it happens whole or not at all
 8 killed within a fan-out | SIGKILL while an event's deliveries are written and not committed
-  chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: killed within a statement it happens whole or not at all
 9 API killed between commit and answer | its process ends itself there
-  api/client: an answer lost with its server publishes once
+  dashboard/api/client: an answer lost with its server publishes once
 10 frozen for longer than its lease | SIGSTOP, another worker, SIGCONT
-  chaos/crashes: a stopped worker is fenced out and its delivery stays the others
-  chaos/crashes: a worker stopped between claim and request sends nothing it has lost
+  system/chaos/crashes: a stopped worker is fenced out and its delivery stays the others
+  system/chaos/crashes: a worker stopped between claim and request sends nothing it has lost
 11 frozen with the request in hand | SIGSTOP at the moment `attempted`
-  chaos/interleavings: a request that was about to leave stays when its lease is over
-  chaos/exactly_once: a request of a worker that was fenced out changes nothing
+  system/chaos/interleavings: a request that was about to leave stays when its lease is over
+  system/chaos/exactly_once: a request of a worker that was fenced out changes nothing
 12 all workers frozen | SIGSTOP for longer than a lease, with requests open
-  chaos/stalls: when all workers slept nothing is lost and limits hold
-  chaos/interleavings: a worker that slept alone keeps what it holds
-  chaos/crashes: a request that times out while its worker is frozen uses no attempt
+  system/chaos/stalls: when all workers slept nothing is lost and limits hold
+  system/chaos/interleavings: a worker that slept alone keeps what it holds
+  system/chaos/crashes: a request that times out while its worker is frozen uses no attempt
 13 its heartbeat dies, hangs or is slow | the thread ends or waits for ever; a trigger that sleeps
-  chaos/stalls: a worker without heartbeats claims nothing more and loses what it has
-  chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
+  system/chaos/stalls: a worker without heartbeats claims nothing more and loses what it has
+  system/chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
 14 its claims hang, its heartbeat lives | the thread waits for ever at the moment `claimed`
-  chaos/stalls: what a hanging worker has claimed is not kept for ever
-  unit/service: a loop that hangs is not vouched for
+  system/chaos/stalls: what a hanging worker has claimed is not kept for ever
+  worker/service_manager: a loop that hangs is not vouched for
 42 a payload that kills whoever takes it | SIGKILL whenever it is claimed
-  chaos/crashes: what kills its worker every time ends as a crash loop and its neighbours live
+  system/chaos/crashes: what kills its worker every time ends as a crash loop and its neighbours live
 47 told to stop: idle, busy, twice, without a database | SIGTERM
-  chaos/crashes: a drain ends with 0 and a second signal leaves at once
-  chaos/interleavings: c17 a draining worker keeps its leases until its last answer
-  postgres/sending/worker_faults: a drain ends what an outage left in hand
-  postgres/sending/worker_faults: a drain without a database ends well when nothing is held
+  system/chaos/crashes: a drain ends with 0 and a second signal leaves at once
+  system/chaos/interleavings: c17 a draining worker keeps its leases until its last answer
+  worker/worker_faults: a drain ends what an outage left in hand
+  worker/worker_faults: a drain without a database ends well when nothing is held
 48 out of descriptors, threads or memory | limits of the process; SIGKILL, as for memory
-  chaos/shortages: without descriptors no attempt is used
-  transport/local_faults: no thread to send with
+  system/chaos/shortages: without descriptors no attempt is used
+  worker/transport/local_faults: no thread to send with
   cli/worker_processes: one that is killed is started again and its work is taken over
 49 its log is full | standard error becomes `/dev/full`
-  chaos/shortages: a log that takes nothing more stops no delivery
+  system/chaos/shortages: a log that takes nothing more stops no delivery
 50 two workers of one name | as on a machine that was cloned
-  chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
+  system/chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
 51 a call that lets no thread run | for longer than a lease
-  chaos/stalls: a process that lets none of its threads run is fenced out
+  system/chaos/stalls: a process that lets none of its threads run is fenced out
 
 # A clock
 
 15 a worker's clock is an hour off | set while it runs
-  chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
+  system/chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
 16 the database's clock jumps by an hour | ahead, and back
-  chaos/clocks: the databases clock may jump
+  system/chaos/clocks: the databases clock may jump
 52 a clock jumps while people log in | the database's, by which sessions end
-  postgres/configuration/logins: a session ends when it idles and after half a day
+  access/logins: a session ends when it idles and after half a day
 
 # PostgreSQL
 
 17 crashes under load | an immediate stop, with fsync; started again
-  chaos/outage: postgresql stopped under load
-  chaos/soak: nothing is lost under random faults
+  system/chaos/outage: postgresql stopped under load
+  system/chaos/soak: nothing is lost under random faults
 18 restarts under load | a fast stop; started again
-  chaos/outage: postgresql stopped under load
+  system/chaos/outage: postgresql stopped under load
 19 ends sessions, again and again | `pg_terminate_backend` at random moments
-  chaos/storm: a storm breaks no rule
-  chaos/soak: nothing is lost under random faults
+  system/chaos/storm: a storm breaks no rule
+  system/chaos/soak: nothing is lost under random faults
 20 commits, and its answer is lost | a proxy that cuts the line before the answer, in each statement
-  postgres/sending/lost_answers: a lost answer costs no delivery and sends none twice
-  postgres/sending/lost_answers: a fan out whose commit was not answered happened once
-  postgres/sending/lost_answers: a reaper whose answer was lost has reaped once
-  api/outage: a session that dies under a request leaves nothing behind
+  worker/sending/lost_answers: a lost answer costs no delivery and sends none twice
+  worker/sending/lost_answers: a fan out whose commit was not answered happened once
+  worker/sending/lost_answers: a reaper whose answer was lost has reaped once
+  dashboard/api/outage: a session that dies under a request leaves nothing behind
 21 cannot be heard, and nobody says so | a cut cable between two hosts
-  hosts/two_hosts: together they keep limits and one that is cut off is fenced out
+  system/hosts/two_hosts: together they keep limits and one that is cut off is fenced out
 22 is slow, so that every connection is busy | locks on what is read
-  postgres/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
-  api/outage: a read that takes too long is stopped with advice
+  worker/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
+  dashboard/api/outage: a read that takes too long is stopped with advice
 23 has no connection left | a limit of four; a worker that starts before its database
-  chaos/shortages: a worker that gets too few connections waits for them
-  chaos/outage: a worker that starts before its database waits for it
+  system/chaos/shortages: a worker that gets too few connections waits for them
+  system/chaos/outage: a worker that starts before its database waits for it
 24 has no disk left | a small file system that somebody else fills
-  hosts/full_disk: what was acknowledged before a disk was full arrives
+  system/hosts/full_disk: what was acknowledged before a disk was full arrives
 25 deadlocks, conflicts, waits for locks | two sessions in both orders
-  postgres/publishing/publish_races: batches that share keys never deadlock
-  postgres/publishing/publish_races: repeatable read refuses a key it cannot see
-  postgres/leases/interleavings: two workers that hear the same two 410s never wait for each other
+  publishing/publish_races: batches that share keys never deadlock
+  publishing/publish_races: repeatable read refuses a key it cannot see
+  worker/leases/interleavings: two workers that hear the same two 410s never wait for each other
 26 keeps an old snapshot | a reader whose transaction stays open under load
-  chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows go and indexes stay under twice their size
 27 is not vacuumed | likewise: vacuum removes nothing that a snapshot may see
-  chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows go and indexes stay under twice their size
 28 is migrated while workers run | by every revision since 0.5.0; a column changes its type
-  chaos/upgrade: an earlier worker goes on and either takes over from the other
-  postgres/sending/worker_faults: a column that changes its type is taken as it is
+  system/chaos/upgrade: an earlier worker goes on and either takes over from the other
+  worker/worker_faults: a column that changes its type is taken as it is
 29 knows more than an older worker | a signature scheme and a payload of a later version
-  postgres/sending/cases: c07 what this version does not know is left to one that does
+  worker/sending/cases: c07 what this version does not know is left to one that does
 30 is restored to an earlier moment | its files are copied, and put back while workers run
-  chaos/restore: after a restore what was sent since then comes again and is paid once
+  system/chaos/restore: after a restore what was sent since then comes again and is paid once
 53 gives way to a standby | an immediate stop; the standby has every commit, or lacks the last ones
-  chaos/failover: with a synchronous standby nothing acknowledged is lost
-  chaos/failover: a token that was lost with the primary opens nothing to its first holder
-  chaos/failover: a worker that gets its lost token again delivers and goes on
+  system/chaos/failover: with a synchronous standby nothing acknowledged is lost
+  system/chaos/failover: a token that was lost with the primary opens nothing to its first holder
+  system/chaos/failover: a worker that gets its lost token again delivers and goes on
 
 # A receiver
 
 31 hangs: at once, after the request, within the status line | raw sockets
-  transport/deadlines: no head in time is a timeout
-  transport/early_responses: a success without reading or hanging up is a timeout
-  transport/reuse: the first failure drops the hosts idle connections
+  worker/transport/deadlines: no head in time is a timeout
+  worker/transport/early_responses: a success without reading or hanging up is a timeout
+  worker/transport/reuse: the first failure drops the hosts idle connections
 32 drips: a head, a body, a handshake, interim answers | a byte now and then, without end
-  transport/deadlines: a dripping body leaves the status
-  transport/tls: a handshake that hangs or drips ends in time
-  transport/answers: a flood of interim answers is a bad response
+  worker/transport/deadlines: a dripping body leaves the status
+  worker/transport/tls: a handshake that hangs or drips ends in time
+  worker/transport/answers: a flood of interim answers is a bad response
 33 resets the connection, anywhere | RST before, within and after the request
-  transport/crowds: no request arrives twice however its connection dies
-  transport/connections: a reset before the request was read is reset
-  transport/early_responses: a receiver that hangs up after its success is named
-  postgres/sending/cases: c29 a receiver that resets for ever is given up after its budget
+  worker/transport/crowds: no request arrives twice however its connection dies
+  worker/transport/connections: a reset before the request was read is reset
+  worker/transport/early_responses: a receiver that hangs up after its success is named
+  worker/sending/cases: c29 a receiver that resets for ever is given up after its budget
 34 speaks another protocol | SSH, HTTP/2, TLS on a plain port, and the reverse
-  transport/answers: what is no status line is a bad response
-  transport/tls: what does not speak tls gets no payload
-  transport/tls: plain http to a tls port is a bad response
+  worker/transport/answers: what is no status line is a bad response
+  worker/transport/tls: what does not speak tls gets no payload
+  worker/transport/tls: plain http to a tls port is a bad response
 35 answers without end, or with a bomb | endless bodies, gzip, a redirect's body of 200 MB
-  transport/answers: of an endless body 64 kilobytes are read
-  transport/answers: a gzip bomb stays what it is on the wire
-  transport/answers: the body of a redirect is not read to its end
+  worker/transport/answers: of an endless body 64 kilobytes are read
+  worker/transport/answers: a gzip bomb stays what it is on the wire
+  worker/transport/answers: the body of a redirect is not read to its end
 36 redirects: in circles, to metadata, to nonsense | every 3xx
-  transport/answers: no redirect is followed
+  worker/transport/answers: no redirect is followed
 37 shows a certificate that is none | expired, of another name, self-signed, old
-  transport/tls: a certificate out of order is refused
-  transport/tls: old versions of tls are refused
-  transport/tls: no common cipher is refused
+  worker/transport/tls: a certificate out of order is refused
+  worker/transport/tls: old versions of tls are refused
+  worker/transport/tls: no common cipher is refused
 38 has a name that leads nowhere, or elsewhere | no such name, silence, private addresses
-  transport/names: a name that does not exist is a dns failure
-  transport/deadlines: a look up that hangs ends with its budget
-  transport/names: one forbidden address refuses the whole answer
-  transport/names: a name that is rebound between two look ups is judged each time
+  worker/transport/names: a name that does not exist is a dns failure
+  worker/transport/deadlines: a look up that hangs ends with its budget
+  worker/transport/names: one forbidden address refuses the whole answer
+  worker/transport/names: a name that is rebound between two look ups is judged each time
 39 hangs like hundreds of others | receivers that never answer beside one that does
-  transport/crowds: receivers that hang get their requests at once and delay no other
-  postgres/sending/cases: c50 one that hangs leaves room to another
+  worker/transport/crowds: receivers that hang get their requests at once and delay no other
+  worker/sending/cases: c50 one that hangs leaves room to another
 40 comes back to a large backlog | 503 for all, then 200
-  chaos/ramp: a backlog ramps up and delays nobody else
+  system/chaos/ramp: a backlog ramps up and delays nobody else
 43 answers what no column takes | NULs, any bytes, hundreds of headers
-  transport/answers: bytes of any kind in headers can be stored
-  postgres/sending/worker_faults: a row that is refused costs no other and is not logged
-  dashboard/hostile_answers: any bytes of an answer are kept and shown as text
+  worker/transport/answers: bytes of any kind in headers can be stored
+  worker/worker_faults: a row that is refused costs no other and is not logged
+  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
 
 # A source
 
 54 a source freezes | SIGSTOP of the relay's session
-  chaos/relay: a frozen source delays no other and says so
+  system/chaos/relay: a frozen source delays no other and says so
 55 our database loses events whose rows were relayed | a standby that lacks the last commits
-  chaos/relay: kept rows bring back what an asynchronous failover has lost
+  system/chaos/relay: kept rows bring back what an asynchronous failover has lost
 56 the worker that relays it freezes, and wakes | SIGSTOP for longer than its lease, under load
-  chaos/relay: a worker that freezes under load hands over and breaks no order
+  system/chaos/relay: a worker that freezes under load hands over and breaks no order
 
 # Keys and people
 
 41 a payload is harmed, or its key is missing | a flipped bit; a keyring without the key
-  postgres/sending/worker: a harmed ciphertext never leaves
-  postgres/sending/worker: a missing key releases and the key delivers
+  worker/worker: a harmed ciphertext never leaves
+  worker/worker: a missing key releases and the key delivers
 44 AWS KMS is away, slow or refuses | a server that answers as KMS does
-  kms/wrapped_keys: what is here serves while kms is away
-  kms/wrapped_keys: a key that kms refuses to open is not replaced
-  unit/kms: a timeout is waited for
+  encryption/kms/wrapped_keys: what is here serves while kms is away
+  encryption/kms/wrapped_keys: a key that kms refuses to open is not replaced
+  encryption/kms_errors: a timeout is waited for
 45 a subscription changes while it is sent to | secret rotated, URL edited, removed
-  postgres/sending/changing_keys: a pending retry is signed with the secrets of its own moment
-  postgres/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
-  postgres/sending/cases: c46 a removed subscription ends what waits and keeps its history
+  worker/sending/changing_keys: a pending retry is signed with the secrets of its own moment
+  worker/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
+  worker/sending/cases: c46 a removed subscription ends what waits and keeps its history
 46 a bulk replay is started twice, and its page closed | in a browser
-  browser/bulk_replay: two starts at once are one replay
-  browser/bulk_replay: it goes on without its page and ends when told to
+  system/browser/bulk_replay: two starts at once are one replay
+  system/browser/bulk_replay: it goes on without its page and ends when told to
 
 # Outages and holds
 57 our proxy answers 503, or our resolver fails, for every host | two workers, six customers
-  chaos/our_outages: a failing route of ours is blamed on no customer
+  system/chaos/our_outages: a failing route of ours is blamed on no customer
 58 a worker crashes during a hold | SIGKILL with requests in flight
-  chaos/our_outages: a hold outlasts a crash with requests in flight
+  system/chaos/our_outages: a hold outlasts a crash with requests in flight
 """)
 """By what fails; a note says how it is caused."""
 
@@ -290,232 +292,232 @@ CASES: Final = read("""
 # Leases, crashes and restarts
 
 1 an endpoint slower than the lease is sent the same by a second worker | svix/svix-webhooks#2181
-  chaos/crashes: a slow answer outlives its lease by heartbeats
+  system/chaos/crashes: a slow answer outlives its lease by heartbeats
 4 leases of a worker that left the registry are never found | procrastinate-org/procrastinate#1518
-  chaos/interleavings: c04 leases come back without their workers row
+  system/chaos/interleavings: c04 leases come back without their workers row
 6 heartbeats rarer than leases are long | janbjorge/pgqueuer#323
-  postgres/sending/cases: c06 there is no heartbeat to set wrong
+  worker/sending/cases: c06 there is no heartbeat to set wrong
 7 an old worker throws away what it does not know | riverqueue/river#1105
-  postgres/sending/cases: c07 what this version does not know is left to one that does
+  worker/sending/cases: c07 what this version does not know is left to one that does
 9 what recovers the dead dies, and stays locked | procrastinate-org/procrastinate#1408
-  chaos/interleavings: c09 a reaper killed at work leaves no lock behind
+  system/chaos/interleavings: c09 a reaper killed at work leaves no lock behind
 10 long work is taken for dead by its age alone | hexpm/hexpm#1825
-  chaos/crashes: a slow answer outlives its lease by heartbeats
+  system/chaos/crashes: a slow answer outlives its lease by heartbeats
 11 what is due later than a lease is long is delivered again and again | celery/kombu#337
-  postgres/sending/cases: c11 a retry far ahead is made once and when it is due
+  worker/sending/cases: c11 a retry far ahead is made once and when it is due
 13 a signal is lost, and what was stored is never sent | svix/svix-webhooks#1511
-  postgres/publishing/doorbell: a bell that breaks is not trusted and nobody sleeps on
-  postgres/publishing/doorbell: without a doorbell nobody listens and nobody is asked to ring
+  publishing/notifications: a bell that breaks is not trusted and nobody sleeps on
+  publishing/notifications: without a doorbell nobody listens and nobody is asked to ring
 15 after a restart of the database workers look alive and do nothing | svix/svix-webhooks#1844
-  chaos/outage: postgresql stopped under load
-  dashboard/database_away: a server that comes back is used again
+  system/chaos/outage: postgresql stopped under load
+  dashboard/server/database_away: a server that comes back is used again
 17 heartbeats end when a worker begins to stop | rails/solid_queue#568
-  chaos/interleavings: c17 a draining worker keeps its leases until its last answer
+  system/chaos/interleavings: c17 a draining worker keeps its leases until its last answer
 18 the service manager kills a worker before it has finished | graphile/worker#526
-  units: c18 a worker has the time to finish what it has sent
+  project/systemd_units: c18 a worker has the time to finish what it has sent
 19 a slow database delays heartbeats, and work is done twice | blehnen/DotNetWorkQueue#294
-  chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
+  system/chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
 22 the same record twice makes its whole batch fail | hookdeck/outpost#953
-  postgres/leases/interleavings: c22 the same outcome twice in one batch costs no other
+  worker/leases/interleavings: c22 the same outcome twice in one batch costs no other
 23 what waits for a free slot is taken for lost | rmyndharis/OpenWA#1607
-  chaos/interleavings: what waits for a slot is never sent twice
+  system/chaos/interleavings: what waits for a slot is never sent twice
 25 a lease fits one, and a batch is worked off under it | reapit/foundations#10832
-  chaos/interleavings: what waits for a slot is never sent twice
+  system/chaos/interleavings: what waits for a slot is never sent twice
 26 recovery takes the first hundred, and calls it done | dograh-hq/dograh#478
-  postgres/sending/cases: c26 five thousand expired leases all come back
+  worker/sending/cases: c26 five thousand expired leases all come back
 27 a stale worker finishes what is another's by now | frain-dev/convoy, queue.go
-  postgres/leases/leases: a stale worker writes nothing and is noted
-  postgres/leases/leases: each part of a lease is asked for
+  worker/leases/leases: a stale worker writes nothing and is noted
+  worker/leases/leases: each part of a lease is asked for
 
 # Retries, pauses and fairness
 
 29 retries without end, of which none is recorded | frain-dev/convoy#1833
-  postgres/sending/cases: c29 a receiver that resets for ever is given up after its budget
+  worker/sending/cases: c29 a receiver that resets for ever is given up after its budget
 30 an odd Retry-After is an exception | urllib3/urllib3#1822
-  unit/retry: unreadable and past values are ignored
-  unit/retry: no value makes it raise
-  unit/outcomes: two retry after headers are joined and so unreadable
+  deliveries/retry: unreadable and past values are ignored
+  deliveries/retry: no value makes it raise
+  deliveries/outcomes: two retry after headers are joined and so unreadable
 32 a Retry-After that is a date is not understood | eth-cscs/pyfirecrest#118
-  unit/retry: readable values are read and clamped
+  deliveries/retry: readable values are read and clamped
 33 Retry-After is read on 429 and not on 503 | hook0/hook0, main.rs
-  unit/outcomes: retry after counts on every status that is retried
-  postgres/sending/worker: retry after is a floor
+  deliveries/outcomes: retry after counts on every status that is retried
+  worker/worker: retry after is a floor
 35 a 410 is tried again for days | Standard Webhooks, status codes
-  postgres/sending/worker: what no retry mends is dead at once and 410 pauses
-  postgres/leases/settlements: a 410 pauses its subscription once and says why
+  worker/worker: what no retry mends is dead at once and 410 pauses
+  worker/leases/settlements: a 410 pauses its subscription once and says why
 36 a name that cannot be resolved ends a delivery | hookdeck/outpost#314
-  postgres/sending/retry_cases: c36 a name that comes back is delivered to after its failures
+  worker/sending/retry_cases: c36 a name that comes back is delivered to after its failures
 37 a refused connection is nobody's attempt | hookdeck/outpost#828
-  postgres/sending/retry_cases: c37 a closed port uses attempts and each is told
+  worker/sending/retry_cases: c37 a closed port uses attempts and each is told
 39 what failed together comes back together | hook0/hook0, documentation
-  unit/retry: jitter spreads what failed together
+  deliveries/retry: jitter spreads what failed together
 41 subscriptions of one event share one retry | hookdeck/outpost#609
-  postgres/sending/cases: c41 three subscriptions of one event fail each for itself
+  worker/sending/cases: c41 three subscriptions of one event fail each for itself
 42 a second replay by hand is taken for the first | hookdeck/outpost#670
-  postgres/sending/retry_cases: c42 each replay by hand is a request and names its operator
+  worker/sending/retry_cases: c42 each replay by hand is a request and names its operator
 43 a replay by hand beside a retry that waits makes two of it | hookdeck/outpost#144
-  postgres/sending/retry_cases: c43 one sent now by hand has one schedule afterwards
+  worker/sending/retry_cases: c43 one sent now by hand has one schedule afterwards
 45 a restart begins the count of attempts anew | nexoraorg/chenaikit#260
-  chaos/interleavings: c45 restarts begin no new budget
+  system/chaos/interleavings: c45 restarts begin no new budget
 46 an endpoint is deleted while deliveries wait for it | keygen-sh/keygen-api#139
-  postgres/sending/cases: c46 a removed subscription ends what waits and keeps its history
+  worker/sending/cases: c46 a removed subscription ends what waits and keeps its history
 47 events of a paused endpoint vanish | hookdeck/outpost#611
-  postgres/sending/cases: c47 what is published while paused is held and stays in peoples hands
+  worker/sending/cases: c47 what is published while paused is held and stays in peoples hands
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
-  postgres/health/pausing: the first failure after five days pauses once
-  postgres/leases/interleavings: two workers that hear the same two 410s never wait for each other
+  health/pausing: the first failure after five days pauses once
+  worker/leases/interleavings: two workers that hear the same two 410s never wait for each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
-  postgres/sending/cases: c50 one that hangs leaves room to another
+  worker/sending/cases: c50 one that hangs leaves room to another
 51 every failure is told, and nobody reads it any more | hookdeck/outpost#995
-  postgres/health/alerts: what lasts opens one alert that closes when it is well
-  postgres/health/alerts: what comes back before it was well for long is the same alert
+  health/alerts: what lasts opens one alert that closes when it is well
+  health/alerts: what comes back before it was well for long is the same alert
 52 an endpoint is switched off, and nobody is told | ay-framework#182
-  postgres/health/alerts: c52 one that pauses itself is told once to who asked
-  dashboard/running: one that paused itself says why wherever it is shown
+  health/alerts: c52 one that pauses itself is told once to who asked
+  dashboard/views/bulk_progress: one that paused itself says why wherever it is shown
 54 retries and attempts are mixed up, and one too many is made | formbricks/formbricks#9123
-  postgres/sending/worker: the budget ends in the dlq after exactly as many requests
+  worker/worker: the budget ends in the dlq after exactly as many requests
 56 nobody decided which statuses deserve another try | cvat-ai/cvat#10578
-  unit/outcomes: three 4xx are tried again
-  unit/outcomes: other 4xx are not
-  unit/outcomes: every 5xx is tried again
-  unit/outcomes: a subscription overrides the lists
+  deliveries/outcomes: three 4xx are tried again
+  deliveries/outcomes: other 4xx are not
+  deliveries/outcomes: every 5xx is tried again
+  deliveries/outcomes: a subscription overrides the lists
 
 # Receivers and networks
 
 57 a body that drips never times out | psf/requests#3520
-  transport/deadlines: a dripping body leaves the status
+  worker/transport/deadlines: a dripping body leaves the status
 59 a small compressed answer fills the memory | urllib3/urllib3#3745
-  transport/answers: a gzip bomb stays what it is on the wire
+  worker/transport/answers: a gzip bomb stays what it is on the wire
 60 a body is read and stored, however large | hookdeck/outpost#974
-  transport/answers: of an endless body 64 kilobytes are read
+  worker/transport/answers: of an endless body 64 kilobytes are read
 61 a NUL in an answer makes PostgreSQL refuse its record | psycopg/psycopg2#1243
-  dashboard/hostile_answers: any bytes of an answer are kept and shown as text
+  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
 62 a header that is not ASCII breaks the reading of an answer | hook0/hook0, f8c1659f
-  transport/answers: bytes of any kind in headers can be stored
+  worker/transport/answers: bytes of any kind in headers can be stored
 64 the body of a 204 is read as the next answer | encode/httpx#1474
-  transport/answers: a body that nobody expected poisons nothing
+  worker/transport/answers: a body that nobody expected poisons nothing
 65 a malformed header is an exception | encode/httpx#1363
-  transport/answers: a line that is no header hides none of the others
-  transport/answers: a head beyond all measure or sense is a bad response
+  worker/transport/answers: a line that is no header hides none of the others
+  worker/transport/answers: a head beyond all measure or sense is a bad response
 66 a redirect is followed, or taken for a success | sourcegraph/sourcegraph-public-snapshot#46346
-  transport/answers: no redirect is followed
+  worker/transport/answers: no redirect is followed
 68 proxies and passwords of the environment are used | psf/requests#3929
-  transport/connections: no proxy netrc or environment has a say
+  worker/transport/connections: no proxy netrc or environment has a say
 69 an odd host name is an exception deep in the client | psf/requests#5744
-  unit/endpoints: what is no url of an endpoint is refused
-  transport/connections: a url that should never have been stored is refused
+  subscriptions/urls: what is no url of an endpoint is refused
+  worker/transport/connections: a url that should never have been stored is refused
 71 a line end in a header's value makes another header | rmyndharis/OpenWA#403
-  unit/custom_headers: values that cannot be sent as they are are refused
-  unit/custom_headers: names that are no tokens are refused
+  subscriptions/custom_headers: values that cannot be sent as they are are refused
+  subscriptions/custom_headers: names that are no tokens are refused
 72 a header of one's own replaces the signature, or the length | open-mercato/open-mercato#2922
-  unit/custom_headers: reserved headers are refused in any case
+  subscriptions/custom_headers: reserved headers are refused in any case
 73 an invalid header that was stored earlier ends the worker | hook0/hook0, cf2e3ab6
-  postgres/sending/worker: what was written past the checks is refused when it is sent
+  worker/worker: what was written past the checks is refused when it is sent
 77 a private address slips through in another form | documenso/documenso#2901
-  unit/endpoints: hosts that hide or cannot be looked up are refused
+  subscriptions/urls: hosts that hide or cannot be looked up are refused
 78 of several addresses only the first is checked | VibeNVR#297
-  transport/names: one forbidden address refuses the whole answer
+  worker/transport/names: one forbidden address refuses the whole answer
 80 nobody ever tried whether certificates are checked | postel-sh/postel#128
-  transport/tls: a certificate out of order is refused
-  transport/tls: old versions of tls are refused
-  transport/tls: what does not speak tls gets no payload
+  worker/transport/tls: a certificate out of order is refused
+  worker/transport/tls: old versions of tls are refused
+  worker/transport/tls: what does not speak tls gets no payload
 
 # Payloads, signatures and keys
 
 81 storing a payload changes it, and so its signature | hookdeck/outpost#718
-  postgres/sending/worker: bytes arrive as they were published
+  worker/worker: bytes arrive as they were published
 83 NaN is accepted, and refused by receivers | salesagent#2084
-  api/bad_input: bad input is refused
+  dashboard/api/bad_input: bad input is refused
 84 one form of a payload is signed, and another sent | attendee#227
-  acceptance/real_input: every byte arrives signed and what failed arrives after a bulk replay
+  system/acceptance/real_input: every byte arrives signed and what failed arrives after a bulk replay
 85 lengths are counted in letters | octokit#1155
-  unit/signing: every text body verifies
-  unit/verify: the libraries judge alike
+  subscriptions/signing: every text body verifies
+  receiver/verify: the libraries judge alike
 87 very small payloads have wrong signatures | svix/svix-webhooks#742
-  unit/signing: every text body verifies
-  postgres/publishing/publish_sql: what is at the border is taken in
+  subscriptions/signing: every text body verifies
+  publishing/publish_sql: what is at the border is taken in
 89 an old secret signs on after its time | svix/svix-webhooks#614
-  postgres/configuration/subscriptions: rotation keeps the old secret signing for the overlap
-  postgres/sending/signatures_sent: it is accepted throughout a double rotation
+  subscriptions/subscriptions: rotation keeps the old secret signing for the overlap
+  worker/sending/signatures_sent: it is accepted throughout a double rotation
 91 a retry is signed with the secret of its first attempt | ay-framework#407
-  postgres/sending/changing_keys: a pending retry is signed with the secrets of its own moment
+  worker/sending/changing_keys: a pending retry is signed with the secrets of its own moment
 92 a new key leaves some tables unreadable | windmill-labs/windmill#11218
   cli/keys: everything opens with the new keys alone
   cli/keys: a rotation that was killed is run again
 93 without a key, one from the source is used | textbee/textbee#316
-  unit/settings: what a program needs is asked for at once and says how to make it
-  unit/settings: a secret file that others can read is refused
+  settings/settings: what a program needs is asked for at once and says how to make it
+  settings/settings: a secret file that others can read is refused
 94 a missing key is taken for a failure of the endpoint | paytaca/watchtower-cash#460
-  postgres/sending/worker: a missing key releases and the key delivers
-  postgres/sending/changing_keys: without its key a delivery waits and uses no attempt
+  worker/worker: a missing key releases and the key delivers
+  worker/sending/changing_keys: without its key a delivery waits and uses no attempt
 96 a payload is converted on its way | frain-dev/convoy, dispatcher.go
-  api/ingest: the content type is kept as it was sent
-  postgres/sending/worker: bytes arrive as they were published
+  dashboard/api/ingest: the content type is kept as it was sent
+  worker/worker: bytes arrive as they were published
 
 # PostgreSQL as a queue
 
 97 two requests with one key both pass its check | frain-dev/convoy#2747
-  postgres/publishing/publish_races: fifty at once are one event
+  publishing/publish_races: fifty at once are one event
 99 a large payload does not fit the signal, and its insert fails | oban-bg/oban#791
-  postgres/sending/retry_cases: c99 neither size nor number keeps an event from its signal
+  worker/sending/retry_cases: c99 neither size nor number keeps an event from its signal
 100 the connection that listens is lost, and the worker sleeps on | QueueClassic/queue_classic#184
-  postgres/publishing/doorbell: a bell that is not heard is not trusted
-  postgres/servers/pooler: the bell does not listen through a pooler
+  publishing/notifications: a bell that is not heard is not trusted
+  store/pooler: the bell does not listen through a pooler
 101 an old transaction keeps dead rows, and claims get slow | NikolayS/pgque, benchmarks
-  chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows go and indexes stay under twice their size
 102 claims get slower with all that is finished | riverqueue/river#59
-  postgres/leases/plans: no plan reads a table or a whole index
+  worker/leases/plans: no plan reads a table or a whole index
 103 a key means another event after a while, without a word | hookdeck/outpost#520
-  postgres/publishing/publish_races: a key is free again once its event is removed
+  publishing/publish_races: a key is free again once its event is removed
 
 # Replays and history
 
 104 a bulk action takes more than was filtered | bensheldon/good_job#578
-  postgres/bulk/requeue: all that match are sent again and nothing else
+  deliveries/bulk/requeue: all that match are sent again and nothing else
 106 a bulk action takes one page only | oban-bg/oban#1104
-  browser/replay: all that match are replayed behind an exact count
+  system/browser/replay: all that match are replayed behind an exact count
 108 a replay that is pressed twice sends twice | Xconfess/Xconfess#885
-  postgres/bulk/operators: pressed twice it is replayed once and says by whom
-  postgres/bulk/operators: two operators at once replay a delivery once
-  postgres/bulk/replay_step: started twice it is one replay
+  deliveries/single_actions: pressed twice it is replayed once and says by whom
+  deliveries/single_actions: two operators at once replay a delivery once
+  deliveries/bulk/replay_step: started twice it is one replay
 110 a bulk replay delays what is new | Hookdeck, bulk retry
-  postgres/leases/claims: replays get a fifth and the live ones the rest
-  postgres/bulk/replay_step: the rate is that of each subscription
+  worker/leases/claims: replays get a fifth and the live ones the rest
+  deliveries/bulk/replay_step: the rate is that of each subscription
 112 a timeline counts on after its end, or counts twice | riverqueue/riverui#364
-  unit/segments: the parts follow each other and fill the time
+  deliveries/segments: the parts follow each other and fill the time
 114 a filter by time is off by the reader's zone | rails/mission_control-jobs#278
-  browser/pages: c114 a time that is shown filters by that moment
-  unit/filters: a moment without an offset is utc
+  system/browser/pages: c114 a time that is shown filters by that moment
+  deliveries/filters: a moment without an offset is utc
 115 text from outside runs as a script | CVE-2024-32887, Sidekiq
-  dashboard/pages: hostile text is shown and not run
-  dashboard/hostile_answers: any bytes of an answer are kept and shown as text
-  dashboard/dlq: no cell is a formula
+  dashboard/views/pages: hostile text is shown and not run
+  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
+  dashboard/views/dlq: no cell is a formula
 116 a refresh puts another row under the question that is open | sidekiq/sidekiq#6768
-  browser/selection: c116 what comes in changes neither the question nor whom it is about
+  system/browser/selection: c116 what comes in changes neither the question nor whom it is about
 117 open tabs use up the connections of the browser, and pages hang | bigskysoftware/htmx#2510
-  browser/streams: c117 a dozen tabs are opened and looked through
+  system/browser/streams: c117 a dozen tabs are opened and looked through
 118 open streams use up the threads of the server | benoitc/gunicorn#1186
-  browser/streams: the others are refused and poll and pages answer
+  system/browser/streams: the others are refused and poll and pages answer
 120 a search through all errors takes the dashboard down | bensheldon/good_job#1769
-  dashboard/search: what is nothing says what was looked at
-  dashboard/database_away: a slow query is stopped and says what to do
+  dashboard/views/search: what is nothing says what was looked at
+  dashboard/server/database_away: a slow query is stopped and says what to do
 122 an attempt shows today's URL, and not its own | frain-dev/convoy#2793
-  postgres/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
+  worker/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
 123 retention empties one table, and others grow | svix/svix-webhooks#1933
-  postgres/erasing/retention: what is finished and old goes with all that belongs to it
+  history/retention: what is finished and old goes with all that belongs to it
 124 what was erased lives on in copies | the-momentum/open-wearables#1610
-  postgres/erasing/erasure: payload and answers go and the trail stays
+  history/erasure: payload and answers go and the trail stays
 126 a number falls below nothing, and becomes a huge one | hook0/hook0, 59bbe4e9
   dashboard/metrics: c126 no number falls below nothing
 127 each scrape reads a whole table | frain-dev/convoy#2807
-  postgres/lists/list_plans: c127 a scrape reads neither a table nor all that is dead
+  history/list_plans: c127 a scrape reads neither a table nor all that is dead
 128 one row that cannot be replayed stops all, and is not named | riverqueue/riverui#623
-  postgres/bulk/requeue: rows that left their state are skipped and later ones left alone
+  deliveries/bulk/requeue: rows that left their state are skipped and later ones left alone
 129 a button that does not fit the state is a crash | bensheldon/good_job#1624
-  postgres/bulk/operators: what is on its way is not replayed
-  dashboard/actions: what changed meanwhile is said
+  deliveries/single_actions: what is on its way is not replayed
+  dashboard/views/actions: what changed meanwhile is said
 131 history can be edited, and actions leave no trace | Pulsefy/Soter#945
-  acceptance/refusals: neither superuser nor worker can falsify a delivery
-  postgres/bulk/operators: every action is logged once and none that was refused
+  system/acceptance/refusals: neither superuser nor worker can falsify a delivery
+  deliveries/single_actions: every action is logged once and none that was refused
 """)
 """By what it is about; a note says where it was seen."""

@@ -20,7 +20,7 @@ TUTORIAL = list(steps((ROOT / "docs/tutorial.md").read_text(encoding="utf-8")))
 INCIDENT_STORIES = re.compile(
     r"^## (Their outage|Our outage|A bad deploy)$(.*?)(?=^## )", re.MULTILINE | re.DOTALL
 )
-"""The sections that tests/postgres/outages/test_incident_guide.py types, on a moved clock."""
+"""The sections that tests/worker/outages/test_incident_guide.py types, on a moved clock."""
 
 
 def guide(name):

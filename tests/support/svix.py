@@ -1,4 +1,4 @@
-"""A server with the reading routes of Svix's API. ``tests/languages`` has Svix's SDKs read it."""
+"""A server with the reading routes of Svix's API. ``languages`` has Svix's SDKs read it."""
 
 import json
 import re

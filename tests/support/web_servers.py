@@ -12,7 +12,7 @@ from jinja2 import Template
 from support.ports import free_port
 from support.waiting import eventually
 
-RECEIVERS = Path(__file__).parents[1] / "wire" / "receivers"
+RECEIVERS = Path(__file__).parents[1] / "system/wire/receivers"
 PROXIES = {
     "nginx": ["nginx", "-e", "stderr", "-c"],
     "apache": ["apache2", "-DFOREGROUND", "-f"],

@@ -1,4 +1,4 @@
-"""The test message, by button and by API. tests/postgres/health/test_mail.py sends it."""
+"""The test message, by button and by API. tests/health/test_mail.py sends it."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from support.installation import Fencepost
 from support.waiting import eventually
 
 PAGE = ROOT / "docs/guides/publishing.md"
-# The trigger's block has its own test, tests/guest/test_recipes.py.
+# The trigger's block has its own test, tests/system/guest/test_recipes.py.
 BLOCKS = re.findall(
     r"```(python|sql|js|diff)\n(?!CREATE FUNCTION)(.*?)```",
     PAGE.read_text(encoding="utf-8"),

@@ -18,7 +18,7 @@ from xml.etree import ElementTree as ET
 
 from support.catalogue import FAULTS, TESTS, Test
 
-NEEDS_ROOT: Final = "hosts"
+NEEDS_ROOT: Final = "system/hosts"
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ def run(tests: Iterable[Test], seed: int) -> Mapping[Test, Run]:
 
 
 def _folder(test: Test) -> str:
-    return test.path.partition("/")[0]
+    return test.path.rpartition("/")[0]
 
 
 def _read(report: Path) -> Iterator[tuple[Test, Run]]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from soak import Account, main, soak
+from system.soak.single import Account, main, soak
 
 SEED = int(os.environ.get("TEST_SEED", "11"))
 

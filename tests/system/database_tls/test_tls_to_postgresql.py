@@ -27,8 +27,6 @@ from support.factories import subscribe
 from support.programs import Program
 from support.receiver import Receiver
 
-pytestmark = pytest.mark.postgres
-
 HOST: Final = "db.test"
 ADDRESS: Final = "127.54.32.1"
 """Of this machine, and nobody's else: the port can be the usual one."""

@@ -16,7 +16,7 @@ DOCUMENT = ROOT / "docs" / "openapi.json"
 
 
 def typescript(run, copy_of, url):
-    folder = copy_of("tests/languages/node")
+    folder = copy_of("tests/system/languages/node")
     run("npx", "openapi-typescript", f"{url}/openapi.json", "-o", "schema.d.ts", cwd=folder)
     strict = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck")
     run("npx", "tsc", *strict, "client.ts", cwd=folder)
@@ -24,7 +24,7 @@ def typescript(run, copy_of, url):
 
 
 def go(run, copy_of, _url):
-    folder = copy_of("tests/languages/go")
+    folder = copy_of("tests/system/languages/go")
     # `go tool` ignores GOFLAGS, and would compile the standard library once more.
     code = run("go", "run", GO_GENERATOR, "-package", "api", DOCUMENT, cwd=folder)
     (folder / "api").mkdir()
@@ -34,7 +34,7 @@ def go(run, copy_of, _url):
 
 
 def java(run, copy_of, _url):
-    folder, maven = copy_of("tests/languages/java"), ("mvn", "--quiet", "--batch-mode")
+    folder, maven = copy_of("tests/system/languages/java"), ("mvn", "--quiet", "--batch-mode")
     run(*maven, "dependency:copy", f"-Dartifact={GENERATOR}", "-DoutputDirectory=.", cwd=folder)
     (jar,) = folder.glob("*.jar")
     run("java", "-jar", jar, "generate", "-g", "java", "-i", DOCUMENT, "-o", "api", cwd=folder)

@@ -84,7 +84,7 @@ def test_rails_reads_events_rolls_them_back_and_truncates_them(
 def test_node_reads_events_and_rolls_them_back(db_url, plain_server, shell, copy_of):
     test, commands = blocks("Node with dbmate")
     url = host.as_login(plain_server.superuser_url("node"), "shop")
-    app = copy_of("tests/languages/dbmate")
+    app = copy_of("tests/system/languages/dbmate")
     (app / "billing.test.js").write_text(test)
     shell("node_modules/.bin/dbmate --no-dump-schema migrate", app, DATABASE_URL=db_url)
 

@@ -40,7 +40,9 @@ def test_those_of_github_and_shopify(send, run, copy_of, scheme, header, secret)
         "body": BODY,
     }
     cases = [case, case | {"body": BODY + " "}, case | {"secret": "other"}]
-    said = run("node", "verify.js", cwd=copy_of("tests/languages/node"), stdin=json.dumps(cases))
+    said = run(
+        "node", "verify.js", cwd=copy_of("tests/system/languages/node"), stdin=json.dumps(cases)
+    )
     assert json.loads(said) == [True, False, False]
 
 
@@ -103,7 +105,7 @@ def test_go_playgrounds_receivers(
     def parse(secret):
         request = {"method": got.method, "headers": dict(got.headers), "body": got.body.decode()}
         given = json.dumps(request | {"product": product, "secret": secret})
-        return run("go", "run", ".", cwd=copy_of("tests/languages/go-receiver"), stdin=given)
+        return run("go", "run", ".", cwd=copy_of("tests/system/languages/go-receiver"), stdin=given)
 
     fencepost = Commands(environ, db_url)
     with Receiver() as receiver:

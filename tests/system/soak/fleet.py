@@ -35,13 +35,13 @@ from fencepost.store import fleet
 from fencepost.store.access import accounts
 from fencepost.store.configuration.tenants import create_tenant
 from fencepost.store.connections import connect
-from soak import BATCH, Account, flaky_receiver, main, wait_for_room, wait_until_done
 from support.dashboard import Api
 from support.factories import subscribe
 from support.fleet import Servers, make_template
 from support.invariants import broken_on_the_wire
 from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, RandomFaults, environ_of
 from support.waiting import eventually
+from system.soak.single import BATCH, Account, flaky_receiver, main, wait_for_room, wait_until_done
 
 FIRST_FAULTS = {"a": (CRASH, KILL), "b": (ABSENCE, CUT), "c": (FREEZE, CRASH)}
 """The nodes, with the faults that even the shortest run has."""

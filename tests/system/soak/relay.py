@@ -21,8 +21,11 @@ from contextlib import ExitStack, suppress
 import psycopg
 
 from fencepost.encryption.keyring import Keyring
-from soak import Account, flaky_receiver, main, wait_until_done
-from soak_fleet import (
+from support.fleet import Servers, make_template
+from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
+from support.relay import Application
+from support.switchover import ServerPair
+from system.soak.fleet import (
     CONFIGURATION,
     MIN_SECONDS,
     PATIENCE,
@@ -31,10 +34,7 @@ from soak_fleet import (
     judge_arrivals,
     read_nodes,
 )
-from support.fleet import Servers, make_template
-from support.random_faults import ABSENCE, CRASH, CUT, FREEZE, KILL, SWITCHOVER, RandomFaults
-from support.relay import Application
-from support.switchover import ServerPair
+from system.soak.single import Account, flaky_receiver, main, wait_until_done
 
 KEEP_SECONDS = {"billing": 0, "shipping": 5}
 """The sources, and how long each keeps its relayed rows."""

@@ -12,7 +12,6 @@ from pathlib import Path
 from support import ROOT
 from support.containers import bootstrap, run_step
 
-CLONE = ROOT
 SUITE = "trixie"
 PACKAGES = (
     "linux-image-cloud-amd64 systemd-sysv udev dbus iproute2 procps ca-certificates openssl curl"
@@ -22,13 +21,13 @@ PACKAGES = (
 
 def build() -> Path:
     """Return a folder with ``disk``, ``vmlinuz`` and ``initrd.img``. It is kept in the venv."""
-    project = tomllib.loads((CLONE / "pyproject.toml").read_text())
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     wanted = "\n".join(
         project["build-system"]["requires"]
         + project["project"]["dependencies"]
         + project["project"]["optional-dependencies"]["server"]
     )
-    pins = (CLONE / "constraints.txt").read_text()
+    pins = (ROOT / "constraints.txt").read_text()
     cache = Path(sys.prefix, "systemd")
     folder = cache / hashlib.sha256(f"{SUITE}{PACKAGES}{wanted}{pins}".encode()).hexdigest()[:12]
     if (folder / "disk").exists():

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from systemd.image import CLONE
+from support import ROOT
 
 _KVM = ("-accel", "kvm", "-cpu", "host", "-smp", "2")
 # The clock counts instructions, so that a slow host trips no timeout in the machine.
@@ -68,7 +68,9 @@ def boot(image: Path, folder: Path) -> Iterator[Machine]:
                 machine.expect("# ", seconds)
             except (TimeoutError, EOFError):
                 continue  # KVM is missing, or opens and does not work, as in some virtual machines
-            machine.type("tar xf /dev/vdb -C /root; exec bash /root/*/tests/systemd/shell.sh")
+            machine.type(
+                "tar xf /dev/vdb -C /root; exec bash /root/*/tests/system/systemd/shell.sh"
+            )
             machine.expect("@ready\n")
             machine.eventually("systemctl is-active multi-user.target")
             yield machine
@@ -78,10 +80,10 @@ def boot(image: Path, folder: Path) -> Iterator[Machine]:
 
 def _pack_clone(target: Path) -> None:
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    names = subprocess.check_output(command, cwd=CLONE, text=True).split("\0")[:-1]
+    names = subprocess.check_output(command, cwd=ROOT, text=True).split("\0")[:-1]
     with tarfile.open(target, "w") as archive:
-        for name in filter(lambda name: os.path.lexists(CLONE / name), names):
-            archive.add(CLONE / name, f"fencepost/{name}", recursive=False)
+        for name in filter(lambda name: os.path.lexists(ROOT / name), names):
+            archive.add(ROOT / name, f"fencepost/{name}", recursive=False)
 
 
 @contextmanager

@@ -7,8 +7,8 @@ import textwrap
 
 import pytest
 
-from systemd import image
-from systemd.machine import boot
+from system.systemd import image
+from system.systemd.machine import boot
 
 SECRET = "what-the-dots-stand-for"
 WORKERS = "fencepost-worker@1 fencepost-worker@2"
@@ -20,7 +20,7 @@ CURL = f"curl -sS --fail-with-body --cacert {CA} -b /run/cookies -c /run/cookies
 
 def blocks(heading, page="production"):
     """Return the code blocks of a section."""
-    text = (image.CLONE / f"docs/guides/{page}.md").read_text().replace("…", SECRET)
+    text = (image.ROOT / f"docs/guides/{page}.md").read_text().replace("…", SECRET)
     section = re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", text, re.MULTILINE | re.DOTALL)[1]
     return [textwrap.dedent(code) for code in re.findall(r"```\w+\n(.*?) *```", section, re.DOTALL)]
 
@@ -41,11 +41,11 @@ def machine(tmp_path_factory):
     secret, sign_on, _ = blocks("Set it up", "single-sign-on")
     client_id = re.search(r"CLIENT_ID=(\w+)", sign_on)[1]
     with boot(image.build(), tmp_path_factory.mktemp("machine")) as machine:
-        machine.run(f"cd ~/fencepost && bash tests/systemd/surroundings.sh {SECRET}")
+        machine.run(f"cd ~/fencepost && bash tests/system/systemd/surroundings.sh {SECRET}")
         machine.run(install)
         machine.run(
             "systemd-run -u neighbours -E PYTHONPATH=$PWD/tests /opt/fencepost/bin/python"
-            f" -m systemd.neighbours {client_id} {SECRET}"
+            f" -m system.systemd.neighbours {client_id} {SECRET}"
         )
         machine.run(settings + tls + secret + append("fencepost.conf", sign_on))
         # What this network asks for: private addresses, its own CA, and nginx.

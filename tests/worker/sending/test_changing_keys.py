@@ -24,7 +24,7 @@ from support.signatures import REFUSALS, VERIFIERS
 from support.waiting import eventually
 from support.workers import WorkerThread
 
-pytestmark = [pytest.mark.postgres, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 OLD, NEW = Keyring.generate_key_setting(), Keyring.generate_key_setting()
 OLD_ENDPOINT, NEW_ENDPOINT = Keyring.generate_key_setting(), Keyring.generate_key_setting()

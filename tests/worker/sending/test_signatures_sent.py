@@ -20,8 +20,6 @@ from support.signatures import VERIFIERS
 from support.waiting import eventually
 from support.workers import WorkerThread
 
-pytestmark = pytest.mark.postgres
-
 BODIES = (b'{"b":1,  "a":1.10}\n', '"é"'.encode(), b"", bytes(range(256)))
 
 
