@@ -1,4 +1,4 @@
-"""The dashboard's application on a database of the test's own, and people who are logged in."""
+"""Fixtures: the dashboard's application on the test's database, and logged-in clients."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def app(make_app: Callable[..., Flask]) -> Flask:
 
 @pytest.fixture
 def source(app: Flask) -> DatabaseChangePoller:
-    """What the hub of a live process reads."""
+    """The change poller that feeds the stream hub."""
     with app.app_context():
         return DatabaseChangePoller(db.engine)
 
@@ -73,7 +73,7 @@ def admin(as_role: Callable[[str], FlaskClient]) -> FlaskClient:
 
 @pytest.fixture
 def token() -> Callable[[FlaskClient], str]:
-    """The form token of a client's pages."""
+    """Read a client's CSRF token from one of its pages."""
 
     def read(client: FlaskClient) -> str:
         page = client.get("/login" if not client.get_cookie("fencepost_session") else "/replays")
@@ -86,7 +86,7 @@ def token() -> Callable[[FlaskClient], str]:
 
 @pytest.fixture
 def post(token: Callable[[FlaskClient], str]) -> Callable[..., Any]:
-    """Send a form as its page would."""
+    """Post a form with the client's CSRF token."""
 
     def send(client: FlaskClient, path: str, **fields: object) -> Any:
         return client.post(path, data={"csrf_token": token(client), **fields})
@@ -96,7 +96,7 @@ def post(token: Callable[[FlaskClient], str]) -> Callable[..., Any]:
 
 @pytest.fixture
 def draft(post: Callable[..., Any]) -> Callable[..., str]:
-    """Order a bulk action of dead letters; gives the address of its question."""
+    """Draft a bulk action on dead letters, and return the draft's URL."""
 
     def send(client: FlaskClient, things: str = "replays", **scope: object) -> str:
         answer = post(client, f"/{things}", all="1", state="dlq", discarded="0", **scope)

@@ -1,6 +1,6 @@
-"""What is said about an endpoint's events stays true where two features meet.
+"""An incident's account of missing events stays correct where two features interact.
 
-The simulation looks for such cases by chance. These are the ones that were once wrong.
+The simulation searches for such cases at random. These are regression tests for known ones.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def recover(records, sub, after=1000):
 
 
 def deliver_all(records):
-    """Return how many events have arrived."""
+    """Deliver every pending delivery, and return their number."""
     track(records.conn)
     records.requeue()
     waiting = "SELECT id FROM webhook_deliveries WHERE next_attempt_at IS NOT NULL"
@@ -92,7 +92,7 @@ def review(records, *times):
 
 
 def leave_20_passed_by(api, records, sub, *, turned_on_after=0):
-    """Let a 410 turn it off, and repair all but what has passed it by. Return the incident."""
+    """Recover from a 410 with 20 events missed while off. Return the incident's URL."""
     url = answer_410(records, sub)
     publish(records, 20)
     pass_time(records.conn, turned_on_after)
@@ -122,7 +122,7 @@ def finish_discards(records):
 
 @pytest.fixture
 def new_mail(api, records, db_url, keyring):
-    """Returns what a worker now queues for acme's contact."""
+    """Runs the notices step, and returns the mail that it queued for acme's contact."""
     api.call("POST", "/tenants", json={"tenant": "acme", "contacts": ["ops@acme.test"]})
 
     def queue():
@@ -138,7 +138,7 @@ def button(page, verb):
     return next((form for form in forms_of(page) if form.action.endswith(verb)), None)
 
 
-def test_a_button_does_not_lift_a_pause_by_hand(api, operator, records, sub):
+def test_send_missing_does_not_resume_a_manually_paused_subscription(api, operator, records, sub):
     records.dead(sub, 24)
     recover(records, sub)
     url = latest_incident(records)
@@ -156,7 +156,7 @@ def test_a_button_does_not_lift_a_pause_by_hand(api, operator, records, sub):
     assert api.get(f"/subscriptions/{sub}")["state"] == "paused"
 
 
-def test_a_button_asks_again_with_the_new_number(api, operator, records, sub):
+def test_send_missing_asks_again_when_the_count_has_grown(api, operator, records, sub):
     url = answer_410(records, sub)
     offered = button(operator.get(url).text, "send-missing")
     assert offered.label == "Resume and send 1 event"
@@ -191,7 +191,7 @@ def test_a_tenants_resume_discards_only_what_it_would_send(api, records, sub):
     assert [each["subscription_id"] for each in discarded] == [str(other)] * 2
 
 
-def test_erased_events_are_counted_apart_and_can_be_closed(api, operator, records, sub):
+def test_erased_events_are_counted_separately_and_can_be_discarded(api, operator, records, sub):
     dead = records.dead(sub, 6)
     recover(records, sub)
     for id_ in dead[:3]:
@@ -215,7 +215,7 @@ def test_erased_events_are_counted_apart_and_can_be_closed(api, operator, record
     assert "not all events arrived: 3 were erased" in closed["summary"]
 
 
-def test_a_dead_letter_from_after_the_recovery_is_missing(api, records, sub):
+def test_dead_letter_after_the_recovery_counts_as_missing(api, records, sub):
     first = records.dead(sub, 2)
     recover(records, sub, after=100)
     records.dead(sub, 1)
@@ -228,7 +228,7 @@ def test_a_dead_letter_from_after_the_recovery_is_missing(api, records, sub):
     assert incident["stage"] == "recovered"
 
 
-def test_the_customer_is_told_what_was_cancelled(api, records, sub, new_mail):
+def test_recovery_mail_counts_the_events_discarded_on_resume(api, records, sub, new_mail):
     url = answer_410(records, sub)
     assert new_mail()
     records.deliveries(sub, 20)
@@ -245,7 +245,7 @@ def test_the_customer_is_told_what_was_cancelled(api, records, sub, new_mail):
     assert any("discarded 20 events" in each["summary"] for each in api.get(url)["timeline"])
 
 
-def test_what_passed_an_endpoint_by_is_counted_listed_and_fetched(app, api, operator, records):
+def test_events_missed_while_off_are_counted_listed_and_backfilled(app, api, operator, records):
     sub = records.subscription("erp", tenant="acme", off_when_gone=True).id
     records.subscription("crm", tenant="acme")
     url = answer_410(records, sub)
@@ -269,13 +269,13 @@ def test_what_passed_an_endpoint_by_is_counted_listed_and_fetched(app, api, oper
     assert api.get(url)["account"].items() >= {"waiting": 21, "passed_by": 0}.items()
 
 
-def test_the_list_of_events_opens_if_one_has_passed_every_endpoint_by(api, viewer, records, sub):
+def test_event_list_shows_an_event_whose_only_endpoint_was_off(api, viewer, records, sub):
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     publish(records, 1)
     assert "was turned off" in viewer.get("/events").text
 
 
-def test_the_operator_hears_once_that_a_410_turned_it_off(api, records, environ, db_url):
+def test_subscription_turned_off_by_a_410_alerts_the_operator_once(api, records, environ, db_url):
     sub = records.subscription("erp", off_when_gone=True).id
     answer_410(records, sub)
     heard = []
@@ -296,9 +296,7 @@ def test_a_healthy_subscription_has_no_current_failure(viewer, records, sub):
     assert ("Healthy" in page, "HTTP 404" in page) == (True, False)
 
 
-def test_a_resumed_endpoint_keeps_failing_only_once_it_has_failed_again(
-    api, records, sub, new_mail
-):
+def test_resumed_endpoint_gets_no_failing_mail_before_a_new_failure(api, records, sub, new_mail):
     make_failing(records, sub)
     for verb in ("pause", "resume"):
         api.post(f"/subscriptions/{sub}/{verb}")
@@ -314,7 +312,9 @@ def test_a_backfill_says_that_the_filter_may_leave_events_out(operator, post, re
     assert button(operator.get(draft).text, "start").label == "Send up to 2"
 
 
-def test_a_later_incident_tells_what_was_given_up_in_it(api, records, fickle, new_mail):
+def test_later_incidents_mail_counts_discarded_events_of_an_earlier_off_period(
+    api, records, fickle, new_mail
+):
     leave_20_passed_by(api, records, fickle)
     review(records, 5000)
     make_failing(records, fickle)
@@ -327,7 +327,7 @@ def test_a_later_incident_tells_what_was_given_up_in_it(api, records, fickle, ne
     assert "20 that passed it by were given up by us." in new_mail()[-1]
 
 
-def test_what_was_given_up_is_told_after_retention_has_deleted_it(api, records, fickle):
+def test_summary_counts_discarded_events_after_retention_deletes_them(api, records, fickle):
     url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
     api.post(f"{url}/discard-missing")
     review(records, 10 * DAY + 200, 31 * DAY)
@@ -337,7 +337,7 @@ def test_what_was_given_up_is_told_after_retention_has_deleted_it(api, records, 
     assert "20 that passed it by were given up" in incident["summary"]
 
 
-def test_what_passed_by_stays_counted_if_its_type_is_dropped(api, records, fickle):
+def test_events_missed_while_off_stay_counted_if_their_type_is_unsubscribed(api, records, fickle):
     url = leave_20_passed_by(api, records, fickle)
     api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
     review(records, 200, 9000)
@@ -348,7 +348,7 @@ def test_what_passed_by_stays_counted_if_its_type_is_dropped(api, records, fickl
     assert api.post(f"{url}/send-missing")["backfills"][0]["eligible"] == 20
 
 
-def test_what_passed_by_is_told_as_erased_or_as_lost_with_its_endpoint(api, records, fickle):
+def test_summary_counts_events_missed_while_off_after_erasure_and_removal(api, records, fickle):
     url = leave_20_passed_by(api, records, fickle)
     api.post(f"/events/{api.get(f'/events?passed_by={fickle}')['data'][0]['id']}/erase")
     assert api.get(url)["summary"].endswith("missed 19 events; 1 was erased by token ci admin")
@@ -357,7 +357,7 @@ def test_what_passed_by_is_told_as_erased_or_as_lost_with_its_endpoint(api, reco
     assert api.get(url)["summary"] == "acme/erp was removed; 20 events never arrived"
 
 
-def test_what_0_5_0_has_settled_too_early_is_taken_back(api, records, fickle):
+def test_incident_settled_too_early_by_0_5_0_is_reopened(api, records, fickle):
     url = leave_20_passed_by(api, records, fickle)
     records.conn.execute("UPDATE webhook_incidents SET settled_at = fencepost_now()")
     assert api.get(url)["account"]["missing"] == 20
@@ -378,7 +378,7 @@ def test_an_erased_event_that_waits_for_a_retry_can_be_discarded(api, records, s
     ("limit", "used", "state", "waiting"),
     [(1, 0, "active", 21), (1, 1, "off", 0), (2, 1, "off", 0), (3, 1, "active", 21)],
 )
-def test_a_customers_last_replay_does_all_or_nothing(
+def test_send_missing_at_the_hourly_replay_limit_is_all_or_nothing(
     make_app, api, records, fickle, limit, used, state, waiting
 ):
     customer = portal_client(make_app(tenant_replays_per_hour=limit), records)
@@ -392,7 +392,7 @@ def test_a_customers_last_replay_does_all_or_nothing(
     assert api.get(url)["account"]["waiting"] == waiting
 
 
-def test_an_operators_discard_is_not_the_customers_despite_their_names(app, api, records, sub):
+def test_timeline_tells_operator_from_customer_when_token_names_are_equal(app, api, records, sub):
     with records.conn.transaction():
         _, token = create_token(records.conn, "ci admin", role="customer", actor="x", tenant="acme")
     customer = Api(app.test_client(), {"admin": token})
@@ -408,7 +408,7 @@ def test_an_operators_discard_is_not_the_customers_despite_their_names(app, api,
     assert {"You cancelled 3 events", "We cancelled 2 events"} <= set(lines)
 
 
-def test_pressing_too_early_goes_on_with_the_same_incident(api, records, fickle):
+def test_another_410_after_send_missing_continues_the_same_incident(api, records, fickle):
     url = answer_410(records, fickle)
     for _ in range(2):
         assert api.post(f"{url}/send-missing")["resumed"]
@@ -418,7 +418,7 @@ def test_pressing_too_early_goes_on_with_the_same_incident(api, records, fickle)
     assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
 
 
-def test_a_late_answer_begins_no_second_incident(api, records, fickle):
+def test_late_response_after_a_410_opens_no_second_incident(api, records, fickle):
     records.attempt(slow := records.claim(records.deliveries(fickle)[0]))
     answer_410(records, fickle)
     records.settle(slow, 503)
@@ -426,7 +426,7 @@ def test_a_late_answer_begins_no_second_incident(api, records, fickle):
     assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
 
 
-def test_turning_it_off_on_purpose_leaves_a_settled_incident_alone(api, records, sub):
+def test_manually_turning_a_subscription_off_reopens_no_settled_incident(api, records, sub):
     make_failing(records, sub)
     deliver_all(records)
     review(records, 100)
@@ -448,7 +448,7 @@ def test_an_incident_is_settled_when_its_subscription_goes_to_a_tenant(api, reco
     assert incident["summary"].endswith("was given to a tenant after it recovered")
 
 
-def test_what_a_filter_leaves_out_was_not_discarded(api, records, sub):
+def test_filtered_out_delivery_is_not_shown_as_discarded(api, records, sub):
     make_failing(records, sub)
     lease = records.claim(records.deliveries(sub)[0])
     outcome = filtered_out_settlement(SimpleNamespace(lease=lease), "payload.total > 100")
@@ -459,7 +459,7 @@ def test_what_a_filter_leaves_out_was_not_discarded(api, records, sub):
     ]
 
 
-def test_an_old_dead_letter_that_is_replayed_by_itself_counts_as_arrived(api, records, sub):
+def test_old_dead_letter_replayed_individually_counts_as_arrived(api, records, sub):
     (old,) = records.dead(sub, 1)
     recover(records, sub)
     make_failing(records, sub)
@@ -476,7 +476,9 @@ def press(client, url, verb="send-missing"):
     return form.label
 
 
-def test_addressed_events_alerts_and_those_of_a_slow_clock_are_fetched(operator, records, keyring):
+def test_send_missing_includes_addressed_internal_and_clock_skewed_events(
+    operator, records, keyring
+):
     sub = records.subscription(event_types=["a.*", "fencepost.*"], off_when_gone=True).id
     other = records.subscription(off_when_gone=True).id
     others_url = answer_410(records, other)
@@ -491,7 +493,9 @@ def test_addressed_events_alerts_and_those_of_a_slow_clock_are_fetched(operator,
     assert (press(operator, others_url), deliver_all(records)) == ("Turn on and send 3 events", 3)
 
 
-def test_what_passed_by_stays_counted_if_its_type_becomes_private(app, api, records, fickle):
+def test_events_missed_while_off_stay_counted_if_their_type_becomes_private(
+    app, api, records, fickle
+):
     url = leave_20_passed_by(api, records, fickle)
     api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
     page = portal_client(app, records).get(f"/portal{url}").text
@@ -500,7 +504,7 @@ def test_what_passed_by_stays_counted_if_its_type_becomes_private(app, api, reco
     assert "account-passed_by" not in page
 
 
-def test_a_private_type_passes_an_endpoint_by_only_while_it_is_granted(
+def test_private_type_counts_as_missed_only_while_the_tenant_has_access(
     api, operator, records, fickle
 ):
     url = answer_410(records, fickle)
@@ -515,7 +519,7 @@ def test_a_private_type_passes_an_endpoint_by_only_while_it_is_granted(
 
 @pytest.fixture
 def crowded(records, monkeypatch):
-    """An endpoint that is off, whose 20 events come after more of others' than a page searches."""
+    """An off endpoint whose 20 missed events follow more unrelated events than a page scans."""
     monkeypatch.setattr("fencepost.operations.accounts.MAX_COUNTED", 4)
     sub = records.subscription("erp", off_when_gone=True).id
     url = answer_410(records, sub)
@@ -524,7 +528,9 @@ def crowded(records, monkeypatch):
     return sub, url
 
 
-def test_other_tenants_events_do_not_make_a_button_send_more(api, operator, records, crowded):
+def test_send_missing_asks_again_if_other_tenants_events_capped_its_count(
+    api, operator, records, crowded
+):
     _, url = crowded
     offered = button(operator.get(url).text, "send-missing")
     assert offered.label == "Turn on and send at least 1 event"
@@ -536,7 +542,7 @@ def test_other_tenants_events_do_not_make_a_button_send_more(api, operator, reco
     assert api.get(url)["summary"] == "erp works again"
 
 
-def test_other_tenants_events_do_not_hide_what_was_given_up(api, records, crowded):
+def test_discard_missing_counts_exactly_despite_other_tenants_events(api, records, crowded):
     sub, url = crowded
     api.post(f"/subscriptions/{sub}/resume")
     recover(records, sub)
@@ -545,14 +551,14 @@ def test_other_tenants_events_do_not_hide_what_was_given_up(api, records, crowde
     assert api.get(url)["summary"].endswith("20 that passed it by were given up by token ci admin")
 
 
-def test_a_backfill_does_not_send_what_was_given_up_since(api, operator, records, fickle):
+def test_backfill_skips_events_discarded_after_it_started(api, operator, records, fickle):
     url = leave_20_passed_by(api, records, fickle)
     press(operator, url)
     assert press(operator, f"{url}/discard-missing", "discard-missing") == "Discard 20 events"
     assert deliver_all(records) == 0
 
 
-def test_a_second_press_sends_its_number_while_the_first_still_runs(operator, records, fickle):
+def test_second_send_missing_sends_its_count_while_the_first_still_runs(operator, records, fickle):
     url = answer_410(records, fickle)
     publish(records, 5)
     press(operator, url)
@@ -561,7 +567,7 @@ def test_a_second_press_sends_its_number_while_the_first_still_runs(operator, re
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 17 events", 17)
 
 
-def test_a_discard_that_was_undone_names_nobody(api, records, sub):
+def test_summary_omits_the_actor_of_a_discard_that_was_undone(api, records, sub):
     mistaken, *_ = records.dead(sub, 3)
     recover(records, sub, after=100)
     records.discard(mistaken)
@@ -574,7 +580,7 @@ def test_a_discard_that_was_undone_names_nobody(api, records, sub):
     assert summary.endswith("2 were discarded by token ci admin")
 
 
-def test_the_command_says_what_a_settled_incident_does_not_send(records, sub, environ, db_url):
+def test_send_missing_command_reports_events_missed_after_settling(records, sub, environ, db_url):
     incident = make_failing(records, sub)
     deliver_all(records)
     review(records, 100, 1100)
@@ -584,7 +590,7 @@ def test_the_command_says_what_a_settled_incident_does_not_send(records, sub, en
 
 
 @pytest.mark.usefixtures("sub")
-def test_apply_tells_a_customer_whose_events_no_longer_wait(new_mail, environ, db_url):
+def test_apply_mails_the_customer_about_pause_turn_off_and_resume(new_mail, environ, db_url):
     def apply(flags):
         entry = f"{{name: erp, tenant: acme, url: 'https://127.0.0.1/in', {flags}}}"
         Commands(environ, db_url).run("apply", "-f", "-", stdin=f"subscriptions: [{entry}]")
@@ -608,9 +614,7 @@ def test_quiet_days_after_a_resume_do_not_count_toward_a_pause(api, records, sub
         assert api.get(f"/subscriptions/{sub}")["state"] == state
 
 
-def test_a_customer_who_heard_that_events_wait_hears_once_that_they_fail(
-    api, records, sub, new_mail
-):
+def test_failure_after_a_resume_mails_the_customer_once(api, records, sub, new_mail):
     answer_410(records, sub)
     new_mail()
     api.post(f"/subscriptions/{sub}/resume")
@@ -645,7 +649,7 @@ def test_a_tenants_resume_closes_no_alert(api, records, sub):
     assert list(list_changes(740, 4000, 4020)) == []
 
 
-def test_a_success_that_0_5_0_has_tracked_ends_the_incident(api, records, fickle):
+def test_success_tracked_by_0_5_0_marks_the_incident_recovered(api, records, fickle):
     url = answer_410(records, fickle)
     api.post(f"/subscriptions/{fickle}/resume")
     records.send(records.deliveries(fickle)[0], 200)
@@ -654,7 +658,7 @@ def test_a_success_that_0_5_0_has_tracked_ends_the_incident(api, records, fickle
     assert api.get(url)["stage"] == "recovered"
 
 
-def test_an_incident_that_0_5_0_has_begun_takes_over_from_one_that_was_off(api, records, fickle):
+def test_incident_opened_by_0_5_0_inherits_events_missed_while_off(api, records, fickle):
     first = answer_410(records, fickle)
     publish(records, 20)
     api.post(f"/subscriptions/{fickle}/resume")
@@ -666,7 +670,7 @@ def test_an_incident_that_0_5_0_has_begun_takes_over_from_one_that_was_off(api, 
     assert deliver_all(records) == 22
 
 
-def test_what_awaits_its_fan_out_is_fetched_too(operator, records, fickle):
+def test_send_missing_includes_events_that_await_fan_out(operator, records, fickle):
     url = answer_410(records, fickle)
     records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 2 events", 1)
@@ -675,7 +679,7 @@ def test_what_awaits_its_fan_out_is_fetched_too(operator, records, fickle):
     assert deliver_all(records) == 1
 
 
-def test_what_a_source_hands_over_late_is_offered_and_mailed(
+def test_event_relayed_after_settling_is_mailed_as_missing_and_can_be_sent(
     api, records, fickle, new_mail, db_url
 ):
     answer_410(records, fickle)
@@ -706,7 +710,7 @@ def test_what_a_source_hands_over_late_is_offered_and_mailed(
     assert deliver_all(records) == 1
 
 
-def test_retention_does_not_make_lost_events_arrive(api, records, fickle):
+def test_summary_does_not_claim_that_events_deleted_by_retention_arrived(api, records, fickle):
     url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
     api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
     review(records, 10 * DAY + 200, 31 * DAY)
@@ -714,14 +718,14 @@ def test_retention_does_not_make_lost_events_arrive(api, records, fickle):
     assert api.get(url)["summary"] == "acme/erp works again"
 
 
-def test_a_removed_filter_brings_no_mail(records, sub, new_mail):
+def test_filter_failure_sends_no_mail_once_the_filter_is_removed(records, sub, new_mail):
     make_failing(records, sub)
     records.conn.execute("UPDATE webhook_incidents SET cause = 'filter_failed'")
     review(records, 700)
     assert new_mail() == []
 
 
-def test_no_pause_is_threatened_after_an_edit(api, records, sub, new_mail):
+def test_no_pause_warning_is_mailed_after_the_url_is_edited(api, records, sub, new_mail):
     make_failing(records, sub)
     review(records, 700)
     assert new_mail()
@@ -739,7 +743,7 @@ def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, fic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("off_when_gone", [False, True])
-def test_the_button_keeps_the_order(
+def test_send_missing_keeps_an_ordered_subscriptions_order(
     api, operator, records, settings, db_url, monkeypatch, off_when_gone
 ):
     monkeypatch.setattr("fencepost.operations.incidents._QUEUEING_TIMEOUT_SECONDS", 60)
@@ -758,7 +762,7 @@ def test_the_button_keeps_the_order(
         assert [int(each.body) for each in shop.wait_for(12)] == [0, *range(11)]
 
 
-def test_turning_an_endpoint_off_closes_its_alert_and_resolves_nothing(api, records, sub):
+def test_turning_an_endpoint_off_reports_its_alert_as_closed_not_resolved(api, records, sub):
     for is_off in (False, True):
         api.post(f"/subscriptions/{sub}/pause", json={"off": is_off})
         with records.conn.transaction():
@@ -768,7 +772,7 @@ def test_turning_an_endpoint_off_closes_its_alert_and_resolves_nothing(api, reco
 
 
 @pytest.mark.parametrize("per_batch", [2, 1000])
-def test_events_whose_ids_have_another_time_are_counted_listed_and_fetched(
+def test_events_with_clock_skewed_ids_are_counted_listed_and_backfilled(
     app, api, records, fickle, keyring, monkeypatch, per_batch
 ):
     monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", per_batch)
@@ -790,7 +794,7 @@ def test_events_whose_ids_have_another_time_are_counted_listed_and_fetched(
     assert (label, deliver_all(records)) == ("Turn on and send 9 events", 9)
 
 
-def test_an_open_transactions_event_is_not_given_up_unseen(api, records, fickle, db_url):
+def test_discard_missing_gets_409_while_a_missed_event_is_uncommitted(api, records, fickle, db_url):
     url = answer_410(records, fickle)
     publish(records, 2)
     with psycopg.connect(db_url) as newer, psycopg.connect(db_url) as older:
@@ -804,7 +808,7 @@ def test_an_open_transactions_event_is_not_given_up_unseen(api, records, fickle,
 
 
 @pytest.mark.parametrize(("end", "stage"), [("commit", "recovered"), ("rollback", "settled")])
-def test_an_incident_waits_for_a_transaction_from_when_it_was_off(
+def test_settling_waits_for_transactions_that_published_while_off(
     api, records, fickle, db_url, end, stage
 ):
     url = answer_410(records, fickle)
@@ -819,7 +823,7 @@ def test_an_incident_waits_for_a_transaction_from_when_it_was_off(
     assert api.get(url)["stage"] == stage
 
 
-def test_a_worker_of_0_5_0_gets_no_backfill_that_it_would_run_wrongly(api, records, fickle):
+def test_backfill_of_a_private_type_gets_409_while_a_0_5_0_worker_runs(api, records, fickle):
     api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
     url = answer_410(records, fickle)
     publish(records, 20)
@@ -834,7 +838,7 @@ def test_a_worker_of_0_5_0_gets_no_backfill_that_it_would_run_wrongly(api, recor
     assert deliver_all(records) == 2
 
 
-def test_without_a_worker_the_button_leaves_an_ordered_endpoint_paused(api, operator, records):
+def test_send_missing_without_a_worker_leaves_an_ordered_endpoint_paused(api, operator, records):
     sub = records.subscription(ordered=True).id
     publish(records, 1, None)
     records.send(records.value("SELECT id FROM webhook_deliveries"), 410)
@@ -849,7 +853,7 @@ def test_without_a_worker_the_button_leaves_an_ordered_endpoint_paused(api, oper
         records.requeue()
 
 
-def test_a_resume_says_that_it_cannot_count_what_awaits_its_fan_out(app, api, records, sub):
+def test_resume_dialog_says_that_events_awaiting_fan_out_are_not_counted(app, api, records, sub):
     def read_dialog():
         page = portal_client(app, records).get(f"/portal/subscriptions/{sub}/confirm/resume")
         return text_of(page.text, "waiting", "p")
@@ -862,7 +866,7 @@ def test_a_resume_says_that_it_cannot_count_what_awaits_its_fan_out(app, api, re
     assert re.fullmatch(r"1 event has waited for [\w .]{,12}", read_dialog())
 
 
-def test_an_event_that_arrives_during_the_count_is_in_one_place(api, records, sub):
+def test_event_delivered_during_counting_is_counted_once(api, records, sub):
     make_failing(records, sub)
     url = latest_incident(records)
     touched = api.get(url)["account"]["touched"]
@@ -877,7 +881,7 @@ def test_an_event_that_arrives_during_the_count_is_in_one_place(api, records, su
         assert api.get(url)["account"]["touched"] == touched
 
 
-def test_two_calls_at_once_send_each_event_once(app, records, fickle):
+def test_concurrent_send_missing_calls_send_each_event_once(app, records, fickle):
     url = answer_410(records, fickle)
     publish(records, 5)
     tokens = {"admin": records.token("admin")}
@@ -910,7 +914,9 @@ def test_a_tenants_pause_holds_a_removed_endpoints_events_and_discards_none(api,
     assert api.get("/discards")["data"] == []
 
 
-def test_a_long_search_that_times_out_falls_back_to_a_short_one(api, records, fickle, monkeypatch):
+def test_timed_out_search_for_missed_events_falls_back_to_a_capped_search(
+    api, records, fickle, monkeypatch
+):
     url = leave_20_passed_by(api, records, fickle)
     api.post(f"{url}/discard-missing")
     search = tracking.accounts.read_off_periods

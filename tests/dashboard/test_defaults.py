@@ -38,7 +38,7 @@ def call(app, records):
     return send
 
 
-def test_null_means_the_same_when_adding_and_editing(call):
+def test_null_selects_the_default_when_adding_and_editing(call):
     nulls = {name: None for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
     del nulls["retry_preset"]  # null removes a preset
     usual = call("POST", name="a", url=URL)
@@ -59,7 +59,7 @@ def test_null_means_the_same_when_adding_and_editing(call):
         assert {name: sub[name] for name in nulls} == {name: usual[name] for name in nulls}
 
 
-def test_chat_services_and_alerts_get_post(call, admin, post, records):
+def test_chat_and_alert_subscriptions_default_to_http_post(call, admin, post, records):
     call("POST", name="alert", url=URL, event_types=["fencepost.*"])
     call("POST", name="chosen", url=URL, transform="slack", http_method="PUT")
     call("POST", name="usual", url=URL)
@@ -75,7 +75,9 @@ def test_chat_services_and_alerts_get_post(call, admin, post, records):
 
 
 @pytest.mark.slow
-def test_every_interface_warns_of_a_placeholder(app, call, admin, post, records, environ, db_url):
+def test_every_interface_warns_of_a_placeholder_in_the_url(
+    app, call, admin, post, records, environ, db_url
+):
     url = URL + "/{event.id}"
     fencepost = Commands(environ, db_url)
     added = call("POST", name="api", url=url)

@@ -1,4 +1,4 @@
-"""What went out and what came back, over the API: who may see it, and what is on record."""
+"""Attempts, responses and payloads in the API: the roles that may read them, and auditing."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def delivery(records: Records) -> UUID:
 
 @pytest.fixture
 def ask(app: Flask, records: Records, delivery: UUID) -> Ask:
-    """A program that asks for something of the delivery."""
+    """Send an API request to a path under the delivery's URL."""
     client: FlaskClient = app.test_client()
 
     def send(path: str, *, role: str = "operator", method: str = "GET") -> TestResponse:
@@ -44,7 +44,7 @@ def ask(app: Flask, records: Records, delivery: UUID) -> Ask:
     return send
 
 
-def test_an_attempt_is_told_without_secrets(ask: Ask, delivery: UUID) -> None:
+def test_attempt_is_returned_with_secret_headers_masked(ask: Ask, delivery: UUID) -> None:
     found: Any = ask("/attempts/1").json
     assert (found["delivery_id"], found["attempt"]) == (str(delivery), 1)
     assert found["url"] == "https://hooks.example.test/in"
@@ -55,7 +55,7 @@ def test_an_attempt_is_told_without_secrets(ask: Ask, delivery: UUID) -> None:
     assert "hidden-value" not in json.dumps(found)
 
 
-def test_the_trace_that_it_carried_on_is_told(
+def test_attempt_and_event_page_show_the_trace_context(
     ask: Ask, records: Records, viewer: FlaskClient
 ) -> None:
     event = records.value(
@@ -67,11 +67,13 @@ def test_the_trace_that_it_carried_on_is_told(
 
 
 @pytest.mark.parametrize("number", ["0", "2", "x", "-1", "9" * 30])
-def test_an_attempt_that_there_is_not_is_not_found(ask: Ask, number: str) -> None:
+def test_unknown_attempt_number_gets_404(ask: Ask, number: str) -> None:
     assert ask(f"/attempts/{number}").status_code == 404
 
 
-def test_an_answer_is_for_operators(ask: Ask, records: Records, delivery: UUID) -> None:
+def test_stored_response_is_returned_to_operators_but_not_viewers(
+    ask: Ask, records: Records, delivery: UUID
+) -> None:
     records.answer(delivery, 1, b"\x00try later")
     body = base64.b64encode(b"\x00try later").decode()
     assert ask("/attempts/1", role="viewer").json["response"] is None  # type: ignore[index]
@@ -85,7 +87,7 @@ def test_an_answer_is_for_operators(ask: Ask, records: Records, delivery: UUID) 
     assert "cannot be opened" in spoilt["response_fault"]
 
 
-def test_a_payload_is_told_to_operators_and_put_on_record(
+def test_payload_reveal_needs_an_operator_and_is_audited(
     ask: Ask, records: Records, delivery: UUID
 ) -> None:
     acts = "SELECT count(*) FROM webhook_operator_actions WHERE action = 'payload.reveal'"
@@ -103,7 +105,7 @@ def test_a_payload_is_told_to_operators_and_put_on_record(
     assert records.value(f"{acts} AND outcome = 'done' AND target = %s", str(delivery)) == 1
 
 
-def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(
+def test_undecryptable_payload_gets_409_and_is_audited_as_refused(
     ask: Ask, records: Records
 ) -> None:
     answer = ask("/payload/reveal", method="POST")
@@ -114,7 +116,7 @@ def test_a_payload_that_cannot_be_opened_is_a_conflict_on_record(
     )
 
 
-def test_a_receiver_that_hung_up_early_is_named_to_operator_and_customer(app, records, viewer):
+def test_receivers_early_close_is_shown_to_operator_and_customer(app, records, viewer):
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     lease = records.claim(delivery, "worker-a")
     records.attempt(lease)

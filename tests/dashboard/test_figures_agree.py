@@ -263,7 +263,7 @@ def test_every_page_and_interface_agrees_with_the_trail(
     assert find(r'data-testid="success">.*?<b>([^<]+)', page) == expected
 
 
-def test_a_successful_replay_is_no_retry(viewer, records):
+def test_successful_replay_does_not_count_as_a_retry(viewer, records):
     count_from_the_past(records)
     sub = records.subscription().id
     start = records.value("SELECT fencepost_now()")
@@ -281,7 +281,7 @@ def test_a_successful_replay_is_no_retry(viewer, records):
     assert "at first try" not in page
 
 
-def test_all_of_the_overview_obeys_its_filter(viewer, records):
+def test_every_overview_region_applies_the_subscription_filter(viewer, records):
     well, down = (records.subscription(name, tenant="acme").id for name in ("well", "broken"))
     records.beat()
     records.send(records.deliveries(well)[0], 200)

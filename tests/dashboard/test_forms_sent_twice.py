@@ -1,4 +1,4 @@
-"""A form that is sent twice, or a command that is run twice, makes nothing twice."""
+"""A resubmitted form or a repeated command creates no duplicate."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ URL = "http://127.0.0.1:9009/hook"
 
 
 @pytest.mark.slow
-def test_a_reloaded_form_makes_no_twin(admin, post, records):
+def test_resubmitted_form_is_rejected(admin, post, records):
     for path, fields in (
         ("/subscriptions", {"name": "shop", "url": URL}),
         ("/settings/tokens", {"name": "ci", "role": "viewer"}),
@@ -34,9 +34,7 @@ def test_a_reloaded_form_makes_no_twin(admin, post, records):
             assert post(admin, path, once=once).status_code == 409, path
 
 
-def test_a_repeated_command_makes_no_second_token_but_an_old_one_can_be_replaced(
-    environ, db_url, records
-):
+def test_token_create_rejects_the_name_of_a_recently_created_token(environ, db_url, records):
     fencepost, create = Commands(environ, db_url), ("token", "create", "ci", "--role", "viewer")
     fencepost.run(*create)
     assert "another name" in fencepost.run(*create, status=2).stderr
@@ -47,7 +45,7 @@ def test_a_repeated_command_makes_no_second_token_but_an_old_one_can_be_replaced
     assert len(fencepost.json("token", "list")["data"]) == 2
 
 
-def test_taking_away_every_event_type_does_not_send_all(admin, post, records):
+def test_update_with_no_event_types_gets_422(admin, post, records):
     fields = {"name": "shop", "url": URL}
     post(admin, "/subscriptions", **fields, event_types="a.b", warned="a.b")
     ((sub,),) = records.conn.execute("SELECT id FROM webhook_subscriptions")

@@ -1,4 +1,4 @@
-"""Giving a subscription a secret that it has already never locks its receiver out."""
+"""Rotating to a secret that a subscription already has keeps its requests verifiable."""
 
 import json
 from itertools import count
@@ -95,10 +95,10 @@ def verified_by(got):
     ],
     ids=["going back", "repeating"],
 )
-def test_a_known_secret_is_not_taken_for_a_new_one(
+def test_rotating_to_an_existing_secret_keeps_the_expected_secrets_signing(
     app, records, fencepost, apply, send, later, expected
 ):
-    """``expected`` has, by hour, what signs if one signature fits, and what if several do."""
+    """``expected`` maps an hour to the signing secrets of single- and multi-signature schemes."""
     schemes = {name: name for name in SECRETS} | dict.fromkeys(("cli", "form", "file"), "github")
     apply(schemes, "A")
     apply(schemes, "B")
@@ -131,13 +131,13 @@ def test_a_known_secret_is_not_taken_for_a_new_one(
         }
 
 
-def test_a_secret_that_comes_with_a_new_kind_of_scheme_signs_first(apply, send):
+def test_secret_given_with_a_switch_from_ed25519_signs_immediately(apply, send):
     apply({"a": "ed25519"}, "A")
     apply({"a": "github"}, "B")
     assert send(0) == {"a": "B"}
 
 
-def test_a_repeat_without_an_overlap_revokes_the_old_secret(fencepost, apply, send):
+def test_repeating_a_rotation_with_zero_overlap_revokes_the_old_secret(fencepost, apply, send):
     apply({"a": "github"}, "A")
     apply({"a": "github"}, "B")
     command = ("subscription", "rotate-secret", "a", "--overlap-hours", 0, "--secret-file", "-")

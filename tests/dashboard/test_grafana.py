@@ -42,7 +42,7 @@ def check_choices(model):
             check_choices(value)
 
 
-def test_grafanas_models_know_every_field_and_choice():
+def test_dashboard_json_is_valid_for_the_grafana_sdk():
     register_default_plugins()
     model = Dashboard.from_json(DASHBOARD)
     assert leaves(DASHBOARD) - leaves(json.loads(JSONEncoder().encode(model))) == set()

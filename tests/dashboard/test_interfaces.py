@@ -190,7 +190,7 @@ MEANT = {
     "token.create * tokens.0.parent_id": "only a token that a token has made has a parent",
     "user.add command audit.1.*": "the command takes a password, and the others make a login link",
 }
-"""The differences from the API that are meant, as "action interface key"."""
+"""The intended differences from the API, as "action interface key"."""
 
 NOT_COMPARED = {
     "listen.poll": "only the API has it",
@@ -402,14 +402,14 @@ def interfaces(app, records, environ, db_url):
     return Interfaces(app, records, Commands(environ, db_url))
 
 
-def test_every_interface_does_what_the_api_does(interfaces):
+def test_pages_portal_commands_and_apply_have_the_same_effect_as_the_api(interfaces):
     found = dict(each for case in CASES for each in differences(case, interfaces))
     meant = {pattern: fnmatch.filter(found, pattern) for pattern in MEANT}
     assert [pattern for pattern, keys in meant.items() if not keys] == []
     assert {key: found[key] for key in found.keys() - set().union(*meant.values())} == {}
 
 
-def test_commands_print_what_the_api_answers(interfaces, records):
+def test_read_commands_print_the_same_json_as_the_api(interfaces, records):
     made = prepare(records, "")
     for path, command in filled(READS, made).items():
         answer = interfaces.call("GET", path).json
@@ -417,7 +417,7 @@ def test_commands_print_what_the_api_answers(interfaces, records):
         assert interfaces.commands.json(*command.split()) == answer, command
 
 
-def test_every_change_that_the_api_offers_has_a_case(app):
+def test_every_api_write_has_a_comparison_case_or_an_exemption(app):
     actions = {
         auth.audit_action_name(method, rule.rule, {})
         for rule in app.url_map.iter_rules()

@@ -1,4 +1,4 @@
-"""The hub on a real database, and the streams that it feeds."""
+"""Live updates: the stream hub on a real database, and its server-sent event streams."""
 
 from __future__ import annotations
 
@@ -37,25 +37,25 @@ def join(hub: StreamHub, *topics: str) -> SseSubscriber:
 
 
 def is_silent(hub: StreamHub, viewer: SseSubscriber) -> bool:
-    """Tell whether ten more looks have nothing for it."""
+    """Return whether the stream gets no signal during ten more polls."""
     return not hub.wait_for_signals(viewer, seconds=0.2).signals
 
 
-def test_who_resumes_is_told_what_came_since(hub: StreamHub, records: Records) -> None:
+def test_resumed_stream_gets_the_changes_since_its_mark(hub: StreamHub, records: Records) -> None:
     sub = records.subscription()
     viewer = join(hub, "overview", "dlq")
     mark = hub.wait_for_signals(viewer, seconds=0).mark
     hub.close_stream(viewer)
     idle = hub.open_stream(frozenset({"overview", "dlq"}), mark=mark)
     assert idle is not None
-    assert is_silent(hub, idle), "nothing happened: the page is as it should be"
+    assert is_silent(hub, idle), "nothing has changed since the mark"
     records.dead(sub.id, 1)
     late = hub.open_stream(frozenset({"dlq"}), mark=mark)
     assert late is not None
     assert told(hub, late) == {"dlq": {"delta": 1}}
 
 
-def test_a_login_that_ends_takes_its_streams_along(hub: StreamHub, records: Records) -> None:
+def test_stream_ends_when_its_session_ends(hub: StreamHub, records: Records) -> None:
     cookies = [records.user(name) for name in ("leaves", "is disabled", "idles", "stays")]
     viewers = [
         hub.open_stream(frozenset({"overview"}), session=logins.hash_session_token(cookie))
@@ -82,7 +82,7 @@ def test_a_login_that_ends_takes_its_streams_along(hub: StreamHub, records: Reco
 
 
 @pytest.mark.slow
-def test_a_watched_delivery_is_told_by_state_and_by_refused_write(
+def test_delivery_topic_signals_transitions_and_fenced_writes(
     hub: StreamHub, records: Records
 ) -> None:
     watched, other = records.deliveries(records.subscription().id, 2)
@@ -99,7 +99,7 @@ def test_a_watched_delivery_is_told_by_state_and_by_refused_write(
     assert is_silent(hub, viewer)
 
 
-def test_topics_get_what_they_asked_for(hub: StreamHub, records: Records) -> None:
+def test_stream_gets_signals_only_for_its_topics(hub: StreamHub, records: Records) -> None:
     sub = records.subscription()
     overview, queue = join(hub, "overview"), join(hub, "dlq")
     records.deliveries(sub.id)
@@ -118,7 +118,7 @@ def test_a_thousand_changes_are_one_signal(hub: StreamHub, records: Records) -> 
 
 
 @pytest.mark.bad_input(92)
-def test_there_are_only_so_many_streams(hub: StreamHub) -> None:
+def test_hub_limits_the_number_of_open_streams(hub: StreamHub) -> None:
     viewers = [hub.open_stream(frozenset({"overview"})) for _ in range(3)]
     assert hub.open_stream(frozenset({"overview"})) is None
     assert viewers[0] is not None
@@ -128,7 +128,7 @@ def test_there_are_only_so_many_streams(hub: StreamHub) -> None:
 
 
 @pytest.mark.slow
-def test_an_outage_ends_in_a_resync(hub: StreamHub, records: Records) -> None:
+def test_streams_get_a_resync_after_a_database_outage(hub: StreamHub, records: Records) -> None:
     viewer = join(hub, "overview")
     records.conn.execute("ALTER FUNCTION fencepost_now() RENAME TO fencepost_gone")
     records.conn.execute(
@@ -142,7 +142,7 @@ def test_an_outage_ends_in_a_resync(hub: StreamHub, records: Records) -> None:
     assert told(hub, viewer) == {"resync": {}}
 
 
-def test_stopping_ends_a_wait(hub: StreamHub) -> None:
+def test_stopping_the_hub_ends_waits_and_rejects_new_streams(hub: StreamHub) -> None:
     viewer = join(hub, "overview")
     hub.request_stop()
     assert hub.wait_for_signals(viewer, seconds=60).is_over
@@ -180,7 +180,7 @@ def test_a_stream_carries_signals_and_no_content(
     assert app.extensions["fencepost"].hub.stream_count == 0
 
 
-def test_a_full_house_says_when_to_come_again(viewer: FlaskClient) -> None:
+def test_stream_over_the_limit_gets_503_with_retry_after(viewer: FlaskClient) -> None:
     taken = [viewer.get("/live?t=overview", buffered=False) for _ in range(3)]
     full = viewer.get("/live?t=overview")
     assert (full.status_code, full.headers["Retry-After"]) == (503, "15")

@@ -1,4 +1,4 @@
-"""What the hub reads: every commit once, however late, and from wherever a reader stands."""
+"""The change poller reports every commit once, however late, and can resume from a mark."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from fencepost.store.sending import bulk
 from support.records import Records
 
 
-def test_a_look_finds_what_is_new_once(source: DatabaseChangePoller, records: Records) -> None:
+def test_poll_reports_each_change_once(source: DatabaseChangePoller, records: Records) -> None:
     sub = records.subscription()
     records.deliveries(sub.id)
     first = source.poll_changes(PollTargets())
-    assert first.trail == TrailChangeSummary(), "what was there before the first look is no news"
+    assert first.trail == TrailChangeSummary(), "rows from before the first poll are not reported"
     records.dead(sub.id, 2)
     assert source.poll_changes(PollTargets()).trail == TrailChangeSummary(
         moved=True, died=2, queue_changed=True
@@ -25,7 +25,7 @@ def test_a_look_finds_what_is_new_once(source: DatabaseChangePoller, records: Re
     assert source.poll_changes(PollTargets()).trail == TrailChangeSummary()
 
 
-def test_who_gives_a_dead_letter_up_kills_nobody(
+def test_discard_is_not_reported_as_a_new_dead_letter(
     source: DatabaseChangePoller, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -36,7 +36,7 @@ def test_who_gives_a_dead_letter_up_kills_nobody(
     )
 
 
-def test_a_commit_is_found_however_late_it_comes(
+def test_poll_finds_a_transaction_that_commits_late(
     source: DatabaseChangePoller, records: Records, superuser_url: str
 ) -> None:
     """Rows appear in the order of commits, not of their times, and not of their transactions."""
@@ -57,7 +57,7 @@ def test_a_commit_is_found_however_late_it_comes(
     assert not source.poll_changes(PollTargets()).trail.moved
 
 
-def test_more_than_is_counted_is_a_change_of_everything(
+def test_poll_over_the_row_limit_reports_a_change_and_cannot_resume(
     source: DatabaseChangePoller, records: Records
 ) -> None:
     sub = records.subscription()
@@ -65,11 +65,11 @@ def test_more_than_is_counted_is_a_change_of_everything(
     records.deliveries(sub.id, changes.MAX_ROWS_PER_POLL // 2 + 1)
     found = source.poll_changes(PollTargets(since=before.mark))
     assert (found.trail.moved, found.trail.queue_changed) == (True, True)
-    assert found.resumed is None, "too far behind to be told"
+    assert found.resumed is None, "the mark is too far behind to resume from"
     assert source.poll_changes(PollTargets()).trail == TrailChangeSummary()
 
 
-def test_another_process_goes_on_from_a_mark(
+def test_another_poller_resumes_from_a_mark(
     source: DatabaseChangePoller, app: Flask, records: Records
 ) -> None:
     sub = records.subscription()
@@ -82,11 +82,11 @@ def test_another_process_goes_on_from_a_mark(
     assert newer.resumed == TrailChangeSummary(moved=True, died=1, queue_changed=True)
     assert source.poll_changes(PollTargets(since=newer.mark)).resumed == TrailChangeSummary()
     assert source.poll_changes(PollTargets(since=10**17)).resumed is None, (
-        "a number of another cluster"
+        "a mark from another cluster cannot be resumed"
     )
 
 
-def test_what_became_of_a_replays_deliveries_is_news_when_it_is_counted(
+def test_replay_is_reported_as_changed_when_its_outcomes_are_counted(
     source: DatabaseChangePoller, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)

@@ -1,4 +1,4 @@
-"""What Prometheus reads, and the alerts that come along."""
+"""The Prometheus metrics at /metrics, and the bundled alert rules."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def read(client: FlaskClient) -> dict[str, float]:
     return {name: float(value) for name, value in samples}
 
 
-def test_totals_are_those_of_the_whole_system(viewer: FlaskClient, records: Records) -> None:
+def test_metrics_report_totals_from_the_database(viewer: FlaskClient, records: Records) -> None:
     records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
     records.dead(records.subscription().id, 3)
     roll(records.conn)
@@ -37,7 +37,7 @@ def test_totals_are_those_of_the_whole_system(viewer: FlaskClient, records: Reco
     assert told['fencepost_segment_seconds{quantile="0.99",segment="in_flight"}'] > 0
 
 
-def test_totals_never_fall(viewer: FlaskClient, records: Records) -> None:
+def test_totals_do_not_decrease_when_rollups_expire(viewer: FlaskClient, records: Records) -> None:
     records.conn.execute("UPDATE webhook_rollup_progress SET begun_at = '2020-01-01'")
     records.dead(records.subscription().id, 3)
     roll(records.conn)
@@ -47,16 +47,18 @@ def test_totals_never_fall(viewer: FlaskClient, records: Records) -> None:
     assert at is not None
     while not compact_minutes_to_hours(records.conn, before=at, keep=timedelta(days=1)):
         pass
-    assert records.value("SELECT count(*) FROM webhook_rollups") == 0  # all are forgotten
-    pass_time(records.conn, 0)  # else the login has ended
+    assert records.value("SELECT count(*) FROM webhook_rollups") == 0  # all have expired
+    pass_time(records.conn, 0)  # otherwise the session has expired
     after = read(viewer)
     assert {name: value for name, value in after.items() if name.endswith("_total")} == {
         name: value for name, value in before.items() if name.endswith("_total")
     }
 
 
-def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, records: Records) -> None:
-    """Though the database's clock was set back: ages are differences of two moments."""
+def test_c126_no_metric_is_negative_after_the_clock_is_set_back(
+    viewer: FlaskClient, records: Records
+) -> None:
+    """Ages are differences of two timestamps, so they could become negative."""
     (late, *_) = records.deliveries(records.subscription().id, 3)
     records.send(late, 503)
     records.conn.execute("SELECT webhook_publish('order.paid', '{}')")
@@ -66,7 +68,7 @@ def test_c126_no_number_falls_below_nothing(viewer: FlaskClient, records: Record
     assert {name: value for name, value in read(viewer).items() if value < 0} == {}
 
 
-def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> None:
+def test_alert_rules_use_only_exported_metrics(viewer: FlaskClient) -> None:
     names = {name.partition("{")[0] for name in read(viewer)}
     names |= {family.name for family in worker_metrics.WORKER_READY_GAUGE.collect()}
     names |= {
@@ -77,5 +79,5 @@ def test_every_alert_is_about_something_that_is_told(viewer: FlaskClient) -> Non
 
 
 @pytest.mark.parametrize("alert", re.findall(r"- alert: (\w+)", RULES))
-def test_every_alert_has_a_line_for_who_is_on_call(alert: str) -> None:
+def test_every_alert_rule_is_in_the_monitoring_guide(alert: str) -> None:
     assert f"| `{alert}` |" in (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""No delivery waits or dies unseen: every reason of the list shows wherever somebody may look."""
+"""Every reason for a waiting or failed delivery shows in health, metrics, doctor and alerts."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ def reasons_in_the_worker():
                 yield getattr(import_module(f"fencepost.{module}"), given.id)
 
 
-def test_the_list_has_every_reason_of_the_worker():
+def test_every_reason_that_the_worker_reports_is_defined():
     released = set(reasons_in_the_worker())
     assert {"key_unavailable", "locked", "local_error", "stalled"} <= released
     assert {*released, *prepare.RETRY_DELAY_BY_RELEASE_REASON, *ErrorClass} <= REASON_BY_CODE.keys()
     assert {each.alert for each in REASON_BY_CODE.values()} <= set(AlertKind)
 
 
-def test_what_is_ours_never_uses_up_a_schedule_unless_it_crashes_workers():
+def test_crash_suspect_is_the_only_sender_fault_that_uses_attempts():
     spending = {
         code
         for code, each in REASON_BY_CODE.items()
@@ -120,7 +120,7 @@ def wait(records, sub):
 
 
 def lack_edit(records, sub):
-    """tests/fleet/test_health.py has a real node."""
+    """Fake a node whose copy lacks an edit. tests/fleet/test_health.py has a real node."""
     records.deliveries(sub.id)
     records.conn.execute(
         "CREATE OR REPLACE VIEW webhook_tenants_behind AS"
@@ -162,7 +162,7 @@ TERMS = {
     "transform_failed": {"transform": "payload.a"},
 }
 OF_ALL_WORKERS = {"kms_away": "trouble = 'AWS KMS is away'", "no_worker": "state = 'stopped'"}
-NO_TROUBLE = {"subscription_removed", "off"}  # one leaves no health; test_off.py has the other
+NO_TROUBLE = {"subscription_removed", "off"}  # removed has no health; off is in test_off.py
 CODES = [code for code in REASON_BY_CODE if code not in NO_TROUBLE]
 
 
@@ -307,7 +307,7 @@ def codes(thing):
     return [each["code"] for each in thing["problems"]]
 
 
-def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
+def test_reason_shows_in_the_health_of_the_subscription_and_its_tenant(case):
     reason, seen = case
     word = "failing" if reason.stops else "degraded"
     word = "paused" if reason.source is WhereDetected.PAUSE and reason.stops else word
@@ -320,7 +320,7 @@ def test_it_shows_in_the_health_of_the_subscription_and_its_tenant(case):
         assert re.findall(words, re.sub(r"<[^>]*>", " ", text).lower()) == [word]
 
 
-def test_metrics_and_doctor_name_it(case):
+def test_reason_shows_in_metrics_and_doctor(case):
     reason, seen = case
     assert seen.affected >= 1
     (finding,) = seen.findings
@@ -331,9 +331,9 @@ def test_metrics_and_doctor_name_it(case):
     assert ("FENCEPOST_ALLOW_NETWORKS" in finding.mend) == may_be_ours
 
 
-def test_it_opens_an_alert_when_it_lasts(case):
+def test_lasting_reason_opens_an_alert(case):
     reason, seen = case
-    if reason.alert == AlertKind.WORKERS_GONE:  # nobody can open it until a worker is back
+    if reason.alert == AlertKind.WORKERS_GONE:  # only a running worker can open an alert
         rules = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
         assert "FencepostNoWorker" in rules
         return
@@ -343,7 +343,7 @@ def test_it_opens_an_alert_when_it_lasts(case):
         assert any(reason.detail in each for each in summaries)
 
 
-def test_the_customer_is_told_what_is_theirs_and_nothing_of_ours(case):
+def test_customer_sees_receiver_faults_and_no_details_of_sender_faults(case):
     reason, seen = case
     is_theirs = reason.whose is ResponsibleParty.RECEIVER and reason.source is WhereDetected.FAILURE
     assert len(seen.notices) == (is_theirs or reason.code == "paused")

@@ -1,4 +1,4 @@
-"""``/api/v1/sources``."""
+"""Listing, retrying and discarding a source's refused rows through ``/api/v1/sources``."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def test_refused_rows_come_in_pages_and_without_their_content(api, refused):
 @pytest.mark.parametrize(
     "body", [{}, {"ids": []}, {"all": False}, {"all": True, "code": "invalid"}]
 )
-def test_an_unclear_choice_discards_nothing(api, refused, body):
+def test_discard_with_an_empty_or_ambiguous_selection_gets_422(api, refused, body):
     api.post("/sources/billing/discard", json=body, status=422)
     assert api.get("/sources/billing")["refused"] == len(refused)
 
 
-def test_rows_are_chosen_by_code_by_id_or_all(api, refused):
+def test_refused_rows_are_selected_by_code_by_id_or_all(api, refused):
     assert len(api.get("/sources/billing/refused?code=invalid")["data"]) == 1
     api.get("/sources/billing/refused?code=bad", status=422)
     assert api.post("/sources/billing/discard", json={"code": "invalid"}) == {"count": 1}
@@ -58,7 +58,7 @@ def test_rows_are_chosen_by_code_by_id_or_all(api, refused):
     assert api.post("/sources/billing/retry", json={"all": True}) == {"count": len(refused) - 2}
 
 
-def test_the_document_has_every_code_and_state():
+def test_api_schema_has_every_refusal_code_and_source_state():
     codes, _ = get_args(shapes.RefusalCode)
     assert set(get_args(codes)) == set(RefusalCode)
     states = get_type_hints(shapes.Source)["state"]

@@ -30,7 +30,9 @@ def read_from_api(app, records):
         ((9, 55, 5), ("behind", 60, "warning")),
     ],
 )
-def test_the_time_since_the_last_read_is_lag_everywhere(app, viewer, records, report, expected):
+def test_time_since_the_last_read_counts_as_lag_in_api_pages_and_metrics(
+    app, viewer, records, report, expected
+):
     state, lag, _ = expected
     records.subscription()
     stop_time(records.conn, records.value("SELECT now()"))
@@ -46,7 +48,7 @@ def test_the_time_since_the_last_read_is_lag_everywhere(app, viewer, records, re
     assert bool(list(find_source_breaches(source))) == (lag >= 60)
 
 
-def test_warnings_are_shown_as_text(app, viewer, records):
+def test_source_warnings_appear_in_pages_api_and_metrics(app, viewer, records):
     warning = "<b> may insert; run `REVOKE ALL FROM <b>`"
     records.conn.execute(REPORT, (0, 0, 0))
     records.conn.execute("UPDATE webhook_sources SET warnings = %s", ([warning],))

@@ -41,7 +41,7 @@ def remove(records, tenant):
     accounts.end_tenant_access(records.conn, tenant)
 
 
-def test_any_id_survives_a_url(app):
+def test_any_tenant_id_round_trips_through_a_url(app):
     urls = app.url_map.bind("localhost")
     for tenant in ("a/b", "..", ".", "x/pause", "/a//", "a%2Fb", "*/61", "ü ?#", "a\\b", "pause"):
         with app.test_request_context():
@@ -50,7 +50,7 @@ def test_any_id_survives_a_url(app):
             assert urls.match(context.request.path) == ("tenants.show", {"tenant": tenant})
 
 
-def test_a_tenant_creates_for_itself_alone(app, acme, records):
+def test_bound_token_creates_tokens_and_subscriptions_only_for_its_tenant(app, acme, records):
     for path, body in (
         ("/tokens", {"name": "new", "role": "viewer"}),
         ("/subscriptions", {"name": "new", "url": "https://hooks.example.test/in"}),
@@ -71,7 +71,7 @@ def test_a_tenant_creates_for_itself_alone(app, acme, records):
 
 
 @pytest.mark.slow
-def test_removal_ends_tokens_sessions_and_their_streams(make_app, records):
+def test_removing_a_tenant_ends_its_tokens_sessions_and_streams(make_app, records):
     guest, program = portal_client(make_app(), records), make_app().test_client()
     program.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token(tenant='acme')}"
     with guest.get("/portal/live") as one, program.get("/live") as other:
@@ -86,7 +86,7 @@ def test_removal_ends_tokens_sessions_and_their_streams(make_app, records):
         portal_client(guest.application, records)
 
 
-def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monkeypatch):
+def test_stream_signals_cover_only_the_tenants_own_rows(app, records, source, subs, monkeypatch):
     viewers = [
         SseSubscriber(frozenset({"overview", "dlq"}), is_new=False, tenant=name) for name in subs
     ]
@@ -105,7 +105,7 @@ def test_signals_are_about_the_tenants_own_rows(app, records, source, subs, monk
     assert joined == [f"delivery:{own}"]
 
 
-def test_answers_are_shared_within_a_tenant(app, records, monkeypatch):
+def test_requests_are_coalesced_only_within_a_tenant(app, records, monkeypatch):
     keys, coalescer = set(), app.extensions["fencepost"].coalescer
     monkeypatch.setattr(coalescer, "run_or_join", lambda key, work: keys.add(key) or work())
     for tenant in ("acme", "acme", "globex", None):
@@ -114,7 +114,7 @@ def test_answers_are_shared_within_a_tenant(app, records, monkeypatch):
     assert len(keys) == 3
 
 
-def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_url, subs):
+def test_tenant_binding_covers_all_transactions_of_that_request_only(make_app, db_url, subs):
     app = make_app(replica_url=db_url)
 
     def seen():
@@ -135,7 +135,7 @@ def test_every_transaction_of_the_request_is_confined_and_no_other(make_app, db_
         db.engines[database.REPLICA_BIND_NAME].dispose()
 
 
-def test_an_export_stays_confined_to_its_end(app, records, subs, monkeypatch):
+def test_every_batch_of_a_csv_export_is_confined_to_the_tenant(app, records, subs, monkeypatch):
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 1)
     records.dead(subs["globex"], 2)
     own = records.dead(subs["acme"], 3)
@@ -144,7 +144,7 @@ def test_an_export_stays_confined_to_its_end(app, records, subs, monkeypatch):
     assert {line.split(",")[0] for line in lines} == set(map(str, own))
 
 
-def test_a_subscriptions_earlier_history_is_not_the_tenants(records):
+def test_tenant_cannot_see_history_from_before_it_owned_a_subscription(records):
     sub = records.subscription().id
     records.dead(sub, 1)
     add_minute(records, sub, records.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
@@ -157,7 +157,7 @@ def test_a_subscriptions_earlier_history_is_not_the_tenants(records):
             assert records.value(f"SELECT count(*) FROM webhook_{name}") == 0, name
 
 
-def test_erasing_waits_for_deliveries_to_every_tenants_subscription(acme, records):
+def test_erasure_gets_409_while_an_all_tenants_delivery_is_pending(acme, records):
     records.subscription(tenant="*")
     event = records.value("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     with records.conn.transaction():
@@ -182,7 +182,7 @@ def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, records, subs
     assert acme.get("/replays")["data"] == []
 
 
-def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, records, subs):
+def test_tenants_bulk_actions_change_only_its_own_deliveries(acme, records, subs):
     records.dead(subs["globex"], 1)
     old = records.subscription().id
     records.dead(old, 1)
@@ -201,7 +201,7 @@ def test_workers_keep_a_tenants_bulk_actions_to_its_rows(acme, records, subs):
         assert records.value(moved) == own
 
 
-def test_the_database_refuses_writes_for_others(records, subs):
+def test_tenant_views_reject_inserts_for_another_tenant(records, subs):
     (foreign,) = records.deliveries(subs["globex"])
     for statement in (
         f"signing_secrets VALUES (gen_random_uuid(), '{subs['globex']}', '')",
@@ -218,7 +218,7 @@ def test_the_database_refuses_writes_for_others(records, subs):
 
 
 @pytest.mark.slow
-def test_a_schema_of_any_length_has_its_own_views(db_url, subs):
+def test_schema_with_a_63_character_name_has_its_own_tenant_views(db_url, subs):
     schema = "s" * 63
     migrate(db_url, schema)
     for name, expected in ((schema, []), ("public", [(subs["acme"],)])):

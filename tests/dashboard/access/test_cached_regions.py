@@ -1,4 +1,4 @@
-"""A browser's copy of a region is good only for the login and the rights that it was made for."""
+"""A region's ETag is valid only for the login, role, time zone and secret key it was made with."""
 
 import pytest
 
@@ -20,30 +20,30 @@ def cached(client, url):
     return known
 
 
-def test_another_login_gets_its_own(operator, records, region):
+def test_region_etag_changes_with_the_login(operator, records, region):
     known = cached(operator, region)
     operator.set_cookie("fencepost_session", records.user("next", "operator"))
     assert operator.get(region, headers=known).status_code == 200
 
 
-def test_another_portal_login_gets_its_own(app, records, region):
+def test_region_etag_changes_with_the_portal_login(app, records, region):
     known = cached(portal_client(app, records), f"/portal{region}")
     assert portal_client(app, records).get(f"/portal{region}", headers=known).status_code == 200
 
 
-def test_a_new_role_gets_its_own(operator, records, region):
+def test_region_etag_changes_with_the_role(operator, records, region):
     known = cached(operator, region)
     records.conn.execute("UPDATE webhook_users SET role = 'viewer'")
     assert operator.get(region, headers=known).status_code == 200
 
 
-def test_a_new_time_zone_gets_its_own(operator, region):
+def test_region_etag_changes_with_the_time_zone(operator, region):
     known = cached(operator, region)
     operator.set_cookie("fencepost_zone", "Asia/Tokyo")
     assert operator.get(region, headers=known).status_code == 200
 
 
-def test_a_new_secret_key_ends_the_forms_of_a_cached_region(app, operator, region):
+def test_region_etag_changes_with_the_secret_key(app, operator, region):
     known = cached(operator, region)
     app.secret_key = "another"
     assert operator.get(region, headers=known).status_code == 200

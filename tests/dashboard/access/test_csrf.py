@@ -1,4 +1,4 @@
-"""Another site cannot use a reader's login, whatever it sends."""
+"""CSRF protection: tokens, origin checks, and no changes by GET."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def is_untouched(records: Records) -> Callable[[], bool]:
 
 @pytest.mark.bad_input(82)
 @pytest.mark.parametrize("given", [{}, {"csrf_token": ""}, {"csrf_token": "nonsense"}])
-def test_a_form_needs_its_token(
+def test_post_without_a_valid_csrf_token_gets_403(
     operator: FlaskClient, path: str, given: dict[str, str], is_untouched: Callable[[], bool]
 ) -> None:
     assert operator.post(path, data=given).status_code == 403
@@ -69,7 +69,7 @@ def test_htmx_sends_the_token_in_a_header(
         {"Sec-Fetch-Site": "same-origin", "Origin": "https://evil.example"},
     ],
 )
-def test_a_good_token_from_elsewhere_is_refused(
+def test_cross_origin_post_gets_403_despite_a_valid_token(
     operator: FlaskClient,
     token: Callable[[FlaskClient], str],
     path: str,
@@ -81,7 +81,7 @@ def test_a_good_token_from_elsewhere_is_refused(
     assert is_untouched()
 
 
-def test_our_own_pages_pass(
+def test_same_origin_post_with_a_valid_token_is_accepted(
     operator: FlaskClient, token: Callable[[FlaskClient], str], path: str
 ) -> None:
     headers = {"Sec-Fetch-Site": "same-origin", "Origin": "http://localhost"}
@@ -90,7 +90,7 @@ def test_our_own_pages_pass(
 
 
 @pytest.mark.bad_input(83)
-def test_reading_never_changes_anything(admin: FlaskClient, records: Records) -> None:
+def test_get_on_an_action_route_returns_405(admin: FlaskClient, records: Records) -> None:
     sub = records.subscription().id
     for action in ("pause", "resume", "test", "rotate-secret", "revoke-secret", "remove"):
         assert admin.get(f"/subscriptions/{sub}/{action}").status_code == 405

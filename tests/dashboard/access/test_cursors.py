@@ -1,3 +1,5 @@
+"""Encoding and decoding of pagination cursors, and rejection of altered ones."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
@@ -21,12 +23,12 @@ positions = st.builds(
 
 @pytest.mark.slow
 @given(positions, st.text(max_size=30))
-def test_a_position_comes_back_as_it_was_written(position: KeysetPosition, scope: str) -> None:
+def test_position_round_trips_through_a_cursor(position: KeysetPosition, scope: str) -> None:
     text = CURSORS.encode(position, scope=scope)
     assert CURSORS.decode(text, scope=scope, field="after") == position
 
 
-def test_no_position_is_no_text() -> None:
+def test_none_encodes_and_decodes_to_none() -> None:
     assert CURSORS.encode(None, scope="s") is None
     assert CURSORS.decode(None, scope="s", field="after") is None
 
@@ -54,7 +56,7 @@ def test_a_cursor_of_another_filter_or_installation_is_refused() -> None:
 @pytest.mark.parametrize(
     "text", ["", "x", "é" * 10, "A" * 5000, "=", "a b", "\0", "AAAA====", "-_"]
 )
-def test_garbage_is_refused(text: str) -> None:
+def test_malformed_cursor_is_rejected(text: str) -> None:
     with pytest.raises(InvalidInputError):
         CURSORS.decode(text, scope="s", field="after")
 

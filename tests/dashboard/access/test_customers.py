@@ -1,4 +1,4 @@
-"""A token with the role customer has the portal's powers, and no others, on every route."""
+"""A token with the role customer can do what the portal can, and no more, on every route."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ def customer(app, records):
     return Api(app.test_client(), {"admin": records.token("customer", tenant="acme")})
 
 
-def test_the_api_has_the_portals_actions(app):
+def test_every_portal_action_except_token_management_has_an_api_route(app):
     portal = {name for name, view in app.view_functions.items() if is_view_in_portal(view)}
     assert set(customers.PORTAL_ROUTE_BY_API_ROUTE.values()) <= portal
     assert customers.PORTAL_ROUTE_BY_API_ROUTE.keys() <= app.view_functions.keys()
     for rule in app.url_map.iter_rules():
         is_public = role_required_by_view(app.view_functions[rule.endpoint]) == NO_LOGIN_REQUIRED
         if rule.endpoint in portal and "POST" in rule.methods and not is_public:
-            is_about_tokens = rule.endpoint.startswith("own_tokens.")  # no token makes another
+            is_about_tokens = rule.endpoint.startswith("own_tokens.")  # portal sessions only
             assert is_about_tokens or rule.endpoint in customers.PORTAL_ROUTE_BY_API_ROUTE.values()
 
 
-def test_the_nginx_example_exposes_exactly_these_routes(app):
+def test_nginx_example_exposes_only_customer_routes_and_public_keys(app):
     example = (resource_path("deploy") / "nginx/fencepost.conf").read_text()
     patterns = re.findall(r'^    "~(.+)" 1;$', example, re.MULTILINE)
     exposed = set()
@@ -77,7 +77,7 @@ def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
 
 
 @pytest.mark.slow
-def test_every_other_route_is_closed(app, records, token):
+def test_customer_token_gets_403_on_routes_that_the_portal_lacks(app, records, token):
     factories.describe(records.conn, "a.b")
     ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
     caller, urls = Caller(app, records, "token", token, role="customer"), app.url_map.bind("")
@@ -89,7 +89,7 @@ def test_every_other_route_is_closed(app, records, token):
     assert records.value("SELECT count(*) FROM webhook_events WHERE event_type = 'a.b'") == 0
 
 
-def test_the_fields_are_those_of_the_portals_form(app, records, customer):
+def test_customer_token_can_set_only_the_fields_of_the_portals_form(app, records, customer):
     with app.test_request_context(environ_base={PORTAL_ROOT_ENVIRON_KEY: "/portal"}):
         offered = {*inputs_with_inline_errors(), "oauth2", "client_certificate", "tenant", "secret"}
     fields = shapes.NewSubscription.__annotations__.keys()
@@ -106,12 +106,12 @@ def test_the_fields_are_those_of_the_portals_form(app, records, customer):
     assert portal_client(app, records).post("/portal/subscriptions", data=form).status_code == 403
 
 
-def test_a_twin_is_refused_as_in_the_portal(customer):
+def test_customers_duplicate_subscription_gets_409(customer):
     for name, status in (("one", 201), ("one", 409), ("two", 201)):
         customer.post("/subscriptions", json={"name": name, "url": URL}, status=status)
 
 
-def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(records, customer):
+def test_customer_cannot_bulk_replay_discarded_or_delivered_deliveries(records, customer):
     discarded, dead = records.dead(records.subscription(tenant="acme").id, 2)
     records.discard(discarded)
     customer.post(f"/deliveries/{discarded}/replay", status=409)
@@ -121,7 +121,7 @@ def test_what_was_discarded_or_delivered_is_not_replayed_in_bulk(records, custom
         assert customer.post("/replays", json={"filter": scope}, status=201)["eligible"] == 1
 
 
-def test_the_role_is_for_tokens_with_a_tenant(app, records, admin, post):
+def test_customer_role_is_valid_only_for_a_token_with_a_tenant(app, records, admin, post):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     wish = {"name": "n", "role": "customer"}
     assert api.post("/tokens", json=wish, status=422)["field"] == "tenant"
@@ -132,7 +132,7 @@ def test_the_role_is_for_tokens_with_a_tenant(app, records, admin, post):
 
 
 @pytest.mark.slow
-def test_a_dashboard_of_the_release_before_keeps_the_tokens_limits(
+def test_previous_release_lets_a_customer_token_read_but_not_publish(
     records, environ, db_url, tmp_path
 ):
     bind = f"127.0.0.1:{free_port()}"

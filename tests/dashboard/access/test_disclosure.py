@@ -1,4 +1,4 @@
-"""Only operators who are logged in read the driver's messages."""
+"""Database and configuration errors are shown in detail only to authenticated operators."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.dashboard import form_token, portal_client
 
 
 @pytest.mark.slow
-def test_no_route_quotes_the_driver_to_a_stranger(make_app, db_url, caplog):
+def test_no_route_shows_database_errors_to_an_unauthenticated_caller(make_app, db_url, caplog):
     login = f"unknown_{uuid.uuid4().hex}"
     app = make_app(f"{db_url}&user={login}", public_docs=True)
     client = app.test_client()
@@ -35,10 +35,10 @@ def test_no_route_quotes_the_driver_to_a_stranger(make_app, db_url, caplog):
                     if answer.status_code == 503:
                         unavailable.add(root + path)
     assert {"/readyz", "/login", "/overview", "/metrics"} <= unavailable
-    assert 1 <= caplog.text.count(login) <= 2  # once a minute
+    assert 1 <= caplog.text.count(login) <= 2  # it is logged once a minute
 
 
-def test_a_tenant_gets_a_fixed_reason_and_an_operator_the_real_one(
+def test_tenant_gets_a_generic_error_message_and_an_operator_the_real_one(
     app, records, viewer, monkeypatch
 ):
     records.subscription(tenant="acme")
@@ -55,7 +55,7 @@ def test_a_tenant_gets_a_fixed_reason_and_an_operator_the_real_one(
 
         for path in paths:
             endpoint, _ = app.url_map.bind("localhost").match(path)
-            fail.__dict__.update(app.view_functions[endpoint].__dict__)  # who may call it
+            fail.__dict__.update(app.view_functions[endpoint].__dict__)  # keeps its required role
             monkeypatch.setitem(app.view_functions, endpoint, fail)
         hidden = [client.get(path, headers=theirs) for path in paths]
         for answer in (*hidden, customer.get("/portal/subscriptions")):

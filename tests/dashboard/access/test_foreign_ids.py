@@ -1,4 +1,4 @@
-"""Every route and filter, asked by a tenant for what is not its own.
+"""Tenant isolation: every route and filter is called with ids that belong to other tenants.
 
 Routes come from the URL map, and filters from what each route declares or is seen to read.
 """
@@ -87,11 +87,11 @@ def own(app, records):
     for name in ("a.b", "ours"):
         factories.describe(records.conn, name)
     ids = furnish(app, records, "ours", "acme")
-    return ids | {"prefix": ids["delivery_id"][:8]}  # the clock stands, so others' ids share it
+    return ids | {"prefix": ids["delivery_id"][:8]}  # time is frozen, so all ids share it
 
 
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_a_foreign_id_is_like_one_that_never_existed(app, records, own, token, by):
+def test_another_tenants_id_gets_the_same_response_as_an_unknown_id(app, records, own, token, by):
     caller, others = Caller(app, records, by, token), furnish_others(app, records, own)
     never = {kind: str(uuid4()) for kind in own}
     never |= {"word": "nothing0", "tenant": "nothing1", "cursor": "A" * 76}
@@ -128,13 +128,13 @@ def test_a_foreign_id_is_like_one_that_never_existed(app, records, own, token, b
         status = caller.ask(route, own)[:3]
         if (status == "403") != bool(CLOSED.match(f"{route.method} {route.path}")):
             wrong.append((route, status))
-        assert status != "422" or route.method == "GET", route  # or it was not really tried
+        assert status != "422" or route.method == "GET", route  # a 422 would skip the action
     assert not wrong, "\n".join(map(str, wrong))
     assert rows_of_others(records) == before
 
 
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_nothing_that_a_tenant_reads_changes_when_others_arrive(app, records, own, token, by):
+def test_tenants_responses_are_unchanged_by_other_tenants_data(app, records, own, token, by):
     caller = Caller(app, records, by, token)
     questions = [
         (route, given)

@@ -1,4 +1,4 @@
-"""No credential makes one that is stronger than itself."""
+"""A token cannot create a credential with more scopes or a longer lifetime than its own."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_no_route_makes_a_stronger_credential(app, records, token, terms):
     assert made == (4 if end else 1)  # a token and a link, by the API and by a page
 
 
-def test_a_token_passes_on_fewer_scopes_and_a_shorter_life(app, records):
+def test_child_token_cannot_exceed_its_parents_scopes_or_lifetime(app, records):
     api = api_of(app, records.token("admin", scopes=["tokens", "stats"], life=timedelta(days=9)))
     (own,), wish = api.get("/tokens")["data"], {"name": "n", "role": "admin"}
     assert api.post("/tokens", json=wish | {"scopes": ["users"]}, status=422)["field"] == "scopes"
@@ -95,7 +95,9 @@ def test_a_token_of_an_older_version_still_makes_portal_links(app, records):
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_revoking_names_the_valid_descendants(app, records, admin, post, tenant):
+def test_revoking_a_token_lists_its_descendants_that_are_still_valid(
+    app, records, admin, post, tenant
+):
     api = api_of(app, records.token("admin", tenant=tenant))
     line = [api.post("/tokens", json={"name": "first", "role": "admin"}, status=201)]
     for name, more in (("second", {}), ("third", {"tenant": "acme"})):

@@ -1,4 +1,4 @@
-"""What a tenant may not see is left out of its views, and not shown with a blank that misleads."""
+"""Tenant views omit the rows that a tenant may not see, and mask only the listed columns."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def list_views(records):
     return records.conn.execute(query, (views_of("public"),)).fetchall()
 
 
-def test_every_column_that_a_view_replaces_was_reviewed(records):
+def test_tenant_views_mask_exactly_the_listed_columns(records):
     found = {}
     for name, definition in list_views(records):
         result = records.conn.execute(definition).pgresult
@@ -53,7 +53,7 @@ def test_every_column_that_a_view_replaces_was_reviewed(records):
 
 
 @pytest.mark.slow
-def test_an_event_for_an_operators_subscription_is_in_no_view_and_no_answer(app, records, token):
+def test_event_addressed_to_an_operators_subscription_is_hidden_from_tenants(app, records, token):
     own, state = furnish(app, records, "ours", "acme"), app.extensions["fencepost"]
     archive = records.subscription("archive", tenant="*").id
     api = Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})

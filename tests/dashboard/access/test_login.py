@@ -1,4 +1,4 @@
-"""How people get in, and how they do not."""
+"""Login by password and by link: rate limits, sessions, cookies and redirects."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_right_password_opens_a_session(app: Flask, records: Records, post: Po
     assert client.get("/overview").status_code == 200
 
 
-def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, records, post, token):
+def test_login_form_opened_before_another_tabs_login_is_still_usable(app, records, post, token):
     records.user()
     records.user("eve", "viewer")
     client = app.test_client()
@@ -43,7 +43,7 @@ def test_a_login_form_from_before_another_tabs_login_still_leads_on(app, records
     assert ">eve<" in client.get("/overview").text
 
 
-def test_a_login_leads_back_to_what_was_asked_for(app: Flask, records: Records, post: Post) -> None:
+def test_login_redirects_to_the_requested_page(app: Flask, records: Records, post: Post) -> None:
     records.user()
     client = app.test_client()
     asked = client.get("/deliveries?state=dlq&limit=25")
@@ -53,7 +53,7 @@ def test_a_login_leads_back_to_what_was_asked_for(app: Flask, records: Records, 
 
 
 @pytest.mark.bad_input(86)
-def test_unknown_people_and_wrong_passwords_get_the_same_answer(
+def test_unknown_user_and_wrong_password_get_the_same_error(
     app: Flask, records: Records, post: Post
 ) -> None:
     records.user()
@@ -67,18 +67,18 @@ def test_unknown_people_and_wrong_passwords_get_the_same_answer(
 
 
 @pytest.mark.bad_input(86)
-def test_a_megabyte_is_no_password(app: Flask, post: Post) -> None:
+def test_one_megabyte_password_gets_422(app: Flask, post: Post) -> None:
     answer = post(app.test_client(), "/login", name="dana", password="x" * 1_000_000)
     assert answer.status_code == 422
 
 
-def test_more_than_a_form_can_be_is_refused(app: Flask, post: Post) -> None:
+def test_oversized_login_form_gets_413(app: Flask, post: Post) -> None:
     answer = post(app.test_client(), "/login", name="dana", password="x" * 3_000_000)
     assert answer.status_code == 413
 
 
 @pytest.mark.bad_input(86)
-def test_guessing_is_slowed_down(app: Flask, records: Records, post: Post) -> None:
+def test_repeated_wrong_passwords_get_429(app: Flask, records: Records, post: Post) -> None:
     records.user()
     stop_time(records.conn, records.value("SELECT now()"))
     client = app.test_client()
@@ -90,7 +90,7 @@ def test_guessing_is_slowed_down(app: Flask, records: Records, post: Post) -> No
 
 
 @pytest.mark.bad_input(86)
-def test_who_logged_in_here_before_is_not_kept_out_by_those_who_guess(
+def test_known_device_can_log_in_while_its_user_is_rate_limited(
     app: Flask, records: Records, post: Post
 ) -> None:
     records.user()
@@ -125,18 +125,20 @@ def test_a_login_ends_the_session_that_was_open_in_the_browser(
     assert copied.get("/overview").status_code == 302
 
 
-def test_a_flood_of_logins_is_turned_away_and_says_when_to_come_back(
+def test_login_gets_503_with_retry_after_when_the_hashing_queue_is_full(
     app: Flask, post: Post, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accounts, "_HASHING_QUEUE_SEMAPHORE", threading.BoundedSemaphore(1))
-    with accounts._limit_concurrent_hashing():  # noqa: SLF001 - somebody else's login takes its time
+    with accounts._limit_concurrent_hashing():  # noqa: SLF001 - stands in for a slow concurrent login
         answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     assert answer.status_code == 503
     assert int(answer.headers["Retry-After"]) > 0
 
 
 @pytest.mark.bad_input(85)
-def test_logging_out_ends_the_session_everywhere(app: Flask, records: Records, post: Post) -> None:
+def test_logout_invalidates_copies_of_the_session_cookie(
+    app: Flask, records: Records, post: Post
+) -> None:
     cookie = records.user()
     client, copied = app.test_client(), app.test_client()
     for each in (client, copied):
@@ -145,7 +147,7 @@ def test_logging_out_ends_the_session_everywhere(app: Flask, records: Records, p
     assert copied.get("/overview").status_code == 302
 
 
-def test_a_new_login_has_a_new_form_token(
+def test_login_invalidates_the_earlier_csrf_token(
     app: Flask, records: Records, post: Post, token: Callable[[FlaskClient], str]
 ) -> None:
     records.user()
@@ -157,14 +159,14 @@ def test_a_new_login_has_a_new_form_token(
 
 @pytest.mark.bad_input(85)
 @pytest.mark.parametrize("cookie", ["", "garbage", "x" * 5000, "\N{SNOWMAN}"])
-def test_a_made_up_cookie_is_nobody(app: Flask, cookie: str) -> None:
+def test_invalid_session_cookie_is_treated_as_logged_out(app: Flask, cookie: str) -> None:
     client = app.test_client(use_cookies=False)
     sent = f"fencepost_session={cookie}".encode().decode("latin-1")
     assert client.get("/overview", headers={"Cookie": sent}).status_code == 302
 
 
 @pytest.mark.bad_input(85)
-def test_a_disabled_user_is_out_at_once(app: Flask, records: Records) -> None:
+def test_disabled_user_loses_access_on_the_next_request(app: Flask, records: Records) -> None:
     client = app.test_client()
     client.set_cookie("fencepost_session", records.user())
     assert client.get("/overview").status_code == 200
@@ -173,16 +175,18 @@ def test_a_disabled_user_is_out_at_once(app: Flask, records: Records) -> None:
 
 
 @pytest.mark.bad_input(85)
-def test_a_demoted_user_is_demoted_at_once(records: Records, admin: FlaskClient) -> None:
+def test_demoted_user_loses_rights_on_the_next_request(
+    records: Records, admin: FlaskClient
+) -> None:
     assert admin.get("/subscriptions/new").status_code == 200
     records.conn.execute("UPDATE webhook_users SET role = 'viewer'")
     assert admin.get("/subscriptions/new").status_code == 403
 
 
-def test_a_link_is_good_for_one_login(app: Flask, records: Records, post: Post) -> None:
+def test_login_link_works_only_once(app: Flask, records: Records, post: Post) -> None:
     link = f"/login/{records.link()}"
     client = app.test_client()
-    for _ in range(2):  # looking at it spends nothing
+    for _ in range(2):  # a GET does not consume the link
         assert "Log in" in client.get(link).text
     assert post(client, link).location == "/overview"
     assert client.get("/overview").status_code == 200
@@ -191,7 +195,9 @@ def test_a_link_is_good_for_one_login(app: Flask, records: Records, post: Post) 
     assert "used already" in again.text
 
 
-def test_a_cookie_on_plain_http_has_a_plain_name(app: Flask, records: Records, post: Post) -> None:
+def test_session_cookie_over_http_has_no_prefix_or_secure_flag(
+    app: Flask, records: Records, post: Post
+) -> None:
     records.user()
     answer = post(app.test_client(), "/login", name="dana", password=PASSWORD)
     (cookie,) = session_cookies(answer, "fencepost_session")
@@ -234,17 +240,19 @@ def session_cookies(answer: Any, name: str) -> list[str]:
         "/a\r\nSet-Cookie: x=1", "/a b", "/%0a\x00", "///",
     ],
 )  # fmt: skip
-def test_a_doubtful_place_to_go_leads_home(wanted: str | None) -> None:
+def test_unsafe_redirect_target_becomes_the_overview(wanted: str | None) -> None:
     assert safe_redirect_path(wanted) == "/overview"
 
 
 @pytest.mark.parametrize("wanted", ["/dlq", "/deliveries?state=dlq&q=%2F%2Fx", "/replays/1#x"])
-def test_a_page_of_ours_is_kept(wanted: str) -> None:
+def test_local_redirect_target_is_kept(wanted: str) -> None:
     assert safe_redirect_path(wanted) == wanted
 
 
 @pytest.mark.bad_input(80, 81)
-def test_a_hostile_next_never_leaves_the_site(app: Flask, records: Records, post: Post) -> None:
+def test_login_never_redirects_to_an_external_next_url(
+    app: Flask, records: Records, post: Post
+) -> None:
     records.user()
     for wanted in ("////evil.com", "/%5Cevil.com", "//evil.com", "/a%0d%0aX: y", "https:evil.com"):
         answer = post(app.test_client(), f"/login?next={wanted}", name="dana", password=PASSWORD)

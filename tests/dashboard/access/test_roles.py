@@ -1,4 +1,4 @@
-"""Every route says who may use it, and nobody else can."""
+"""Every route declares and enforces a required role, and denied changes are audited."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ Asker = Callable[[Route], int]
 
 
 def address(route: Route) -> str:
-    """Fill the places of a path with what is not there."""
+    """Fill a path's placeholders with ids that do not exist."""
     return re.sub(r"<(\w+)>", lambda found: PLACES.get(found[1], ID), route.path)
 
 
-def test_every_route_says_who_may_use_it(app: Flask) -> None:
+def test_every_route_declares_its_required_role(app: Flask) -> None:
     found = routes(app)
     assert [route for route in found if route.needs is None] == []
     assert {route.path for route in found if route.needs == NO_LOGIN_REQUIRED} == PUBLIC_ROUTES
@@ -41,8 +41,8 @@ def test_every_route_says_who_may_use_it(app: Flask) -> None:
     assert {each.needs for each in changes} == {"operator", "admin"}
 
 
-def test_a_route_that_declares_nothing_serves_nobody(app: Flask, admin: FlaskClient) -> None:
-    # Flask lets nobody add a route after the first request, so the client must not have asked yet.
+def test_route_without_a_required_role_returns_403(app: Flask, admin: FlaskClient) -> None:
+    # Flask rejects new routes after the first request, so the client must not have sent one yet.
     app.add_url_rule("/forgotten", view_func=lambda: "secret")
     answer = admin.get("/forgotten")
     assert answer.status_code == 403
@@ -51,10 +51,10 @@ def test_a_route_that_declares_nothing_serves_nobody(app: Flask, admin: FlaskCli
 
 @pytest.mark.slow
 @pytest.mark.bad_input(28, 62, 84)
-def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
+def test_every_route_enforces_its_required_role(
     app: Flask, records: Records, as_role: Callable[[str], FlaskClient], token: Callable[..., str]
 ) -> None:
-    """Ask for everything as everybody; ``-s`` prints what was found."""
+    """Request every route with every role; ``-s`` prints the resulting table."""
 
     def ask(role: Role | None) -> Asker:
         browser = app.test_client() if role is None else as_role(role)
@@ -77,11 +77,11 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
         return status
 
     askers = {role: ask(role) for role in (None, *Role)}
-    # Without a password to check, "another password" is refused for what it lacks.
+    # Sessions from a login link skip the check of the current password when changing it.
     records.conn.execute("UPDATE webhook_sessions SET by_link = true")
     lines = ["| | anonymous | viewer | operator | admin |", "|---|---|---|---|---|"]
     for route in routes(app):
-        if route.path == "/logout":  # which would do it
+        if route.path == "/logout":  # requesting it would end the sessions
             lines.append(f"| `{route.method} {route.path}` | ✓ | ✓ | ✓ | ✓ |")
             continue
         found = {role: status(route) for role, status in askers.items()}
@@ -103,14 +103,14 @@ def test_every_route_is_open_to_those_it_says_and_closed_to_all_others(
     assert sum(count for _, count in denied) == sum(refused.values())
 
 
-def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
+def test_denied_requests_use_the_audit_action_names_of_the_operations(app: Flask) -> None:
     package = Path(str(fencepost.store.__file__)).parents[1]
     files = [*package.glob("store/**/*.py"), *package.glob("operations/*.py")]
     written = " ".join(path.read_text() for path in files)
     known = set(re.findall(r'"([a-z_]+\.[a-z_]+)"', written))
     known |= {f"subscription.{name}_secret" for name in ("rotate", "revoke")} | {"event.publish"}
     known |= {"listen.poll", "practice.status"}  # which change nothing in the database
-    bulk = ("draft", "start", "pause", "resume", "cancel")  # composed where both are done
+    bulk = ("draft", "start", "pause", "resume", "cancel")  # these names are built at run time
     known |= {f"{kind}.{name}" for kind in ("replay", "discard") for name in bulk}
     known |= {f"subscription.{name}" for name in ("add", "update", "pause", "resume", "remove")}
     known |= {f"tenant.{name}" for name in ("create", "update", "pause", "resume", "remove")}
@@ -129,7 +129,7 @@ def test_what_is_denied_has_the_name_of_what_is_done(app: Flask) -> None:
 
 
 @pytest.mark.bad_input(84)
-def test_a_denied_change_is_logged_with_why_and_from_where(
+def test_denied_change_is_audited_with_its_reason_and_client_address(
     viewer: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription()
@@ -170,7 +170,7 @@ def test_a_token_reads_metrics_and_pages_but_posts_no_form(app: Flask, records: 
 
 
 @pytest.mark.bad_input(28)
-def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, records: Records) -> None:
+def test_scoped_token_gets_403_outside_its_scopes(app: Flask, records: Records) -> None:
     client = app.test_client()
 
     def status(method: str, path: str, *scopes: str) -> int:
@@ -192,13 +192,15 @@ def test_a_token_for_a_part_of_the_api_is_for_nothing_else(app: Flask, records: 
 
 
 @pytest.mark.parametrize("header", ["Bearer fp_1_2", "Basic abc", "Bearer", ""])
-def test_a_bad_token_is_nobody(header: str, viewer: FlaskClient) -> None:
-    """Even beside a good cookie: a program that sends a token means the token."""
+def test_invalid_token_gets_401_despite_a_valid_session_cookie(
+    header: str, viewer: FlaskClient
+) -> None:
+    """The Authorization header takes precedence over the cookie."""
     answer = viewer.get("/metrics", headers={"Authorization": header})
     assert answer.status_code == 401
     assert answer.headers["WWW-Authenticate"] == "Bearer"
 
 
-def test_a_declaration_knows_the_roles() -> None:
+def test_requires_role_rejects_an_unknown_role() -> None:
     with pytest.raises(ValueError, match="root"):
         requires_role("root")

@@ -100,7 +100,7 @@ def test_the_highest_role_wins_and_follows_the_claims(log_in, provider, records)
     assert audit(records)[-1][:3] == ("user dana", "user.login", "denied")
 
 
-def test_without_a_match_only_a_default_role_lets_in(
+def test_user_with_no_matching_group_needs_a_default_role_to_log_in(
     log_in, provider, records, make_app, registered
 ):
     provider.person("u1", email="<b>\0@example.com", groups=["sales"])
@@ -150,7 +150,7 @@ def test_an_access_token_is_used_however_soon_it_expires(log_in, provider):
         assert is_in(log_in()[0]), tokens
 
 
-def test_people_of_one_name_stay_apart(log_in, provider, records):
+def test_subjects_with_the_same_name_become_separate_users(log_in, provider, records):
     records.user("Dana", "admin")
     provider.person("u2", preferred_username="dana", groups=["support"])
     provider.person("u3", preferred_username="d" * 300, groups=["support"])
@@ -168,13 +168,13 @@ def test_people_of_one_name_stay_apart(log_in, provider, records):
     assert other.name == "x"
 
 
-def test_first_logins_at_the_same_time_add_one_user(log_in, records):
+def test_concurrent_first_logins_add_one_user(log_in, records):
     with ThreadPoolExecutor(4) as pool:
         assert all(is_in(client) for client, _ in pool.map(log_in, ["u1"] * 4))
     assert users(records) == [("dana", "operator")]
 
 
-def test_a_disabled_user_stays_out(log_in, records):
+def test_disabled_user_cannot_log_in(log_in, records):
     log_in()
     with records.conn.transaction():
         accounts.disable_user(
@@ -185,7 +185,7 @@ def test_a_disabled_user_stays_out(log_in, records):
     assert audit(records)[-1][3]["denied"] == "dana is disabled"
 
 
-def test_such_a_user_gets_no_password_link_or_role_from_us(app, log_in, records, admin, post):
+def test_sso_user_cannot_be_given_a_password_login_link_or_role(app, log_in, records, admin, post):
     client, _ = log_in()
     conn, id_ = records.conn, accounts.get_user_by_name(records.conn, "dana").id
     assert 'type="password"' not in client.get("/settings").text
@@ -223,7 +223,7 @@ def test_an_id_token_that_is_not_valid_is_refused_and_recorded(log_in, provider,
         assert (answer.status_code, is_in(client)) == (403, False), fault
     assert [outcome for _, _, outcome, _ in audit(records)] == ["denied"] * len(faults)
     provider.behave(metadata=offered, id_token={"unknown": 1})
-    assert is_in(log_in()[0]), "signing again does no harm by itself"
+    assert is_in(log_in()[0]), "a re-signed token with valid claims is accepted"
 
 
 def test_a_new_signing_key_works_immediately(log_in, provider):
@@ -247,7 +247,7 @@ def test_only_the_browser_that_began_a_login_finishes_it_and_only_once(app, prov
     assert not is_in(other)
 
 
-def test_each_tab_reaches_its_own_page(app, provider):
+def test_logins_begun_in_several_tabs_each_keep_their_next_page(app, provider):
     client = app.test_client()
     urls = [client.get(f"/login/sso?next=/search?q={number}").location for number in range(40)]
     assert len(client.get_cookie("fencepost_sso").value) < 4000
@@ -265,7 +265,7 @@ def test_the_providers_refusal_is_shown_as_text(app):
     assert 'action="/login?next=/dlq"' in answer.text
 
 
-def test_a_wrong_secret_is_named_but_not_shown(log_in, make_app, registered, caplog):
+def test_wrong_client_secret_is_reported_without_revealing_it(log_in, make_app, registered, caplog):
     _, answer = log_in(at=make_app(**registered | {"oidc_client_secret": "wrong-s3cret"}))
     assert answer.status_code == 503
     assert "check the client id and secret" in answer.text
@@ -273,13 +273,13 @@ def test_a_wrong_secret_is_named_but_not_shown(log_in, make_app, registered, cap
 
 
 @pytest.mark.parametrize("method", ["client_secret_post", "none"])
-def test_the_client_authenticates_as_the_provider_wants(log_in, provider, make_app, method):
+def test_client_authenticates_by_post_or_without_a_secret(log_in, provider, make_app, method):
     provider.behave(metadata={"token_endpoint_auth_methods_supported": ["client_secret_post"]})
     app = make_app(**provider.register("http://localhost", method))
     assert is_in(log_in(at=app)[0])
 
 
-def test_a_setting_chooses_among_the_methods_that_the_provider_offers(log_in, provider, make_app):
+def test_setting_selects_the_client_authentication_method(log_in, provider, make_app):
     offered = ["client_secret_basic", "client_secret_post"]
     provider.behave(metadata={"token_endpoint_auth_methods_supported": offered})
     registered = provider.register("http://localhost", "client_secret_post")
@@ -287,7 +287,7 @@ def test_a_setting_chooses_among_the_methods_that_the_provider_offers(log_in, pr
     assert is_in(log_in(at=make_app(**registered, oidc_auth_method="client_secret_post"))[0])
 
 
-def test_metadata_that_cannot_be_used_gets_a_page_that_says_why(app, provider):
+def test_invalid_provider_metadata_gets_503_with_the_reason(app, provider):
     for metadata, reason in (
         ({"issuer": "https://other.example"}, "calls itself https://other.example"),
         ({"token_endpoint": "ftp://localhost/token"}, "token_endpoint is not an HTTPS URL"),
@@ -321,7 +321,7 @@ def test_passwords_work_while_the_provider_is_down(
         assert post(client, "/login", name="root", password=PASSWORD).status_code == 303
 
 
-def test_it_works_below_a_prefix_behind_a_tls_proxy(make_app, provider):
+def test_sso_works_under_a_path_prefix_behind_a_tls_proxy(make_app, provider):
     client = make_app(**provider.register("https://localhost/hooks"), proxy_hops=1).test_client()
     client.environ_base |= {"HTTP_X_FORWARDED_PROTO": "https", "HTTP_X_FORWARDED_PREFIX": "/hooks"}
     assert 'href="/hooks/login/sso"' in client.get("/hooks/login").text
@@ -330,7 +330,7 @@ def test_it_works_below_a_prefix_behind_a_tls_proxy(make_app, provider):
     assert client.get(back).location == "/hooks/dlq"
 
 
-def test_the_portal_and_a_dashboard_without_a_provider_have_none_of_it(app, make_app):
+def test_sso_routes_are_404_in_the_portal_and_without_a_provider(app, make_app):
     for client, root in ((app.test_client(), "/portal"), (make_app().test_client(), "")):
         assert "/login/sso" not in client.get(f"{root}/login").text
         assert client.get(f"{root}/login/sso").status_code == 404
@@ -342,7 +342,7 @@ def test_authlib_is_imported_only_when_it_is_needed():
     assert "authlib" not in subprocess.check_output([sys.executable, "-c", code], text=True)
 
 
-def test_the_doctor_checks_the_provider_and_the_fallback(
+def test_doctor_checks_the_provider_and_that_an_admin_has_a_password(
     settings, registered, log_in, provider, records
 ):
     def levels(**changes):

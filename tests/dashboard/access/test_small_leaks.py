@@ -1,4 +1,4 @@
-"""A tenant learns nothing about the installation's name or volume, and takes none of its names."""
+"""A tenant cannot learn the installation's names or volume, or shadow a subscription's name."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def decoded(text):
 @pytest.mark.parametrize(
     ("by", "role"), [("token", "admin"), ("token", "customer"), ("session", "")]
 )
-def test_no_route_shows_a_setting_or_a_counter(make_app, records, token, by, role):
+def test_no_route_shows_a_tenant_the_environment_node_or_a_sequence_value(
+    make_app, records, token, by, role
+):
     app = make_app(environment=mark("environment"), node_name=mark("node"))
     sequences = "SELECT setval(oid, %s) FROM pg_class WHERE relkind = 'S'"
     records.conn.execute(sequences, (COUNTER,))
@@ -58,7 +60,7 @@ def test_a_tenants_cursors_work_but_cannot_be_read(app, records):
 
 
 @pytest.mark.slow
-def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, records):
+def test_tenants_stream_neither_sends_nor_accepts_an_event_id(app, records):
     now = records.value("SELECT pg_current_xact_id()::text")
     for tenant in (None, "acme"):
         headers = {"Authorization": f"Bearer {records.token(tenant=tenant)}", "Last-Event-ID": now}
@@ -68,7 +70,7 @@ def test_a_tenants_stream_neither_tells_nor_takes_a_position(app, records):
 
 
 @pytest.mark.parametrize("own", [None, "*"])
-def test_a_customers_name_does_not_hide_the_operators(records, own):
+def test_subscription_name_lookup_prefers_the_operators_subscription(records, own):
     theirs = [records.subscription("crm", tenant=tenant) for tenant in ("acme", "globex")]
     with pytest.raises(ConflictError):
         get_subscription_by_id_or_name(records.conn, "crm")

@@ -1,4 +1,4 @@
-"""Each portal login has an address of its own, at which no other login acts."""
+"""Each portal session has its own URL prefix, so that tabs with different logins stay apart."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def log_in(client, records, tenant="acme", **terms):
 
 
 @pytest.mark.slow
-def test_every_route_of_a_login_ignores_the_later_ones(app, records):
+def test_portal_session_url_never_uses_a_later_sessions_rights(app, records):
     client = app.test_client()
     reader, token = log_in(client, records, read_only=True)
     ended, ended_token = log_in(client, records)
@@ -40,7 +40,7 @@ def test_every_route_of_a_login_ignores_the_later_ones(app, records):
     assert client.get(f"{latest}/subscriptions/new").status_code == 200
 
 
-def test_a_form_sent_to_an_address_without_a_login_must_be_the_latest_logins(app, records):
+def test_post_without_a_session_prefix_needs_the_latest_sessions_csrf_token(app, records):
     client = app.test_client()
     tokens = [log_in(client, records, tenant)[1] for tenant in ("acme", "globex")]
     for token, status in zip(("", "é", *tokens), (403, 403, 403, 201), strict=True):
@@ -49,7 +49,7 @@ def test_a_form_sent_to_an_address_without_a_login_must_be_the_latest_logins(app
     assert records.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["globex"]
 
 
-def test_an_address_without_a_login_leads_to_the_latest_logins(app, records):
+def test_url_without_a_session_prefix_redirects_to_the_latest_session(app, records):
     client = app.test_client()
     root, _ = log_in(client, records)
     answer = client.get("/portal/deliveries?q=a%26b", headers=BROWSER)
@@ -58,7 +58,7 @@ def test_an_address_without_a_login_leads_to_the_latest_logins(app, records):
     assert "Logged in as acme" in client.get(answer.location).text
 
 
-def test_next_leads_to_the_new_logins_page(app, records):
+def test_next_parameter_redirects_under_the_new_sessions_prefix(app, records):
     client = app.test_client()
     old, _ = log_in(client, records)
     for wanted, page in (
@@ -72,7 +72,7 @@ def test_next_leads_to_the_new_logins_page(app, records):
         assert "Logged in as globex" in client.get(url).text
 
 
-def test_tabs_that_are_restored_together_share_their_token(app, records):
+def test_restored_tabs_of_one_session_accept_each_others_csrf_token(app, records):
     cookie, one, other = records.user(), app.test_client(), app.test_client()
     for client in (one, other):
         client.set_cookie("fencepost_session", cookie)

@@ -1,4 +1,4 @@
-"""Charts lead to their deliveries and compare periods; alerts lead to what is late."""
+"""Links from charts and alerts to their deliveries, and comparisons with earlier periods."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_charts_and_tiles_compare_with_the_chosen_period(viewer, records, sub, n
     assert "k-earlier" not in viewer.get("/overview?from=-15m").text
 
 
-def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records, sub, now):
+def test_comparison_with_last_week_scales_hourly_rollups_to_the_step(viewer, records, sub, now):
     records.deliveries(sub)
     assert "last week (no data)" in viewer.get("/overview?vs=week").text
     cells = {DurationKind.TOTAL * BUCKETS_PER_DURATION_KIND + bucket_of_duration(10): 600}
@@ -88,7 +88,7 @@ def test_last_week_is_kept_by_the_hour_and_compared_by_its_rate(viewer, records,
     assert 'data-label="p95, last week">10 ms<' in page
 
 
-def test_the_backlog_is_drawn_for_any_window_and_the_one_before(viewer, records, sub, now):
+def test_backlog_chart_shows_the_window_and_the_previous_period(viewer, records, sub, now):
     records.deliveries(sub, 12)
     records.conn.execute("UPDATE webhook_rollup_progress SET as_of = %s", (now,))
     add_minute(records, sub, now - 7 * MINUTE, received=40, delivered=3)
@@ -113,7 +113,7 @@ def test_any_window_can_be_compared(viewer, records, sub, now, vs):
         assert viewer.get(f"/overview?from={window}&vs={vs}").status_code == 200, window
 
 
-def test_ticks_and_titles_stay_on_the_local_clock_when_it_changes():
+def test_ticks_and_titles_use_local_time_across_a_dst_change():
     berlin, begins = ZoneInfo("Europe/Berlin"), datetime(2026, 3, 28, 22, 30, tzinfo=UTC)
     ticks = lines_and_bars.time_axis_ticks([begins + n * HOUR for n in range(5)], HOUR, berlin)
     assert [(tick.at, tick.label) for tick in ticks] == [
@@ -125,7 +125,7 @@ def test_ticks_and_titles_stay_on_the_local_clock_when_it_changes():
     )
 
 
-def test_a_late_queue_opens_at_the_longest_overdue_without_what_is_paused(viewer, records, sub):
+def test_queue_alert_lists_the_most_overdue_first_and_omits_paused_deliveries(viewer, records, sub):
     def late(subscription, days):
         due = f"fencepost_now() - interval '{days} days'"
         return str(records.deliveries(subscription, due=due)[0])

@@ -1,4 +1,4 @@
-"""Charts are geometry: what is drawn is what is tabled, and both are what was counted."""
+"""Layout of bar and line charts: positions, scales, ticks and titles."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def trace(*values: float | None) -> LineChart:
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 10**7), st.integers(0, 10**7)), min_size=1, max_size=60))
-def test_bars_rise_and_hang_on_one_scale(pairs: list[tuple[int, int]]) -> None:
+def test_bars_above_and_below_the_axis_share_one_scale(pairs: list[tuple[int, int]]) -> None:
     chart = stack(*pairs)
     (zero,) = (tick.at for tick in chart.y_ticks if tick.label == "0")
     far = max(chart.y_ticks, key=lambda tick: abs(tick.at - zero))
@@ -57,7 +57,7 @@ def test_bars_rise_and_hang_on_one_scale(pairs: list[tuple[int, int]]) -> None:
     assert chart.bars[-1].x + chart.bars[-1].width == pytest.approx(100, abs=0.1)
 
 
-def test_the_step_that_has_not_ended_says_so() -> None:
+def test_bar_of_an_unfinished_step_is_marked_as_growing() -> None:
     slots = [(AT, {"good": 1, "bad": 0}), (AT + MINUTE, {"good": 1, "bad": 0})]
     until = AT + timedelta(seconds=90)
     first, last = lines_and_bars.lay_out_bar_chart(slots, keys=KEYS, step=MINUTE, until=until).bars
@@ -65,7 +65,7 @@ def test_the_step_that_has_not_ended_says_so() -> None:
     assert last.title == "16:01Z: 1 delivered, 0 failed so far"
 
 
-def test_a_bar_of_longer_steps_names_both_its_ends() -> None:
+def test_title_of_a_long_bar_gives_its_time_range() -> None:
     assert (
         stack((1, 0), step=timedelta(minutes=30))
         .bars[0]
@@ -74,7 +74,7 @@ def test_a_bar_of_longer_steps_names_both_its_ends() -> None:
     assert stack((1, 0), step=timedelta(days=2)).bars[0].title.startswith("2026-11-30 16:00Z, 2 d:")
 
 
-def test_nothing_at_all_is_drawn_as_nothing() -> None:
+def test_charts_without_data_have_no_bars_or_lines() -> None:
     chart = stack((0, 0), (0, 0))
     assert [tick.label for tick in chart.y_ticks] == ["1", "0"]
     assert {part.height for bar in chart.bars for part in bar.parts} == {0.0}
@@ -83,7 +83,7 @@ def test_nothing_at_all_is_drawn_as_nothing() -> None:
 
 
 @given(st.lists(st.floats(0.1, 5_000) | st.none(), min_size=1, max_size=60))
-def test_a_line_goes_through_its_values_and_breaks_where_there_is_none(
+def test_line_follows_its_values_and_has_gaps_for_missing_values(
     values: list[float | None],
 ) -> None:
     chart = trace(*values)
@@ -101,7 +101,7 @@ def test_a_line_goes_through_its_values_and_breaks_where_there_is_none(
     assert [y for _, y in order] == sorted((y for _, y in order), reverse=True)
 
 
-def test_a_logarithmic_scale_begins_and_ends_at_what_is_named() -> None:
+def test_log_scale_spans_the_labelled_values_around_the_data() -> None:
     scale = lines_and_bars.log_scale([12, 80], named=MARKS)
     assert [(tick.label, tick.at) for tick in scale.ticks] == [("10 ms", 100.0), ("100 ms", 0.0)]
     assert scale.y(10**0.5 * 10) == 50
@@ -117,6 +117,8 @@ def test_a_logarithmic_scale_begins_and_ends_at_what_is_named() -> None:
         (56, timedelta(hours=3), ["02 Dec", "04 Dec", "06 Dec"]),
     ],
 )
-def test_round_moments_are_named(steps: int, step: timedelta, labels: list[str]) -> None:
+def test_time_axis_ticks_fall_on_round_times(
+    steps: int, step: timedelta, labels: list[str]
+) -> None:
     ticks = stack(*[(1, 0)] * steps, step=step).x_ticks
     assert [tick.label.removesuffix("Z") for tick in ticks] == labels

@@ -1,4 +1,4 @@
-"""The deliveries of an event on one axis: each as its own timeline tells it."""
+"""Strips: the timelines of an event's deliveries, each on one line, on a shared time axis."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def dead_then_replayed() -> Trail:
 
 
 @pytest.mark.parametrize("is_compressed", [False, True])
-def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
+def test_segment_position_and_width_match_its_start_and_duration(*, is_compressed: bool) -> None:
     told: dict[UUID, Timeline] = {
         ONE: failed_once().build(60_000), OTHER: fenced_out().build(60_000)
     }  # fmt: skip
@@ -57,7 +57,7 @@ def test_every_segment_stands_where_its_time_is(*, is_compressed: bool) -> None:
     assert strips.is_open
 
 
-def test_the_axis_is_cut_while_everybody_is_parked() -> None:
+def test_axis_is_cut_while_the_only_undelivered_delivery_is_in_the_dlq() -> None:
     strips = lay_out_delivery_strips(
         {ONE: dead_then_replayed().build(2_000_000), OTHER: well().build(2_000_000)}
     )
@@ -69,7 +69,7 @@ def test_the_axis_is_cut_while_everybody_is_parked() -> None:
     assert all(mark.width > 10 for mark in flights)
 
 
-def test_what_is_spent_waiting_is_cut_when_it_hides_the_rest() -> None:
+def test_compression_cuts_a_long_retry_wait_from_the_axis() -> None:
     told = {ONE: failed_once(delay_ms=3_600_000).build(3_000_000), OTHER: well().build(3_000_000)}
     assert lay_out_delivery_strips(told).can_compress
     assert not lay_out_delivery_strips(told).cuts
@@ -78,14 +78,14 @@ def test_what_is_spent_waiting_is_cut_when_it_hides_the_rest() -> None:
     assert not lay_out_delivery_strips({OTHER: well().build(1_000)}).can_compress
 
 
-def test_nothing_is_drawn_of_nothing() -> None:
+def test_no_deliveries_give_an_empty_layout() -> None:
     strips = lay_out_delivery_strips({})
     assert (strips.of, strips.cuts, strips.is_open) == ({}, (), False)
 
 
 @pytest.fixture
 def event(records: Records) -> UUID:
-    """An event that met three subscriptions."""
+    """An event with three deliveries: delivered, dead after a fenced write, and waiting."""
     first, second, third = (records.subscription(name).id for name in ("a", "b", "c"))
     (well,) = records.deliveries(first)
     found: UUID = records.value("SELECT event_id FROM webhook_deliveries WHERE id = %s", well)
@@ -99,7 +99,7 @@ def event(records: Records) -> UUID:
     return found
 
 
-def test_the_page_draws_what_the_timelines_of_the_api_say(
+def test_event_page_draws_the_segments_of_the_apis_timelines(
     app: Flask, viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
     page = viewer.get(f"/events/{event}").text
@@ -117,7 +117,7 @@ def test_the_page_draws_what_the_timelines_of_the_api_say(
     assert "fenced" in page
 
 
-def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
+def test_event_with_many_deliveries_shows_the_first_and_links_to_the_rest(
     viewer: FlaskClient, monkeypatch: pytest.MonkeyPatch, event: UUID
 ) -> None:
     monkeypatch.setattr("fencepost.dashboard.views.events.MAX_DELIVERIES_SHOWN", 2)
@@ -128,7 +128,7 @@ def test_a_wide_event_shows_the_first_and_leads_to_the_rest(
     assert viewer.get(f"/events/{event}?scale=silly").status_code == 422
 
 
-def test_it_is_drawn_again_while_something_goes_on(
+def test_event_region_etag_changes_when_a_delivery_progresses(
     as_role: Callable[[str], FlaskClient], records: Records, event: UUID
 ) -> None:
     viewer, path = as_role("viewer"), f"/_f/events/{event}/deliveries"

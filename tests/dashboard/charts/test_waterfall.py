@@ -1,4 +1,4 @@
-"""A timeline divided into stages, and drawn: every shape of story."""
+"""Splitting a delivery's timeline into stages, and laying them out as a waterfall chart."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def dead() -> Trail:
     return trail.add(15_300, "DLQ", "a", 2, reason="budget_spent")
 
 
-def test_a_success_at_the_first_try() -> None:
+def test_first_attempt_success_has_two_stages() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
     trail.add(90, "DELIVERED", "a", 1, status=204)
     assert told(trail.build(999)) == [("Received", "", 1), ("Attempt 1", "delivered 204", 3)]
 
 
-def test_a_retry_sleeps_between_its_attempts() -> None:
+def test_retry_has_a_waiting_stage_between_its_attempts() -> None:
     assert told(dead().build(99_999)) == [
         ("Received", "", 1), ("Attempt 1", "failed: 503", 3), ("Waiting to retry", "", 1),
         ("Attempt 2", "failed: 503", 3), ("Dead letter", "", 1),
@@ -64,7 +64,7 @@ def test_a_fenced_out_worker_has_a_lane_with_its_old_token() -> None:
     assert (silent.is_lane, silent.outcome, silent.act_ms) == (True, "never reported back", 30_380)
 
 
-def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
+def test_lease_released_or_expired_before_sending_is_not_drawn_as_an_attempt() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(25, "RELEASED", "a", 1, reason="draining")
     trail.add(25, "RETRIED", "a", 1, delay_ms=0).add(30, "LEASED", "b", 2)
     trail.add(60, "LEASE_EXPIRED", "b", 2).add(60, "RETRIED", "c", 2, delay_ms=0)
@@ -79,7 +79,7 @@ def test_a_release_and_a_claim_that_died_sent_nothing() -> None:
     ]
 
 
-def test_what_people_did_stands_where_they_did_it() -> None:
+def test_replay_and_discard_appear_as_stages_at_their_time() -> None:
     trail = dead().add(50_000, "REPLAYED", "user al", operator="user al", reason="mended")
     trail.add(50_000, "RETRIED", "user al", delay_ms=0)
     act = next(
@@ -91,7 +91,7 @@ def test_what_people_did_stands_where_they_did_it() -> None:
     assert [one[0] for one in told(waiting.build(600))][1:3] == ["Before attempt 1", "Discarded"]
 
 
-def test_a_pause_is_held_and_an_ordered_wait_says_so() -> None:
+def test_paused_and_ordered_waits_have_their_own_labels() -> None:
     held = lay_out_waterfall(taken_in().build(5_000, is_paused=True))
     assert bars(held)[-1].label == "held, subscription paused"
     trail = taken_in().add(900, "LEASED", "a", 1, waited_for="order")
@@ -112,7 +112,7 @@ def test_every_segment_is_drawn_once_in_its_place() -> None:
     assert (drawn.attempts, drawn.now_x) == ((1, 2), None)
 
 
-def test_an_open_bar_has_room_to_grow() -> None:
+def test_bar_of_an_unfinished_segment_has_room_to_grow() -> None:
     drawn = lay_out_waterfall(failed_once().build(10_000))
     asleep = bars(drawn)[-1]
     assert asleep.since is not None
@@ -122,15 +122,15 @@ def test_an_open_bar_has_room_to_grow() -> None:
     assert asleep.x + asleep.width + asleep.growth * 4 == pytest.approx(100, abs=0.01)
 
 
-def test_parking_is_never_to_scale_and_does_not_grow() -> None:
+def test_time_in_the_dlq_is_cut_from_the_axis_and_does_not_grow() -> None:
     drawn = lay_out_waterfall(dead().build(10**9))
     assert len(drawn.cuts) == 1
     assert bars(drawn)[-1].growth == 0
     assert drawn.room_ms is None
-    assert bars(drawn)[4].width > 50, "the sleep, and not the week in the DLQ"
+    assert bars(drawn)[4].width > 50, "the retry wait fills the axis, not the time in the DLQ"
 
 
-def test_compression_cuts_what_idles_long() -> None:
+def test_compression_cuts_long_idle_periods() -> None:
     timeline = dead().build(20_000)
     assert lay_out_waterfall(timeline).can_compress
     drawn = lay_out_waterfall(timeline, is_compressed=True)
@@ -141,12 +141,12 @@ def test_compression_cuts_what_idles_long() -> None:
     assert all(bar.width > 10 for bar in active)
 
 
-def test_a_story_without_long_pauses_offers_no_compression() -> None:
+def test_timeline_without_long_waits_offers_no_compression() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
     assert not lay_out_waterfall(trail.add(60, "DELIVERED", "a", 1).build(99)).can_compress
 
 
-def test_one_attempt_has_an_axis_of_its_own() -> None:
+def test_selected_attempt_fills_the_whole_axis() -> None:
     drawn = lay_out_waterfall(dead().build(20_000), attempt=2)
     assert [bar.segment.attempt for bar in bars(drawn)] == [2, 2, 2]
     assert bars(drawn)[0].x == 0
@@ -154,7 +154,7 @@ def test_one_attempt_has_an_axis_of_its_own() -> None:
     assert lay_out_waterfall(dead().build(20_000), attempt=9).rows == ()
 
 
-def test_the_middle_of_a_very_long_story_is_one_line() -> None:
+def test_middle_of_a_long_timeline_is_collapsed_into_one_row() -> None:
     trail = taken_in()
     for token in range(1, 101):
         start = token * 1_000
@@ -168,7 +168,7 @@ def test_the_middle_of_a_very_long_story_is_one_line() -> None:
     assert len(lay_out_waterfall(timeline, is_whole=True).rows) == len(split_into_stages(timeline))
 
 
-def test_an_axis_without_time_still_has_places() -> None:
+def test_zero_length_or_fully_cut_axis_still_maps_times_to_positions() -> None:
     axis = WaterfallTimeAxis(5, 5)
     assert (axis.x_percent(5), axis.x_percent(9), axis.x_percent(0)) == (0, 100, 0)
     all_cut = WaterfallTimeAxis(0, 100, [(0, 100)])
@@ -176,7 +176,7 @@ def test_an_axis_without_time_still_has_places() -> None:
     assert all_cut.bar_growth_percent_per_second(50) == 0
 
 
-def test_an_axis_is_continuous_and_rises() -> None:
+def test_axis_with_cuts_is_monotonic_and_keeps_its_ticks_apart() -> None:
     axis = WaterfallTimeAxis(0, 10_000, [(1_000, 4_000), (6_000, 9_000)])
     places = [axis.x_percent(time) for time in range(0, 10_001, 100)]
     assert places == sorted(places)
@@ -186,13 +186,13 @@ def test_an_axis_is_continuous_and_rises() -> None:
     assert all(later[0] - sooner[0] >= 9 for sooner, later in pairwise(labels))
 
 
-def test_what_is_busy_is_not_idle() -> None:
+def test_subtract_intervals_removes_the_overlapping_parts() -> None:
     assert list(subtract_intervals([(0, 10)], [(2, 3), (5, 20)])) == [(0, 2), (3, 5)]
     assert list(subtract_intervals([(0, 10)], [(0, 10)])) == []
     assert list(subtract_intervals([(0, 10)], [])) == [(0, 10)]
 
 
-def test_lines_stand_in_order_with_refused_writes_where_they_arrived() -> None:
+def test_trail_rows_include_fenced_writes_and_flag_backward_timestamps() -> None:
     told = list(build_displayed_trail_rows(fenced_out().build(99_999, late(31_000, "a1", 41))))
     assert [line.look.label for line in told][-3:] == ["attempted", "fenced out", "delivered"]
     backwards = taken_in().add(5, "LEASED", "a", 1).build(99)
@@ -204,7 +204,7 @@ def test_lines_stand_in_order_with_refused_writes_where_they_arrived() -> None:
     assert list(build_displayed_trail_rows(Timeline(None, (), (), (), 0))) == []
 
 
-def test_shares_fill_the_bar() -> None:
+def test_time_shares_of_segment_kinds_sum_to_100_percent() -> None:
     timeline = fenced_out().build(99_999)
     found = time_per_segment_kind(timeline)
     assert sum(share.width for share in found) == pytest.approx(100, abs=0.01)

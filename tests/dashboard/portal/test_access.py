@@ -1,4 +1,4 @@
-"""The way into the portal, its branding, and what it keeps from customers."""
+"""Portal links, sessions, framing and branding, and the internals hidden from customers."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def use(client, link, **options):
 
 
 def outside(answer):
-    """Return why the entrance says that the customer is not logged in."""
+    """Return the status code, and the state that the portal's login page shows."""
     assert_nothing_internal(answer.text, "password")
     return answer.status_code, re.search(r'data-state="(\w+)"', answer.text)[1]
 
 
-def test_a_link_is_used_up_by_its_button_alone(app, api):
+def test_portal_link_is_consumed_only_by_posting_its_form(app, api):
     link, client = api.post("/tenants/acme/portal-link"), app.test_client()
     assert link.keys() == {"url", "expires_at"}
     client.set_cookie("fencepost_portal_session", link["url"].rpartition("/")[2], path="/portal")
@@ -61,7 +61,7 @@ def test_a_link_is_used_up_by_its_button_alone(app, api):
     assert client.get("/portal", follow_redirects=True).status_code == 200
 
 
-def test_link_and_session_last_as_long_as_stated(app, api, records):
+def test_link_and_session_expire_after_the_requested_lifetimes(app, api, records):
     now, client = records.value("SELECT date_trunc('second', fencepost_now())"), app.test_client()
     factories.stop_time(records.conn, now)
     terms = {"expires_in": 60, "session_expires_in": 7200}
@@ -99,7 +99,7 @@ def test_an_operator_opens_the_portal_and_stays_logged_in(admin, post):
     assert "ended: 0." in post(admin, "/tenants/acme/end-sessions").text
 
 
-def test_links_and_logins_work_on_their_own_side_only(app, records):
+def test_dashboard_and_portal_reject_each_others_links_and_sessions(app, records):
     client, ours, theirs = app.test_client(), f"/login/{records.link()}", portal_link(records)
     assert outside(use(client, f"/portal{ours}")) == (410, "gone")
     assert use(client, theirs.removeprefix("/portal")).status_code == 422
@@ -122,7 +122,7 @@ def test_an_old_tab_works_until_another_tenant_logs_in(app, records):
     assert records.value("SELECT array_agg(tenant) FROM webhook_subscriptions") == ["acme"]
 
 
-def test_other_routes_are_missing_and_read_only_changes_nothing(app, records):
+def test_non_portal_routes_get_404_and_read_only_sessions_cannot_post(app, records):
     client = portal_client(app, records, read_only=True)
     for route in routes(app):
         if not route.in_portal or (route.method != "GET" and route.needs != "public"):
@@ -138,7 +138,7 @@ def test_no_page_shows_or_links_to_anything_internal(make_app, records):
     for read_only in (False, True):
         client, seen = portal_client(app, records, read_only=read_only), set()
         wanted = [HOME] if read_only else [path for paths in places.values() for path in paths]
-        for path in wanted:  # which grows
+        for path in wanted:  # the loop appends the links that it finds
             if (form := re.sub("=[^&]*", "", path)) in seen or "/static/" in path:
                 continue
             seen.add(form)
@@ -182,7 +182,7 @@ def test_cookies_are_partitioned_where_browsers_accept_that(make_app, records, b
     assert list(found.values()) == [kinds] * 5
 
 
-def test_a_frame_that_cannot_store_cookies_uses_no_link_up(app, records):
+def test_iframe_with_blocked_cookies_does_not_consume_the_link(app, records):
     client = portal_client(app, records)  # it has the cookies of an earlier login
     client.environ_base["HTTP_SEC_FETCH_DEST"] = "iframe"
     client.get(portal_link(records))  # and the probe of another link
@@ -195,7 +195,7 @@ def test_a_frame_that_cannot_store_cookies_uses_no_link_up(app, records):
     assert client.post(portal_link(records)).status_code == 303  # a form without a probe
 
 
-def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records):
+def test_portal_stays_confined_under_a_forwarded_prefix(make_app, records):
     client = make_app(proxy_hops=1).test_client()
     client.environ_base["HTTP_X_FORWARDED_PREFIX"] = "/hooks"
     link = Api(client, {"admin": records.token("admin")}).post("/tenants/acme/portal-link")["url"]
@@ -206,13 +206,13 @@ def test_the_portal_works_below_a_prefix_which_cannot_lead_out(make_app, records
     assert outside(client.get("/portal/login")) == (200, "out")
 
 
-def test_customers_leave_streams_for_operators(app):
+def test_tenants_cannot_take_the_last_stream_slot_from_operators(app):
     hub = app.extensions["fencepost"].hub
     joined = [hub.open_stream(frozenset(), tenant=tenant) is not None for tenant in (*"abc", None)]
     assert joined == [True, True, False, True]
 
 
-def test_the_portal_alone_has_the_companys_brand(make_app, tmp_path):
+def test_branding_applies_only_to_the_portal(make_app, tmp_path):
     (logo := tmp_path / "ours.webp").write_bytes(b"picture")
     brand = {"portal_name": "A <b> & Co", "portal_accent": "#F0A", "environment": "staging"}
     client = make_app(portal_logo=logo, **brand).test_client()
@@ -227,7 +227,7 @@ def test_the_portal_alone_has_the_companys_brand(make_app, tmp_path):
     assert f"img-src {PRODUCT} 'self'" in answer.headers["Content-Security-Policy"]
 
 
-def test_any_accent_can_be_read():
+def test_every_accent_colour_gets_enough_contrast():
     assert branding.contrast_ratio("#767676", "#ffffff") == pytest.approx(4.54, abs=0.01)
     for digits in product("037bf", repeat=3):
         css = branding.branded_static_files(
@@ -250,6 +250,6 @@ def test_any_accent_can_be_read():
         ("PUBLIC_URL", "example.test"),
     ],
 )
-def test_a_bad_setting_is_named(name, text):
+def test_invalid_portal_setting_is_named_in_the_error(name, text):
     with pytest.raises(SettingsError, match=name):
         Settings.load({f"FENCEPOST_{name}": text}, require=["secret_key"])

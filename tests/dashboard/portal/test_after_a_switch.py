@@ -1,4 +1,4 @@
-"""What a company that has switched meets in the API and the portal."""
+"""Features for migrating from another sender: signatures, HTTP methods, secrets, event types."""
 
 import pytest
 
@@ -41,9 +41,7 @@ def test_changing_the_scheme_back_restores_its_signature(api, customer, old):
     assert api.get(path) == before
 
 
-def test_an_endpoint_from_the_portal_inherits_templates_and_no_page_has_its_secret(
-    make_app, records
-):
+def test_portal_endpoint_inherits_header_templates_and_pages_mask_its_secret(make_app, records):
     app = make_app(**GITLAB)
     portal = portal_client(app, records)
     form = {"url": "https://hooks.example.test/in", "event_types": "*"}
@@ -68,7 +66,7 @@ def test_an_endpoint_from_the_portal_inherits_templates_and_no_page_has_its_secr
     )
 
 
-def test_a_customer_sees_the_method_that_was_used(customer, records):
+def test_customer_sees_the_http_method_that_an_attempt_used(customer, records):
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     (claimed,) = claim(records.conn, WORKER)
     record_attempt_starts(
@@ -77,7 +75,7 @@ def test_a_customer_sees_the_method_that_was_used(customer, records):
     assert customer.get(f"/deliveries/{delivery}/attempts/1")["method"] == "PUT"
 
 
-def test_the_installations_method_changes_no_endpoint_of_a_file(api, environ, db_url):
+def test_applying_an_export_ignores_a_changed_default_http_method(api, environ, db_url):
     fencepost = Commands(environ, db_url)
     api.subscribe(name="before")
     older = fencepost.run("export").stdout
@@ -102,7 +100,7 @@ def test_a_secret_can_be_rotated_to_a_given_one(api, customer, environ, db_url):
     assert api.post(reveal)["secret"] == "from a file"
 
 
-def test_a_type_that_the_catalogue_lacks_is_named(api, records, viewer):
+def test_subscribing_to_an_unknown_event_type_gives_a_warning(api, records, viewer):
     assert api.subscribe(event_types=["invoice.pad"])["warnings"] == []
     describe(records.conn, "invoice.paid")
     added = api.subscribe(event_types=["invoice.pad", "invoice.*"])
@@ -112,7 +110,7 @@ def test_a_type_that_the_catalogue_lacks_is_named(api, records, viewer):
 
 
 @pytest.mark.parametrize("private", [{"internal": True}, {"feature": "beta"}])
-def test_nothing_opens_a_private_type_unasked(api, environ, db_url, private):
+def test_remove_apply_and_import_do_not_make_a_private_type_public(api, environ, db_url, private):
     fencepost = Commands(environ, db_url)
     api.post("/event-types", json={"name": "a.b", **private}, status=201)
     assert api.call("DELETE", "/event-types/a.b").status_code == 409

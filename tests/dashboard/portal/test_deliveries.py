@@ -59,7 +59,7 @@ def read(guest, path):
     return answer.text
 
 
-def test_one_page_has_timeline_answer_and_payload_even_if_read_only(app, records, sub, viewer):
+def test_read_only_delivery_page_shows_timeline_response_and_payload(app, records, sub, viewer):
     guest, (id_,) = portal_client(app, records, read_only=True), records.deliveries(sub)
     records.give_payload(id_, b'{"note": "<b>paid"}')
     for attempt, body in enumerate((b"starting up", b"<i>busy"), 1):
@@ -91,7 +91,7 @@ def test_a_large_payload_is_a_download(guest, records, sub):
     assert f"/deliveries/{id_}/payload" in page
 
 
-def test_a_test_is_shown_as_its_type_with_a_badge(guest, records, sub):
+def test_test_event_is_shown_under_its_type_with_a_test_badge(guest, records, sub):
     factories.describe(records.conn, "a.b", example={})
     guest.post(f"/portal/subscriptions/{sub}/test", data={"event_type": "a.b"})
     records.conn.execute("DELETE FROM webhook_payloads")  # the factory seals its own
@@ -116,7 +116,7 @@ def test_the_operators_charts_cannot_be_asked_for_as_a_fragment(guest, sub):
     assert "percentiles" not in read(guest, f"/subscriptions/{sub}")
 
 
-def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, sub):
+def test_no_delivery_state_reveals_workers_operators_or_ip_addresses(guest, api, records, sub):
     (id_,) = records.deliveries(sub)
 
     def check():
@@ -154,7 +154,7 @@ def test_no_step_of_a_troubled_delivery_shows_the_inside(guest, api, records, su
     assert "more stages" in read(guest, f"/_f/deliveries/{id_}/timeline")
 
 
-def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
+def test_expired_lease_is_explained_as_the_senders_fault_with_a_duplicate_risk():
     trail = trails.fenced_out()
     told = customer_wording.explain_delivery_to_customer(
         trails.delivery(trail.rows), trail.build(10**5), trails.circumstances(0)
@@ -163,7 +163,7 @@ def test_an_expired_lease_is_our_problem_and_may_cause_a_duplicate():
     assert "more than once" in told.causes[0]
 
 
-def test_a_long_wait_for_the_next_try_leaves_the_axis_to_the_attempts():
+def test_long_pending_retry_wait_is_compressed_in_the_waterfall():
     fall = waterfall.lay_out_waterfall(
         trails.failed_once(delay_ms=10**8).build(10**7), is_compressed=True
     )
@@ -190,7 +190,9 @@ def test_operators_reasons_are_hidden_unless_they_were_written_for_the_tenant(
         assert api.get(path)["paused_reason"] == "paused by an operator"
 
 
-def test_an_answer_from_the_inside_is_withheld(make_app, guest, api, operator, records, sub):
+def test_response_from_a_private_network_is_hidden_from_the_customer(
+    make_app, guest, api, operator, records, sub
+):
     (id_,) = records.deliveries(sub)
     moved = "302 Found to http://intranet/, not followed"
     end(records, id_, status=302, error=ErrorClass.REDIRECT, message=moved, detail={"ip": INSIDE})
@@ -220,7 +222,7 @@ def test_the_list_filters_by_status_and_id(guest, records, sub):
     assert guest.get("/portal/deliveries?status=lost").status_code == 422
 
 
-def test_replay_takes_one_click_and_survives_two(guest, records, sub):
+def test_double_click_replays_once_and_discarded_deliveries_get_409(guest, records, sub):
     id_, cancelled = records.dead(sub, 2)
     records.discard(cancelled)
     read(guest, f"/deliveries/{id_}/confirm/replay")

@@ -61,7 +61,7 @@ def test_guests_see_described_types_only_and_operators_a_preview(app, records, g
         assert "lines[]" not in app.test_client().get(path, follow_redirects=True).text
 
 
-def test_it_can_be_published(make_app):
+def test_public_docs_setting_serves_the_docs_without_a_login(make_app):
     anyone = make_app(public_docs="1", portal_name="Initech").test_client()
     assert anyone.get("/docs?type=ping").location == "/portal/docs?type=ping"
     assert anyone.get("/docs?type=%0A%ff", follow_redirects=True).status_code == 404
@@ -84,7 +84,7 @@ def test_fields_follow_references_and_stop_at_recursion():
     ]
 
 
-def test_a_schema_that_multiplies_is_cut_at_its_deepest_fields():
+def test_exponentially_large_schema_is_truncated_at_its_deepest_fields():
     levels = {
         str(n): {"properties": {name: {"$ref": f"#/$defs/{n + 1}"} for name in "abc"}}
         for n in range(40)
@@ -180,7 +180,7 @@ def build(language, snippet, folder):
 @pytest.mark.programs
 @pytest.mark.slow
 @pytest.mark.parametrize("language", PROGRAMS)
-def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
+def test_verification_snippet_accepts_real_requests_and_rejects_forgeries(
     language, viewer, records, endpoint_keyring, settings, db_url, tmp_path
 ):
     page = viewer.get("/docs").text
@@ -221,7 +221,7 @@ def test_the_code_on_the_page_accepts_a_real_request_and_no_forged_one(
 
 @pytest.mark.programs
 @pytest.mark.parametrize("language", ["Python", "Node"])
-def test_the_code_for_a_public_key_accepts_only_its_signature(language, viewer, tmp_path):
+def test_ed25519_snippet_accepts_only_valid_signatures_of_its_key(language, viewer, tmp_path):
     page = viewer.get("/docs").text
     (code,) = re.findall(f'id="ed25519-{language}"[^>]*>(.*?)</pre>', page, re.DOTALL)
     verify = build(language, html.unescape(code), tmp_path)
@@ -253,7 +253,7 @@ def ticked(page):
     return re.findall(r'name="picked" value="([^"]+)" checked', page)
 
 
-def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, records):
+def test_unknown_event_type_pattern_warns_once_before_it_is_saved(guest, records):
     fields = {"picked": ["ping"], "event_types": "invoice.pad"}
     answer = save(guest, **fields)
     assert (answer.status_code, saved(records), ticked(answer.text)) == (422, None, ["ping"])
@@ -271,7 +271,7 @@ def test_an_unknown_pattern_is_pointed_out_once_before_it_is_saved(guest, record
     assert saved(records)[1] == ["*"]
 
 
-def test_only_a_catalogue_makes_a_pattern_unknown(conn):
+def test_unknown_pattern_warnings_need_a_nonempty_catalogue(conn):
     patterns = ["*", "fencepost.*", "invoice.*", "*.paid", "invoices.*", "Invoice.paid", "zzz"]
     assert unknown_event_type_warnings(conn, patterns) == {}
     describe(conn, "invoice.paid")
@@ -287,7 +287,7 @@ def test_an_undescribed_type_is_known_to_operators_only(guest, records):
     assert "secret.plan" not in save(guest, event_types="secret.plain").text
 
 
-def test_a_large_catalogue_is_folded(guest, records):
+def test_picker_collapses_the_groups_of_a_large_catalogue(guest, records):
     records.conn.execute(
         "INSERT INTO webhook_event_types (name)"
         " SELECT 'g' || n / 20 || '.t' || n FROM generate_series(1, 2000) n"
@@ -302,7 +302,9 @@ def test_a_large_catalogue_is_folded(guest, records):
 @pytest.mark.slow
 @pytest.mark.parametrize("language", PROGRAMS)
 @pytest.mark.parametrize("how", CUSTOM, ids=str)
-def test_the_code_for_a_custom_signature_follows_its_parts(language, how, guest, records, tmp_path):
+def test_custom_signature_snippet_verifies_the_configured_format(
+    language, how, guest, records, tmp_path
+):
     sub = records.subscription(tenant="acme", **custom_fields(how))
     page = guest.get("/portal/docs").text
     assert ('data-testid="replays"' in page) == (how.content == "body")

@@ -1,4 +1,4 @@
-"""What customers do with their endpoints in the portal."""
+"""Adding, editing, testing and pausing endpoints in the portal, and the limits on that."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_url_is_enough_for_the_first_endpoint(customer, records):
     assert 'data-testid="first-endpoint"' in read(customer.get(HOME))
 
 
-def test_fields_that_are_not_shown_are_neither_reset_nor_set(customer, records):
+def test_portal_form_neither_sets_nor_resets_operator_only_fields(customer, records):
     describe(records.conn, "invoice.paid")
     old = records.subscription(
         tenant="acme", url=URL, max_in_flight=3, ordered=True, signature_scheme="stripe"
@@ -97,7 +97,9 @@ def test_read_only_access_offers_and_changes_nothing(app, records, sub):
         read(reader.post(f"{HOME}/{sub}/{name}"), 403)
 
 
-def test_the_old_secret_stops_when_chosen_and_the_new_one_is_revealed(customer, records, sub, now):
+def test_rotation_uses_the_chosen_overlap_and_reveal_shows_the_new_secret(
+    customer, records, sub, now
+):
     rotate, reveal = (f"{HOME}/{sub}/{verb}-secret" for verb in ("rotate", "reveal"))
     ends = "SELECT max(expires_at) FROM webhook_signing_secrets"
     page = read(customer.post(rotate, data={"overlap_seconds": "soon"}), 422)
@@ -115,7 +117,7 @@ def test_the_old_secret_stops_when_chosen_and_the_new_one_is_revealed(customer, 
     ) == ["done", "done", "done", "refused"]
 
 
-def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, records, sub):
+def test_test_event_page_polls_until_the_response_arrives(customer, records, sub):
     describe(records.conn, "invoice.paid", example={"invoice": 7})
     records.beat()
     send = f"{HOME}/{sub}/test"
@@ -143,7 +145,7 @@ def test_the_page_of_a_test_asks_until_the_answer_is_there(customer, records, su
     read(customer.get(url.replace(str(sub), str(other))), 404)
 
 
-def test_a_test_that_waits_says_what_for(customer, records, sub, now):
+def test_delayed_test_event_page_gives_the_reason(customer, records, sub, now):
     url = customer.post(f"{HOME}/{sub}/test").location
     assert "delay-stopped" in read(customer.get(url))
     stop_time(records.conn, now + timedelta(minutes=2))
@@ -211,7 +213,7 @@ def call(app, records, path, *, by, **body):
     return app.test_client().post(f"/api/v1/subscriptions{path}", json=body, headers=headers)
 
 
-def test_only_the_tenant_is_held_to_its_number_of_endpoints(make_app, records, sub):
+def test_endpoint_limit_applies_to_the_tenant_but_not_to_operators(make_app, records, sub):
     app = make_app(tenant_max_endpoints=1)
     customer, fields = portal_client(app, records), {"name": "n", "url": URL, "tenant": "acme"}
     assert said(read(customer.get(HOME)), "full")
@@ -222,7 +224,7 @@ def test_only_the_tenant_is_held_to_its_number_of_endpoints(make_app, records, s
     assert call(app, records, "", by=None, **fields).status_code == 201
 
 
-def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
+def test_endpoint_limit_counts_a_concurrent_addition(make_app, records):
     customer = portal_client(make_app(tenant_max_endpoints=1), records)
     is_waiting = "SELECT bool_or(pg_backend_pid() = ANY (pg_blocking_pids(pid))) FROM pg_locks"
     with ThreadPoolExecutor() as pool, records.conn.transaction():
@@ -233,7 +235,7 @@ def test_an_addition_counts_one_that_was_not_yet_committed(make_app, records):
     assert second.result().status_code == 409
 
 
-def test_a_tenants_tests_are_limited_per_minute(app, records, sub, now, monkeypatch):
+def test_tenants_test_events_are_limited_per_minute(app, records, sub, now, monkeypatch):
     monkeypatch.setattr(ops.subscriptions, "MAX_TEST_EVENTS_PER_MINUTE", 1)
     describe(records.conn, "invoice.paid")
     customer, path = portal_client(app, records), f"/{sub}/test"

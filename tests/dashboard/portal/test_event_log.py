@@ -1,4 +1,4 @@
-"""Every event of a tenant is in its log, with what became of it. Private types are not."""
+"""A tenant's event log shows each event with its routing, and omits private event types."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_each_event_says_why_it_has_no_delivery(app, records, customer, send):
     assert "&lt;b&gt;early" in portal.get(f"/portal/events/{listed['early']['id']}").text
 
 
-def test_pages_and_filters(api, app, records, send):
+def test_event_list_is_paginated_and_filtered(api, app, records, send):
     ids = {send("a.b", str(n), tenant=("acme", None)[n % 2]) for n in range(7)}
     seen, query = [], "limit=3"
     while True:
@@ -99,7 +99,7 @@ def test_pages_and_filters(api, app, records, send):
     producer.get("/events", status=403)
 
 
-def test_a_refresh_moves_no_line_and_offers_the_new_ones(app, records, send):
+def test_refresh_keeps_the_rows_and_links_to_newer_events(app, records, send):
     send("a.b", "first")
     portal = portal_client(app, records)
     url = re.search(r'id="lines" hx-get="([^"]+)', portal.get("/portal/events").text)[1]
@@ -109,7 +109,7 @@ def test_a_refresh_moves_no_line_and_offers_the_new_ones(app, records, send):
     assert (len(lines(refreshed)), "newer events" in refreshed.text) == (1, True)
 
 
-def test_a_failure_leads_with_the_answer_and_the_payload(app, records):
+def test_failed_delivery_shows_response_and_payload_before_the_timeline(app, records):
     sub = records.subscription("Billing", tenant="acme").id
     failed, retried, sent = records.deliveries(sub, 3)
     for delivery, status in ((failed, 404), (retried, 503), (sent, 200)):
@@ -132,7 +132,7 @@ def test_a_failure_leads_with_the_answer_and_the_payload(app, records):
     assert all(text in home for text in ("75.0", "3 of 3 succeeded", "0 of 1 succeeded"))
 
 
-def test_private_types_reach_only_those_they_are_open_to(api, app, records, customer, send):
+def test_private_event_types_reach_only_tenants_with_the_feature(api, app, records, customer, send):
     for name, fields in (
         ("a.open", {}),
         ("a.inner", {"internal": True}),
@@ -179,7 +179,7 @@ def test_private_types_reach_only_those_they_are_open_to(api, app, records, cust
     api.call("PATCH", "/event-types/a.beta", json={"internal": True}, status=422)
 
 
-def test_strangers_read_of_no_private_type(api, make_app, records):
+def test_public_docs_omit_private_event_types(api, make_app, records):
     api.post("/event-types", json={"name": "a.beta", "feature": "beta"}, status=201)
     factories.describe(records.conn, "a.open")
     stranger = make_app(public_docs=1).test_client()

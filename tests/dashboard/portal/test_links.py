@@ -1,4 +1,4 @@
-"""What a portal link says of its user, and where it may lead."""
+"""Portal links: their token scope, user and display names, and return URL."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def api(app, records):
     return Api(app.test_client(), {"admin": records.token("admin", scopes=["portal-links"])})
 
 
-def test_the_scope_makes_links_and_nothing_else(api):
+def test_portal_links_scope_allows_only_creating_links(api):
     api.post("/tenants/acme/portal-link", json={"user": "u7"})
     for method, path in (
         ("GET", "/tenants"), ("DELETE", "/tenants/acme"), ("POST", "/tenants/acme/end-sessions"),
@@ -44,11 +44,11 @@ def test_the_scope_makes_links_and_nothing_else(api):
         ("user", "x" * 129),
     ],
 )
-def test_bad_terms_are_refused(api, field, value):
+def test_invalid_return_url_or_user_gets_422(api, field, value):
     assert api.post("/tenants/acme/portal-link", json={field: value}, status=422)["field"] == field
 
 
-def test_no_label_stops_a_link(api, records):
+def test_display_names_are_sanitized_instead_of_rejected(api, records):
     for user, (given, kept) in enumerate([
         (None, None), ("", None), (" \t\x1b", None), ("x" * 128, "x" * 128),
         ("é" * 5000, "é" * 127 + "…"), ("\u2068Dana\u2069\nKim\x07", "Dana Kim"),
@@ -62,14 +62,14 @@ def test_no_label_stops_a_link(api, records):
     api.post("/tenants/acme/portal-link", json={"user_name": ""})
 
 
-def test_a_blank_reason_stops_no_action(app, records):
+def test_pause_accepts_a_blank_reason(app, records):
     admin = Api(app.test_client(), {"admin": records.token("admin")})
     subscription = records.subscription(tenant="acme")
     admin.post(f"/subscriptions/{subscription.id}/pause", json={"reason": " "})
     admin.post("/tenants/acme/pause", json={"reason": " "})
 
 
-def test_the_audit_log_names_the_user_whose_sessions_can_end_alone(app, records):
+def test_portal_user_is_audited_by_name_and_can_be_logged_out_individually(app, records):
     kim = portal_client(app, records, user="u7", user_name="Kim <i>", tenant_name="Acme <b>")
     lee, unused = portal_client(app, records, user="u8"), portal_link(records, user="u7")
     page = kim.post("/portal/subscriptions", data={"url": "https://a.example.test/"}).text
@@ -83,7 +83,7 @@ def test_the_audit_log_names_the_user_whose_sessions_can_end_alone(app, records)
     assert lee.get(unused).status_code == 410
 
 
-def test_the_way_back_outlives_the_session_and_a_used_link_leads_in(app, records):
+def test_return_url_outlives_the_session_and_used_link_works_in_its_browser(app, records):
     back = "https://eu.shops.example.test/settings?tab=1"
     client, link = (
         app.test_client(),
@@ -99,7 +99,7 @@ def test_the_way_back_outlives_the_session_and_a_used_link_leads_in(app, records
     assert (out.status_code, f'href="{back}"' in out.text) == (401, True)
 
 
-def test_no_get_uses_a_link_up_and_a_frame_has_no_header(app, records):
+def test_get_does_not_consume_a_link_and_framed_pages_have_no_header(app, records):
     link = portal_link(records)
     for headers in ({}, FRAMED, {}):
         assert app.test_client().get(link, headers=headers).status_code == 200

@@ -1,4 +1,4 @@
-"""An installation sends under its own name and signature, and customers never read ours."""
+"""White-labelling: custom header names and signatures, and no mention of Fencepost."""
 
 import html
 import json
@@ -50,9 +50,7 @@ def token(records, role="admin", **terms):
     return {"Authorization": f"Bearer {text}"}
 
 
-def test_an_endpoint_of_the_portal_gets_events_tests_and_notices_without_our_name(
-    app, records, settings, db_url
-):
+def test_events_test_events_and_notices_never_mention_fencepost(app, records, settings, db_url):
     portal, other = portal_client(app, records), records.subscription("other", tenant="acme")
     with Receiver() as receiver:
         form = {"url": receiver.url, "signature_scheme": "custom", "standard_signature": "1"}
@@ -108,7 +106,7 @@ def mentions(page):
     return re.findall(r".{0,60}fencepost.{0,30}", page, re.IGNORECASE)
 
 
-def test_no_page_of_the_portal_has_our_name(app, records):
+def test_portal_pages_and_assets_never_mention_fencepost(app, records):
     tour, portal = portal_tour(records), portal_client(app, records)
     assets = {"/portal/embed.js"}
     for path in (path for paths in tour.values() for path in paths):
@@ -125,13 +123,13 @@ def test_no_page_of_the_portal_has_our_name(app, records):
 @pytest.mark.parametrize(
     "fields", [{"headers": {"webhook-id": "1"}}, {"url": "https://10.0.0.1/"}, {"filter": "a +"}]
 )
-def test_no_refusal_has_our_name(app, records, fields):
+def test_validation_errors_never_mention_fencepost(app, records, fields):
     customer, body = token(records, "customer", tenant="acme"), {"name": "a", "url": URL} | fields
     answer = app.test_client().post("/api/v1/subscriptions", json=body, headers=customer)
     assert (answer.status_code, mentions(f"{answer.headers}{answer.text}")) == (422, [])
 
 
-def test_a_customer_moves_to_the_standard_signature_and_back_with_one_key(app, records, fencepost):
+def test_switching_to_the_standard_scheme_and_back_keeps_the_secret(app, records, fencepost):
     file = {"subscriptions": [{"name": "a", "tenant": "acme", "url": URL, "secret": "deadbeef"}]}
     fencepost.run("apply", "-f", "-", stdin=json.dumps(file))
     portal, path = (
@@ -155,7 +153,7 @@ def test_a_customer_moves_to_the_standard_signature_and_back_with_one_key(app, r
     assert fencepost.run("subscription", "reveal-secret", "a").stdout == "deadbeef\n"
 
 
-def test_a_change_of_scheme_follows_the_box_for_the_standard_signature(app, records):
+def test_scheme_change_obeys_the_standard_signature_checkbox(app, records):
     sub = records.subscription(tenant="acme")
     form = {"name": "a", "signature_scheme": "custom"}
     portal_client(app, records).post(f"/portal/subscriptions/{sub.id}/update", data=form)
@@ -173,7 +171,7 @@ def test_a_revealed_secret_says_when_it_does_not_sign_yet(app, records, fencepos
         fencepost.run("subscription", "rotate-secret", "a")
 
 
-def test_a_file_changes_no_signature_because_of_the_settings(fencepost, environ, db_url):
+def test_apply_uses_the_default_signature_only_for_new_subscriptions(fencepost, environ, db_url):
     plain = Commands(environ, db_url)
     entries = [{"name": "a", "url": URL}, {"name": "b", "url": URL, "signature_scheme": "stripe"}]
     plain.run("apply", "-f", "-", stdin=json.dumps({"subscriptions": entries}))
@@ -189,7 +187,7 @@ def test_a_file_changes_no_signature_because_of_the_settings(fencepost, environ,
         assert "3 unchanged" in commands.run("apply", "-f", "-", stdin=exported).stdout
 
 
-def test_a_delivery_under_that_name_cannot_publish_itself(app, records):
+def test_publish_loop_is_detected_with_a_custom_header_prefix(app, records):
     (delivery,) = records.deliveries(records.subscription().id, 1)
     headers = token(records) | {"X-Acme-Delivery": str(delivery)}
     assert (
@@ -197,7 +195,7 @@ def test_a_delivery_under_that_name_cannot_publish_itself(app, records):
     )
 
 
-def test_a_transformation_names_its_content_type(fencepost, settings, db_url):
+def test_transformed_body_is_sent_with_the_chosen_content_type(fencepost, settings, db_url):
     bodies = {
         "application/x-www-form-urlencoded": '{"to": payload.to, "n": [1, true], "no": null}',
         "application/cloudevents+json": '{"subject": event.refs.order}',
@@ -215,13 +213,13 @@ def test_a_transformation_names_its_content_type(fencepost, settings, db_url):
     assert others == ['{"subject":"7"}', "<to>é &</to>"]
 
 
-def test_a_form_has_nested_fields_in_brackets():
+def test_form_encoding_puts_nested_fields_in_brackets():
     value = {"to": {"city": "Ulm"}, "lines": [{"sku": 7}, {"sku": 8}]}
     _, body = encode_request_body(value, "application/x-www-form-urlencoded")
     assert unquote(body) == "lines[0][sku]=7&lines[1][sku]=8&to[city]=Ulm"
 
 
-def test_a_program_without_the_settings_is_found(
+def test_command_or_worker_with_different_conventions_is_detected(
     fencepost, viewer, records, environ, settings, db_url
 ):
     running = "SELECT count(*) FROM webhook_workers WHERE state = 'running'"
@@ -238,9 +236,7 @@ def test_a_program_without_the_settings_is_found(
         assert 'data-testid="unlike"' in viewer.get("/workers").text
 
 
-def test_notices_can_be_kept_from_receivers_that_do_not_know_them(
-    make_app, records, settings, db_url
-):
+def test_endpoint_notices_can_be_turned_off(make_app, records, settings, db_url):
     with Receiver() as receiver:
         paused, _ = (records.subscription(name, url=receiver.url, tenant="acme") for name in "ab")
         with records.conn.transaction():

@@ -1,4 +1,4 @@
-"""The portal speaks a customer's language, and a description's Markdown stays harmless."""
+"""The portal's error messages and hints for customers, and safe rendering of Markdown."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def portal(app, records):
         ({"certificate_authority": trustme.CA().private_key_pem.bytes().decode()}, "private key"),
     ],
 )
-def test_a_form_has_no_words_of_the_api(portal, given, says):
+def test_form_errors_use_plain_words_instead_of_api_field_names(portal, given, says):
     page = portal.post("/portal/subscriptions", data={"url": URL, **given})
     (fault,) = map(html.unescape, re.findall(r'class="fault"[^>]*>([^<]*)', page.text))
     assert says in fault
     assert not re.search(r"\w_\w|null|Fencepost", fault)
 
 
-def test_an_authority_is_kept_through_an_edit(portal, records):
+def test_certificate_authority_survives_an_edit(portal, records):
     pem = trustme.CA().cert_pem.bytes().decode()
     form = {"url": URL, "certificate_authority": f"subject=CN=a\n{pem}".replace("\n", "\r\n")}
     assert portal.post("/portal/subscriptions", data=form).status_code == 201
@@ -53,7 +53,7 @@ def test_an_authority_is_kept_through_an_edit(portal, records):
     assert records.value("SELECT certificate_authority FROM webhook_subscriptions") == pem.strip()
 
 
-def test_hints(portal, records):
+def test_403_hint_omits_the_secret_and_redirect_hint_names_the_target(portal, records):
     assert "secret" not in customer_wording.suggest_fix_for_failure(403, "http_4xx")
     (moved,) = records.deliveries(records.subscription(tenant="acme").id)
     records.send(moved, 301)
@@ -62,7 +62,7 @@ def test_hints(portal, records):
     assert "It redirects to https://www.example.test/in" in page
 
 
-def test_the_pages_say_when_an_old_secret_ends_and_why_all_is_paused(portal, records):
+def test_pages_show_the_old_secrets_expiry_and_the_tenants_pause_reason(portal, records):
     sub = records.subscription(tenant="acme").id
     rotated = portal.post(f"/portal/subscriptions/{sub}/rotate-secret").text
     ends = records.value("SELECT max(expires_at) FROM webhook_signing_secrets")
@@ -73,7 +73,7 @@ def test_the_pages_say_when_an_old_secret_ends_and_why_all_is_paused(portal, rec
     assert all("An invoice is &lt;b&gt;overdue" in each for each in (home, page))
 
 
-def test_a_filter_is_written_beside_the_newest_payload(portal, records):
+def test_endpoint_form_shows_the_newest_payload_as_a_sample(portal, records):
     query = "SELECT webhook_publish(%s, '{\"total\": 4711}', tenant => 'acme')"
     records.value(query, "invoice.paid")
     url = re.search(r'hx-get="([^"]+/payload)"', portal.get("/portal/subscriptions/new").text)[1]

@@ -1,4 +1,4 @@
-"""Many who ask the same get one answer, and none that is older than their question."""
+"""Concurrent calls with one key share a result, but never one begun before they arrived."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 class Work:
-    """Gives 1, 2, 3…; the first is ready when it is let."""
+    """Returns 1, 2, 3 and so on. Each call blocks until ``let`` is set."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -34,7 +34,7 @@ class Work:
         return number
 
 
-def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
+def test_concurrent_callers_share_a_call_that_starts_after_they_arrive(
     pool: ThreadPoolExecutor,
 ) -> None:
     work, asked = Work(), [0]
@@ -55,10 +55,10 @@ def test_a_crowd_shares_an_answer_that_was_begun_after_all_had_asked(
     work.let.set()
     assert first.result(LIMIT) == 1
     assert min(other.result(LIMIT) for other in others) == 2
-    assert work.begun < CROWD / 2  # 2, but for threads that were stopped on their way
+    assert work.begun < CROWD / 2  # 2, unless some threads were scheduled late
 
 
-def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
+def test_calls_with_different_keys_do_not_block_each_other(pool: ThreadPoolExecutor) -> None:
     coalescer, work = CallCoalescer[int](lambda: 0), Work()
     slow = pool.submit(coalescer.run_or_join, "slow", work)
     eventually(lambda: work.begun == 1)
@@ -67,7 +67,7 @@ def test_questions_do_not_wait_for_each_other(pool: ThreadPoolExecutor) -> None:
     assert slow.result(LIMIT) == 1
 
 
-def test_who_asks_after_a_failure_is_answered() -> None:
+def test_failed_call_does_not_affect_the_next_call_with_its_key() -> None:
     coalescer = CallCoalescer[int](lambda: 0)
     with pytest.raises(ZeroDivisionError):
         coalescer.run_or_join("q", lambda: 1 // 0)

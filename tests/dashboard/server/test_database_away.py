@@ -1,4 +1,4 @@
-"""While the database is away every page says so, and none breaks."""
+"""Responses while the database is down, unmigrated, locked or slow."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def away(make_app: Callable[..., Flask]) -> FlaskClient:
 
 
 @pytest.mark.parametrize("path", PAGES)
-def test_a_page_says_that_the_database_is_away(away: FlaskClient, path: str) -> None:
+def test_page_returns_503_while_the_database_is_down(away: FlaskClient, path: str) -> None:
     answer = away.get(path)
     assert answer.status_code == 503
     assert answer.headers["Retry-After"] == "5"
@@ -43,13 +43,15 @@ def test_a_page_says_that_the_database_is_away(away: FlaskClient, path: str) -> 
     assert '<meta http-equiv="refresh" content="5">' in answer.text
 
 
-def test_a_region_says_so_in_a_line(away: FlaskClient) -> None:
+def test_region_returns_plain_text_503_while_the_database_is_down(away: FlaskClient) -> None:
     answer = away.get("/_f/overview/tiles", headers={"HX-Request": "true"})
     assert answer.status_code == 503
     assert answer.mimetype == "text/plain"
 
 
-def test_a_login_says_so_and_does_not_repeat_itself(away: FlaskClient) -> None:
+def test_login_returns_503_without_auto_refresh_while_the_database_is_down(
+    away: FlaskClient,
+) -> None:
     away.delete_cookie("fencepost_session")
     page = away.get("/login")
     assert page.status_code == 200
@@ -61,7 +63,7 @@ def test_a_login_says_so_and_does_not_repeat_itself(away: FlaskClient) -> None:
     assert "http-equiv" not in answer.text
 
 
-def test_health_tells_the_process_from_the_database(away: FlaskClient) -> None:
+def test_healthz_passes_and_readyz_fails_while_the_database_is_down(away: FlaskClient) -> None:
     assert away.get("/healthz").status_code == 200
     assert away.get("/readyz").status_code == 503
 
@@ -88,7 +90,7 @@ def cut(records: Records) -> Callable[[], None]:
 
 
 @pytest.mark.slow
-def test_a_restart_of_the_server_costs_no_request(
+def test_requests_succeed_after_database_connections_are_terminated(
     viewer: FlaskClient, cut: Callable[[], None]
 ) -> None:
     for _ in range(3):
@@ -96,13 +98,13 @@ def test_a_restart_of_the_server_costs_no_request(
         cut()
 
 
-def test_a_connection_that_breaks_after_the_last_query_does_not_spoil_the_answer(app, viewer, cut):
+def test_connection_lost_after_the_last_query_does_not_fail_the_response(app, viewer, cut):
     with request_finished.connected_to(lambda *_, **__: cut(), app):
         assert viewer.get("/deliveries").status_code == 200
     assert viewer.get("/deliveries").status_code == 200
 
 
-def test_a_server_that_comes_back_is_used_again(
+def test_dashboard_reconnects_when_the_database_is_back(
     viewer: FlaskClient, records: Records, cut: Callable[[], None], server: EmbeddedServer
 ) -> None:
     assert viewer.get("/overview").status_code == 200
@@ -116,7 +118,9 @@ def test_a_server_that_comes_back_is_used_again(
     assert viewer.get("/overview").status_code == 200
 
 
-def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, records: Records) -> None:
+def test_unmigrated_database_gets_503_with_advice_to_migrate(
+    viewer: FlaskClient, records: Records
+) -> None:
     records.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
     records.conn.execute("DROP TABLE fencepost_schema_version CASCADE")
     for path in ("/overview", "/deliveries"):
@@ -125,7 +129,7 @@ def test_a_database_that_was_not_migrated_says_so(viewer: FlaskClient, records: 
         assert "fencepost migrate" in answer.text
 
 
-def test_a_defect_has_an_id_and_tells_nothing(
+def test_500_page_shows_the_logged_id_and_no_details(
     viewer: FlaskClient, records: Records, caplog: pytest.LogCaptureFixture
 ) -> None:
     records.conn.execute("ALTER TABLE webhook_deliveries RENAME TO elsewhere")
@@ -138,7 +142,7 @@ def test_a_defect_has_an_id_and_tells_nothing(
 
 
 @pytest.mark.slow
-def test_a_row_that_is_locked_is_no_defect(
+def test_replaying_a_locked_delivery_gets_503_and_changes_nothing(
     operator: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -154,7 +158,9 @@ def test_a_row_that_is_locked_is_no_defect(
 
 
 @pytest.mark.slow
-def test_a_slow_query_is_stopped_and_says_what_to_do(viewer: FlaskClient, records: Records) -> None:
+def test_query_timeout_gets_503_with_advice_to_narrow_the_range(
+    viewer: FlaskClient, records: Records
+) -> None:
     assert viewer.get("/deliveries").status_code == 200
     blocker = psycopg.connect(records.url)
     try:

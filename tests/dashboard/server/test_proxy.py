@@ -43,7 +43,7 @@ def form_token(page):
     return re.search(r'name="csrf_token" value="([^"]+)"', page.text)[1]
 
 
-def test_every_address_on_every_page_and_region_has_the_prefix(app, admin, records):
+def test_every_url_on_every_page_and_region_has_the_prefix(app, admin, records):
     regions = set()
 
     def check(client, path, status=200):
@@ -90,7 +90,7 @@ def test_a_login_and_its_cookies_stay_below_the_prefix(proxy, records, scheme, m
 
 
 @pytest.mark.parametrize("wanted", ["/dlq", "/webhooks2", "/webhooks/../a", "/webhooks/%2e%2e/a"])
-def test_a_login_does_not_lead_to_another_application_of_the_host(wanted):
+def test_login_does_not_redirect_outside_the_prefix(wanted):
     assert safe_redirect_path(wanted, "/webhooks") == "/webhooks/overview"
 
 
@@ -104,7 +104,7 @@ def test_a_login_does_not_lead_to_another_application_of_the_host(wanted):
         *((bad, "/login", "") for bad in ("/", "//a.test", "/\\a.test", "/..", "/a;b", "a:b")),
     ],
 )
-def test_only_a_plain_path_is_a_prefix(viewer, prefix, path, root):
+def test_forwarded_prefix_is_used_only_if_it_is_a_plain_path(viewer, prefix, path, root):
     assert viewer.get(path, headers={"X-Forwarded-Prefix": prefix}).location == f"{root}/overview"
 
 
@@ -112,7 +112,7 @@ def test_without_a_proxy_the_prefix_is_ignored(make_app):
     assert "/webhooks" not in make_app().test_client().get("/login", headers=PREFIX).text
 
 
-def test_the_api_names_addresses_below_the_prefix(proxy, admin, records):
+def test_urls_in_api_responses_have_the_prefix(proxy, admin, records):
     api, headers = Client(proxy), {"Authorization": f"Bearer {records.token('admin')}"}
     records.subscription()
     for things, body in {
@@ -163,7 +163,7 @@ def test_bodies_and_streams_work_without_the_socket_of_gunicorn(viewer, records,
 
 
 @pytest.mark.parametrize("schemes", ["https", "https, http", "http, https, http"])
-def test_two_proxies_may_name_the_scheme_once(make_app, schemes):
+def test_forwarded_proto_behind_two_proxies_may_have_one_or_more_values(make_app, schemes):
     page = (
         make_app(proxy_hops=2).test_client().get("/login", headers={"X-Forwarded-Proto": schemes})
     )

@@ -1,4 +1,4 @@
-"""A dashboard on the internet: its load balancer's probes, and the portal without the rest."""
+"""A dashboard on the internet: load balancer probes, and the portal-only mode."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def every_route(app):
             yield rule.endpoint, method, path
 
 
-def test_only_probes_and_scrapes_may_use_the_machines_address(app, records):
+def test_only_probes_and_scrapes_may_use_an_untrusted_host_header(app, records):
     client = app.test_client()
     token = bearer(records.token())
     for host in ("192.0.2.7:8080", "[2001:db8::7]:8080", "web.internal"):

@@ -1,4 +1,4 @@
-"""The dashboard as a process: how it starts, and how it ends."""
+"""The dashboard as a process: startup, connections and shutdown."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def ask(port: int, path: str) -> int | None:
         conn.close()
 
 
-def test_open_streams_do_not_delay_the_end(
+def test_open_streams_do_not_delay_shutdown(
     process: subprocess.Popen[bytes], port: int, records: Records
 ) -> None:
     cookie = {"Cookie": f"fencepost_session={records.user()}"}
@@ -84,7 +84,7 @@ def test_open_streams_do_not_delay_the_end(
         conn.close()
 
 
-def test_each_process_has_connections_of_its_own_and_gives_them_back(
+def test_database_connections_are_bounded_and_closed_on_shutdown(
     process: subprocess.Popen[bytes], port: int, records: Records
 ) -> None:
     ours = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'fencepost web'"
@@ -106,7 +106,7 @@ def test_each_process_has_connections_of_its_own_and_gives_them_back(
         ({"bind": "nowhere"}, "FENCEPOST_BIND"),
     ],
 )
-def test_a_bad_setting_is_one_line(
+def test_invalid_setting_exits_with_status_2_and_no_traceback(
     environ: Callable[..., dict[str, str]], fault: dict[str, str], told: str
 ) -> None:
     given = environ("postgresql://127.0.0.1:1/x", **fault)
@@ -119,7 +119,7 @@ def test_a_bad_setting_is_one_line(
 
 
 @pytest.mark.usefixtures("process")
-def test_clients_that_do_not_hang_up_hold_nobody_up(port):
+def test_clients_that_keep_their_socket_open_do_not_block_others(port):
     with ExitStack() as stack:
         clients = [
             stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(10)

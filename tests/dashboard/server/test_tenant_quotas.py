@@ -1,4 +1,4 @@
-"""A tenant gets its share of a dashboard and no more, on every route."""
+"""Per-tenant limits on concurrent requests, and the capacity kept for publishing and probes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def api_of(app, records, tenant):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
-def test_every_route_counts_against_the_tenants_share(app, records, token, state, by):
+def test_every_route_counts_against_the_tenants_quota(app, records, token, state, by):
     ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
     caller, other = Caller(app, records, by, token), api_of(app, records, "globex")
     with state.pages.hold_slot("acme"):
@@ -66,7 +66,9 @@ def test_every_route_counts_against_the_tenants_share(app, records, token, state
     )
 
 
-def test_a_known_credential_is_refused_without_a_query(app, records, state, monkeypatch):
+def test_cached_credential_over_its_quota_gets_429_without_a_query(
+    app, records, state, monkeypatch
+):
     api = api_of(app, records, "acme")
     api.get("/subscriptions")
     monkeypatch.delattr("fencepost.store.access.accounts.authenticate_token")
@@ -74,7 +76,7 @@ def test_a_known_credential_is_refused_without_a_query(app, records, state, monk
         assert api.call("GET", "/subscriptions", status=429).headers["Retry-After"] == "1"
 
 
-def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, records, state):
+def test_export_holds_its_slot_until_it_is_read_or_closed(app, records, state):
     headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     for end in ("get_data", "close"):
         export = app.test_client().get("/dlq/export.csv", headers=headers)
@@ -83,7 +85,7 @@ def test_an_export_keeps_its_turn_until_it_is_read_or_dropped(app, records, stat
         assert state.pages.count_running_and_waiting("acme") == 0
 
 
-def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records):
+def test_publishing_and_probes_work_while_page_capacity_is_exhausted(app, records):
     api, threads = api_of(app, records, None), app.extensions["fencepost_admission"].page_threads
     with app.app_context():
         engine = db.engine
@@ -92,7 +94,7 @@ def test_publishing_and_probes_go_on_while_pages_have_all_they_may(app, records)
         with app.test_request_context():
             request.environ[IS_PAGE_REQUEST_ENVIRON_KEY] = True
             for _ in range(POOL_SIZE * 3 // 4):
-                held.enter_context(engine.connect()).invalidate()  # which must free its place
+                held.enter_context(engine.connect()).invalidate()  # must free its pool slot
                 held.enter_context(engine.connect())
         assert api.get("/subscriptions", status=503)["code"] == "database_unavailable"
         for _ in range(admission.MAX_CONCURRENT_PAGE_REQUESTS):
@@ -133,7 +135,9 @@ def test_no_route_holds_a_connection_while_an_expression_runs(app, records, toke
 
 
 @pytest.mark.slow
-def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, tmp_path):
+def test_tenants_flood_of_slow_requests_blocks_no_other_tenant_or_publishing(
+    records, environ, db_url, tmp_path
+):
     bind = f"127.0.0.1:{free_port()}"
     tokens = {name: records.token("admin", tenant=name) for name in ("acme", "globex")}
 
@@ -164,7 +168,7 @@ def test_a_flood_of_slow_pages_is_its_tenants_problem(records, environ, db_url, 
         stop(process)
 
 
-def test_requests_wait_in_order_and_then_are_refused():
+def test_requests_queue_in_order_and_are_rejected_on_overflow_or_timeout():
     shares, order = TenantQuotas(TenantRequestLimits(running=1, admitted=3)), []
 
     def ask(name):

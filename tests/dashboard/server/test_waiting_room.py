@@ -1,4 +1,4 @@
-"""No number of one tenant's connections takes the threads or sockets that others need."""
+"""Requests queue per tenant, so that one tenant cannot use up the threads or sockets."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def read(connection):
 
 
 @pytest.mark.slow
-def test_others_are_served_beside_more_connections_than_the_server_takes(
+def test_other_tenants_are_served_during_one_tenants_connection_flood(
     records, environ, db_url, tmp_path
 ):
     port = free_port()
@@ -96,7 +96,7 @@ class Room:
             self.room.admit_or_queue(name, party, size, partial(self.served.append, name))
 
 
-def test_each_party_waits_in_its_own_line():
+def test_each_quota_key_has_its_own_queue():
     at = Room(places=10)
     at.enter(ACME, "a1", "a2", "a3")
     at.enter(TenantQuotaKey("acme", is_publishing=True), "p1", "p2", "p3")
@@ -114,7 +114,7 @@ def test_each_party_waits_in_its_own_line():
     assert sorted(at.refused) == ["a5", "p3"]
 
 
-def test_a_full_room_turns_away_from_the_longest_line():
+def test_full_waiting_room_rejects_from_the_longest_queue():
     at = Room(places=4)
     at.enter(ACME, "a1", "a2", "a3", "a4", "a5")
     at.enter(GLOBEX, "g1", "g2")
@@ -136,7 +136,7 @@ def test_a_full_room_turns_away_from_the_longest_line():
         ("POST /api/v1/events HTTP/1.1\r\nHost: h\r\n\r\n\r\nAuthorization: Bearer a", None),
     ],
 )
-def test_a_party_is_read_from_the_head_of_a_request(head, party):
+def test_quota_key_is_parsed_from_the_raw_request_head(head, party):
     known = {
         credential_cache_key("Bearer a", in_portal=False): ("acme", True),
         credential_cache_key("Bearer viewer", in_portal=False): ("acme", False),

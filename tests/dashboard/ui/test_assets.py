@@ -1,4 +1,4 @@
-"""Static files: unchanged where they are others', small where they are ours, kept by browsers."""
+"""Static files: checksums of vendored files, size budgets, hashed names and caching."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ BUDGETS = {
 
 
 @pytest.mark.parametrize("entry", VENDORED, ids=lambda entry: entry["name"])
-def test_a_vendored_file_is_what_it_was(entry: dict[str, str]) -> None:
+def test_vendored_file_matches_its_checksum_and_has_a_licence(entry: dict[str, str]) -> None:
     content = (STATIC / "vendor" / entry["name"]).read_bytes()
     assert hashlib.sha256(content).hexdigest() == entry["sha256"]
     assert (STATIC / "vendor" / entry["licence_file"]).read_text()
@@ -66,15 +66,15 @@ def test_every_vendored_file_is_declared() -> None:
 
 
 @pytest.mark.parametrize("name", BUDGETS)
-def test_our_files_stay_small(name: str) -> None:
-    """Layout does not count, so that nobody writes dense code to fit."""
+def test_static_file_is_within_its_size_budget(name: str) -> None:
+    """Whitespace is collapsed first, so that the budget does not reward dense code."""
     content = b" ".join((STATIC / name).read_bytes().split())
     plain, packed = BUDGETS[name]
     assert len(content) <= plain
     assert len(gzip.compress(content, 9)) <= packed
 
 
-def test_a_file_is_served_under_its_hash_for_good(app: Flask) -> None:
+def test_file_is_served_under_its_hashed_name_as_immutable(app: Flask) -> None:
     client = app.test_client()
     with app.test_request_context():
         url = app.jinja_env.globals["asset"]("app.css")  # type: ignore[operator]
@@ -88,11 +88,11 @@ def test_a_file_is_served_under_its_hash_for_good(app: Flask) -> None:
     "path",
     ["app.css", "app.000000000000.css", "../app.css", "vendor/VENDOR.toml", "vendor/", "%2e%2e/x"],
 )
-def test_nothing_else_is_served(app: Flask, path: str) -> None:
+def test_path_without_a_valid_content_hash_gets_404(app: Flask, path: str) -> None:
     assert app.test_client().get(f"/static/{path}").status_code == 404
 
 
-def test_a_changed_file_has_another_name(tmp_path: Path) -> None:
+def test_hashed_name_changes_with_the_files_content(tmp_path: Path) -> None:
     (tmp_path / "a.js").write_text("1")
     before = HashedStaticFiles(tmp_path)
     (tmp_path / "a.js").write_text("2")

@@ -1,4 +1,4 @@
-"""Counts that stop somewhere are estimated beyond that, or say that they stopped."""
+"""Counts that reach their cap are estimated beyond it, or marked as capped."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.moves import roll
 
 
 @pytest.mark.slow
-def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
+def test_backlog_gauge_is_estimated_above_the_exact_count_limit(viewer, records, monkeypatch):
     def scrape():
         lines = viewer.get("/metrics").text.splitlines()
         gauges = (line.split('"') for line in lines if line.startswith("fencepost_deliveries{"))
@@ -32,7 +32,7 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     assert scrape() == exact
     assert (
         backlog.read_backlog(records.conn).held == 3
-    )  # although "waiting" has stopped before them
+    )  # although the count of "waiting" has reached its cap
     monkeypatch.setattr(backlog, "MAX_EXACT_BACKLOG_SIZE", 100)
     assert scrape() == exact  # the sample is the whole table
     monkeypatch.setattr(backlog, "BACKLOG_SAMPLE_TABLE_PAGES", 150)
@@ -41,7 +41,7 @@ def test_the_gauge_goes_on_beyond_what_is_counted(viewer, records, monkeypatch):
     assert estimated == pytest.approx(exact, rel=0.2)
 
 
-def test_what_waits_for_a_key_or_is_set_aside_is_not_cut_off(records, monkeypatch):
+def test_counts_of_missing_key_and_refused_rows_are_not_capped(records, monkeypatch):
     monkeypatch.setattr(settlements, "MAX_ROWS_COUNTED", 9)
     ids = make_deliveries(records.conn, make_subscription(records.conn), 50)
     settlements.record_missing_encryption_keys(records.conn, dict.fromkeys(ids, "no key"))
@@ -71,7 +71,7 @@ def test_an_alert_says_when_it_has_not_counted_all_dead_letters(records, monkeyp
     assert replace(alert, note=None).summary.startswith("109 deliveries")
 
 
-def test_fenced_writes_of_others_do_not_hide_those_of_a_subscription(records, monkeypatch):
+def test_fenced_write_count_is_capped_per_subscription(records, monkeypatch):
     monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 3)
     ours, theirs = make_subscription(records.conn), make_subscription(records.conn)
     for sub, count in ((ours, 2), (theirs, 5)):

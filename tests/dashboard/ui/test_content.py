@@ -1,4 +1,4 @@
-"""Bodies are shown as the text that they are, and nothing in them is decoded or comes alive."""
+"""Displaying payloads and response bodies: charsets, compression, JSON, hex and escaping."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ PACKERS: dict[str, tuple[str, Callable[[bytes], bytes]]] = {
         (WORLDLY.encode("utf-16-le"), "text/plain; charset=UTF-16LE"),
     ],
 )
-def test_text_of_every_script_is_shown_as_text(data: bytes, content_type: str) -> None:
+def test_multilingual_unicode_text_is_shown_unchanged(data: bytes, content_type: str) -> None:
     assert prepare_body_for_display(data, BodyDecodingHints(content_type)).text == WORLDLY
 
 
@@ -65,7 +65,7 @@ def test_text_is_read_in_the_encoding_that_its_headers_name(
 
 
 @pytest.mark.parametrize("name", PACKERS)
-def test_a_compressed_answer_is_shown_as_far_as_it_came(name: str) -> None:
+def test_compressed_body_is_decompressed_even_if_truncated(name: str) -> None:
     coding, pack = PACKERS[name]
     text = " ".join(f"Käse {number}" for number in range(2_000))
     packed = pack(text.encode())
@@ -84,14 +84,14 @@ def test_a_compressed_answer_is_shown_as_far_as_it_came(name: str) -> None:
     )
 
 
-def test_a_compressed_answer_cannot_fill_the_memory() -> None:
+def test_decompression_stops_at_the_size_limit() -> None:
     found = prepare_body_for_display(
         gzip.compress(b"a" * 50_000_000), BodyDecodingHints("text/plain", "gzip")
     )
     assert (len(found.text or ""), found.is_cut) == (MAX_DECOMPRESSED_BYTES, True)
 
 
-def test_an_answer_that_is_cut_inside_a_character_is_text() -> None:
+def test_body_truncated_inside_a_character_is_still_shown_as_text() -> None:
     data = "日本".encode()[:-1]
     assert prepare_body_for_display(data, BodyDecodingHints(is_cut=True)).text == "日"
     assert prepare_body_for_display(data, BodyDecodingHints("image/png")).text is None
@@ -105,7 +105,7 @@ def test_binary_data_is_shown_in_hex(data: bytes) -> None:
     assert found.is_cut == (len(data) > 4096)
 
 
-def test_json_is_indented_and_otherwise_as_it_came() -> None:
+def test_json_is_indented_without_changing_its_tokens() -> None:
     text = r'{"a":1.10,"a":12345678901234567890,"b":[1e400,-0],"c":"\ud800 \u00e4\/ \"{,","d":[{}]}'
     pretty = prepare_body_for_display(text.encode()).pretty or ""
     assert pretty.splitlines() == [
@@ -116,7 +116,7 @@ def test_json_is_indented_and_otherwise_as_it_came() -> None:
         assert prepare_body_for_display(other.encode()).pretty is None
 
 
-def test_only_what_a_page_shows_exactly_goes_into_a_command() -> None:
+def test_body_is_pasteable_into_a_shell_only_if_displayed_byte_for_byte() -> None:
     assert prepare_body_for_display('{"a":"👩‍👩‍👧"}'.encode()).can_paste_into_shell
     for data in (
         b"a\r\nb",
@@ -128,7 +128,7 @@ def test_only_what_a_page_shows_exactly_goes_into_a_command() -> None:
         assert not prepare_body_for_display(data).can_paste_into_shell
 
 
-def test_pages_show_escapes_and_turn_what_is_unsafe_into_them(
+def test_pages_show_control_characters_as_escape_sequences(
     operator: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
     (delivery,) = records.deliveries(records.subscription().id)

@@ -1,4 +1,4 @@
-"""Lengths of time, moments and numbers as people read them."""
+"""Formatting of durations, timestamps and axis labels."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ START = datetime(2026, 11, 30, 16, 53, 20, tzinfo=UTC)
         (-5, "-5 s"),
     ],
 )  # fmt: skip
-def test_a_length_of_time(seconds: float, text: str) -> None:
+def test_duration_is_formatted_in_readable_units(seconds: float, text: str) -> None:
     assert presentation.format_duration_seconds(seconds) == text
 
 
@@ -32,11 +32,11 @@ def test_a_length_of_time(seconds: float, text: str) -> None:
         (-38, "in 38 s"), (86400 * 6, "2026-11-24 16:53Z"), (-86400 * 6, "2026-12-06 16:53Z"),
     ],
 )  # fmt: skip
-def test_a_moment_as_seen_from_now(ago: float, text: str) -> None:
+def test_time_is_formatted_relative_to_now_unless_days_away(ago: float, text: str) -> None:
     assert presentation.format_relative_time(START - timedelta(seconds=ago), START) == text
 
 
-def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
+def test_timestamp_is_formatted_with_milliseconds_and_zone() -> None:
     elsewhere = START.astimezone() + timedelta(microseconds=123_999)
     assert presentation.format_time_to_millisecond(elsewhere) == "2026-11-30 16:53:20.123Z"
     assert presentation.format_rfc3339(elsewhere) == "2026-11-30T16:53:20.123Z"
@@ -49,5 +49,5 @@ def test_a_moment_is_exact_to_the_millisecond_and_names_its_zone() -> None:
         (3_600_000, "1 h"), (5_400_000, "1 h 30 min"), (2 * 86_400_000, "2 d"),
     ],
 )  # fmt: skip
-def test_a_moment_on_an_axis_is_short(ms: int, text: str) -> None:
+def test_time_axis_label_is_short(ms: int, text: str) -> None:
     assert presentation.format_time_axis_label(ms) == text

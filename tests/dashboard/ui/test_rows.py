@@ -1,4 +1,4 @@
-"""Each row of a list draws its delivery's trail, and opens beside the list."""
+"""Rows of the delivery list, the side panel that they open, and the filter pickers."""
 
 import math
 import re
@@ -49,10 +49,10 @@ def test_a_row_draws_and_names_its_attempts(viewer, records, statuses, said, dra
     row = row_of(viewer.get("/deliveries").text, delivery)
     assert words(row).startswith(said)
     assert (shapes(row), row.count('class="span')) == (drawn, len(statuses))
-    assert ("data-received" in row) == said.startswith(("Queued", "Retrying")), "only these grow"
+    assert ("data-received" in row) == said.startswith(("Queued", "Retrying")), "unfinished only"
 
 
-def test_a_late_write_shows_in_a_live_row_although_it_changes_nothing(viewer, records):
+def test_refreshed_row_shows_a_fenced_write(viewer, records):
     (delivery,) = records.deliveries(records.subscription().id)
     records.attempt(lease := records.claim(delivery))
     page = viewer.get("/deliveries").text
@@ -93,7 +93,7 @@ def test_received_is_the_same_time_in_lists_and_on_the_page(viewer, records, fai
     assert format_timestamp(received) in viewer.get("/deliveries/export.csv").text
 
 
-def test_a_row_leads_with_the_reference(viewer, records, keyring):
+def test_list_page_and_panel_show_the_events_reference(viewer, records, keyring):
     (delivery,) = records.deliveries(records.subscription().id)
     event = records.value("SELECT event_id FROM webhook_deliveries")
     records.conn.execute(
@@ -147,7 +147,7 @@ def test_nothing_is_drawn_outside_the_scale(end):
     assert [scale.x_percent(seconds) for seconds in (-5, 0, end, 9 * end)] == [0, 0, 100, 100]
 
 
-def test_every_cause_has_words():
+def test_every_error_class_has_a_label():
     assert ERROR_CLASS_LABELS.keys() == set(ErrorClass)
 
 
@@ -164,7 +164,7 @@ def test_the_panel_has_the_explanation_and_each_tab(as_role, records):
     assert client.get(f"/_f/deliveries/{uuid4()}/panel").status_code == 404
 
 
-def test_an_address_with_a_panel_is_the_full_page_without_scripts(viewer, records):
+def test_panel_url_redirects_to_the_delivery_page_without_javascript(viewer, records):
     (delivery,) = records.deliveries(records.subscription().id)
     assert (
         f'0; url=/deliveries/{delivery}"></noscript>'
@@ -180,7 +180,7 @@ def offered(page, name):
     return re.findall(rf'name="{name}" value="[^"]*"[^>]*> ?([^<]+?) ?<svg', page)
 
 
-def test_a_picker_finds_among_many_and_keeps_what_is_chosen(viewer, records):
+def test_picker_searches_its_options_and_keeps_the_selected_ones(viewer, records):
     records.conn.execute(
         "INSERT INTO webhook_tenants (id) SELECT 'a-shop-' || n FROM generate_series(1, 40) n"
     )
@@ -198,7 +198,7 @@ def test_a_picker_finds_among_many_and_keeps_what_is_chosen(viewer, records):
     assert 'data-shows="tenant" open' in without_scripts
 
 
-def test_a_picker_offers_a_customer_only_what_is_theirs(app, records):
+def test_picker_hides_other_tenants_names_from_a_customer(app, records):
     records.subscription("ours", tenant="acme")
     other = records.subscription("theirs", tenant="globex").id
     customer = portal_client(app, records)

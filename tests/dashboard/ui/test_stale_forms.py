@@ -46,7 +46,7 @@ def test_the_second_of_two_open_forms_is_refused(make, admin, post, records):
 
 
 @pytest.mark.parametrize("make", [a_subscription, a_tenant, an_event_type])
-def test_a_refused_form_gets_the_other_edit_where_nothing_was_typed(make, admin, post, records):
+def test_stale_form_takes_the_concurrent_edit_in_untouched_fields(make, admin, post, records):
     url, save, field = make(records)
     opened = inputs(admin.get(url).text)
     post(admin, save, **opened | {field: "7"})
@@ -54,7 +54,7 @@ def test_a_refused_form_gets_the_other_edit_where_nothing_was_typed(make, admin,
     assert (refused.status_code, inputs(refused.text)[field]) == (422, "7")
 
 
-def test_it_gets_the_other_edits_event_types(admin, post, records):
+def test_stale_form_takes_the_concurrent_edits_event_types(admin, post, records):
     factories.describe(records.conn, "invoice.paid", "An invoice was paid.")
     url, save, _ = a_subscription(records)
     post(admin, save, event_types="invoice.paid")
@@ -65,7 +65,7 @@ def test_it_gets_the_other_edits_event_types(admin, post, records):
     assert 'value="invoice.paid" checked' not in refused
 
 
-def test_lists_are_merged_item_by_item(admin, post, records):
+def test_stale_form_merges_event_types_and_headers_item_by_item(admin, post, records):
     url, save, _ = a_subscription(records)
     post(admin, save, event_types="a.a a.b", warned="a.a a.b", headers="X-Kept: 1\nX-Gone: 2")
     opened = inputs(admin.get(url).text)
@@ -85,7 +85,7 @@ def test_lists_are_merged_item_by_item(admin, post, records):
     assert (set(types), set(names)) == ({"a.c", "a.d"}, {"X-Kept", "X-Ours", "X-Theirs"})
 
 
-def test_a_change_behind_a_mask_is_noticed(admin, post, records):
+def test_concurrent_edit_of_a_masked_header_is_detected(admin, post, records):
     url, save, _ = a_subscription(records)
     post(admin, save, event_types="*", headers="X-Key: one")
     opened = inputs(admin.get(url).text)

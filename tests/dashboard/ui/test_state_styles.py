@@ -1,4 +1,4 @@
-"""Nothing that a delivery can be is without a word, a colour and a glyph."""
+"""Every delivery state, trail fact and segment kind has a display style."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from fencepost.deliveries.timeline import SegmentKind
 
 
 @pytest.mark.parametrize("name", [*State, *Fact])
-def test_everything_in_a_trail_has_a_look(name: str) -> None:
+def test_every_trail_state_and_fact_has_a_label(name: str) -> None:
     assert presentation.TRAIL_ROW_STYLES[name].label
 
 
-def test_every_segment_and_state_has_words() -> None:
+def test_every_segment_kind_and_state_has_a_style() -> None:
     assert set(presentation.TIMELINE_SEGMENT_STYLES) == set(SegmentKind)
     assert set(presentation.DELIVERY_STATUS_STYLES) == set(State)

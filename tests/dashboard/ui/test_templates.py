@@ -1,4 +1,4 @@
-"""What a template must not hold: what the policy blocks, and what escaping cannot cover."""
+"""Templates comply with the Content Security Policy, escape text and include CSRF tokens."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from support import ROOT
 
 TEMPLATES = sorted(path for path in resource_path("templates").rglob("*") if path.is_file())
 MAIL = resource_path("templates") / "mail"
-"""Its templates are no pages: they have plain text, and styles that only work inline."""
+"""Mail templates are exempt: they have plain text, and styles that only work inline."""
 CODE = resource_path("templates") / "verify"
-"""Its templates make source code, which a page escapes as it does any text."""
+"""These templates are exempt: they produce source code, which the page then escapes."""
 TEMPLATES = [path for path in TEMPLATES if path.parent not in (MAIL, CODE)]
 FORBIDDEN = {
     "an inline style": r"<[^>{]*\sstyle=",
@@ -32,12 +32,12 @@ FORBIDDEN = {
 
 @pytest.mark.parametrize("path", TEMPLATES, ids=lambda path: path.name)
 @pytest.mark.parametrize("what", FORBIDDEN)
-def test_a_template_holds_nothing_forbidden(path: Path, what: str) -> None:
+def test_template_has_no_inline_code_unescaped_text_or_external_link(path: Path, what: str) -> None:
     assert not re.search(FORBIDDEN[what], path.read_text(), re.IGNORECASE), what
 
 
 def test_every_template_is_escaped(app: Flask) -> None:
-    """Jinja escapes by the ending of the name."""
+    """Jinja turns autoescaping on by file extension."""
     assert {path.suffix for path in TEMPLATES} <= {".html", ".svg"}
     select = app.jinja_env.autoescape
     assert callable(select)
@@ -50,7 +50,7 @@ def test_every_form_that_posts_has_a_token() -> None:
             assert "ui.token()" in form, path
 
 
-def test_python_code_of_ours_marks_no_text_as_safe() -> None:
+def test_only_the_markdown_renderer_marks_text_as_safe() -> None:
     for path in (ROOT / "dashboard").rglob("*.py"):
-        is_renderer = path.name == "markdown.py"  # see test_customers_words.py
+        is_renderer = path.name == "markdown.py"  # see portal/test_wording.py
         assert ("Markup" in path.read_text()) == is_renderer, path

@@ -81,7 +81,7 @@ def test_the_zone_is_the_browsers_unless_another_is_chosen(
     assert "such as Europe/Berlin" in post(viewer, "/settings", zone="Mars/Olympus").text
 
 
-def test_a_region_is_sent_again_in_another_zone(viewer: FlaskClient) -> None:
+def test_region_etag_changes_with_the_time_zone(viewer: FlaskClient) -> None:
     known = {"If-None-Match": viewer.get("/_f/deliveries/new").headers["ETag"]}
     assert viewer.get("/_f/deliveries/new", headers=known).status_code == 304
     viewer.set_cookie("fencepost_zone", "Europe/Berlin")
@@ -89,7 +89,7 @@ def test_a_region_is_sent_again_in_another_zone(viewer: FlaskClient) -> None:
 
 
 @pytest.mark.parametrize("path", ["/deliveries", "/dlq", "/audit", "/overview", "/subscriptions"])
-def test_typed_times_become_a_url_that_means_the_same_in_any_zone(
+def test_typed_local_times_become_utc_in_the_url(
     berlin: FlaskClient, records: Records, path: str
 ) -> None:
     records.dead(records.subscription().id, 1)
@@ -100,7 +100,7 @@ def test_typed_times_become_a_url_that_means_the_same_in_any_zone(
     assert (there["from_at"], there["to_at"]) == ("2026-07-01T09:00", "2026-07-01T11:00")
 
 
-def test_only_what_was_changed_changes(berlin: FlaskClient) -> None:
+def test_editing_one_time_bound_keeps_the_other_exact(berlin: FlaskClient) -> None:
     since, until = "2026-07-01T00:00:07.250000Z", "2026-07-01T02:00:09Z"
     url = f"/deliveries?from={since}&to={until}"
     assert bounds(submit(berlin, url)) == (since, until)
@@ -114,7 +114,7 @@ def test_only_what_was_changed_changes(berlin: FlaskClient) -> None:
     assert bounds(submit(berlin, "/deliveries?from=-3d&to=-1h")) == ("-3d", "-1h")
 
 
-def test_an_hour_that_occurs_twice_is_included_twice(berlin: FlaskClient) -> None:
+def test_ambiguous_dst_times_cover_both_occurrences(berlin: FlaskClient) -> None:
     answer = submit(berlin, "/audit", from_at="2026-10-25T02:10", to_at="2026-10-25T02:20")
     assert bounds(answer) == ("2026-10-25T00:10:00Z", "2026-10-25T01:20:00Z")
 
@@ -128,7 +128,7 @@ def test_an_hour_that_occurs_twice_is_included_twice(berlin: FlaskClient) -> Non
         ("0001-01-01T00:00", "", "From must be a date and time"),
     ],
 )
-def test_an_impossible_window_is_explained_and_kept(
+def test_invalid_time_window_gets_422_and_keeps_the_input(
     berlin: FlaskClient, from_at: str, to_at: str, message: str
 ) -> None:
     answer = submit(berlin, "/deliveries?code=503", from_at=from_at, to_at=to_at)
@@ -172,7 +172,7 @@ def success() -> datetime:
     return datetime.now(UTC).replace(second=0, microsecond=0) - 180 * MINUTE
 
 
-def test_the_outage_is_found_even_after_the_receiver_has_recovered(
+def test_since_last_success_finds_the_outage_after_the_receiver_recovers(
     app: Flask, viewer: FlaskClient, records: Records, success: datetime
 ) -> None:
     sub = records.subscription(tenant="acme").id
@@ -198,7 +198,7 @@ def test_the_outage_is_found_even_after_the_receiver_has_recovered(
     assert start_of(portal_client(app, records), "/portal/deliveries?") == waiting
 
 
-def test_a_long_backlog_at_the_last_success_is_included(
+def test_since_last_success_includes_the_backlog_of_that_time(
     viewer: FlaskClient, records: Records, success: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outages, "FAILED_DELIVERY_SAMPLE_SIZE", 3)
@@ -208,14 +208,16 @@ def test_a_long_backlog_at_the_last_success_is_included(
     assert success - 2 * MINUTE <= start_of(viewer, f"/deliveries?sub={sub}") <= success - MINUTE
 
 
-def test_without_any_success_everything_is_included(viewer: FlaskClient, records: Records) -> None:
+def test_since_last_success_includes_all_deliveries_if_none_succeeded(
+    viewer: FlaskClient, records: Records
+) -> None:
     sub = records.subscription()
     (dead,) = records.dead(sub.id, 1)
     page = viewer.get(f"/deliveries?sub={sub.id}&from=last-success", follow_redirects=True)
     assert f"row-{dead}" in page.text
 
 
-def test_the_last_success_needs_one_subscription_of_ones_own(
+def test_since_last_success_needs_one_accessible_subscription_or_tenant(
     app: Flask, viewer: FlaskClient, records: Records
 ) -> None:
     assert "Choose one subscription or tenant" in viewer.get("/dlq?from=last-success").text

@@ -1,4 +1,4 @@
-"""What an operator and an admin can do, each with a question before it."""
+"""Actions on a single delivery or subscription, and their confirmation pages."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def test_a_dead_letter_is_replayed(operator: FlaskClient, post: Post, records: R
     assert "user operator person: mended" in page
 
 
-def test_a_sleeping_one_is_sent_now(operator: FlaskClient, post: Post, records: Records) -> None:
+def test_replay_makes_a_waiting_retry_due_now(
+    operator: FlaskClient, post: Post, records: Records
+) -> None:
     (sleeping,) = records.deliveries(records.subscription().id)
     records.send(sleeping, 503)
     assert "Send this delivery now?" in operator.get(f"/deliveries/{sleeping}/confirm/replay").text
@@ -41,7 +43,7 @@ def test_a_sleeping_one_is_sent_now(operator: FlaskClient, post: Post, records: 
     assert records.value(due, sleeping) is True
 
 
-def test_one_is_discarded_and_leaves_the_dlq(
+def test_discarded_dead_letter_leaves_the_dlq_list(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -53,7 +55,7 @@ def test_one_is_discarded_and_leaves_the_dlq(
     assert "confirm/replay" not in page
 
 
-def test_what_changed_meanwhile_is_said(
+def test_replaying_a_delivery_in_flight_gets_409_with_its_state(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -77,7 +79,7 @@ def test_what_changed_meanwhile_is_said(
     ],
 )
 @pytest.mark.parametrize("dead", [True, False])
-def test_what_cannot_be_sent_is_not_offered_and_refused_with_the_reason(
+def test_unreplayable_delivery_has_no_replay_button_and_gets_409(
     operator: FlaskClient, post: Post, records: Records, made_so: Any, reason: str, *, dead: bool
 ) -> None:
     sub = records.subscription()
@@ -102,7 +104,7 @@ def test_what_cannot_be_sent_is_not_offered_and_refused_with_the_reason(
     assert state(records, found) == before
 
 
-def test_a_reason_that_cannot_be_kept_is_named(
+def test_overlong_replay_reason_gets_422(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -112,7 +114,7 @@ def test_a_reason_that_cannot_be_kept_is_named(
     assert state(records, dead) == "DLQ"
 
 
-def test_the_same_question_fits_a_dialog(
+def test_confirmation_pages_also_render_as_modal_fragments(
     operator: FlaskClient, draft: Callable[..., str], records: Records
 ) -> None:
     sub = records.subscription()
@@ -146,7 +148,7 @@ def test_a_subscription_is_added_and_its_secret_shown_once(
     assert "invoice.*" in page
 
 
-def test_a_subscription_that_cannot_be_is_explained(admin: FlaskClient, post: Post) -> None:
+def test_invalid_subscription_form_marks_the_faulty_field(admin: FlaskClient, post: Post) -> None:
     for field, fields in {
         "url": {"name": "x", "url": "http://10.0.0.1/"},
         "name": {"name": "", "url": "https://acme.test/"},
@@ -159,7 +161,7 @@ def test_a_subscription_that_cannot_be_is_explained(admin: FlaskClient, post: Po
         assert f'aria-describedby="fault-{field}"' in answer.text
 
 
-def test_a_subscription_is_edited_and_nothing_else_of_it_changes(
+def test_editing_a_subscription_keeps_its_unchanged_fields(
     admin: FlaskClient, operator: FlaskClient, post: Post, records: Records
 ) -> None:
     sub = records.subscription(
@@ -204,7 +206,7 @@ def test_a_subscription_is_paused_with_a_reason_and_resumed(
     assert records.value("SELECT state FROM webhook_subscriptions") == "active"
 
 
-def test_a_test_event_leads_to_its_page(
+def test_sending_a_test_event_redirects_to_its_page(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     sub = records.subscription()
@@ -239,7 +241,7 @@ def test_a_removed_subscription_keeps_its_page(
     assert post(admin, f"/subscriptions/{sub.id}/pause").status_code == 404
 
 
-def test_an_operator_cannot_ask_for_what_needs_an_admin(
+def test_operator_gets_403_on_an_admin_actions_confirmation_page(
     operator: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription()

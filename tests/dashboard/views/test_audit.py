@@ -1,4 +1,4 @@
-"""The operator log: what was done and what was refused, by page and by API."""
+"""The audit log's page and API: entries, filters and pagination."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from flask.testing import FlaskClient
 from support.records import Records
 
 
-def test_what_people_did_is_listed_with_who_and_why(
+def test_audit_page_lists_actor_reason_and_target(
     operator: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -23,7 +23,7 @@ def test_what_people_did_is_listed_with_who_and_why(
     assert "subscription.add" not in page
 
 
-def test_the_reason_and_the_scope_are_in_words(
+def test_audit_page_shows_bulk_filters_reasons_and_target_names(
     operator: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     sub = records.subscription("bills")
@@ -40,7 +40,7 @@ def test_the_reason_and_the_scope_are_in_words(
     )
 
 
-def test_what_was_denied_is_listed_too(
+def test_audit_page_lists_denied_actions(
     viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
@@ -51,7 +51,7 @@ def test_what_was_denied_is_listed_too(
     assert viewer.get("/audit?outcome=done&actor=user+viewer+person").text.count('id="row-') == 0
 
 
-def test_pages_follow_each_other_without_a_gap(admin: FlaskClient, records: Records) -> None:
+def test_audit_pagination_has_no_gaps_or_duplicates(admin: FlaskClient, records: Records) -> None:
     for number in range(30):
         records.subscription(f"sub {number}")
     admin.set_cookie("fencepost_rows", "25")
@@ -76,7 +76,9 @@ def test_a_cursor_of_another_filter_is_refused(admin: FlaskClient, records: Reco
     assert admin.get(f"/audit?action=delivery&after={cursor}").status_code == 422
 
 
-def test_the_api_has_it_as_well(app: Flask, records: Records) -> None:
+def test_audit_api_filters_entries_and_rejects_invalid_filters(
+    app: Flask, records: Records
+) -> None:
     client, headers = app.test_client(), {"Authorization": f"Bearer {records.token('viewer')}"}
     records.subscription()
     answer = client.get("/api/v1/audit?action=subscription&from=-1h&limit=1", headers=headers)

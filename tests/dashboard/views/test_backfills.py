@@ -54,7 +54,7 @@ def page(answer, status=200):
     return answer.text
 
 
-def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
+def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, records):
     archive = records.subscription("archive", tenant="*").id
     publish(records)
     factories.pass_time(records.conn, 7200)
@@ -91,7 +91,9 @@ def test_a_customer_sends_a_new_endpoint_exactly_what_it_missed(app, records):
 
 
 @pytest.mark.parametrize("tenant", [None, "*"])
-def test_two_backfills_and_a_crash_double_nothing(records, monkeypatch, tenant, superuser_url):
+def test_concurrent_backfills_and_a_rollback_create_no_duplicates(
+    records, monkeypatch, tenant, superuser_url
+):
     monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", 3)
     plain, owned = publish(records, tenant=None, count=7), publish(records)
     sub = records.subscription(tenant=tenant).id
@@ -133,7 +135,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
     assert f"Created by backfill {backfill.id}" in viewer.get(f"/deliveries/{first.id}").text
 
 
-def test_erasure_retention_and_removal_hold_during_a_backfill(records, superuser_url):
+def test_backfill_is_safe_with_concurrent_erasure_retention_and_removal(records, superuser_url):
     conn = records.conn
     erased, kept = publish(records, tenant=None, count=2)
     publish(records)
@@ -152,7 +154,7 @@ def test_erasure_retention_and_removal_hold_during_a_backfill(records, superuser
     assert backfilled(records) == [kept]
 
 
-def test_failed_since_goes_by_the_last_failure_and_includes_retries(app, records):
+def test_replay_since_a_time_selects_by_last_failure_and_includes_retries(app, records):
     old, dead, retried, fine = records.deliveries(records.subscription(tenant="acme").id, 4)
     (foreign,) = records.deliveries(records.subscription(tenant="globex").id)
     records.send(old, 404)
@@ -200,7 +202,7 @@ def test_a_tenant_reads_no_operators_name_reason_or_database_error(app, records,
     assert str(unbound.get(taken)).count("globex") == 2
 
 
-def test_the_command_counts_before_it_starts(records, environ, db_url):
+def test_backfill_command_counts_on_dry_run_and_starts_with_yes(records, environ, db_url):
     publish(records, count=2)
     records.subscription("late", tenant="acme")
     fencepost, command = Commands(environ, db_url), ("subscription", "backfill", "late")

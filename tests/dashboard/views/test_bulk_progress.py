@@ -19,7 +19,7 @@ Post = Callable[..., Any]
 Draft = Callable[..., str]
 
 
-def test_progress_tells_outcomes_apart_and_names_the_first_failures(
+def test_replay_progress_counts_each_outcome_and_links_the_first_failures(
     operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
     dead = records.dead(records.subscription().id, 4)
@@ -42,7 +42,7 @@ def test_progress_tells_outcomes_apart_and_names_the_first_failures(
     assert "503" in failures
 
 
-def test_one_that_paused_itself_says_why_wherever_it_is_shown(
+def test_automatically_paused_replay_shows_its_reason_on_every_page(
     operator: FlaskClient, admin: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
     dead = records.dead(records.subscription().id, 55)
@@ -62,7 +62,7 @@ def test_one_that_paused_itself_says_why_wherever_it_is_shown(
     assert why not in operator.get(url).text
 
 
-def test_the_bar_of_running_replays_refreshes_and_goes(
+def test_running_replays_bar_refreshes_and_hides_when_done(
     operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
     records.dead(records.subscription().id, 1)
@@ -111,7 +111,7 @@ def test_a_discard_is_cancelled(
     assert "3</b> not discarded" in operator.get(url).text
 
 
-def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
+def test_discard_covers_only_drafted_deliveries_and_shows_its_progress(
     operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
     sub = records.subscription()
@@ -120,7 +120,7 @@ def test_a_discard_gives_up_what_was_counted_and_shows_how_far_it_is(
     late = records.dead(sub.id, 1)
     post(operator, f"{url}/start", reason="obsolete", confirm="3")
     assert "A discard of 3 is running" in operator.get("/dlq").text
-    assert trail(records.conn, dead[0])[-1] == "DLQ", "nothing is done while somebody waits"
+    assert trail(records.conn, dead[0])[-1] == "DLQ", "a worker discards, not the request"
     with records.conn.transaction():
         run = bulk.lock_running_discard(records.conn)
         assert run is not None

@@ -1,4 +1,4 @@
-"""What pages, lists and figures say while an endpoint is down, a type is on hold, or we fail."""
+"""Pages, lists and statistics while an endpoint is down, during a hold, or after local errors."""
 
 from contextlib import closing
 
@@ -120,7 +120,7 @@ def test_waiting_for_the_endpoint_is_not_counted_as_queueing_backoff_or_a_replay
 
 
 @pytest.mark.parametrize("end", [discard_delivery, replay_delivery])
-def test_a_wait_that_an_operator_ends_keeps_its_reason(shop, end):
+def test_hold_segment_stays_in_the_timeline_after_a_replay_or_discard(shop, end):
     shop.answer(UNAVAILABLE)
     (event,) = shop.publish()
     shop.run()
@@ -134,7 +134,7 @@ def test_a_wait_that_an_operator_ends_keeps_its_reason(shop, end):
     assert DurationKind.WAITING_HOLD in shop.measured()
 
 
-def test_our_failures_leave_the_success_figures_alone(shop):
+def test_local_errors_do_not_count_as_failures_or_retries(shop):
     shop.answer(AttemptResult(None, ErrorClass.LOCAL_ERROR))
     shop.publish()
     shop.run(20)
@@ -146,7 +146,7 @@ def test_our_failures_leave_the_success_figures_alone(shop):
     assert shop.listed(counted="failed") == set()
 
 
-def test_pages_offer_to_send_only_what_would_leave(shop, read):
+def test_send_buttons_show_while_an_endpoint_is_down_but_not_during_a_hold(shop, read):
     event, *_ = shop.go_down()
     shop.publish(3)
     shop.simulation.workers[0].fan_out_without_room()
@@ -171,7 +171,7 @@ def test_pages_offer_to_send_only_what_would_leave(shop, read):
     assert "On hold" in read(delivery_path)
 
 
-def test_the_failing_mail_says_that_events_follow_by_themselves(shop):
+def test_failing_mail_says_that_deferred_events_are_sent_automatically(shop):
     shop.go_down()
     ids = shop.column("SELECT id FROM webhook_incidents")
     assert "follow by themselves" in _describe_last_failures(shop.conn, ids)[ids[0]]
@@ -190,7 +190,7 @@ def test_ordered_events_behind_a_held_one_are_on_hold_and_not_late(shop):
         assert [each.reason.code for each in found[sub].problems] == ["on_hold"]
 
 
-def test_events_that_await_fan_out_may_be_missing(shop, read):
+def test_incident_does_not_say_nothing_is_missing_while_fan_out_is_late(shop, read):
     shop.go_down()
     shop.answer(OK)
     shop.run(300, every=60)

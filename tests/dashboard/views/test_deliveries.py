@@ -1,4 +1,4 @@
-"""The list of deliveries: what its rows say, and what becomes of them while it is shown."""
+"""The delivery list: rows, live refresh, counts, scan limits and selection."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def region(page: str, name: str) -> str:
     return unescape(found[1])
 
 
-def test_a_row_that_matches_no_longer_stays_and_says_so(
+def test_refresh_keeps_and_marks_a_row_that_no_longer_matches(
     viewer: FlaskClient, records: Records
 ) -> None:
     one, other = sorted(records.deliveries(records.subscription().id, 2))
@@ -51,7 +51,7 @@ def test_a_row_that_matches_no_longer_stays_and_says_so(
     assert "503, next <time" in rows
 
 
-def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, records: Records) -> None:
+def test_row_shows_the_idempotency_key_and_status(viewer: FlaskClient, records: Records) -> None:
     (sent,) = records.deliveries(records.subscription().id)
     records.conn.execute("UPDATE webhook_events SET idempotency_key = 'paid-7 <b>'")
     records.attempt(records.claim(sent))
@@ -62,7 +62,7 @@ def test_a_row_has_its_key_and_what_it_is_doing(viewer: FlaskClient, records: Re
     assert viewer.get("/deliveries?fenced=x").status_code == 422
 
 
-def test_what_is_new_is_counted_above_the_first_page_alone(
+def test_new_delivery_count_appears_only_on_the_first_page(
     viewer: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription()
@@ -90,7 +90,7 @@ def test_an_empty_list_says_why_and_what_to_do(viewer: FlaskClient) -> None:
     assert "search the last" not in viewer.get("/deliveries?type=nothing.at_all").text
 
 
-def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
+def test_unfiltered_list_defaults_to_the_last_day(
     viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     sub = records.subscription()
@@ -106,7 +106,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
     (new,) = records.deliveries(sub.id)
     assert shown(viewer.get("/deliveries").text) == [new]
     assert shown(viewer.get("/deliveries?from=").text) == [new, old]
-    assert shown(viewer.get(f"/deliveries?sub={sub.id}").text) == [new, old], "it is asked for"
+    assert shown(viewer.get(f"/deliveries?sub={sub.id}").text) == [new, old], "no default window"
     assert shown(viewer.get("/deliveries?phase=waiting").text) == [new, old]
     for path, canonical in (
         ("/deliveries?from=-24h", "/deliveries"),
@@ -119,7 +119,7 @@ def test_a_list_that_is_asked_for_nothing_shows_the_last_day(
     assert shown(viewer.get("/deliveries").text) == [new, old]
 
 
-def test_many_are_told_by_the_figures(
+def test_large_match_count_is_estimated_from_rollups(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = records.subscription("one").id, records.subscription("other").id
@@ -136,7 +136,7 @@ def test_many_are_told_by_the_figures(
         assert "More than 5 match." in viewer.get(f"/deliveries?{query}").text
 
 
-def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
+def test_list_at_its_scan_limit_offers_to_search_further_back(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sub = records.subscription()
@@ -157,7 +157,7 @@ def test_a_list_that_is_looked_through_says_how_far_and_goes_on(
     assert "Select all 6+ that match" not in common  # viewers select nothing
 
 
-def test_dead_letters_that_are_looked_through_lead_to_their_list(
+def test_dlq_groups_at_their_scan_limit_link_to_the_ungrouped_list(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records.dead(records.subscription().id, 9)
@@ -171,7 +171,7 @@ def test_dead_letters_that_are_looked_through_lead_to_their_list(
     assert "No dead letters match." in viewer.get(link(first, "Search further back")).text
 
 
-def test_a_link_to_a_list_has_moments(viewer: FlaskClient, records: Records) -> None:
+def test_shareable_list_link_has_absolute_times(viewer: FlaskClient, records: Records) -> None:
     (sent,) = records.deliveries(records.subscription().id)
     page = viewer.get("/deliveries?from=-1h&type=invoice.*").text
     found = re.search(r'id="pinned">([^<]*)<', page)
@@ -182,7 +182,7 @@ def test_a_link_to_a_list_has_moments(viewer: FlaskClient, records: Records) -> 
     assert shown(viewer.get(unescape(found[1])).text) == [sent]
 
 
-def test_what_is_selected_is_replayed_and_nothing_else(
+def test_replay_draft_covers_only_the_selected_deliveries(
     operator: FlaskClient, viewer: FlaskClient, records: Records, post: Callable[..., Any]
 ) -> None:
     sub = records.subscription()
@@ -208,7 +208,9 @@ def test_what_is_selected_is_replayed_and_nothing_else(
     assert post(operator, "/replays", **chosen).status_code == 422
 
 
-def test_a_list_that_takes_too_long_says_what_to_do(viewer: FlaskClient, records: Records) -> None:
+def test_list_timeout_gets_503_with_advice_to_narrow_the_range(
+    viewer: FlaskClient, records: Records
+) -> None:
     records.deliveries(records.subscription().id)
     with records.conn.transaction():
         records.conn.execute("LOCK webhook_deliveries IN ACCESS EXCLUSIVE MODE")

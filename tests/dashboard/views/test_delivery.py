@@ -30,7 +30,7 @@ def delivery(records: Records) -> UUID:
     ("query", "field"),
     [("tab=x", "tab"), ("scale=log", "scale"), ("attempt=-1", "attempt"), ("before=x", "before")],
 )
-def test_a_bad_parameter_is_named(
+def test_invalid_parameter_gets_422_naming_the_field(
     viewer: FlaskClient, delivery: UUID, query: str, field: str
 ) -> None:
     answer = viewer.get(f"/deliveries/{delivery}?{query}")
@@ -38,7 +38,9 @@ def test_a_bad_parameter_is_named(
     assert f'data-field="{field}"' in answer.text
 
 
-def test_the_page_says_why_and_what_next(viewer: FlaskClient, delivery: UUID) -> None:
+def test_page_explains_the_last_failure_and_the_next_attempt(
+    viewer: FlaskClient, delivery: UUID
+) -> None:
     page = viewer.get(f"/deliveries/{delivery}").text
     assert "Its last attempt ended with 503, which is retried." in page
     assert "Attempt 2 is due at" in page
@@ -71,11 +73,11 @@ def test_explanations_follow_the_readers_zone(viewer: FlaskClient, delivery: UUI
         (b"\xff\x00", None),
     ],
 )
-def test_an_answer_is_quoted_in_a_line(answer: bytes, words: str | None) -> None:
+def test_response_body_excerpt_is_one_short_line(answer: bytes, words: str | None) -> None:
     assert body_excerpt(answer) == words
 
 
-def test_the_page_begins_with_what_the_receiver_said(
+def test_page_quotes_the_failed_response_to_operators_only(
     operator: FlaskClient, viewer: FlaskClient, records: Records, delivery: UUID
 ) -> None:
     records.answer(delivery, 1, b"down since <Tuesday>")
@@ -86,7 +88,7 @@ def test_the_page_begins_with_what_the_receiver_said(
     assert said not in operator.get(f"/deliveries/{delivery}").text
 
 
-def test_page_api_and_file_tell_the_same_segments(
+def test_page_json_and_csv_agree_on_the_timeline(
     viewer: FlaskClient, records: Records, delivery: UUID
 ) -> None:
     records.send(delivery, 200, "worker-b")
@@ -115,7 +117,7 @@ def test_an_attempt_shows_its_request_without_secrets(
     assert operator.get(f"/deliveries/{delivery}/attempts/{'9' * 30}").status_code == 404
 
 
-def test_a_viewer_sees_no_answer_and_no_payload(viewer: FlaskClient, delivery: UUID) -> None:
+def test_viewer_sees_no_response_or_payload(viewer: FlaskClient, delivery: UUID) -> None:
     assert (
         "Only operators can view responses" in viewer.get(f"/deliveries/{delivery}/attempts/1").text
     )
@@ -124,7 +126,7 @@ def test_a_viewer_sees_no_answer_and_no_payload(viewer: FlaskClient, delivery: U
     assert "Reveal" not in page
 
 
-def test_a_payload_that_cannot_be_opened_says_so(
+def test_undecryptable_payload_gets_409_and_is_audited_as_refused(
     operator: FlaskClient, post: Callable[..., Any], records: Records, delivery: UUID
 ) -> None:
     answer = post(operator, f"/deliveries/{delivery}/payload/reveal")
@@ -134,7 +136,7 @@ def test_a_payload_that_cannot_be_opened_says_so(
     assert records.value(outcome) == "refused"
 
 
-def test_a_long_trail_comes_in_parts(viewer: FlaskClient, records: Records) -> None:
+def test_long_trail_is_paginated(viewer: FlaskClient, records: Records) -> None:
     trail = taken_in()
     for token in range(1, 401):
         start = token * 1_000
@@ -151,7 +153,7 @@ def test_a_long_trail_comes_in_parts(viewer: FlaskClient, records: Records) -> N
 
 @pytest.mark.parametrize("scheme", ["standard", "stripe", "prefixed"])
 @pytest.mark.parametrize("body", ["plain", 'it\'s "$(id)" `id`\n\\ ünï', ""])
-def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
+def test_curl_command_quotes_url_headers_and_body_for_the_shell(scheme: str, body: str) -> None:
     signature = signature_format_from_fields(
         {"signature_scheme": scheme, "signature_header": "X-Sig"}
     )
@@ -169,7 +171,7 @@ def test_a_command_is_data_to_the_shell(scheme: str, body: str) -> None:
     assert "whsec_c2VjcmV0" not in command
 
 
-def test_a_large_body_comes_from_a_file() -> None:
+def test_curl_command_reads_a_large_body_from_a_file() -> None:
     command = curl.manual_send_commands(
         url="https://e.test/***", signature=signature_format_from_fields({}), message_id="m",
         headers=[], body="x" * 9_000, file_name="event-1.json",

@@ -1,4 +1,4 @@
-"""The dead letters: by cause, one by one, selected, given up, and as a file."""
+"""The DLQ page: grouping, listing, selection for bulk actions, and CSV export."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ REGION = {"HX-Request": "true", "HX-Target": "tbody#groups"}
 
 
 def rows_of(page: str) -> list[str]:
-    """Give the text of each group, tags left out."""
+    """Return the text of each group's row, without tags."""
     found = re.findall(r'<tr id="g-[0-9a-f]{8}".*?</tr>', page, re.DOTALL)
     return [" ".join(re.sub(r"<[^>]+>", " ", row).split()) for row in found]
 
 
-def test_it_shows_causes_with_counts_and_what_to_do(
+def test_dlq_groups_by_cause_with_counts_and_replay_buttons(
     operator: FlaskClient, records: Records
 ) -> None:
     shop, gone = records.subscription("shop"), records.subscription("gone")
@@ -55,7 +55,7 @@ def test_it_shows_causes_with_counts_and_what_to_do(
     assert re.search(r"<b>4</b> in all \(<a [^>]+>\+4 in the last hour", page)
 
 
-def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
+def test_cause_links_to_its_rows_and_a_viewer_has_no_buttons(
     viewer: FlaskClient, records: Records
 ) -> None:
     shop = records.subscription("shop")
@@ -70,7 +70,7 @@ def test_a_cause_leads_to_its_rows_and_a_viewer_has_no_buttons(
     assert 'type="checkbox" id="pick' not in rows
 
 
-def test_it_says_what_is_ready_to_replay_and_what_still_fails(viewer, records):
+def test_dlq_counts_ready_to_replay_and_still_failing_separately(viewer, records):
     well, down = records.subscription("well").id, records.subscription("down").id
     records.dead(well, 3)
     records.send(records.deliveries(well)[0], 200)
@@ -86,7 +86,7 @@ def test_it_says_what_is_ready_to_replay_and_what_still_fails(viewer, records):
     assert ["Failing" in row for row in rows_of(page)] == [False, True]
 
 
-def test_a_refresh_never_moves_a_cause(viewer, records):
+def test_refresh_keeps_the_order_of_causes(viewer, records):
     records.send(records.deliveries(records.subscription("a").id)[0], 503)
     address = re.search(r'hx-get="(/_f/dlq/groups[^"]+)"', viewer.get("/dlq").text)[1]
     for name in "bc":
@@ -96,11 +96,11 @@ def test_a_refresh_never_moves_a_cause(viewer, records):
     assert causes == [["503", "404"], ["404", "503"]]
 
 
-def test_an_unknown_grouping_is_named(viewer: FlaskClient) -> None:
+def test_unknown_grouping_gets_422(viewer: FlaskClient) -> None:
     assert viewer.get("/dlq?group=reason").status_code == 422
 
 
-def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) -> None:
+def test_refresh_keeps_the_order_of_groups(viewer: FlaskClient, records: Records) -> None:
     small, large = records.subscription("small"), records.subscription("large")
     records.dead(small.id, 1)
     records.dead(large.id, 2)
@@ -119,7 +119,7 @@ def test_a_refresh_never_moves_a_group(viewer: FlaskClient, records: Records) ->
     assert fresh == [["new", "9"], ["small", "6"], ["large", "2"]]
 
 
-def test_many_say_as_of_when_they_were_counted(
+def test_large_dlq_shows_cached_counts_with_their_time(
     operator: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
@@ -133,7 +133,9 @@ def test_many_say_as_of_when_they_were_counted(
     assert re.search(r'data-testid="dlq-totals"><b>about 120</b> in all at <time', page)
 
 
-def test_an_empty_queue_tells_its_past(viewer: FlaskClient, records: Records) -> None:
+def test_empty_dlq_shows_the_last_dead_letter_time_and_recent_replays(
+    viewer: FlaskClient, records: Records
+) -> None:
     page = viewer.get("/dlq").text
     assert "No dead letters." in page
     assert "when they run out of attempts" in page
@@ -147,7 +149,7 @@ def test_an_empty_queue_tells_its_past(viewer: FlaskClient, records: Records) ->
         assert "7 deliveries were replayed in the last seven days." in page
 
 
-def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, records: Records) -> None:
+def test_empty_result_lists_the_active_filters(viewer: FlaskClient, records: Records) -> None:
     records.dead(records.subscription().id, 1)
     for group in ("signature", "none"):
         page = viewer.get(f"/dlq?group={group}&code=418&type=a.*").text
@@ -156,7 +158,7 @@ def test_an_empty_choice_lists_the_filters(viewer: FlaskClient, records: Records
         assert "Clear the filters" in page
 
 
-def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, records: Records) -> None:
+def test_oldest_link_opens_the_last_page(viewer: FlaskClient, records: Records) -> None:
     records.dead(records.subscription().id, 60)
     first = viewer.get("/dlq?group=none&limit=25").text
     oldest = re.search(r'href="([^"]+)"[^>]*>Oldest<', first)
@@ -172,13 +174,13 @@ def test_the_oldest_page_is_one_step_away(viewer: FlaskClient, records: Records)
     assert ">Newer<" in page
 
 
-def test_what_cannot_be_sent_again_says_why(viewer: FlaskClient, records: Records) -> None:
+def test_unreplayable_dead_letter_shows_the_reason(viewer: FlaskClient, records: Records) -> None:
     records.dead(records.subscription().id, 1)
     records.conn.execute("UPDATE webhook_events SET erased_at = fencepost_now()")
     assert "Not replayable: payload erased" in viewer.get("/dlq?group=none").text
 
 
-def test_a_copied_link_fixes_the_times(viewer: FlaskClient, records: Records) -> None:
+def test_shareable_dlq_link_has_absolute_times(viewer: FlaskClient, records: Records) -> None:
     records.dead(records.subscription().id, 1)
     for group in ("signature", "none"):
         page = viewer.get(f"/dlq?group={group}&from=-1h").text
@@ -202,7 +204,7 @@ def hidden(page: str) -> dict[str, str]:
     return {name: value.replace("&amp;", "&") for name, value in found.items()}
 
 
-def test_picked_rows_are_drafted_and_only_those(
+def test_draft_covers_only_the_selected_rows_unless_all_is_set(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     sub = records.subscription()
@@ -222,7 +224,7 @@ def test_picked_rows_are_drafted_and_only_those(
 
 @pytest.mark.bad_input(90)
 @pytest.mark.parametrize("path", ["/replays", "/discards"])
-def test_nothing_selected_is_refused(
+def test_bulk_action_without_a_selection_gets_422(
     operator: FlaskClient, post: Post, records: Records, path: str
 ) -> None:
     records.dead(records.subscription().id, 1)
@@ -243,7 +245,7 @@ def read_csv(text: str) -> list[dict[str, str]]:
     return list(csv.DictReader(text[1:].splitlines()))
 
 
-def test_the_list_is_handed_out_as_a_file(
+def test_filtered_dlq_is_exported_as_csv(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 2)
@@ -260,7 +262,7 @@ def test_the_list_is_handed_out_as_a_file(
     assert read_csv(viewer.get("/dlq/export.csv?code=418").text) == []
 
 
-def test_a_file_that_was_cut_says_so_in_its_name(
+def test_truncated_export_has_the_row_counts_in_its_filename(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 2)
@@ -273,21 +275,21 @@ def test_a_file_that_was_cut_says_so_in_its_name(
 
 @pytest.mark.bad_input(89)
 @pytest.mark.parametrize("text", ["=1", "+1", "-1", "@x", "\tx", "\rx", "＝1"])  # noqa: RUF001
-def test_no_cell_is_a_formula(text: str) -> None:
+def test_csv_cell_that_looks_like_a_formula_is_escaped(text: str) -> None:
     assert lists.escape_csv_cell(text) == f"'{text}"
 
 
 @pytest.mark.parametrize("value", ["a=1", "", None, 503, -1, "Käse 👩‍👩‍👧"])
-def test_other_cells_are_as_they_are(value: object) -> None:
+def test_ordinary_csv_cell_is_unchanged(value: object) -> None:
     assert lists.escape_csv_cell(value) == ("" if value is None else str(value))
 
 
-def test_no_cell_drives_a_terminal() -> None:
+def test_control_characters_in_a_csv_cell_are_escaped() -> None:
     assert lists.escape_csv_cell("\x1b[31mred \u202ea\nb") == "\\u001b[31mred \\u202ea\nb"
 
 
 @pytest.mark.slow
-def test_what_was_published_while_no_worker_ran_is_exported_and_replayed_for_that_time(
+def test_late_fanned_out_events_are_exported_and_replayed_by_publish_time(
     viewer, records, environ, settings, db_url
 ):
     fencepost, dead = Commands(environ, db_url), "SELECT count(dead_at) FROM webhook_deliveries"
@@ -318,7 +320,7 @@ def test_a_type_is_replayed_or_discarded_within_the_filter(operator, post, recor
     assert records.value("SELECT eligible FROM webhook_discards") == 2
 
 
-def test_types_keep_their_order_and_say_when_counting_stopped(viewer, records, monkeypatch):
+def test_event_type_groups_keep_their_order_and_mark_capped_counts(viewer, records, monkeypatch):
     assert 'data-testid="empty"' in viewer.get("/dlq?group=type").text
     shop = records.subscription("shop").id
     records.send(*records.deliveries(shop, event_type="refund.created"), 404)

@@ -1,4 +1,4 @@
-"""Many at once: what a draft shows of a replay or a discard, and what its start asks for."""
+"""Drafts of bulk replays and discards: their counts, and the confirmation that starts them."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def expire_drafts(records: Records) -> None:
 
 
 @either
-def test_all_that_match_are_counted_exactly_and_started_by_their_number_and_a_reason(
+def test_draft_counts_exactly_and_needs_the_count_and_a_reason_to_start(
     operator: FlaskClient, post: Post, draft: Draft, records: Records, thing: str
 ) -> None:
     sub, other = records.subscription("one"), records.subscription("other")
     records.dead(sub.id, 120)
     records.dead(other.id, 5)
     url = draft(operator, f"{thing}s", sub=sub.id)
-    records.dead(sub.id, 3)  # what comes after the draft is not part of it
+    records.dead(sub.id, 3)  # later dead letters are not part of the draft
     asked = operator.get(url).text
     assert f'<span data-testid="{thing}-count">120</span>' in asked
     assert f'<strong data-testid="{thing}-eligible">120</strong>' in asked
@@ -64,7 +64,7 @@ def test_the_dlq_offers_to_replay_all_that_match(operator: FlaskClient, records:
 
 
 @pytest.mark.bad_input(90)
-def test_starting_twice_starts_once(
+def test_concurrent_start_requests_start_a_draft_once(
     app: Flask, operator: FlaskClient, draft: Draft, records: Records, token: Callable[..., str]
 ) -> None:
     records.dead(records.subscription().id, 2)
@@ -89,7 +89,7 @@ def test_starting_twice_starts_once(
 
 @pytest.mark.bad_input(90)
 @either
-def test_an_old_draft_is_counted_again_and_not_started(
+def test_expired_draft_cannot_start_and_offers_a_recount(
     operator: FlaskClient, post: Post, draft: Draft, records: Records, thing: str
 ) -> None:
     records.dead(records.subscription().id, 1)
@@ -108,7 +108,7 @@ def test_an_old_draft_is_counted_again_and_not_started(
 
 
 @either
-def test_who_may_not_start_a_draft_is_shown_its_numbers_and_no_form(
+def test_viewer_sees_a_drafts_counts_but_no_start_form(
     operator: FlaskClient,
     viewer: FlaskClient,
     post: Post,
@@ -129,7 +129,7 @@ def test_who_may_not_start_a_draft_is_shown_its_numbers_and_no_form(
 
 
 @either
-def test_an_empty_scope_has_nothing_to_start(
+def test_draft_without_matches_cannot_start(
     operator: FlaskClient, post: Post, draft: Draft, thing: str
 ) -> None:
     url = draft(operator, f"{thing}s")
@@ -153,7 +153,7 @@ def test_an_empty_scope_has_nothing_to_start(
         ),
     ],
 )  # fmt: skip
-def test_a_scope_where_it_cannot_be_done_says_why_and_has_nothing_to_start(
+def test_draft_without_eligible_deliveries_shows_why_and_no_start_button(
     operator: FlaskClient, post: Post, records: Records, thing: str, change: str, reason: str
 ) -> None:
     records.dead(records.subscription().id, 2)
@@ -166,7 +166,7 @@ def test_a_scope_where_it_cannot_be_done_says_why_and_has_nothing_to_start(
 
 
 @either
-def test_a_scope_that_cannot_be_read_drafts_nothing(
+def test_invalid_filter_gets_422_and_creates_no_draft(
     operator: FlaskClient, post: Post, records: Records, thing: str
 ) -> None:
     assert post(operator, f"/{thing}s", all="1", sub="nonsense").status_code == 422
@@ -177,7 +177,7 @@ def test_a_scope_that_cannot_be_read_drafts_nothing(
 # replays: pace, order, and what was delivered
 
 
-def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
+def test_replay_shows_counts_per_subscription_order_and_estimated_duration(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     big, small = records.subscription("big"), records.subscription("small")
@@ -204,7 +204,7 @@ def test_a_draft_says_who_gets_how_many_in_which_order_and_how_long_it_takes(
     assert '<dd data-testid="replay-left">about 1 min</dd>' in page
 
 
-def test_what_was_delivered_is_sent_again_behind_a_tick(
+def test_replaying_a_delivered_delivery_needs_a_confirmation_checkbox(
     operator: FlaskClient, post: Post, records: Records
 ) -> None:
     (found,) = records.deliveries(records.subscription().id)
@@ -219,7 +219,7 @@ def test_what_was_delivered_is_sent_again_behind_a_tick(
     )
 
 
-def test_a_bad_rate_is_named(
+def test_invalid_replay_rate_gets_422_naming_the_field(
     operator: FlaskClient, post: Post, draft: Draft, records: Records
 ) -> None:
     records.dead(records.subscription().id, 1)

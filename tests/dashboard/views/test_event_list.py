@@ -36,7 +36,7 @@ def rows(page):
     return re.findall(r'<tr id="row-([\w-]+)" data-routing="(\w+)"', page)
 
 
-def test_each_event_says_where_it_went(viewer, records, send):
+def test_each_event_shows_its_routing(viewer, records, send):
     send.api.post("/event-types", json={"name": "invoice.beta", "feature": "beta"}, status=201)
     records.subscription(tenant="acme", event_types=["invoice.*"])
     expected = [
@@ -52,7 +52,7 @@ def test_each_event_says_where_it_went(viewer, records, send):
         assert f'data-routing="{routing}"' in viewer.get(f"/events/{id_}").text
 
 
-def test_the_type_filters_page_and_api_alike(viewer, send):
+def test_type_filter_gives_the_same_events_in_page_and_api(viewer, send):
     paid, _, odd = send("invoice.paid"), send("order.paid"), send("invoiceXpaid", "globex")
     for query, expected in (
         ("type=invoice.*", [paid]),
@@ -65,7 +65,7 @@ def test_the_type_filters_page_and_api_alike(viewer, send):
     assert viewer.get("/events?type=a%20b").status_code == 422
 
 
-def test_a_rare_type_is_searched_for_in_parts(viewer, send, monkeypatch):
+def test_type_filter_continues_past_its_scan_limit_page_by_page(viewer, send, monkeypatch):
     monkeypatch.setattr(event_log, "TYPE_FILTER_SCAN_LIMIT", 3)
     sent = [send("rare" if number % 4 == 0 else "usual") for number in range(10)]
     found, url = [], "/events?type=rare"
@@ -76,7 +76,9 @@ def test_a_rare_type_is_searched_for_in_parts(viewer, send, monkeypatch):
     assert found == sent[::4][::-1]
 
 
-def test_the_form_publishes_its_bytes_once(operator, post, records, keyring):
+def test_publish_form_publishes_its_payload_once_if_submitted_twice(
+    operator, post, records, keyring
+):
     form = {"event_type": " a.b ", "tenant": "acme", "payload": '{"é":\r\n 1.0}', "once": "7"}
     id_ = post(operator, "/events", **form).location.removeprefix("/events/")
     assert post(operator, "/events", **form).status_code == 409
@@ -102,7 +104,9 @@ def test_the_form_publishes_its_bytes_once(operator, post, records, keyring):
         ("tenant", "*"),
     ],
 )
-def test_a_mistake_is_named_and_keeps_what_was_typed(operator, post, records, field, value):
+def test_invalid_publish_form_marks_the_field_and_keeps_the_input(
+    operator, post, records, field, value
+):
     answer = post(operator, "/events", **{"event_type": "a.b", "payload": "{}", field: value})
     assert answer.status_code == 422
     assert re.search(rf'name="{field}"[^>]*aria-invalid', answer.text)

@@ -47,7 +47,7 @@ def test_the_delivery_list_exports_what_it_shows(viewer, records):
     assert {row["subscription"] for row in rows} == {"'=1+1"}
 
 
-def test_it_says_who_did_not_get_the_event(viewer, records):
+def test_event_page_says_whether_each_subscription_got_the_event(viewer, records):
     (delivery,) = records.deliveries(records.subscription("shop").id)
     path = f"/events/{records.value('SELECT event_id FROM webhook_deliveries')}"
     assert "Not delivered to shop." in viewer.get(path).text

@@ -1,4 +1,4 @@
-"""The catalogue by command, API and page."""
+"""The event type catalogue through commands, the API and pages."""
 
 import io
 
@@ -52,7 +52,9 @@ def test_importing_again_changes_only_what_the_file_changed(api, records):
     assert newest["params"] == {"changed": "example", "validation": "refuse"}
 
 
-def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, records):
+def test_invalid_import_changes_nothing_by_api_command_or_page(
+    api, admin, post, fencepost, records
+):
     describe(records.conn, "checked", schema={}, validation="refuse")
     before = everything(records)
     for data, status, message in (
@@ -69,7 +71,7 @@ def test_a_bad_file_changes_nothing_at_any_door(api, admin, post, fencepost, rec
     assert everything(records) == before
 
 
-def test_an_import_keeps_a_stored_schema_and_says_so(api, records):
+def test_import_without_a_schema_keeps_the_stored_schema_and_warns(api, records):
     describe(records.conn, "kept", schema={"type": "object"})
     result = api.post("/event-types/import", data=b"webhooks: {kept: {post: {summary: New}}}")
     assert "the stored one stays" in result["warnings"][-1]
@@ -77,7 +79,9 @@ def test_an_import_keeps_a_stored_schema_and_says_so(api, records):
     assert (kept["description"], kept["schema"]) == ("New", {"type": "object"})
 
 
-def test_names_come_from_payloads_at_every_door(api, admin, post, fencepost, tmp_path):
+def test_import_takes_names_from_a_payload_field_by_api_command_and_page(
+    api, admin, post, fencepost, tmp_path
+):
     schema = "{properties: {kind: {const: order.paid}}}"
     text = "webhooks: {Paid: {post: {requestBody: {content: {application/json: {schema: %s}}}}}}"
     data = (text % schema).encode()
@@ -92,7 +96,7 @@ def test_names_come_from_payloads_at_every_door(api, admin, post, fencepost, tmp
     assert "+ order.paid" in ran.stdout
 
 
-def test_fields_are_checked_and_documents_kept_as_they_are(api):
+def test_fields_are_validated_and_example_and_schema_are_stored_unchanged(api):
     fields = {"example": {"z": 1.0, "a": "\0🧀"}, "schema": {"maximum": 2**64}}
     api.post("/event-types", json={"name": "a", **fields}, status=201)
     api.post("/event-types", json={"name": "a"}, status=409)
@@ -103,7 +107,9 @@ def test_fields_are_checked_and_documents_kept_as_they_are(api):
     api.get("/event-types/%00", status=404)
 
 
-def test_only_operators_see_what_was_published(api, app, viewer, fencepost, records):
+def test_only_operators_see_undescribed_types_and_schema_mismatches(
+    api, app, viewer, fencepost, records
+):
     conn = records.conn
     describe(conn, "a.b")
     conn.execute("INSERT INTO webhook_published_types VALUES ('a.b', now()), ('inner', now())")
@@ -131,7 +137,7 @@ def test_only_operators_see_what_was_published(api, app, viewer, fencepost, reco
     bound.call("DELETE", "/event-types/a.b", status=403)
 
 
-def test_the_commands(fencepost):
+def test_commands_import_update_show_and_remove_event_types(fencepost):
     for options, summary in ((["--dry-run"], "2 to add"), ([], "2 added"), ([], "2 unchanged")):
         assert summary in fencepost.run("event-type", "import", "-", *options, stdin=FILE).stdout
     fencepost.run("event-type", "update", "orders/update", "--deprecated")
@@ -142,7 +148,7 @@ def test_the_commands(fencepost):
     fencepost.run("event-type", "show", "orders/update", status=1)
 
 
-def test_the_pages(admin, post, api):
+def test_pages_import_edit_add_and_remove_event_types(admin, post, api):
     assert "2 added" in post(admin, "/event-types/import", file=(io.BytesIO(FILE), "a.yaml")).text
     for path in ("/event-types?find=CHANGED&page=9", ONE, f"{ONE}/~edit"):
         assert "&lt;b&gt;Changed" in admin.get(path).text

@@ -1,4 +1,4 @@
-"""How a subscription's health changes, and what it costs to know."""
+"""Changes of a subscription's health, and the cost of surveying all subscriptions."""
 
 from __future__ import annotations
 
@@ -99,7 +99,9 @@ def test_one_rejection_degrades_and_a_second_opens_an_incident(records, at):
 
 
 @pytest.mark.slow
-def test_a_broken_filter_shows_until_its_dead_letters_are_dealt_with(app, as_role, records, at):
+def test_broken_filter_affects_health_until_its_dead_letters_are_discarded(
+    app, as_role, records, at
+):
     at(0)
     sub = records.subscription(tenant="acme", filter="payload.coupon.code == 'X'").id
     (good,) = records.deliveries(sub)
@@ -148,7 +150,7 @@ def test_an_alert_names_the_endpoints_tenant(records):
     assert (shown["tenant"], shown["summary"]) == ("acme", "acme/hooks is paused: x")
 
 
-def test_a_customer_reads_the_token_servers_answer(app, records):
+def test_customer_sees_the_oauth_token_servers_error(app, records):
     sub = records.subscription(tenant="acme").id
     lease = records.claim(records.deliveries(sub)[0])
     records.attempt(lease)
@@ -186,11 +188,13 @@ def test_a_tenant_has_the_worst_health_of_its_endpoints(endpoints, health):
 
 
 @pytest.mark.slow
-def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings, endpoint_keyring):
+def test_workers_filter_key_and_proxy_errors_make_subscriptions_failing(
+    records, db_url, settings, endpoint_keyring
+):
     def add(name, keyring=endpoint_keyring, **columns):
         return subscribe(records.conn, keyring, url, name=name, **columns)[0]
 
-    with socket.socket() as proxy:  # bound, but nobody listens
+    with socket.socket() as proxy:  # bound, but not listening
         proxy.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{proxy.getsockname()[1]}"
         subs = {
@@ -206,12 +210,12 @@ def test_a_real_worker_reports_what_it_could_not_send(records, db_url, settings,
     for code, sub in subs.items():
         assert seen(records, sub) == ("failing", code)
     failing = records.conn.execute("SELECT subscription_id FROM webhook_incidents")
-    assert failing.fetchall() == [(subs["filter_failed"],)]  # ours never lead to a pause
+    assert failing.fetchall() == [(subs["filter_failed"],)]  # sender faults open no incident
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [410, 503])
-def test_a_failed_test_event_counts_nowhere(
+def test_failed_test_event_does_not_affect_health(
     records, db_url, settings, keyring, endpoint_keyring, status
 ):
     with Receiver(status) as receiver:
@@ -227,7 +231,7 @@ def test_a_failed_test_event_counts_nowhere(
     assert read_last_failures(records.conn, [sub]) == {}
 
 
-def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(records):
+def test_health_survey_skips_idle_subscriptions_and_estimates_above_its_limit(records):
     conn = records.conn
     conn.execute(
         "INSERT INTO webhook_subscriptions"
@@ -248,7 +252,7 @@ def test_a_survey_reads_no_idle_subscription_and_estimates_what_it_leaves_out(re
     )
 
 
-def test_a_survey_names_the_worst_and_counts_the_rest(records, monkeypatch):
+def test_health_survey_lists_the_worst_subscriptions_and_counts_the_rest(records, monkeypatch):
     monkeypatch.setattr(diagnoses, "MAX_LISTED_PER_HEALTH_STATUS", 2)
     subs = [records.subscription(f"hook {count}").id for count in range(7)]
     for count, sub in enumerate(subs):

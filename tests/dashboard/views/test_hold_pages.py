@@ -1,4 +1,4 @@
-"""Holding, discarding and releasing by page and by command, and who may."""
+"""Starting and releasing holds and discarding unsent events, by page and by command."""
 
 import pytest
 import requests
@@ -47,7 +47,9 @@ def test_tenants_neither_see_nor_make_holds(app, operator, post, records):
     assert "our secret" not in portal_client(app, records, "acme").get("/portal/nowhere").text
 
 
-def test_a_draft_names_its_period_and_what_it_leaves_out(environ, db_url, operator, post, records):
+def test_unsent_discard_shows_its_period_later_events_and_unknown_types(
+    environ, db_url, operator, post, records
+):
     records.value("SELECT webhook_publish('a.b'::text, '{}')")
     period = ("--from", "2020-01-01", "--to", "2020-01-02")
     types = ("--event-type", "a.*", "--event-type", "typo.*")
@@ -117,7 +119,7 @@ def test_after_a_failed_discard_a_release_needs_force(environ, db_url, operator,
 
 
 @pytest.mark.slow
-def test_the_release_before_lists_a_discard_but_offers_no_wider_one(
+def test_previous_release_can_list_and_cancel_but_not_open_an_unsent_discard(
     environ, db_url, operator, post, records, tmp_path
 ):
     draft, running = (post(operator, "/discards", unsent="1", **UNSENT).location for _ in range(2))

@@ -1,4 +1,4 @@
-"""Whatever a receiver answers can be stored and shown, and does nothing to who looks at it."""
+"""Arbitrary response and payload bytes are stored, and shown without running in the browser."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LINE = st.binary(max_size=60).map(lambda line: line.replace(b"\n", b"").replace(
 
 
 def read_as_a_worker_does(raw: bytes) -> AttemptResult:
-    """Give what a transport makes of the bytes of an answer."""
+    """Parse a raw HTTP response with the worker's transport."""
     call = HttpExchange(OutgoingRequest(Lease(uuid4(), "w", 1), "https://a.test/", (), b""), print)
     while call.status is None:
         line, _, raw = raw.partition(b"\n")
@@ -36,7 +36,7 @@ def read_as_a_worker_does(raw: bytes) -> AttemptResult:
 
 
 def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:
-    """Record an attempt that ended so, as a worker does; give the path of its delivery."""
+    """Record an attempt with this result, as a worker does. Return its delivery's path."""
     (delivery_id,) = records.deliveries(records.subscription().id)
     lease = records.claim(delivery_id)
     records.attempt(lease)
@@ -62,7 +62,7 @@ def keep(records: Records, keyring: Keyring, reply: AttemptResult) -> str:
 
 @pytest.fixture
 def api(app: Flask, records: Records) -> FlaskClient:
-    """The client of a program that is an operator."""
+    """An API client with an operator's token."""
     client = app.test_client()
     client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('operator')}"
     return client
@@ -78,7 +78,7 @@ def api(app: Flask, records: Records) -> FlaskClient:
 @given(reason=LINE, headers=st.lists(LINE, max_size=4), body=st.binary(max_size=200))
 @example(b"\x00\xff" + HOSTILE, [b"X-\x00: \xed\xa0\x80", b"Set-Cookie: a=b", HOSTILE], HOSTILE)
 @example(b"", [b"Content-Type: text/html", b"X: \xe2\x80\xae\x1b[31m"], b"\x00\xed\xa0\x80\xff")
-def test_any_bytes_of_an_answer_are_kept_and_shown_as_text(
+def test_arbitrary_response_bytes_are_stored_and_shown_escaped(
     operator: FlaskClient,
     api: FlaskClient,
     records: Records,
@@ -103,7 +103,7 @@ def test_any_bytes_of_an_answer_are_kept_and_shown_as_text(
 
 
 @pytest.mark.bad_input(87)
-def test_a_payload_is_handed_out_as_a_file_of_bytes(
+def test_payload_download_is_an_octet_stream_attachment(
     operator: FlaskClient, post: Any, records: Records
 ) -> None:
     (delivery_id,) = records.deliveries(records.subscription().id)

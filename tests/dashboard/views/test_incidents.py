@@ -1,4 +1,4 @@
-"""An incident's page, its button, and the same by API and command."""
+"""Incident pages and their send-missing action, and the matching API routes and commands."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ def deliver_what_is_due(records):
     track(records.conn)
 
 
-def test_one_button_leads_to_nothing_is_missing(operator, post, records, incident):
+def test_send_missing_replays_all_missing_events_and_settles_the_incident(
+    operator, post, records, incident
+):
     page = operator.get(url := f"/incidents/{incident}").text
     assert text(page, "headline", "</h1>") == "acme/erp is failing"
     assert counts(page) == {"touched": 5, "arrived": 0, "waiting": 1, "dead": 4}
@@ -101,7 +103,7 @@ def test_each_count_opens_exactly_its_deliveries(app, viewer, records, incident)
             assert matches(client, url) == str(count), url
 
 
-def test_pages_lead_to_it(app, viewer, records, sub, incident):
+def test_dashboard_and_portal_pages_link_to_the_incident(app, viewer, records, sub, incident):
     link = f'/incidents/{incident}"'
     for path in ("/overview", "/incidents", f"/subscriptions/{sub}", "/tenants/acme"):
         assert link in viewer.get(path).text, path
@@ -120,7 +122,7 @@ def test_a_recovered_incident_needs_attention_until_nothing_is_missing(
     assert "events are still missing" in text(viewer.get("/overview").text, "unsettled", "</li>")
     page = viewer.get(f"/incidents/{incident}").text
     assert text(page, "headline", "</h1>") == "acme/erp works again, but has missed 5 events"
-    assert "send-missing" not in page  # a viewer's
+    assert "send-missing" not in page  # viewers have no button
     missing = "SELECT id FROM webhook_deliveries WHERE current_state <> 'DELIVERED'"
     for (id_,) in records.conn.execute(missing).fetchall():
         records.discard(id_)
@@ -128,7 +130,7 @@ def test_a_recovered_incident_needs_attention_until_nothing_is_missing(
     assert text(viewer.get("/overview").text, "unsettled") is None
 
 
-def test_the_timeline_has_edits_and_who_was_told(
+def test_timeline_shows_edits_notices_and_mail(
     app, viewer, records, sub, db_url, keyring, endpoint_keyring
 ):
     db = records.conn
@@ -162,7 +164,7 @@ def test_the_timeline_has_edits_and_who_was_told(
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
-def test_only_admins_see_where_an_alert_went(app, as_role, records, incident, role):
+def test_only_admins_see_an_alerts_mail_recipients(app, as_role, records, incident, role):
     item = {"title": "erp is failing", "is_good": False, "incident_id": str(incident)}
     mail.queue_mail_for_operators(records.conn, ["oncall@a.test", "oncall@b.test"], [item])
     records.conn.execute("UPDATE webhook_mail SET last_error = '450 <oncall@a.test> is busy'")
@@ -176,13 +178,13 @@ def test_only_admins_see_where_an_alert_went(app, as_role, records, incident, ro
         assert ("to the operators has not left" in answer.text) == (role != "admin")
 
 
-def test_it_says_when_nobody_was_told(viewer, incident, db_url, keyring):
+def test_incident_page_says_when_the_tenant_was_not_notified(viewer, incident, db_url, keyring):
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:
         SendNoticesStep(link, Producer(keyring), incidents=tracker(link))()
     assert "Nobody at acme was told" in viewer.get(f"/incidents/{incident}").text
 
 
-def test_a_customer_resumes_and_sends_but_sees_no_other_tenants(app, records, sub, incident):
+def test_customer_can_send_missing_events_only_for_its_own_incident(app, records, sub, incident):
     records.send(records.deliveries(sub)[0], 410)
     track(records.conn)
     (held,) = records.deliveries(sub)
@@ -203,7 +205,7 @@ def test_a_customer_resumes_and_sends_but_sees_no_other_tenants(app, records, su
     )
 
 
-def test_erased_events_are_refused_with_the_reason(operator, post, records, sub):
+def test_send_missing_gets_409_if_all_events_were_erased(operator, post, records, sub):
     records.dead(sub, 2)
     track(records.conn)
     with records.conn.transaction():
@@ -214,7 +216,9 @@ def test_erased_events_are_refused_with_the_reason(operator, post, records, sub)
     assert (refused.status_code, "2 events were erased" in refused.text) == (409, True)
 
 
-def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_url):
+def test_incident_api_and_command_return_the_same_data(
+    app, records, sub, incident, environ, db_url
+):
     api, command = (
         Api(app.test_client(), {"admin": records.token("admin")}),
         Commands(environ, db_url),
@@ -241,7 +245,7 @@ def test_the_api_and_the_command_agree(app, records, sub, incident, environ, db_
     assert command.json("incident", "send-missing", incident) == sent
 
 
-def test_an_old_worker_is_given_no_filter_that_it_does_not_know(app, records, incident):
+def test_replay_by_account_filter_gets_409_while_an_older_worker_runs(app, records, incident):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     scope = {"incident": str(incident), "account": "dead"}
     draft = partial(api.call, "POST", "/replays", json={"filter": scope})
@@ -310,7 +314,7 @@ def test_the_chart_shows_only_its_endpoint(app, viewer, records, incident):
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
-def test_the_url_and_the_buttons_follow_the_role(as_role, records, role):
+def test_full_url_and_buttons_depend_on_the_role(as_role, records, role):
     sub = records.subscription(url="https://erp.example.test/in?token=hidden-token").id
     records.dead(sub, 1)
     page = as_role(role).get(f"/_f/incidents/{make_failing(records, sub)}").text
@@ -321,7 +325,9 @@ def test_the_url_and_the_buttons_follow_the_role(as_role, records, role):
         assert (part in page) == (role != "viewer")
 
 
-def test_discarding_what_waits_leaves_the_rest(operator, post, records, incident):
+def test_discard_waiting_button_drafts_only_the_incidents_waiting_deliveries(
+    operator, post, records, incident
+):
     records.deliveries(records.subscription("other").id)
     page = operator.get(f"/incidents/{incident}").text
     (scope,) = re.findall(r'name="filter" value="([^"]*)"', page)
@@ -329,7 +335,9 @@ def test_discarding_what_waits_leaves_the_rest(operator, post, records, incident
     assert records.value("SELECT eligible FROM webhook_discards") == 1
 
 
-def test_the_list_says_what_is_missing(app, viewer, records, sub, incident, monkeypatch):
+def test_incident_list_counts_missing_and_erased_events(
+    app, viewer, records, sub, incident, monkeypatch
+):
     def lacks(client, root=""):
         return text(client.get(f"{root}/incidents").text, f"lacks-{incident}", "</td>")
 

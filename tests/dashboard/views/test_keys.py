@@ -1,4 +1,4 @@
-"""What waits for a key, and which keys there are: by page, by API and in /metrics."""
+"""Encryption key ids, and deliveries that wait for a missing key, in pages, API and metrics."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WHY = "key k1 sealed this and is not in the keyring: put it back"
 
 @pytest.fixture
 def give_back(records: Records) -> Callable[[UUID], None]:
-    """Claim a delivery and give it back, as a worker does that lacks its key."""
+    """Claim a delivery and release it, like a worker that lacks its key."""
 
     def act(delivery: UUID) -> None:
         lease = records.claim(delivery)
@@ -41,7 +41,7 @@ def give_back(records: Records) -> Callable[[UUID], None]:
 
 
 @pytest.mark.slow
-def test_the_overview_says_what_waits_for_a_key_and_since_when(
+def test_deliveries_waiting_for_a_missing_key_show_in_pages_and_metrics(
     viewer: FlaskClient, records: Records, give_back: Callable[[UUID], None]
 ) -> None:
     records.beat()
@@ -67,7 +67,9 @@ def test_the_overview_says_what_waits_for_a_key_and_since_when(
     assert "keyless" not in viewer.get("/overview").text
 
 
-def test_workers_without_keys_are_no_help(viewer: FlaskClient, records: Records) -> None:
+def test_workers_that_cannot_reach_kms_are_shown_as_unable_to_deliver(
+    viewer: FlaskClient, records: Records
+) -> None:
     trouble = "AWS KMS cannot be asked (ConnectTimeoutError)"
     for worker in ("well", "ill"):
         records.beat(worker)

@@ -1,4 +1,4 @@
-"""The test message, by button and by API. tests/health/test_mail.py sends it."""
+"""The mail page and API: test messages, unsent mail, and the roles that see recipients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def try_to_send(records, error):
     mail.record_send_outcome(records.conn, mail.claim_message(records.conn), error, is_final=False)
 
 
-def test_the_page_follows_the_message(admin, post, records):
+def test_test_mail_page_shows_waiting_late_and_failed_states(admin, post, records):
     url = post(admin, "/settings/mail", recipient=" ops@example.com ").location
     assert state(admin, url) == "waiting"
     pass_time(records.conn, 30)
@@ -34,14 +34,14 @@ def test_the_page_follows_the_message(admin, post, records):
     assert "554 &lt;no&gt;" in admin.get(url).text
 
 
-def test_a_slow_server_is_not_called_a_missing_worker(admin, post, records):
+def test_test_mail_claimed_by_a_worker_shows_as_sending_not_late(admin, post, records):
     url = post(admin, "/settings/mail", recipient="ops@example.com").location
     mail.claim_message(records.conn)
     pass_time(records.conn, 30)
     assert state(admin, url) == "sending"
 
 
-def test_tenants_messages_do_not_hide_the_operators(admin, records):
+def test_operator_mail_is_listed_despite_many_newer_tenant_messages(admin, records):
     item = {"title": "shop is failing", "is_good": False}
     mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])
     records.conn.execute(
@@ -65,7 +65,7 @@ def test_the_page_lists_a_message_until_it_is_sent(admin, records):
     assert 'data-testid="unsent"' not in admin.get("/settings/mail").text
 
 
-def test_the_api_says_when_it_has_left(app, records):
+def test_api_reports_a_test_mail_as_waiting_then_sent(app, records):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     queued = api.post("/mail/tests", json={"recipient": "ops@example.com"}, status=201)
     try_to_send(records, None)
@@ -75,15 +75,13 @@ def test_the_api_says_when_it_has_left(app, records):
 @pytest.mark.parametrize(
     "recipient", ["", "ops", "a@b.test, c@d.test", "a@b.test\r\nBcc: c@d.test"]
 )
-def test_only_one_address_is_taken(admin, post, records, recipient):
+def test_test_mail_needs_exactly_one_valid_recipient(admin, post, records, recipient):
     assert post(admin, "/settings/mail", recipient=recipient).status_code == 422
     assert records.value("SELECT count(*) FROM webhook_mail") == 0
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
-def test_the_audit_log_names_an_address_to_those_whom_the_page_does(
-    app, as_role, post, records, role
-):
+def test_audit_log_shows_a_mail_recipient_only_to_admins(app, as_role, post, records, role):
     admin = app.test_client()
     admin.set_cookie("fencepost_session", records.user("root", "admin"))
     post(admin, "/settings/mail", recipient="oncall@example.com")
@@ -96,7 +94,7 @@ def test_the_audit_log_names_an_address_to_those_whom_the_page_does(
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
-def test_so_does_the_mail_about_an_incident(records, role):
+def test_incident_mail_shows_its_recipient_only_to_admins(records, role):
     incident = uuid4()
     item = {"title": "shop is failing", "is_good": False, "incident_id": str(incident)}
     mail.queue_mail_for_operators(records.conn, ["oncall@example.com"], [item])

@@ -1,4 +1,4 @@
-"""An endpoint that is off gets nothing, and who ends a pause may discard its backlog."""
+"""Turning a subscription off, and sending or discarding the backlog when a pause ends."""
 
 import re
 from functools import partial
@@ -46,7 +46,9 @@ def states(records):
 
 
 @pytest.mark.parametrize("tenant", ["acme", "*", None])
-def test_it_gets_no_event_and_the_log_says_so(api, records, fencepost, tenant):
+def test_off_subscription_gets_no_deliveries_and_the_event_log_shows_why(
+    api, records, fencepost, tenant
+):
     of = None if tenant is None else "acme"
     sub = api.subscribe(tenant=tenant, event_types=["a_b.*"])["id"]
     path = f"/subscriptions/{sub}"
@@ -64,7 +66,9 @@ def test_it_gets_no_event_and_the_log_says_so(api, records, fencepost, tenant):
     fencepost.run("verify")
 
 
-def test_who_turns_it_on_is_told_how_to_send_what_it_missed(api, records, fencepost, admin):
+def test_resuming_an_off_subscription_prints_a_working_backfill_command(
+    api, records, fencepost, admin
+):
     sub = api.subscribe(tenant="acme")["id"]
     publish(records)
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
@@ -74,14 +78,14 @@ def test_who_turns_it_on_is_told_how_to_send_what_it_missed(api, records, fencep
     assert fencepost.json(*command.split(), "--dry-run")["eligible"] == 1
 
 
-def test_turning_it_off_again_changes_nothing_and_counts_as_no_pause(api, records):
+def test_turning_off_is_idempotent_and_not_counted_as_a_pause(api, records):
     pause = f"/subscriptions/{api.subscribe()['id']}/pause"
     first = api.post(pause, json={"off": True, "reason": "first"})
     assert api.post(pause, json={"off": True, "reason": "second"}) == first
     assert diagnoses.count_total_and_paused(records.conn).paused == 0
 
 
-def test_any_statement_that_resumes_it_turns_it_on(api, records):
+def test_plain_sql_resume_turns_an_off_subscription_on(api, records):
     sub = api.subscribe(tenant="acme", event_types=["a_b.*"])["id"]
     api.post(f"/subscriptions/{sub}/pause", json={"off": True})
     records.conn.execute("UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL")
@@ -89,7 +93,7 @@ def test_any_statement_that_resumes_it_turns_it_on(api, records):
     assert states(records) == {"ENCRYPTED": 1}
 
 
-def test_the_database_makes_the_same_patterns(records):
+def test_sql_and_python_convert_globs_to_the_same_like_patterns(records):
     globs = ["*", "a_b.*", "a**b", "x:y/z-*"]
     assert records.value("SELECT fencepost_patterns(%s)", globs) == list(
         map(glob_to_sql_like, globs)
@@ -98,7 +102,7 @@ def test_the_database_makes_the_same_patterns(records):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_chosen", "state"), [(True, "off"), (False, "paused")])
-def test_a_410_turns_it_off_only_if_that_was_chosen(
+def test_410_turns_a_subscription_off_only_with_off_when_gone(
     fencepost, records, settings, db_url, is_chosen, state
 ):
     with Receiver(in_turn(410)) as receiver, WorkerThread(Worker(settings(db_url))):
@@ -110,7 +114,7 @@ def test_a_410_turns_it_off_only_if_that_was_chosen(
     assert states(records) == {"DLQ": 1} | ({} if is_chosen else {"ENCRYPTED": 1})
 
 
-def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
+def test_turning_off_ends_the_incident_and_sends_a_notice_but_no_alert(
     api, records, viewer, fencepost
 ):
     sub = records.subscription(tenant="acme").id
@@ -128,7 +132,7 @@ def test_it_ends_its_incident_raises_no_alert_and_tells_its_customer(
     assert 'data-testid="off"' in viewer.get(f"/subscriptions/{sub}").text
 
 
-def test_an_import_brings_it_in_without_a_word_to_the_customer(fencepost, records):
+def test_importing_a_subscription_as_off_sends_no_notice(fencepost, records):
     def imported(active):
         table = f"tenant,url,secret,events,active\nacme,https://a.example/,aHVzaA==,*,{active}\n"
         file = fencepost.run("import", "csv", "-", "-o-", "--disabled-as-off", stdin=table).stdout
@@ -154,7 +158,7 @@ def paused(api, records):
 
 @pytest.fixture
 def _worker_discards(records, monkeypatch):
-    """Run a worker's batch whenever a request looks how far a discard has come."""
+    """Run a worker's batch whenever a request polls a discard's progress."""
     find = operations.bulk.get_merged_action
 
     def work_and_find(*args):
@@ -172,7 +176,7 @@ def _worker_discards(records, monkeypatch):
     [("send", {"ENCRYPTED": 3, "RETRIED": 1}), ("discard", {"ENCRYPTED": 1, "DLQ": 3})],
 )
 @pytest.mark.parametrize("by", ["api", "customer's token", "portal", "command"])
-def test_whoever_resumes_sees_what_waits_and_chooses(
+def test_resume_shows_the_backlog_and_sends_or_discards_it_as_chosen(
     app, api, records, fencepost, paused, by, choice, left
 ):
     path = f"/subscriptions/{paused}"
@@ -191,14 +195,14 @@ def test_whoever_resumes_sees_what_waits_and_chooses(
     assert (api.get(path)["state"], states(records)) == ("active", left)
 
 
-def test_a_tenants_backlog_can_be_discarded_too(api, records, paused):
+def test_tenant_resume_can_discard_the_backlog(api, records, paused):
     api.post(f"/subscriptions/{paused}/resume")
     assert api.post("/tenants/acme/pause")["waiting"]["count"] == 3
     assert api.post("/tenants/acme/resume", json={"waiting": "discard"})["state"] == "active"
     assert states(records) == {"ENCRYPTED": 1, "DLQ": 3}
 
 
-def test_a_repeated_resume_discards_nothing_that_came_since(api, records, paused):
+def test_repeated_resume_does_not_discard_newer_deliveries(api, records, paused):
     resume = partial(api.post, f"/subscriptions/{paused}/resume", json={"waiting": "discard"})
     resume()
     records.deliveries(paused)
@@ -206,7 +210,7 @@ def test_a_repeated_resume_discards_nothing_that_came_since(api, records, paused
     assert states(records) == {"ENCRYPTED": 2, "DLQ": 3}
 
 
-def test_the_pause_stays_until_all_is_discarded(api, paused, monkeypatch):
+def test_subscription_stays_paused_until_its_backlog_is_discarded(api, paused, monkeypatch):
     hasty = partial(pauses.resume_subscription, patience=0)
     monkeypatch.setattr(pauses, "resume_subscription", hasty)
     api.post(f"/subscriptions/{paused}/resume", json={"waiting": "discard"}, status=409)

@@ -1,4 +1,4 @@
-"""Filters, transformations, credentials and request options on the pages of both audiences."""
+"""Filters, transformations, credentials and request options in the dashboard and the portal."""
 
 from __future__ import annotations
 
@@ -93,7 +93,9 @@ def stored(records, endpoint_keyring):
     )
 
 
-def test_a_new_form_is_short_and_sets_every_option(user, records, sub, stored):
+def test_new_subscription_form_starts_collapsed_and_can_set_every_option(
+    user, records, sub, stored
+):
     assert Form(user.read("/subscriptions/new")).opened == []
     wanted, secrets = stored(sub)
     typed = every_option()
@@ -126,7 +128,7 @@ def test_editing_keeps_every_option_and_shows_no_secret(user, sub, stored):
     assert after.headers == {"X-Api-Key": "header-secret", "X-New": "a: b"}
 
 
-def test_options_are_removed(user, sub, stored):
+def test_edit_form_can_clear_options(user, sub, stored):
     cleared = ("filter", "transform_kind", "headers", "deadline_seconds", "success_statuses")
     user.submit(sub, remove_oauth2="1", remove_certificate="1", **dict.fromkeys(cleared, ""))
     now, secrets = stored(sub)
@@ -137,7 +139,7 @@ def test_options_are_removed(user, sub, stored):
     assert stored(sub)[0].transform == "slack"
 
 
-def test_an_error_is_at_its_field_and_loses_nothing(user, sub, stored):
+def test_invalid_option_marks_its_field_and_keeps_the_input(user, sub, stored):
     before = stored(sub)
     for field, typed in (
         ("filter", {"filter": "payload.total >"}),
@@ -159,7 +161,7 @@ def test_an_error_is_at_its_field_and_loses_nothing(user, sub, stored):
     assert stored(sub) == before
 
 
-def test_a_trial_shows_each_outcome_and_saves_nothing(user, records):
+def test_trying_expressions_shows_each_outcome_and_saves_nothing(user, records):
     for tenant, payload in (
         ("acme", b'{"id": "<b>", "total": 120}'), ("acme", b'{"total": 1}'), ("acme", b"{}"),
         ("acme", b'{"total": 120}'), ("other", b'{"id": "theirs", "total": 120}'),
@@ -189,7 +191,7 @@ def test_a_certificate_is_marked_before_and_after_it_expires(user, records, sub)
     assert "client certificate expired" in user.read(f"/subscriptions/{sub.id}")
 
 
-def test_a_key_pair_is_rotated_in_its_own_words(user, records, sub):
+def test_ed25519_rotation_speaks_of_key_pairs_and_lists_both_public_keys(user, records, sub):
     assert "new key pair" in user.read(f"/subscriptions/{sub.id}/confirm/rotate-secret")
     token = Form(user.read("/subscriptions/new")).values["csrf_token"]
     path = f"{user.root}/subscriptions/{sub.id}/rotate-secret"
@@ -199,7 +201,7 @@ def test_a_key_pair_is_rotated_in_its_own_words(user, records, sub):
     assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}?tab=settings")) == keys
 
 
-def test_deliveries_say_what_an_option_did(user, records, sub):
+def test_delivery_pages_explain_filter_and_oauth_outcomes(user, records, sub):
     ids = play(records, sub.id)
     page = {name: user.read(f"/deliveries/{id_}") for name, id_ in ids.items()}
     assert "there is no field total" in page["failed"]
@@ -218,7 +220,9 @@ def test_deliveries_say_what_an_option_did(user, records, sub):
         assert f"{sub.id}/edit#expressions" in user.read("/dlq")
 
 
-def test_pages_match_what_a_worker_did(admin, post, records, settings, db_url):
+def test_pages_and_curl_command_match_the_request_that_a_worker_sent(
+    admin, post, records, settings, db_url
+):
     answers = {"/200": Answer(200, body=b"error"), "/409": Answer(409)}
     with Receiver(lambda received: answers[received.target]) as receiver:
         for name, fields in {

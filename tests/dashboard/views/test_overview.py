@@ -1,4 +1,4 @@
-"""The overview says what SQL counts; each number leads to a list that counts the same."""
+"""The overview page: tiles, charts and alerts agree with the database and their linked lists."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MINUTE = timedelta(minutes=1)
 
 @pytest.fixture
 def busy(records: Records) -> UUID:
-    """A subscription with something of every kind."""
+    """A subscription with deliveries in every phase, and one fenced write."""
     sub = records.subscription("busy").id
     records.beat()
     records.deliveries(sub, 3)
@@ -51,7 +51,7 @@ def busy(records: Records) -> UUID:
 
 
 @pytest.mark.parametrize("narrowed", [False, True])
-def test_each_number_is_what_sql_counts_and_so_does_its_list(
+def test_each_tile_matches_the_sql_count_and_its_linked_list(
     viewer: FlaskClient, records: Records, busy: UUID, *, narrowed: bool
 ) -> None:
     other = records.subscription("other").id
@@ -88,7 +88,7 @@ def test_each_number_is_what_sql_counts_and_so_does_its_list(
     assert "1 fenced out" in timeline
 
 
-def test_what_a_paused_subscription_holds_is_said_to_be_paused(
+def test_paused_subscriptions_backlog_is_labelled_paused(
     viewer: FlaskClient, records: Records
 ) -> None:
     records.beat()
@@ -105,7 +105,9 @@ def test_what_a_paused_subscription_holds_is_said_to_be_paused(
     assert "1 is paused" in page
 
 
-def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, records: Records) -> None:
+def test_dlq_tile_counts_the_last_hours_new_dead_letters(
+    viewer: FlaskClient, records: Records
+) -> None:
     sub = records.subscription().id
     old, _ = records.dead(sub, 2)
     before = "dead_at = dead_at - interval '2 hours'"
@@ -117,7 +119,7 @@ def test_the_dlq_tells_what_it_gained(viewer: FlaskClient, records: Records) -> 
     assert matches(viewer, html.unescape(link[1])) == "1"
 
 
-def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
+def test_delivered_tile_shows_a_rate_and_compares_with_the_previous_period(
     viewer: FlaskClient, records: Records
 ) -> None:
     now = records.value("SELECT fencepost_now()")
@@ -137,17 +139,15 @@ def test_delivered_is_by_the_minute_and_compared_with_the_period_before(
     assert tiles(page)["delivered"][0] == "122"
     assert f">{value:.2g} a minute" in page
     assert tiles(page)["first-try"][0] == "90.0"
-    assert " pp" not in page, "nobody has asked for a comparison"
+    assert " pp" not in page, "no comparison was requested"
     assert "\N{MINUS SIGN}10.0 pp" in viewer.get("/overview?from=-1h&vs=previous").text
     records.conn.execute("UPDATE webhook_subscriptions SET created_at = %s", (now - 20 * MINUTE,))
     page = viewer.get("/overview?from=-1h").text
-    assert ">6.1 a minute" in page, "there was nothing to deliver before"
+    assert ">6.1 a minute" in page, "the rate counts only the subscription's lifetime"
     assert '"num">6.1<' in page
 
 
-def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
-    viewer: FlaskClient, records: Records
-) -> None:
+def test_charts_and_their_tables_match_the_rollups(viewer: FlaskClient, records: Records) -> None:
     now = records.value("SELECT fencepost_now()")
     stop_time(records.conn, now)
     sub = records.subscription().id
@@ -190,7 +190,7 @@ def test_a_chart_draws_what_its_table_says_and_both_what_was_counted(
     assert len(steps) in {15, 16}
 
 
-def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records: Records) -> None:
+def test_percentiles_are_hidden_with_too_few_samples(viewer: FlaskClient, records: Records) -> None:
     now = records.value("SELECT fencepost_now()")
     sub = records.subscription().id
     records.deliveries(sub)
@@ -209,7 +209,9 @@ def test_percentiles_of_few_durations_are_not_told(viewer: FlaskClient, records:
         ("seg=everything", "seg"), ("sub=7", "sub"), ("from=2030-01-01", "from"),
     ],
 )  # fmt: skip
-def test_a_bad_parameter_is_named(viewer: FlaskClient, query: str, field: str) -> None:
+def test_invalid_parameter_gets_422_naming_the_field(
+    viewer: FlaskClient, query: str, field: str
+) -> None:
     for path in ("/overview", "/_f/overview/tiles", "/_f/overview/charts", "/_f/overview/tables"):
         answer = viewer.get(f"{path}?{query}", headers={"Accept": "text/html"})
         assert answer.status_code == 422, path
@@ -219,7 +221,7 @@ def test_a_bad_parameter_is_named(viewer: FlaskClient, query: str, field: str) -
 @pytest.mark.parametrize(
     "query", ["from=-15m", "from=-30d", "from=-3650d", "from=2026-01-01&to=2026-02-01", "from=-1s"]
 )
-def test_any_stretch_of_time_can_be_asked_for(
+def test_any_time_window_gives_a_bounded_number_of_chart_steps(
     viewer: FlaskClient, records: Records, query: str
 ) -> None:
     records.deliveries(records.subscription().id)
@@ -248,7 +250,7 @@ def test_the_default_range_fits_the_deliveries(viewer, records, ages, start):
     assert start_of(f"/overview?sub={sub}&from=-1h") == (start and "-1h")
 
 
-def test_the_address_drops_what_is_usual(viewer: FlaskClient, records: Records) -> None:
+def test_pushed_url_omits_default_parameters(viewer: FlaskClient, records: Records) -> None:
     records.subscription()
     asked = {**HX, "HX-Target": "div#results", "HX-Current-URL": "http://localhost/overview"}
     answer = viewer.get("/overview?sub=&from=-60m&seg=total", headers=asked)
@@ -258,7 +260,7 @@ def test_the_address_drops_what_is_usual(viewer: FlaskClient, records: Records) 
     assert answer.headers["HX-Push-Url"] == "/overview?from=-1d"
 
 
-def test_a_newcomer_is_led_to_the_first_delivery(
+def test_empty_overview_shows_the_steps_to_a_first_delivery(
     as_role: Callable[[str], FlaskClient], records: Records
 ) -> None:
     admin, viewer = as_role("admin"), as_role("viewer")
@@ -281,7 +283,7 @@ def test_a_newcomer_is_led_to_the_first_delivery(
     assert "Publish an event" not in viewer.get("/overview").text
 
 
-def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -> None:
+def test_overview_warns_when_worker_heartbeats_stop(viewer: FlaskClient, records: Records) -> None:
     records.deliveries(records.subscription().id)
     for worker, age in (("w-1", 41), ("w-2", 50), ("w-3", 4000)):
         records.beat(worker)
@@ -310,7 +312,9 @@ def test_it_says_when_no_worker_reports(viewer: FlaskClient, records: Records) -
         ([200, 200, 503] * 10, False),
     ],
 )
-def test_a_subscription_fails_by_the_rule_that_stands_beside_it(viewer, records, statuses, fails):
+def test_subscription_is_marked_failing_by_the_rule_shown_on_the_page(
+    viewer, records, statuses, fails
+):
     records.beat()
     sub = records.subscription("under test").id
     records.subscription("a quiet one")
@@ -325,7 +329,9 @@ def test_a_subscription_fails_by_the_rule_that_stands_beside_it(viewer, records,
 
 
 @pytest.mark.slow
-def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Records) -> None:
+def test_subscription_stops_failing_when_its_replays_succeed(
+    viewer: FlaskClient, records: Records
+) -> None:
     records.beat()
     sub, other = (records.subscription(name).id for name in ("it was down", "it is down"))
     first, second = records.dead(sub, 2)
@@ -349,7 +355,7 @@ def test_whose_replays_succeed_fails_no_more(viewer: FlaskClient, records: Recor
 
 
 @pytest.mark.slow
-def test_a_region_is_rendered_again_only_when_something_happened(
+def test_regions_return_304_until_their_data_changes(
     viewer: FlaskClient, records: Records, busy: UUID
 ) -> None:
     stop_time(records.conn, records.value("SELECT fencepost_now()"))
@@ -368,7 +374,7 @@ def test_a_region_is_rendered_again_only_when_something_happened(
 
 
 @pytest.mark.slow
-def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: Records) -> None:
+def test_open_alerts_are_listed_with_working_links(viewer: FlaskClient, records: Records) -> None:
     sub = records.subscription("shop").id
     records.dead(sub, 2)
     kinds = {
@@ -394,7 +400,7 @@ def test_open_alerts_lead_to_what_is_behind_them(viewer: FlaskClient, records: R
     assert 'data-testid="alert"' not in viewer.get("/overview").text
 
 
-def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewer, records):
+def test_ongoing_alert_is_listed_before_an_older_stale_alert(viewer, records):
     def note():
         page = " ".join(viewer.get("/overview").text.split())
         return re.findall(r'testid="alert">.*?<p>(.*?)[.]', page)
@@ -418,7 +424,7 @@ def test_an_alert_that_goes_on_is_shown_before_older_ones_that_have_passed(viewe
         (4, "Deliveries are failing", "Is it us or them?"),
     ],
 )
-def test_it_says_first_who_is_affected_and_whose_side_it_is(
+def test_headline_names_the_affected_subscriptions_and_the_side_at_fault(
     viewer, records, failing, verdict, whose
 ):
     records.beat()

@@ -1,4 +1,4 @@
-"""Pages and fragments: one URL, two forms, and errors that say what is wrong."""
+"""Behaviour common to all pages: headers, htmx fragments, ETags, errors and trusted hosts."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def places(records: Records) -> Tour:
 
 @pytest.fixture
 def paths(places: Tour) -> list[str]:
-    """Every page of those who are logged in, in each of its forms."""
+    """The paths of every page that needs a login, in each of its variants."""
     return [path for name, found in places.items() if name not in FOR_STRANGERS for path in found]
 
 
-def test_every_page_is_on_the_tour(app: Flask, places: Tour) -> None:
+def test_tour_fixture_covers_every_page(app: Flask, places: Tour) -> None:
     assert {rule.endpoint for rule in pages(app)} == set(places)
 
 
 @pytest.mark.slow
-def test_every_page_answers_and_is_protected(admin: FlaskClient, paths: list[str]) -> None:
+def test_every_page_responds_with_security_headers(admin: FlaskClient, paths: list[str]) -> None:
     for path in [*paths, "/nowhere", "/login"]:
         answer = admin.get(path)
         assert answer.status_code == {"/nowhere": 404, "/login": 303}.get(path, 200), path
@@ -68,7 +68,7 @@ def test_no_link_of_a_page_is_dead(admin: FlaskClient, paths: list[str]) -> None
         answer = admin.get(path)
         assert answer.status_code in {200, 302, 303}, path
         found = re.findall(r'(?:href|src|hx-get)="(/[^"#]*)"', answer.data.decode(errors="replace"))
-        answer.close()  # a static file is an open one
+        answer.close()  # a static file's response holds an open file
         wanted |= {each.replace("&amp;", "&") for each in found}
     assert len(seen) > 25
 
@@ -83,7 +83,7 @@ def test_a_page_has_no_inline_style_or_script(admin: FlaskClient, paths: list[st
         assert "<style" not in page
 
 
-def test_a_list_answers_with_the_block_that_htmx_names(viewer: FlaskClient) -> None:
+def test_list_returns_only_the_block_named_by_hx_target(viewer: FlaskClient) -> None:
     for path in ("/deliveries", "/dlq"):
         block = viewer.get(path, headers=asking("div#results"))
         assert block.text.lstrip().startswith('<div id="results">')
@@ -104,7 +104,7 @@ def test_a_list_answers_with_the_block_that_htmx_names(viewer: FlaskClient) -> N
         ("/deliveries/{}", 'aria-current="true">Deliveries'),
     ],
 )
-def test_the_frame_says_where_a_page_belongs(
+def test_navigation_marks_the_current_section(
     admin: FlaskClient, records: Records, path: str, section: str
 ) -> None:
     (delivery,) = records.deliveries(records.subscription().id)
@@ -123,13 +123,13 @@ def test_the_frame_says_where_a_page_belongs(
         {"HX-Target": "div#results"},
     ],
 )
-def test_what_htmx_cannot_place_is_a_whole_page(
+def test_request_without_a_usable_htmx_target_gets_the_full_page(
     viewer: FlaskClient, headers: dict[str, str]
 ) -> None:
     assert "<html" in viewer.get("/deliveries", headers=headers).text
 
 
-def test_the_address_bar_follows_a_filter_and_nothing_else(viewer: FlaskClient) -> None:
+def test_url_is_pushed_only_when_the_filter_changes(viewer: FlaskClient) -> None:
     headers = asking("div#results", **{"HX-Current-URL": "http://localhost/deliveries"})
     changed = viewer.get("/deliveries?state=dlq&type=&nonsense=1&limit=50", headers=headers)
     assert changed.headers["HX-Push-Url"] == "/deliveries?state=dlq"
@@ -140,13 +140,13 @@ def test_the_address_bar_follows_a_filter_and_nothing_else(viewer: FlaskClient) 
 
 
 def regions_of(client: FlaskClient, paths: list[str]) -> list[str]:
-    """Everything that these pages refresh."""
+    """Return the URLs of all regions on these pages."""
     told = "".join(client.get(path).text for path in paths)
     return sorted(set(re.findall(r'hx-get="(/_f/[^"]*)"', told)))
 
 
 @pytest.mark.slow
-def test_a_region_is_not_sent_twice(
+def test_unchanged_region_returns_304(
     app: Flask, admin: FlaskClient, paths: list[str], records: Records
 ) -> None:
     found = regions_of(admin, paths)
@@ -172,7 +172,7 @@ def test_a_region_is_not_sent_twice(
 
 
 @pytest.mark.slow
-def test_no_region_is_reused_after_another_login(admin, paths, records):
+def test_every_regions_etag_changes_with_the_login(admin, paths, records):
     found = [each.replace("&amp;", "&") for each in regions_of(admin, paths)]
     stop_time(records.conn, records.value("SELECT fencepost_now()"))
     tags = {path: admin.get(path, headers=HX).headers["ETag"] for path in found}
@@ -205,7 +205,7 @@ def test_a_shared_region_differs_only_in_its_form_tokens(
     assert "refresh_groups" in with_forms
 
 
-def test_a_region_without_a_login_leads_to_it_and_back(app: Flask) -> None:
+def test_logged_out_region_request_redirects_to_login_with_the_page_as_next(app: Flask) -> None:
     headers = asking("div#timeline", **{"HX-Current-URL": "http://localhost/deliveries/1?x=2"})
     answer = app.test_client().get(f"/_f/deliveries/{uuid4()}/timeline", headers=headers)
     assert answer.status_code == 401
@@ -222,7 +222,9 @@ def test_a_region_without_a_login_leads_to_it_and_back(app: Flask) -> None:
         ("from=-1h&to=-2h", "from"), (f"q={'x' * 10_000}", "q"),
     ],
 )  # fmt: skip
-def test_a_bad_parameter_is_named(viewer: FlaskClient, query: str, field: str) -> None:
+def test_invalid_list_parameter_gets_422_naming_the_field(
+    viewer: FlaskClient, query: str, field: str
+) -> None:
     for path in ("/deliveries", "/dlq"):
         answer = viewer.get(f"{path}?{query}")
         if path == "/dlq" and field == "state" and answer.status_code == 200:
@@ -233,19 +235,23 @@ def test_a_bad_parameter_is_named(viewer: FlaskClient, query: str, field: str) -
 
 
 @pytest.mark.parametrize("query", ["page=-1", "sort=id;drop", "state[]=x", "nonsense=1", "state="])
-def test_an_unknown_parameter_is_passed_over(viewer: FlaskClient, query: str) -> None:
+def test_unknown_parameter_is_ignored(viewer: FlaskClient, query: str) -> None:
     assert viewer.get(f"/deliveries?{query}").status_code == 200
 
 
 @pytest.mark.bad_input(77)
 @pytest.mark.parametrize("query", ["q=%25", "q=_", "q=%5C", "q=%27", "type=a_b", "worker=%25"])
-def test_a_wildcard_is_a_letter(viewer: FlaskClient, records: Records, query: str) -> None:
+def test_sql_wildcards_in_filters_match_literally(
+    viewer: FlaskClient, records: Records, query: str
+) -> None:
     records.deliveries(records.subscription().id)
     assert "0 match." in viewer.get(f"/deliveries?{query}").text
 
 
 @pytest.mark.bad_input(74)
-def test_a_cursor_belongs_to_its_filter(viewer: FlaskClient, records: Records) -> None:
+def test_cursor_gets_422_if_altered_or_used_with_another_filter(
+    viewer: FlaskClient, records: Records
+) -> None:
     sub = records.subscription()
     records.deliveries(sub.id, 30)
     page = viewer.get("/deliveries?limit=25").text
@@ -257,7 +263,9 @@ def test_a_cursor_belongs_to_its_filter(viewer: FlaskClient, records: Records) -
     assert viewer.get(f"{url[:-1]}!").status_code == 422
 
 
-def test_pages_follow_each_other_without_a_gap(viewer: FlaskClient, records: Records) -> None:
+def test_delivery_pagination_has_no_gaps_or_duplicates(
+    viewer: FlaskClient, records: Records
+) -> None:
     ids = records.deliveries(records.subscription().id, 60)
     seen: list[str] = []
     url: str | None = "/deliveries?limit=25"
@@ -278,7 +286,7 @@ def test_pages_follow_each_other_without_a_gap(viewer: FlaskClient, records: Rec
         "/_f/deliveries/{id}/timeline", "/_f/replays/{id}/progress", "/nowhere", "/static/app.css",
     ],
 )  # fmt: skip
-def test_what_is_not_there_is_named(operator: FlaskClient, path: str) -> None:
+def test_unknown_id_or_path_gets_404(operator: FlaskClient, path: str) -> None:
     id_ = str(uuid4())
     answer = operator.get(path.format(id=id_, ID=id_.upper()))
     assert answer.status_code == 404
@@ -286,14 +294,14 @@ def test_what_is_not_there_is_named(operator: FlaskClient, path: str) -> None:
         assert id_ in answer.text
 
 
-def test_an_error_is_a_line_to_htmx(operator: FlaskClient) -> None:
+def test_htmx_request_gets_its_error_as_plain_text(operator: FlaskClient) -> None:
     answer = operator.get(f"/_f/deliveries/{uuid4()}/timeline", headers=HX)
     assert answer.mimetype == "text/plain"
     assert answer.text.startswith("There is no delivery")
 
 
 @pytest.mark.bad_input(72, 87)
-def test_hostile_text_is_shown_and_not_run(admin: FlaskClient, records: Records) -> None:
+def test_html_in_names_and_queries_is_escaped(admin: FlaskClient, records: Records) -> None:
     hostile = "<img src=x onerror=alert(1)>\"'</script>"
     sub = records.subscription(hostile)
     (delivery,) = records.deliveries(sub.id)
@@ -309,12 +317,12 @@ def test_hostile_text_is_shown_and_not_run(admin: FlaskClient, records: Records)
 @pytest.mark.parametrize(
     "headers", [{"Host": "evil.example"}, {"Host": "evil.example:80"}, {"Host": "localhost.evil"}]
 )
-def test_another_host_is_refused(viewer: FlaskClient, headers: dict[str, str]) -> None:
+def test_untrusted_host_header_gets_400(viewer: FlaskClient, headers: dict[str, str]) -> None:
     assert viewer.get("/overview", headers=headers).status_code == 400
 
 
 @pytest.mark.parametrize("bind", ["[::1]:8080", "[2001:db8::7]:8080", "[::]:8080", "127.0.0.1:80"])
-def test_the_address_that_it_listens_on_is_answered_to_and_no_other(
+def test_bind_address_is_a_trusted_host_and_other_hosts_get_400(
     make_app: Callable[..., Flask], bind: str
 ) -> None:
     app = make_app(bind=bind)
@@ -330,7 +338,7 @@ def test_the_address_that_it_listens_on_is_answered_to_and_no_other(
 
 
 @pytest.mark.bad_input(91)
-def test_forwarded_headers_count_only_from_our_proxies(
+def test_forwarded_headers_are_used_only_with_proxy_hops(
     viewer: FlaskClient, make_app: Callable[..., Flask]
 ) -> None:
     forwarded = {"X-Forwarded-Host": "evil.example", "X-Forwarded-Proto": "https"}
@@ -343,7 +351,7 @@ def test_forwarded_headers_count_only_from_our_proxies(
     assert behind.get("/login", headers=forwarded).status_code == 400
 
 
-def test_only_what_waits_for_a_paused_subscription_is_called_held(
+def test_only_a_paused_subscriptions_waiting_deliveries_are_shown_as_held(
     viewer: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription()
@@ -360,7 +368,7 @@ def page(client: FlaskClient, delivery: UUID) -> str:
     return client.get(f"/deliveries/{delivery}").text
 
 
-def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
+def test_dead_letter_metric_uses_the_cached_count_for_a_large_dlq(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def told() -> float:
@@ -380,7 +388,9 @@ def test_many_dead_letters_are_counted_by_a_worker_for_metrics(
     assert told() == 4
 
 
-def test_health_and_metrics(app: Flask, viewer: FlaskClient, records: Records) -> None:
+def test_probes_and_metrics_respond_and_readyz_fails_on_an_old_schema(
+    app: Flask, viewer: FlaskClient, records: Records
+) -> None:
     records.dead(records.subscription().id, 3)
     anybody = app.test_client()
     assert anybody.get("/healthz").json == {"status": "ok"}
@@ -393,7 +403,7 @@ def test_health_and_metrics(app: Flask, viewer: FlaskClient, records: Records) -
     assert "fencepost migrate" in unready.text
 
 
-def test_the_notice_is_text_with_one_link_and_not_for_tenants(make_app, records):
+def test_notice_banner_is_escaped_has_a_link_and_is_hidden_from_tenants(make_app, records):
     app = make_app(notice="<b>Down</b> at noon. [Status](https://status.example/?a&b)")
     pages = [
         app.test_client().get("/deliveries", headers={"Authorization": f"Bearer {token}"}).text

@@ -30,7 +30,9 @@ def batch(records, url, limit=100):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_portal", [False, True])
-def test_the_rest_is_exactly_what_was_not_reached(app, operator, post, records, in_portal):
+def test_redraft_covers_exactly_the_deliveries_a_cancelled_replay_left(
+    app, operator, post, records, in_portal
+):
     sub = records.subscription(tenant="acme").id
     dead = set(records.dead(sub, 5))
     client, root = (portal_client(app, records), "/portal") if in_portal else (operator, "")
@@ -58,7 +60,7 @@ def test_the_rest_is_exactly_what_was_not_reached(app, operator, post, records, 
     assert "Nothing to replay" in client.get(send(f"{url}/redraft").location).text
 
 
-def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post, draft, records):
+def test_redraft_prefills_reason_rate_and_order_and_allows_changes(operator, post, draft, records):
     records.dead(records.subscription().id, 3)
     url = draft(operator)
     assert not bulk.is_redraft(stored(records, url))
@@ -75,7 +77,7 @@ def test_the_rest_starts_from_the_same_terms_which_can_be_changed(operator, post
     }
 
 
-def test_the_rest_of_a_backfill_keeps_its_period(operator, post, records):
+def test_redraft_of_a_backfill_keeps_its_period(operator, post, records):
     def publish(count):
         for _ in range(count):
             records.value("SELECT webhook_publish('a.b', '{}')")
@@ -93,7 +95,9 @@ def test_the_rest_of_a_backfill_keeps_its_period(operator, post, records):
 
 
 @pytest.mark.parametrize("states", [["dlq", "delivered"], ["dlq", "delivered", "retried"]])
-def test_a_mixed_selection_offers_to_leave_out_what_was_delivered(operator, post, records, states):
+def test_mixed_selection_can_be_redrafted_without_delivered_deliveries(
+    operator, post, records, states
+):
     sub = records.subscription().id
     (delivered,) = records.deliveries(sub)
     records.send(delivered, 200)
@@ -130,7 +134,7 @@ def test_an_outage_is_replayed_by_from_and_to_in_the_readers_zone(operator, post
     assert stored(records, url).eligible == 4
 
 
-def test_leaving_out_the_delivered_keeps_what_has_failed_since_the_draft(operator, post, records):
+def test_redraft_without_delivered_keeps_deliveries_that_failed_since(operator, post, records):
     delivered, failing = records.deliveries(records.subscription().id, 2)
     records.send(delivered, 200)
     states = [each.lower() for each in State]
@@ -141,7 +145,7 @@ def test_leaving_out_the_delivered_keeps_what_has_failed_since_the_draft(operato
     assert batch(records, url) == {failing}
 
 
-def test_the_rest_without_the_delivered_has_nothing_that_was_sent_already(operator, post, records):
+def test_second_redraft_still_excludes_deliveries_already_replayed(operator, post, records):
     sub = records.subscription().id
     dead, (delivered,) = records.dead(sub, 2), records.deliveries(sub)
     records.send(delivered, 200)

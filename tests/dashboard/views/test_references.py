@@ -86,7 +86,7 @@ def test_a_reference_finds_its_event_from_publishing_until_erasure(superuser, ke
     assert events.read_decrypted_refs(conn, keyring, sealed) == {}
 
 
-def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
+def test_missing_key_or_corrupt_reference_does_not_block_indexing(superuser, keyring):
     conn, old, new = superuser, Keyring.generate_key_setting(), Keyring.generate_key_setting()
     first = send(conn, Keyring.parse(old), "a")
     index(conn, Keyring.parse(old), first)
@@ -101,14 +101,14 @@ def test_a_missing_key_or_damage_stops_no_fan_out(superuser, keyring):
     assert found(conn, both, ORDER) == {first, missed, last}
 
 
-def test_fingerprints_are_counted_when_tenants_share_a_key(superuser, keyring, monkeypatch):
+def test_key_usage_counts_each_tenants_equal_idempotency_key(superuser, keyring, monkeypatch):
     monkeypatch.setattr(keys, "_KEY_USAGE_SCAN_BATCH_SIZE", 1)
     for tenant in (None, "!", "acme"):
         send(superuser, keyring, tenant)
     assert keys.count_rows_by_key(superuser, keys.IDEMPOTENCY_MAC_DATA_KIND, keyring).total() == 3
 
 
-def test_the_api_finds_what_each_token_may_see(app, records, sent):
+def test_api_search_is_confined_to_the_tokens_tenant(app, records, sent):
     def read(client, path, field, **params):
         answer = client.get(f"/api/v1/{path}", query_string=params)
         return sorted(row[field] or "" for row in answer.json["data"])
@@ -156,7 +156,9 @@ def start(client, kind, scope):
     [("acme", {}, ["acme", "acme"]), (None, {"q": ORDER}, ["acme", "globex", None, None])],
 )
 @pytest.mark.usefixtures("sent")
-def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touched):
+def test_bulk_action_changes_only_its_tenants_or_references_deliveries(
+    app, records, kind, bound, scope, touched
+):
     conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
         while replay := bulk.lock_due_replay(conn):
@@ -173,7 +175,7 @@ def test_a_bulk_action_keeps_to_its_scope(app, records, kind, bound, scope, touc
 
 
 @pytest.mark.usefixtures("sent")
-def test_an_expired_draft_is_repeated_with_its_reference(operator, records, draft, post):
+def test_recount_of_an_expired_draft_keeps_its_reference_filter(operator, records, draft, post):
     url = draft(operator, q="order:1")
     records.conn.execute("UPDATE webhook_replays SET expires_at = created_at")
     (written,) = re.findall(r'name="filter" value="([^"]+)"', operator.get(url).text)
@@ -181,7 +183,7 @@ def test_an_expired_draft_is_repeated_with_its_reference(operator, records, draf
     assert records.value("SELECT array_agg(matched) FROM webhook_replays") == [2, 2]
 
 
-def test_an_interrupted_index_build_is_repeated(records, db_url, monkeypatch):
+def test_migration_rebuilds_an_invalid_index(records, db_url, monkeypatch):
     conn, name = records.conn, "webhook_subscriptions_by_prefix"
     for _ in range(2):
         make_subscription(conn)

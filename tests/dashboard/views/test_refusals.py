@@ -1,4 +1,4 @@
-"""What the pages refuse for the state of a thing is on record, as what they do is."""
+"""A page's action that conflicts with its target's state is audited as refused."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from flask.testing import FlaskClient
 from support.records import Records
 
 
-def test_a_change_that_comes_too_late_is_logged_as_refused(
+def test_action_that_gets_409_is_audited_as_refused(
     operator: FlaskClient, post: Callable[..., Any], draft: Callable[..., str], records: Records
 ) -> None:
     sub = records.subscription()

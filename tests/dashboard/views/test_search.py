@@ -1,4 +1,4 @@
-"""Search leads to the thing, or says what was looked at."""
+"""The search page: ids, idempotency keys, names and event types."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def found(client: FlaskClient, text: str) -> str | None:
     return answer.headers.get("Location")
 
 
-def test_an_id_leads_to_its_page(viewer: FlaskClient, records: Records, event: UUID) -> None:
+def test_search_for_an_id_redirects_to_its_page(
+    viewer: FlaskClient, records: Records, event: UUID
+) -> None:
     delivery = records.value("SELECT id FROM webhook_deliveries")
     sub = records.value("SELECT id FROM webhook_subscriptions")
     assert found(viewer, f" {delivery}\n") == f"/deliveries/{delivery}"
@@ -45,7 +47,7 @@ def test_an_id_leads_to_its_page(viewer: FlaskClient, records: Records, event: U
     )
 
 
-def test_a_key_leads_to_its_event_in_whole_and_by_its_beginning(
+def test_idempotency_key_or_its_prefix_redirects_to_the_event(
     viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
     key(records, "ord_88213", event)
@@ -63,7 +65,7 @@ def test_an_event_found_by_its_key_has_its_time(viewer, records, event):
     assert len(re.findall(r'data-label="Created">\s*<time', page)) == 2
 
 
-def test_the_whole_key_comes_before_those_that_go_on(
+def test_exact_key_match_wins_over_prefix_matches(
     viewer: FlaskClient, records: Records, event: UUID
 ) -> None:
     for text in ("inv-1", "inv-10", "inv-11~"):
@@ -74,14 +76,14 @@ def test_the_whole_key_comes_before_those_that_go_on(
     assert page.index("inv-1<") < page.index("inv-10<") < page.index("inv-11~<")
 
 
-def test_names_of_subscriptions_and_workers(viewer: FlaskClient, records: Records) -> None:
+def test_subscriptions_and_workers_are_found_by_name(viewer: FlaskClient, records: Records) -> None:
     sub = records.subscription("orders -> acme")
     records.beat("node-a-1f")
     assert found(viewer, "ORDERS") == f"/subscriptions/{sub.id}"
     assert found(viewer, "node-a") == "/deliveries?worker=node-a-1f"
 
 
-def test_the_beginning_of_event_types_leads_to_their_deliveries(viewer: FlaskClient) -> None:
+def test_event_type_prefix_links_to_its_deliveries(viewer: FlaskClient) -> None:
     page = viewer.get("/search?q=order.").text
     assert '<a href="/deliveries?type=order.*">Deliveries of order.*</a>' in page
     for text in ("", "an order", "<b>"):
@@ -89,7 +91,7 @@ def test_the_beginning_of_event_types_leads_to_their_deliveries(viewer: FlaskCli
 
 
 @pytest.mark.parametrize("text", ["", "ord_88213x", "\0", "%", "<img src=x>", "ключ", "'"])
-def test_what_is_nothing_says_what_was_looked_at(viewer: FlaskClient, text: str) -> None:
+def test_empty_result_explains_which_fields_were_searched(viewer: FlaskClient, text: str) -> None:
     answer = viewer.get("/search", query_string={"q": text})
     assert answer.status_code == 200
     assert "Payloads are not searched" in answer.text
@@ -102,7 +104,7 @@ def publish(records: Records, key: str, event_type: str = "a.b") -> UUID:
     return event
 
 
-def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, records: Records) -> None:
+def test_substrings_of_names_keys_and_types_match(viewer: FlaskClient, records: Records) -> None:
     sub = records.subscription("eu 100%_billing", tenant="big-globex-inc")
     event = publish(records, "shop_ORD_88213_paid", "invoice.overdue.final")
     assert found(viewer, "0%_BILL") == f"/subscriptions/{sub.id}"
@@ -113,7 +115,7 @@ def test_the_middle_of_names_keys_and_types_matches(viewer: FlaskClient, records
         assert "No results" in viewer.get("/search", query_string={"q": wildcards}).text
 
 
-def test_a_partial_search_says_so_and_continues(
+def test_search_at_its_scan_limit_links_to_older_events(
     viewer: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "MAX_EVENTS_SEARCHED", 2)

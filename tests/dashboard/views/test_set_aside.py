@@ -23,7 +23,7 @@ def test_the_overview_and_its_page_say_why_a_row_is_set_aside(viewer, records, s
     assert "Set aside" not in viewer.get(f"/{pages}/{good}").text
 
 
-def test_a_delivery_that_has_moved_is_no_longer_shown_as_set_aside(viewer, records):
+def test_delivered_delivery_is_no_longer_shown_as_set_aside(viewer, records):
     (bad,) = records.deliveries(records.subscription().id)
     record_database_refusals(records.conn, "replay", {bad: psycopg.Error("not this one")})
     records.send(bad, 200)

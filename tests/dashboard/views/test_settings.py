@@ -1,4 +1,4 @@
-"""What a reader likes: kept in cookies, with and without JavaScript."""
+"""Display preferences, which are stored in cookies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.records import Records
 pytestmark = pytest.mark.slow
 
 
-def test_what_is_saved_holds_on_every_page(
+def test_saved_preferences_apply_to_other_pages(
     viewer: FlaskClient, post: Callable[..., Any], records: Records
 ) -> None:
     records.deliveries(records.subscription().id, 30)
@@ -27,7 +27,7 @@ def test_what_is_saved_holds_on_every_page(
     assert '<option value="dark" selected>' in viewer.get("/settings").text
 
 
-def test_the_default_leaves_no_cookie(viewer: FlaskClient, post: Callable[..., Any]) -> None:
+def test_default_preference_leaves_no_cookie(viewer: FlaskClient, post: Callable[..., Any]) -> None:
     post(viewer, "/settings", theme="dark", rows="100")
     post(viewer, "/settings")
     assert viewer.get_cookie("fencepost_theme") is None
@@ -36,7 +36,7 @@ def test_the_default_leaves_no_cookie(viewer: FlaskClient, post: Callable[..., A
 
 
 @pytest.mark.parametrize("name", sorted(PREFERENCES))
-def test_a_value_that_there_is_not(
+def test_invalid_preference_gets_422_and_is_ignored_in_a_cookie(
     name: str, viewer: FlaskClient, post: Callable[..., Any]
 ) -> None:
     assert post(viewer, "/settings", **{name: "<b>"}).status_code == 422

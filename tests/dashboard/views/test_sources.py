@@ -29,7 +29,7 @@ def relay_all(ours):
     return relay
 
 
-def test_without_sources_the_page_says_what_one_is(viewer):
+def test_sources_page_has_an_empty_state_and_an_unknown_source_gets_404(viewer):
     assert 'data-testid="empty"' in viewer.get("/sources").text
     assert viewer.get("/sources/billing").status_code == 404
 
@@ -78,7 +78,9 @@ def test_an_events_page_names_its_source(viewer, shop, ours):
     assert 'data-testid="event-source"' in viewer.get(f"/events/{id_}").text
 
 
-def test_a_search_for_a_refused_rows_id_says_what_became_of_it(app, records, viewer, shop, ours):
+def test_search_for_a_refused_rows_id_shows_the_refusal_to_operators_only(
+    app, records, viewer, shop, ours
+):
     id_ = shop.insert("{", tenant="acme")
     relay_all(ours)
     for url in (f"/search?q={id_}", f"/events/{id_}"):

@@ -1,4 +1,4 @@
-"""Subscriptions with their figures: the table in any order, and the page of one of them."""
+"""The subscription table and a subscription's page: sorting, statistics and banners."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def cell(row: str, label: str) -> str:
 
 @pytest.fixture
 def three(records: Records) -> Any:
-    """Three that differ: ``calm`` does well, ``slow`` is slow, ``torn`` retries and loses."""
+    """Three subscriptions: ``calm`` is healthy, ``slow`` is slow, and ``torn`` is failing."""
     now = records.value("SELECT fencepost_now()")
     stop_time(records.conn, now)
     took = {"calm": 10, "slow": 60_000, "torn": 100}
@@ -74,7 +74,7 @@ def three(records: Records) -> Any:
         ("dlq", ["torn", "calm", "slow"]),
     ],
 )
-def test_the_table_is_sorted_by_what_the_address_says(
+def test_table_is_ordered_by_the_sort_parameter(
     viewer: FlaskClient, three: Any, sort: str, order: list[str]
 ) -> None:
     page = viewer.get(f"/subscriptions?sort={sort}").text
@@ -85,7 +85,9 @@ def test_the_table_is_sorted_by_what_the_address_says(
     assert marked == ([(direction, sort)] if sort != "failing" else [])
 
 
-def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, records: Records) -> None:
+def test_row_shows_health_rates_latency_and_counts(
+    viewer: FlaskClient, three: Any, records: Records
+) -> None:
     records.deliveries(three["torn"], 2)
     page = viewer.get("/subscriptions").text
     row = page.split(f'<tr id="row-{three["torn"]}"')[1].split("</tr>")[0]
@@ -102,7 +104,7 @@ def test_a_row_says_what_the_figures_say(viewer: FlaskClient, three: Any, record
         assert matches(viewer, html.unescape(link[1])) == expected
 
 
-def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, records: Records) -> None:
+def test_table_is_filtered_by_state(viewer: FlaskClient, three: Any, records: Records) -> None:
     assert names(viewer.get("/subscriptions?state=failing").text) == ["torn"]
     assert "No paused subscriptions." in viewer.get("/subscriptions?state=paused").text
     records.conn.execute(
@@ -118,7 +120,7 @@ def test_only_those_of_a_state_are_shown(viewer: FlaskClient, three: Any, record
 
 
 @pytest.mark.slow
-def test_more_than_a_table_holds_are_paged_through_by_age(
+def test_long_table_is_paginated_when_sorted_by_newest(
     viewer: FlaskClient, records: Records
 ) -> None:
     for n in range(103):
@@ -137,7 +139,7 @@ def test_more_than_a_table_holds_are_paged_through_by_age(
 
 
 @pytest.mark.slow
-def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
+def test_subscription_page_counts_match_their_linked_lists(
     viewer: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription("one").id
@@ -171,7 +173,7 @@ def test_its_page_counts_what_sql_counts_and_what_its_lists_count(
 
 
 @pytest.mark.slow
-def test_its_page_begins_with_how_it_failed_last(
+def test_subscription_page_shows_the_last_failure_until_a_success(
     operator: FlaskClient, viewer: FlaskClient, records: Records
 ) -> None:
     sub = records.subscription().id
@@ -195,7 +197,7 @@ def test_its_page_begins_with_how_it_failed_last(
     assert 'data-testid="complaint"' not in operator.get(f"/subscriptions/{sub}").text
 
 
-def test_a_pause_says_who_made_it_and_when(
+def test_pause_banner_shows_actor_time_and_reason(
     as_role: Callable[[str], FlaskClient], post: Callable[..., Any], records: Records
 ) -> None:
     sub = records.subscription().id
@@ -217,7 +219,9 @@ def test_a_pause_says_who_made_it_and_when(
     assert "by a worker: HTTP 410." in bar
 
 
-def test_nothing_yet_says_for_how_long(viewer: FlaskClient, records: Records) -> None:
+def test_empty_deliveries_tab_names_the_subscribed_event_types(
+    viewer: FlaskClient, records: Records
+) -> None:
     sub = records.subscription(event_types=["orders.*", "invoice.paid"]).id
     page = viewer.get(f"/subscriptions/{sub}?tab=deliveries").text
     assert "no event of type invoice.paid or orders.*" in page or (
@@ -236,7 +240,7 @@ def test_nothing_yet_says_for_how_long(viewer: FlaskClient, records: Records) ->
         ({"retry_preset": "three-days"}, [15 * 2**n for n in range(11)], 12, 72 * 3600),
     ],
 )  # fmt: skip
-def test_the_strip_shows_each_wait_of_a_budget(
+def test_retry_schedule_lists_the_wait_before_each_attempt(
     records: Records, fields: dict[str, Any], waits: list[int], left_out: int, ends: int
 ) -> None:
     strip = compute_retry_schedule(records.subscription(**fields))
@@ -247,7 +251,9 @@ def test_the_strip_shows_each_wait_of_a_budget(
     assert [each.number for each in strip.tries] == list(range(1, len(waits) + 2))
 
 
-def test_replays_start_from_the_selected_window(operator: FlaskClient, records: Records) -> None:
+def test_replay_and_backfill_forms_prefill_the_selected_window(
+    operator: FlaskClient, records: Records
+) -> None:
     path = f"/subscriptions/{records.subscription().id}"
     page = operator.get(f"{path}?from=2020-03-01T10:00:00Z&to=2020-03-01T12:00:00Z").text
     for dialog in ("/replays/new", f"{path}/backfill"):
@@ -279,7 +285,7 @@ def test_one_banner_gives_the_cause_and_the_next_step(operator, viewer, records)
     assert "confirm/resume" in banner()
 
 
-def test_a_preset_that_is_still_selected_is_not_dropped(admin, post, records):
+def test_max_attempts_gets_422_while_a_retry_preset_is_selected(admin, post, records):
     sub = records.subscription(retry_preset="three-days")
     fields = {"name": "n", "url": sub.endpoint_masked, "max_attempts": "12"}
     path = f"/subscriptions/{sub.id}/update"

@@ -1,4 +1,4 @@
-"""A subscription for ``*`` is told whose event it gets, wherever a request is sent or shown."""
+"""Requests to an all-tenants (``*``) subscription name the event's tenant in a header."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ NAMED = {"acme": "acme", "a/b:ü 5%": "a/b:%C3%BC%205%25", None: None}
 
 
 @pytest.mark.slow
-def test_only_subscriptions_for_every_tenant_are_told(app, records, settings, db_url, admin, post):
+def test_tenant_header_is_sent_only_to_all_tenants_subscriptions(
+    app, records, settings, db_url, admin, post
+):
     api = Api(app.test_client(), {"admin": records.token("admin")})
     producer = app.extensions["fencepost"].producer()
     polls = [{"tenant": tenant} for tenant in ("*", "acme")]

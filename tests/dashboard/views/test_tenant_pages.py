@@ -40,7 +40,7 @@ def test_without_tenants_no_list_mentions_them(viewer, records):
 
 
 @pytest.mark.usefixtures("customers")
-def test_the_filter_holds_in_lists_regions_and_bulk_forms(operator):
+def test_tenant_filter_applies_to_lists_regions_and_bulk_forms(operator):
     for path in ("/overview?", "/deliveries?", "/dlq?", "/dlq?group=none&", "/dlq/export.csv?",
                  "/subscriptions?", "/subscriptions?sort=newest&"):  # fmt: skip
         page = operator.get(f"{path}tenant=acme").text
@@ -55,7 +55,7 @@ def test_the_filter_holds_in_lists_regions_and_bulk_forms(operator):
 
 
 @pytest.mark.usefixtures("customers")
-def test_tiles_lead_to_what_they_count_and_name_who_is_affected(viewer, monkeypatch):
+def test_tenant_tiles_match_their_lists_and_overview_names_affected_tenants(viewer, monkeypatch):
     for path in ("/overview?tenant=acme", "/tenants/acme"):
         shown = tiles(viewer.get(path).text)
         for name, count in (("waiting", "5"), ("dlq", "2")):
@@ -86,7 +86,7 @@ def test_a_tenant_is_replayed_paused_and_limited_from_its_page(admin, post, reco
     assert admin.get("/tenants/nobody").status_code == 200
 
 
-def test_any_id_stays_text(operator, records):
+def test_unusual_tenant_ids_are_escaped_in_urls_pages_and_csv(operator, records):
     ids = ["..", "a/pause", "a/confirm/pause", " <img> \"&' %2F?#ü ", "=cmd"]
     for id_ in ids:
         records.dead(records.subscription(tenant=id_).id, 1)
@@ -100,14 +100,14 @@ def test_any_id_stays_text(operator, records):
     assert {row["tenant"] for row in rows} == {*ids[:-1], "'=cmd"}
 
 
-def test_the_list_is_paged_and_searched(viewer, records):
+def test_tenant_list_is_paginated_and_searchable(viewer, records):
     records.conn.execute("INSERT INTO webhook_tenants (id) SELECT generate_series(1, 60)")
     (following,) = (url for url in links(viewer.get("/tenants").text) if "after=" in url)
     for url, count in ((following, 10), ("/tenants?tenant=7", 6), ("/tenants?tenant=x", 0)):
         assert viewer.get(url).text.count('data-testid="tenant"') == count
 
 
-def test_the_form_sets_a_tenant_once(admin, post, records):
+def test_subscriptions_tenant_cannot_be_changed_once_set(admin, post, records):
     sub = records.subscription()
     path, fields = f"/subscriptions/{sub.id}", {"name": "n", "url": sub.endpoint_masked}
     for tenant, status in ((" ", 422), ("acme", 303), ("globex", 422), ("", 303)):
@@ -116,7 +116,7 @@ def test_the_form_sets_a_tenant_once(admin, post, records):
 
 
 @pytest.mark.usefixtures("customers")
-def test_a_bound_user_has_own_figures_and_no_dead_links(app, records):
+def test_bound_token_sees_only_its_tenants_figures_and_no_dead_links(app, records):
     client = app.test_client()
     client.environ_base["HTTP_AUTHORIZATION"] = f"Bearer {records.token('admin', tenant='acme')}"
     page = client.get("/overview").text

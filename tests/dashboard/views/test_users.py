@@ -1,4 +1,4 @@
-"""People and tokens, as an admin manages them, and as everybody manages their own login."""
+"""Admins manage users and tokens, and users manage their own password and sessions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_invited_person_chooses_a_password(app: Flask, admin: FlaskClient, po
     link = the_link(post(admin, "/settings/users", name="Eve", role="operator"))
     eve = app.test_client()
     assert post(eve, link).location == "/overview"
-    assert 'id="current"' not in eve.get("/settings").text  # she has no password to tell
+    assert 'id="current"' not in eve.get("/settings").text  # she has no password yet
     assert post(eve, "/settings/password", password="short").status_code == 422
     old = eve.get_cookie("fencepost_session")
     assert post(eve, "/settings/password", password=NEW).location == "/settings?saved=1"
@@ -49,7 +49,7 @@ def test_an_invited_person_chooses_a_password(app: Flask, admin: FlaskClient, po
     assert post(app.test_client(), link).status_code == 422
 
 
-def test_another_password_needs_the_old_one_and_ends_other_sessions(
+def test_password_change_needs_the_old_password_and_ends_other_sessions(
     app: Flask, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     viewer, elsewhere = as_role("viewer"), app.test_client()
@@ -69,7 +69,7 @@ def test_another_password_needs_the_old_one_and_ends_other_sessions(
     assert "Too many attempts" in answer.text
 
 
-def test_people_see_and_end_their_sessions(
+def test_users_list_and_end_their_own_sessions(
     app: Flask, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     here = as_role("viewer")
@@ -93,7 +93,7 @@ def test_people_see_and_end_their_sessions(
     assert records.value("SELECT count(*) FROM webhook_sessions") == 2
 
 
-def test_an_admin_changes_what_somebody_may_do(
+def test_admin_sets_role_disables_enables_and_resets_a_user_with_audit(
     admin: FlaskClient, as_role: Callable[[str], FlaskClient], post: Post, records: Records
 ) -> None:
     operator = as_role("operator")
@@ -101,7 +101,7 @@ def test_an_admin_changes_what_somebody_may_do(
     assert "operator person" in admin.get("/settings/users").text
     assert "operator person" in admin.get(path).text
     assert post(admin, f"{path}/set-role", role="viewer").location == path
-    assert operator.get("/overview").status_code == 302  # another role is another login
+    assert operator.get("/overview").status_code == 302  # a role change ends the session
     assert post(admin, f"{path}/set-role", role="root").status_code == 422
     assert post(admin, f"{path}/disable").status_code == 303
     assert "Enable" in admin.get(path).text
@@ -121,7 +121,9 @@ def test_an_admin_changes_what_somebody_may_do(
     ]  # fmt: skip
 
 
-def test_the_last_admin_cannot_leave(admin: FlaskClient, post: Post, records: Records) -> None:
+def test_last_admin_cannot_be_demoted_or_disabled(
+    admin: FlaskClient, post: Post, records: Records
+) -> None:
     path = f"/settings/users/{user_id(records, 'admin person')}"
     for name, fields in (("set-role", {"role": "viewer"}), ("disable", {})):
         answer = post(admin, f"{path}/{name}", **fields)
@@ -131,7 +133,7 @@ def test_the_last_admin_cannot_leave(admin: FlaskClient, post: Post, records: Re
 
 
 @pytest.mark.parametrize("fields", [{"name": ""}, {"name": "a\x00b"}, {"name": "admin person"}])
-def test_a_person_who_cannot_be_added(
+def test_invalid_or_duplicate_user_name_is_rejected(
     admin: FlaskClient, post: Post, fields: dict[str, str]
 ) -> None:
     answer = post(admin, "/settings/users", role="viewer", **fields)
@@ -162,7 +164,7 @@ def test_an_admin_makes_and_revokes_tokens(
 @pytest.mark.parametrize(
     "fields", [{"name": ""}, {"role": "root"}, {"scopes": "all"}, {"days": "-1"}, {"days": "0"}]
 )
-def test_a_token_that_cannot_be_made(
+def test_invalid_token_form_gets_422_and_creates_no_token(
     admin: FlaskClient, post: Post, records: Records, fields: dict[str, str]
 ) -> None:
     answer = post(admin, "/settings/tokens", **{"name": "ci", "role": "viewer", **fields})

@@ -1,4 +1,4 @@
-"""The overview leads with the worst that we know, and its backlog says what events wait for."""
+"""The overview's headline names the worst known problem, and its backlog is split by reason."""
 
 import html
 import re
@@ -85,7 +85,7 @@ def defer(records, sub, count, reason, days):
     )
 
 
-def test_each_worse_problem_takes_the_lead_and_hides_no_other(app, viewer, records):
+def test_worst_problem_is_the_headline_and_the_others_stay_listed(app, viewer, records):
     time_out(records, records.subscription(tenant="acme").id)
     assert headline(viewer.get("/overview").text) == "Deliveries are failing"
     publish(records.conn, "a.b")
@@ -114,7 +114,7 @@ def test_each_worse_problem_takes_the_lead_and_hides_no_other(app, viewer, recor
         assert not re.search("Our proxy|source shop|bad deploy", as_tenant(app, records, path))
 
 
-def test_a_proxy_that_refuses_is_one_item(viewer, records):
+def test_proxy_failure_is_listed_once_for_all_subscriptions(viewer, records):
     for number in range(4):
         (id_,) = records.deliveries(records.subscription(tenant=f"t{number}").id)
         release = ReleasedDelivery(id_, "local_error", "the proxy cannot be reached")
@@ -124,7 +124,7 @@ def test_a_proxy_that_refuses_is_one_item(viewer, records):
     assert "4 subscriptions" in page
 
 
-def test_many_endpoints_on_one_host_are_its_outage(viewer, records):
+def test_failures_on_one_host_are_grouped_as_a_host_outage(viewer, records):
     for number in range(5):
         time_out(records, records.subscription(tenant=f"t{number}").id)
     page = viewer.get("/overview").text
@@ -185,7 +185,7 @@ def test_types_that_fail_together_are_named(records, story, status):
     assert named_types(records) == ["refund.created", "refund.paid"]
 
 
-def test_a_type_is_found_behind_thousands_of_newer_deliveries(records):
+def test_failing_type_is_found_behind_thousands_of_newer_deliveries(records):
     sub = records.subscription().id
     play(records, sub, "oRRRo")
     tick(records)
@@ -196,7 +196,7 @@ def test_a_type_is_found_behind_thousands_of_newer_deliveries(records):
 @pytest.mark.parametrize(
     ("method", "body"), [("DELETE", None), ("PATCH", {"event_types": ["order.*"]})]
 )
-def test_a_type_that_is_no_longer_sent_is_not_named(app, records, method, body):
+def test_unsubscribed_type_is_not_reported_as_failing(app, records, method, body):
     sub = records.subscription().id
     play(records, sub, "oRRRo")
     headers = {"Authorization": f"Bearer {records.token('admin')}"}
@@ -205,7 +205,7 @@ def test_a_type_that_is_no_longer_sent_is_not_named(app, records, method, body):
     assert named_types(records) == []
 
 
-def test_a_missing_worker_makes_no_customer_failing(viewer, records):
+def test_missing_worker_does_not_mark_healthy_subscriptions_as_failing(viewer, records):
     sub = records.subscription("well").id
     play(records, sub, "oOoo", 503)
     time_out(records, records.subscription("silent").id)
@@ -227,7 +227,7 @@ def test_the_headline_says_when_deliveries_wait_or_are_paused(viewer, records):
     assert headline(viewer.get("/overview").text) == "Some deliveries are paused"
 
 
-def test_a_type_is_found_at_one_endpoint_among_busier_ones(records, monkeypatch):
+def test_failing_type_is_found_at_one_endpoint_among_busier_ones(records, monkeypatch):
     monkeypatch.setattr(failing_types, "DELIVERIES_SAMPLED", 3)
     sub = records.subscription("erp").id
     play(records, sub, "oRRRo")
@@ -237,7 +237,9 @@ def test_a_type_is_found_at_one_endpoint_among_busier_ones(records, monkeypatch)
     assert (found.subscription_ids, found.failed, found.is_everywhere) == ([sub], 3, False)
 
 
-def test_the_backlog_tells_deferrals_and_events_from_retries(app, viewer, records, monkeypatch):
+def test_backlog_counts_deferrals_outbox_events_and_retries_separately(
+    app, viewer, records, monkeypatch
+):
     sub = records.subscription(tenant="acme").id
     defer(records, sub, 4, "hold", 1000)
     assert backlog.read_backlog(records.conn).next_due_at is None
@@ -262,7 +264,7 @@ def test_the_backlog_tells_deferrals_and_events_from_retries(app, viewer, record
         assert (each.waiting, each.sleeping, each.down, each.on_hold) == (1, 2, 3, 4)
 
 
-def test_first_events_that_no_worker_takes_are_the_backlog(viewer, records):
+def test_outbox_events_count_as_backlog_before_any_worker_has_run(viewer, records):
     records.conn.execute("DELETE FROM webhook_workers")
     publish(records.conn, "a.b", 2)
     page = viewer.get("/overview").text

@@ -1,4 +1,4 @@
-"""Who is affected, since when, and whether the fault is the sender's or the receiver's."""
+"""Pages show which subscriptions fail, since when, and whether sender or receiver is at fault."""
 
 import html
 import re
@@ -119,7 +119,9 @@ def test_a_customer_learns_why_a_delivery_waits(app, records):
     assert str(waiting) in customer.get(link, follow_redirects=True).text
 
 
-def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, post, records):
+def test_each_failure_cause_is_one_row_that_lists_and_replays_its_deliveries(
+    operator, post, records
+):
     for number in range(4):
         sub = records.subscription(f"s{number}", url=f"https://h{number}.example.test/").id
         fail(records, sub, ErrorClass.DNS)
@@ -157,7 +159,7 @@ def test_one_fault_is_one_row_that_opens_and_replays_its_deliveries(operator, po
         ("filter_failed", 0, "abc", 1, "Settings"),
     ],
 )
-def test_whose_fault_it_looks_like(error, status, hosts, minutes_apart, verdict):
+def test_blame_depends_on_the_error_hosts_and_timing(error, status, hosts, minutes_apart, verdict):
     origins = {uuid4(): f"https://{host}.test:{8000 + n}" for n, host in enumerate(hosts)}
     start, step = datetime(2026, 1, 1, tzinfo=UTC), timedelta(minutes=minutes_apart)
     tallies = [
@@ -197,7 +199,7 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
         assert re.search(f'data-label="{label}"[^>]*><time', row)
 
 
-def test_lists_sort_by_what_waits_and_match_the_middle_of_names(viewer, records):
+def test_lists_sort_by_backlog_and_search_by_substring(viewer, records):
     for name, count in (("a-shop", 1), ("b-100%", 0), ("c-Shop-eu", 3)):
         records.deliveries(records.subscription(name, tenant=name.rstrip("%")).id, count)
     for path, field, full in (("subscriptions", "q", "b-100%"), ("tenants", "tenant", "b-100")):
@@ -207,7 +209,7 @@ def test_lists_sort_by_what_waits_and_match_the_middle_of_names(viewer, records)
         assert viewer.get(f"/{path}?{field}=%00").status_code == 422
 
 
-def test_a_bound_operator_sees_only_its_own_causes(records):
+def test_bound_caller_sees_only_its_tenants_failure_causes(records):
     for tenant in ("acme", "globex"):
         fail(records, records.subscription(tenant=tenant).id, ErrorClass.DNS)
     with records.conn.transaction():
@@ -217,7 +219,7 @@ def test_a_bound_operator_sees_only_its_own_causes(records):
     assert (cause.subscription_count, cause.retrying) == (1, 1)
 
 
-def test_a_refusal_before_the_request_is_no_attempt(records):
+def test_filter_failure_is_explained_as_no_request_sent(records):
     sub = records.subscription().id
     id_ = fail(records, sub, ErrorClass.FILTER_FAILED, is_dead=True, is_sent=False)
     causes = read_detailed_delivery(records.conn, id_).explanation.causes
@@ -229,7 +231,7 @@ def test_a_refusal_before_the_request_is_no_attempt(records):
 
 
 @pytest.mark.parametrize("home", ["", "/portal"])
-def test_rotating_now_stops_every_old_secret(app, admin, post, records, home):
+def test_rotation_with_zero_overlap_expires_every_old_secret(app, admin, post, records, home):
     sub = records.subscription(tenant="acme").id
     customer = portal_client(app, records)
     path = f"{home}/subscriptions/{sub}"

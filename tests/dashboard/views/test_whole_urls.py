@@ -1,4 +1,4 @@
-"""An endpoint's URL can hold a token: admins see it whole, everybody else where it leads."""
+"""An endpoint's URL can contain a token, so it is masked for every role but admin."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MASKED = "https://hooks.example.test/in/***?***"
 
 
 @pytest.mark.parametrize("role", ["viewer", "operator", "admin"])
-def test_a_whole_url_is_for_admins(
+def test_only_admins_see_the_unmasked_url(
     role: str, app: Flask, records: Records, as_role: Callable[[str], FlaskClient]
 ) -> None:
     sub = records.subscription(url=URL)
@@ -46,7 +46,7 @@ def test_a_whole_url_is_for_admins(
     assert told is None or told["url"] == (URL if role == "admin" else MASKED)
 
 
-def test_what_an_admin_read_can_be_sent_back(app: Flask, records: Records) -> None:
+def test_patch_with_the_full_or_masked_url_keeps_the_url(app: Flask, records: Records) -> None:
     sub = records.subscription(url=URL)
     client, headers = app.test_client(), {"Authorization": f"Bearer {records.token('admin')}"}
     path = f"/api/v1/subscriptions/{sub.id}"
@@ -56,7 +56,7 @@ def test_what_an_admin_read_can_be_sent_back(app: Flask, records: Records) -> No
         assert (changed["name"], changed["url"]) == ("new", URL)
 
 
-def test_without_its_key_a_url_stays_masked(
+def test_url_stays_masked_if_its_encryption_key_is_missing(
     make_app: Callable[..., Flask], records: Records
 ) -> None:
     sub = records.subscription(url=URL)

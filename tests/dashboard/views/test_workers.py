@@ -1,4 +1,4 @@
-"""Who is at work, by page and by API."""
+"""The workers page and API: health, leases, throughput and fenced writes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from flask.testing import FlaskClient
 from support.records import Records
 
 
-def test_a_newcomer_is_told_how_to_start_one(viewer: FlaskClient) -> None:
+def test_empty_page_shows_how_to_start_a_worker(viewer: FlaskClient) -> None:
     page = viewer.get("/workers").text
     assert "No worker is running" in page
     assert "fencepost worker" in page
 
 
-def test_each_worker_shows_what_it_holds_and_how_it_is(
+def test_each_worker_shows_its_health_and_lease_count(
     viewer: FlaskClient, records: Records
 ) -> None:
     first, *_ = records.deliveries(records.subscription().id, 2)
@@ -44,7 +44,7 @@ def test_each_worker_shows_what_it_holds_and_how_it_is(
 _NONE = "\N{EN DASH}"
 
 
-def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, records: Records) -> None:
+def test_live_workers_show_attempt_rate_and_latency(viewer: FlaskClient, records: Records) -> None:
     for worker, age in (("busy", 1), ("idle", 1), ("older-release", 1), ("gone", 600)):
         records.beat(worker)
         records.conn.execute(
@@ -68,11 +68,11 @@ def test_it_says_how_much_a_worker_gets_done(viewer: FlaskClient, records: Recor
 
     assert shown("busy") == ["1,482", "212 ms"]
     assert shown("idle") == ["0", _NONE]
-    # What a worker said before it fell silent is not what it does now.
+    # A silent worker's last figures are stale, so they are hidden.
     assert shown("older-release") == shown("gone") == [_NONE, _NONE]
 
 
-def test_a_lease_of_a_worker_that_nobody_knows_is_shown(
+def test_lease_holder_without_a_heartbeat_row_is_shown_as_silent(
     viewer: FlaskClient, records: Records
 ) -> None:
     (only,) = records.deliveries(records.subscription().id)
@@ -82,7 +82,9 @@ def test_a_lease_of_a_worker_that_nobody_knows_is_shown(
     assert "Silent" in page
 
 
-def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, records: Records) -> None:
+def test_fenced_writes_are_listed_in_page_and_api(
+    app: Flask, viewer: FlaskClient, records: Records
+) -> None:
     (only,) = records.deliveries(records.subscription().id)
     records.beat("worker-a")
     late = records.claim(only, "worker-a")
@@ -102,7 +104,7 @@ def test_refused_writes_are_listed(app: Flask, viewer: FlaskClient, records: Rec
     assert write["would_write"] == "DELIVERED"
 
 
-def test_the_region_is_sent_again_only_when_it_changed(
+def test_workers_region_returns_304_until_a_new_heartbeat(
     viewer: FlaskClient, records: Records
 ) -> None:
     records.beat()

@@ -1,4 +1,4 @@
-"""Every page says why a copy of the database sends nothing."""
+"""Pages show a banner while nothing is sent because the environment is not accepted."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def app(make_app):
     return make_app(environment="staging")
 
 
-def test_pages_say_so_until_the_name_is_accepted(viewer, records):
+def test_pages_show_a_banner_until_the_environment_is_accepted(viewer, records):
     environment.record_environment_if_accepted(records.conn, "<production>")
     for path in ("/overview", "/deliveries", "/settings"):
         page = viewer.get(path).text
@@ -22,21 +22,21 @@ def test_pages_say_so_until_the_name_is_accepted(viewer, records):
     assert BANNER not in viewer.get("/overview").text
 
 
-def test_a_held_worker_shows_on_an_accepted_dashboard(viewer, records):
+def test_banner_names_a_workers_unaccepted_environment(viewer, records):
     environment.record_environment_if_accepted(records.conn, "staging")
     records.beat()
     records.conn.execute("UPDATE webhook_workers SET environment = 'laptop'")
     assert "laptop" in viewer.get("/settings").text.partition(BANNER)[2]
 
 
-def test_a_dashboard_of_another_name_says_nothing_while_workers_send(viewer, records):
+def test_dashboards_own_environment_shows_no_banner_while_workers_send(viewer, records):
     environment.record_environment_if_accepted(records.conn, "")
     environment.record_environment_if_accepted(records.conn, "production")
     records.beat()
     assert BANNER not in viewer.get("/settings").text
 
 
-def test_a_customer_is_told_without_the_names(app, records):
+def test_tenant_sees_the_banner_without_environment_names(app, records):
     environment.record_environment_if_accepted(records.conn, "production")
     headers = {"Authorization": f"Bearer {records.token(tenant='acme')}"}
     page = app.test_client().get("/deliveries", headers=headers).text
@@ -44,7 +44,7 @@ def test_a_customer_is_told_without_the_names(app, records):
     assert "production" not in page
 
 
-def test_the_overview_does_not_claim_to_deliver(viewer, records):
+def test_overview_says_not_delivering_while_workers_are_held(viewer, records):
     records.send(records.deliveries(records.subscription().id)[0], 200)
     records.beat()
     assert "Not delivering" not in viewer.get("/overview").text
