@@ -39,7 +39,9 @@ def test_a_user_can_log_in_with_the_password_from_stdin(fencepost: Commands, db_
         (("dana", "--role", "viewer", "--password", PASSWORD), "", "No such option"),
     ],
 )
-def test_what_is_no_user(fencepost: Commands, args: tuple[str, ...], stdin: str, says: str) -> None:
+def test_user_add_rejects_bad_arguments_without_echoing_the_password(
+    fencepost: Commands, args: tuple[str, ...], stdin: str, says: str
+) -> None:
     stderr = fencepost.run("user", "add", *args, stdin=stdin, status=2).stderr
     assert says in stderr
     assert PASSWORD not in stderr
@@ -97,7 +99,9 @@ def test_a_token_is_listed_and_revoked_by_name_or_id(fencepost: Commands) -> Non
     assert fencepost.run("token", "list").stdout.count("events") == 2
 
 
-def test_a_user_is_looked_at_changed_and_shut_out(fencepost: Commands, db_url: str) -> None:
+def test_user_commands_show_change_log_out_and_disable_a_user(
+    fencepost: Commands, db_url: str
+) -> None:
     for name in ("Dana", "Eve"):
         fencepost.run(
             "user", "add", name, "--role", "admin", "--password-stdin", stdin=f"{PASSWORD}\n"
@@ -122,7 +126,7 @@ def test_a_user_is_looked_at_changed_and_shut_out(fencepost: Commands, db_url: s
     assert "no user named" in fencepost.run("user", "show", "nobody", status=1).stderr
 
 
-def test_a_name_revokes_the_tokens_of_one_tenant_at_most(fencepost: Commands) -> None:
+def test_revoking_a_token_name_that_tenants_share_needs_a_tenant(fencepost: Commands) -> None:
     create = ("token", "create", "ci", "--role", "operator", "--tenant")
     for tenant in ("acme", "globex"):
         assert fencepost.json(*create, tenant)["tenant"] == tenant
@@ -133,7 +137,7 @@ def test_a_name_revokes_the_tokens_of_one_tenant_at_most(fencepost: Commands) ->
     assert "acme" not in listed
 
 
-def test_revoking_lists_what_the_token_made(fencepost: Commands, db_url: str) -> None:
+def test_revoking_a_token_lists_the_tokens_it_created(fencepost: Commands, db_url: str) -> None:
     text = fencepost.json("token", "create", "ci", "--role", "admin")["token"]
     with psycopg.connect(db_url) as conn:
         conn.execute("SET ROLE fencepost_dashboard")
@@ -149,7 +153,7 @@ def test_a_customers_token_needs_a_tenant(fencepost: Commands) -> None:
     assert "needs a tenant" in fencepost.run(*create, status=2).stderr
 
 
-def test_a_tenants_token_is_not_taken_for_its_namesake(fencepost: Commands) -> None:
+def test_revoking_spares_another_tenants_token_with_a_matching_name(fencepost: Commands) -> None:
     create = ("token", "create", "--role", "viewer")
     bound = fencepost.json(*create, "bound", "--tenant", "acme")["id"]
     fencepost.run(*create, "ci")

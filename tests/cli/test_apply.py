@@ -290,7 +290,7 @@ def test_prune_keeps_other_sections_and_other_customers(apply, fencepost):
     fencepost.run("event-type", "show", "a.b", status=1)
 
 
-def test_prune_opens_no_private_type(apply, fencepost):
+def test_prune_refuses_to_remove_a_private_event_type(apply, fencepost):
     apply("event_types: [{name: a.b}]")
     fencepost.run("event-type", "update", "a.b", "--feature", "beta")
     assert "would open its events" in apply("event_types: []", "--prune", status=2).stderr
@@ -347,7 +347,7 @@ def test_all_problems_are_named_by_line_and_nothing_is_applied(apply, fencepost,
     assert names(fencepost) == []
 
 
-def test_a_file_that_is_not_a_configuration_gets_its_line(apply):
+def test_malformed_file_is_rejected_with_its_cause_and_line(apply):
     laughs = "x-0: &a0 [lol]\n" + "".join(
         f"x-{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30)
     )
@@ -367,7 +367,7 @@ def test_a_file_that_is_not_a_configuration_gets_its_line(apply):
         assert part in apply(text, "--prune", status=2).stderr
 
 
-def test_what_the_database_refuses_undoes_the_rest(apply, fencepost):
+def test_entry_that_conflicts_with_stored_data_rolls_back_the_apply(apply, fencepost):
     apply(listing(f"name: old, signature_scheme: stripe, secret: {'x' * 30}"))
     assert ":3: old: " in apply(listing("name: new", "name: old"), status=2).stderr
     assert names(fencepost) == ["old"]
@@ -385,7 +385,7 @@ def run_command(environ, db_url, path):
     return done.stdout.splitlines()[-1], time.monotonic() - began
 
 
-def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
+def test_concurrent_applies_are_serialised_by_a_lock(environ, db_url, db, tmp_path):
     (path := tmp_path / "webhooks.yaml").write_text(listing("name: a"))
     waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
     waiting += " AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
@@ -397,7 +397,7 @@ def test_concurrent_runs_take_turns(environ, db_url, db, tmp_path):
         assert sorted(run.result()[0][:7] for run in runs) == ["0 added", "1 added"]
 
 
-def test_500_subscriptions_twice(environ, db_url, db, tmp_path):
+def test_reapplying_500_subscriptions_writes_nothing(environ, db_url, db, tmp_path):
     items = [
         f"name: s{n}, tenant: t{n % 50}, headers: {{X-Key: k{n}}}"
         + (f", filter: payload.total > {n}" if n % 5 == 0 else "")
@@ -422,7 +422,7 @@ def test_the_file_in_the_reference_applies(apply, monkeypatch, tmp_path):
     assert "to add" in apply(text, "--dry-run").stdout
 
 
-def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencepost, records):
+def test_exported_subscriptions_that_share_a_name_are_matched_by_id(fencepost, records):
     first, second = (records.subscription("hook", url=f"https://a.example/{n}") for n in (1, 2))
     exported = yaml.safe_load(fencepost.run("export").stdout)
     assert "2 unchanged" in fencepost.run("apply", "-f", "-", stdin=json.dumps(exported)).stdout
@@ -434,7 +434,7 @@ def test_an_export_with_namesakes_applies_and_each_entry_keeps_to_its_own(fencep
     assert set(records.conn.execute(rows)) == {(first.id, None, True), (second.id, 3, False)}
 
 
-def test_namesakes_from_another_installation_are_added_once(fencepost):
+def test_subscriptions_with_one_name_and_unknown_ids_are_added_once(fencepost):
     entries = [{"name": "hook", "id": str(n), "url": f"https://a.example/{n}"} for n in (1, 2)]
     for printed in ("2 added", "2 unchanged"):
         file = json.dumps({"subscriptions": entries})

@@ -1,4 +1,4 @@
-"""``fencepost bench``: a small one, with real programs, finds every figure that is promised."""
+"""Short runs of ``fencepost bench``, with real processes, report every documented figure."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def bench(environ: Environ) -> Commands:
-    """On a server of its own."""
+    """Commands without a database URL, so the benchmark starts its own server."""
     return Commands(environ, None)
 
 
-def test_a_small_one_has_all_figures_and_breaks_nothing(bench: Commands) -> None:
+def test_short_run_reports_all_figures_and_breaks_no_invariant(bench: Commands) -> None:
     result = bench.run(
         "bench", "--deliveries", "200", "--seconds", "0.5", "--failing", "0.1", "--json"
     )
@@ -33,7 +33,7 @@ def test_a_small_one_has_all_figures_and_breaks_nothing(bench: Commands) -> None
     assert 0 < waits["p50"] <= waits["p95"] <= waits["p99"]
     assert found["memory_mb"].keys() == {str(share) for share in range(10, 101, 10)}
     assert found["invariants"] == {}
-    assert found["receiver_cpu_us"] >= 0, "so few cost it less than a tick"
+    assert found["receiver_cpu_us"] >= 0, "so few requests may take under one CPU tick"
     assert found["server"]["fsync"] == "on"
     assert found["parameters"]["deliveries"] == 200
     told = [line.split()[1] for line in found["timeline"]]
@@ -43,7 +43,7 @@ def test_a_small_one_has_all_figures_and_breaks_nothing(bench: Commands) -> None
     assert "requests/s when alone" in result.stderr
 
 
-def test_on_a_server_that_is_set_it_has_a_database_of_its_own(
+def test_bench_uses_a_temporary_database_on_a_configured_server(
     environ: Environ, superuser_url: str
 ) -> None:
     fencepost = Commands(environ, superuser_url)
@@ -55,7 +55,7 @@ def test_on_a_server_that_is_set_it_has_a_database_of_its_own(
         assert conn.execute("SELECT count(*) FROM webhook_events").fetchone() == (0,)
 
 
-def test_a_part_alone_leaves_the_others_out(bench: Commands) -> None:
+def test_part_option_runs_only_the_chosen_part(bench: Commands) -> None:
     options = ("--subscriptions", "3", "--hanging", "0.5", "--backlog", "100", "--sleeping")
     steady = ("--part", "steady", "--rate", "100", "--seconds", "0.5")
     result = bench.run("bench", *steady, *options, "--json", deadline_seconds=2, connect_seconds=1)
@@ -151,7 +151,7 @@ def test_the_outage_part_follows_a_dead_endpoint_for_three_days(bench):
         (("--transport", "pigeon"), "pigeon"),
     ],
 )
-def test_what_makes_no_sense_is_wrong_usage(
+def test_invalid_option_combinations_are_usage_errors(
     bench: Commands, options: tuple[str, ...], says: str
 ) -> None:
     assert says in bench.run("bench", *options, status=2).stderr

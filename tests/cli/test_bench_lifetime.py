@@ -1,4 +1,4 @@
-"""``fencepost bench --part lifetime``, its delay, and that it keeps to a database of its own."""
+"""``fencepost bench --part lifetime``: its costs, its database delay and its own database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.commands import Commands
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_each_stage_has_its_costs(environ, tmp_path):
+def test_lifetime_part_reports_the_costs_of_each_stage(environ, tmp_path):
     path = tmp_path / "events.ndjson"
     path.write_text(json.dumps({"lines": list(range(1000))}))
     options = ("--tenants=2", "--deliveries=40", "--keys=sorted", "--database-delay=1")
@@ -25,14 +25,14 @@ def test_each_stage_has_its_costs(environ, tmp_path):
     costs = found["costs"]
     assert 4900 < found["payload_bytes"] < 5000
     assert min(costs[name]["total"] for name in ("worker_cpu_ms", "wal_kb")) > 0
-    assert "expiry" in costs["postgres_cpu_ms"], "so few may cost less than a tick"
+    assert "expiry" in costs["postgres_cpu_ms"], "so few events may take under one CPU tick"
     assert costs["disk_kb"]["fan-out"] > 1
     if int(found["postgresql"][:2]) >= 18:
         for stage in ("publishing", "fan-out", "sending", "expiry"):
             assert costs["wal_kb"][stage] > 0, stage
 
 
-def test_the_delay_lengthens_each_round_trip(db_url):
+def test_database_delay_lengthens_a_round_trip(db_url):
     with delayed_url(db_url, 20) as url, psycopg.connect(url, autocommit=True) as conn:
         began = time.monotonic()
         assert conn.execute("SELECT %s::text", ["a" * 200_000]).fetchone() == ("a" * 200_000,)
@@ -58,5 +58,5 @@ def test_a_pooler_that_leads_to_the_users_database_is_refused(environ, superuser
         ("--part=lifetime --payloads=/dev/null", "no payloads"),
     ],
 )
-def test_options_that_do_not_fit_are_wrong_usage(environ, options, says):
+def test_invalid_lifetime_options_are_usage_errors(environ, options, says):
     assert says in Commands(environ, None).run("bench", *options.split(), status=2).stderr

@@ -1,4 +1,7 @@
-"""This compares rates from different moments, so it runs without other tests beside it."""
+"""The benchmark's receiver is fast enough not to limit the result.
+
+The test compares rates from different moments, so no other test runs beside it.
+"""
 
 import json
 
@@ -8,7 +11,7 @@ from support.commands import Commands
 
 
 @pytest.mark.slow
-def test_the_benchmarks_receiver_is_not_its_limit(environ):
+def test_benchmark_receiver_is_not_the_bottleneck(environ):
     result = Commands(environ, None).run(
         "bench", "--deliveries", "200", "--seconds", "0.5", "--failing", "0.1", "--json"
     )

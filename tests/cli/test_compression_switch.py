@@ -24,7 +24,7 @@ def commands(environ, db_url):
     return Commands(environ, db_url)
 
 
-def test_it_waits_for_old_workers_and_then_keeps_them_out(commands, db_url):
+def test_compression_on_needs_old_workers_gone_and_then_blocks_them(commands, db_url):
     assert commands.json("compression", "show") == {"on": True}
     as_if_upgraded(db_url)
     with connect(db_url, role="owner") as owner:
@@ -46,7 +46,7 @@ def test_it_waits_for_old_workers_and_then_keeps_them_out(commands, db_url):
 
 
 @pytest.mark.slow
-def test_the_doctor_suggests_it_until_somebody_chooses(commands, db_url):
+def test_doctor_suggests_compression_until_it_is_set(commands, db_url):
     as_if_upgraded(db_url)
     commands.run("migrate")
     assert "fencepost compression on" in "".join(findings(commands))

@@ -72,7 +72,7 @@ def test_every_field_is_read_back(section, data):
 @example("$${")
 @example("a\n\n")
 @example("\n")
-def test_a_text_is_read_back_from_any_place(text):
+def test_any_text_is_read_back_from_nested_fields_and_keys(text):
     by_name = dict.fromkeys((text, "schema", "example"), text)
     subscription = {"header_templates": (text,), "oauth2": {"parameters": by_name}}
     assert_read_back(
@@ -91,6 +91,6 @@ def test_a_long_section_is_read_back():
 
 
 @given(TEXT.filter(bool))
-def test_what_an_import_left_out_keeps_its_name(text):
+def test_name_and_tenant_of_a_not_imported_entry_are_read_back(text):
     file = written_and_read({NOT_IMPORTED_SECTION: [{"name": text, "tenant": text}]})
     assert file.not_imported == {(text, text)}

@@ -1,4 +1,4 @@
-"""The embedded database has a port for other drivers, which only its owner can use."""
+"""``fencepost database-url``, and the embedded database's password-protected TCP port."""
 
 import socket
 import stat
@@ -36,7 +36,7 @@ def test_the_port_needs_the_password_and_moves_only_when_it_is_taken(environ, se
     assert stopped.stdout.strip() != url
 
 
-def test_another_database_s_url_is_printed_as_it_is_or_for_jdbc(environ):
+def test_configured_url_is_printed_unchanged_or_as_jdbc(environ):
     fencepost = Commands(environ, url := "postgresql://me:a%26b@db.example/shop?sslmode=require")
     assert fencepost.run("database-url").stdout == f"{url}\n"
     jdbc = "jdbc:postgresql://db.example:5432/shop?user=me&password=a%26b&sslmode=require\n"

@@ -14,7 +14,9 @@ from support.records import Records
 NOBODY = uuid.UUID(int=7)
 
 
-def test_show_tells_the_story_line_by_line(fencepost: Commands, records: Records) -> None:
+def test_show_prints_one_timeline_line_per_transition(
+    fencepost: Commands, records: Records
+) -> None:
     (found,) = records.deliveries(records.subscription("shop").id)
     records.send(found, 503)
     records.send(found, 200, "worker-b")
@@ -37,7 +39,7 @@ def test_show_tells_the_story_line_by_line(fencepost: Commands, records: Records
     assert "- Attempt 1 ended with HTTP 503." in printed
 
 
-def test_show_tells_of_a_worker_that_was_fenced_out(fencepost: Commands, records: Records) -> None:
+def test_show_reports_a_fenced_write(fencepost: Commands, records: Records) -> None:
     (found,) = records.deliveries(records.subscription().id)
     lease = records.claim(found)
     records.attempt(lease)
@@ -67,7 +69,7 @@ def test_show_takes_the_id_of_an_event_that_has_one_delivery(
     assert f"fencepost event show {event}" in refused.stderr
 
 
-def test_a_list_goes_on_page_by_page(fencepost: Commands, records: Records) -> None:
+def test_list_pages_forwards_and_backwards_by_cursor(fencepost: Commands, records: Records) -> None:
     ids = records.deliveries(records.subscription().id, 5)
     newest_first = sorted(map(str, ids), reverse=True)
     first = fencepost.json("delivery", "list", "--limit", 2)
@@ -82,7 +84,9 @@ def test_a_list_goes_on_page_by_page(fencepost: Commands, records: Records) -> N
     assert "--after" in plain.stderr
 
 
-def test_filters_choose(fencepost: Commands, records: Records) -> None:
+def test_list_filters_by_subscription_state_error_type_and_time(
+    fencepost: Commands, records: Records
+) -> None:
     shop, other = records.subscription("shop"), records.subscription("other")
     (failed, waiting), _ = records.deliveries(shop.id, 2), records.deliveries(other.id)
     records.send(failed, 503)
@@ -115,13 +119,15 @@ def test_filters_choose(fencepost: Commands, records: Records) -> None:
         (("show", "12"), 2, "not a valid UUID"),
     ],
 )
-def test_what_is_wrong_or_not_there(
+def test_bad_arguments_exit_with_2_and_unknown_records_with_1(
     fencepost: Commands, args: tuple[object, ...], status: int, says: str
 ) -> None:
     assert says in fencepost.run("delivery", *args, status=status).stderr
 
 
-def test_replay_and_discard(fencepost: Commands, records: Records) -> None:
+def test_replay_and_discard_change_the_state_and_are_audited(
+    fencepost: Commands, records: Records
+) -> None:
     (found,) = records.deliveries(records.subscription().id)
     assert "nothing to replay yet" in fencepost.run("delivery", "replay", found, status=1).stderr
     records.send(found, 404)
@@ -139,7 +145,7 @@ def test_replay_and_discard(fencepost: Commands, records: Records) -> None:
     assert [actor.split()[0] for actor in actors] == ["cli"]
 
 
-def test_an_event_shows_what_became_of_it(fencepost: Commands, records: Records) -> None:
+def test_event_show_lists_the_events_deliveries(fencepost: Commands, records: Records) -> None:
     (found,) = records.deliveries(records.subscription("shop").id)
     event_id = records.value("SELECT event_id FROM webhook_deliveries")
     as_json = fencepost.json("event", "show", event_id)
@@ -150,7 +156,9 @@ def test_an_event_shows_what_became_of_it(fencepost: Commands, records: Records)
     assert "no event" in fencepost.run("event", "show", NOBODY, status=1).stderr
 
 
-def test_stats_count_a_window(fencepost: Commands, records: Records) -> None:
+def test_stats_counts_the_deliveries_in_a_time_window(
+    fencepost: Commands, records: Records
+) -> None:
     shop = records.subscription("shop")
     good, bad = records.deliveries(shop.id, 2)
     records.send(good, 200)
@@ -165,10 +173,10 @@ def test_stats_count_a_window(fencepost: Commands, records: Records) -> None:
     assert "--tenant" in fencepost.run("stats", "--tenant", "", status=2).stderr
 
 
-def test_an_event_is_erased_once_it_was_said_twice(fencepost: Commands, records: Records) -> None:
+def test_event_erase_needs_confirmation(fencepost: Commands, records: Records) -> None:
     (delivery,) = records.deliveries(records.subscription().id)
     event = fencepost.json("delivery", "show", delivery)["event_id"]
-    fencepost.run("event", "erase", event, status=2, one_line=False)  # nobody to ask
+    fencepost.run("event", "erase", event, status=2, one_line=False)  # no terminal to ask on
     erased = fencepost.json("event", "erase", event, "--yes", "--reason", "asked to")
     assert erased["erased_at"]
     assert "payload erased" in fencepost.run("event", "show", event).stdout

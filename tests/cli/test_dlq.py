@@ -1,4 +1,4 @@
-"""``fencepost dlq``: nothing happens to many before somebody has said how many."""
+"""``fencepost dlq``: listing dead letters, and bulk replays and discards with confirmation."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, records: Reco
     for action in ("replay", "discard"):
         found = fencepost.json("dlq", action, "--dry-run")
         assert (found["matched"], found["eligible"]) == (3, 3)
-        assert found.keys().isdisjoint({"id", "state", "expires_at"}), "there is no such draft"
+        assert found.keys().isdisjoint({"id", "state", "expires_at"}), "a dry run saves no draft"
         assert "dry run" in fencepost.run("dlq", action, "--dry-run").stderr
     assert counts(records) == {"DLQ": 3}
     assert records.value("SELECT count(*) FROM webhook_replays") == 0
@@ -68,9 +68,7 @@ def test_a_dry_run_counts_and_changes_nothing(fencepost: Commands, records: Reco
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("worker")
-def test_a_replay_sends_again_what_matches_and_nothing_else(
-    fencepost: Commands, records: Records
-) -> None:
+def test_replay_requeues_only_matching_dead_letters(fencepost: Commands, records: Records) -> None:
     shop, other = records.subscription("shop"), records.subscription("other")
     records.dead(shop.id, 5)
     records.dead(other.id, 2)
@@ -82,7 +80,9 @@ def test_a_replay_sends_again_what_matches_and_nothing_else(
     assert records.value("SELECT reason FROM webhook_replays") == "mended"
 
 
-def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, records: Records) -> None:
+def test_dry_run_says_why_dead_letters_are_not_eligible(
+    fencepost: Commands, records: Records
+) -> None:
     records.dead(records.subscription("shop").id, 2)
     records.conn.execute("UPDATE webhook_subscriptions SET removed_at = fencepost_now()")
     done = fencepost.run("dlq", "replay", "--dry-run", "--newest-first")
@@ -92,7 +92,7 @@ def test_a_dry_run_says_why_some_cannot_be_sent(fencepost: Commands, records: Re
 
 
 @pytest.mark.slow
-def test_one_that_pauses_itself_ends_the_watching_and_says_why(
+def test_command_exits_with_the_reason_when_the_replay_pauses_itself(
     fencepost: Commands, records: Records
 ) -> None:
     records.dead(records.subscription("shop").id, 1)
@@ -141,7 +141,9 @@ def test_ctrl_c_says_what_continues_and_how_to_stop_it(
     assert ways[action] in said
 
 
-def test_watching_reports_what_others_do_to_the_replay(fencepost, records, monkeypatch):
+def test_replay_command_reports_a_concurrent_pause_resume_and_cancel(
+    fencepost, records, monkeypatch
+):
     def meanwhile(db, action):
         operations.bulk.change_action_state(db, type(action), action.id, next(verbs))
 
@@ -166,7 +168,7 @@ def test_a_replay_is_listed_paused_resumed_and_cancelled(fencepost, records):
 
 
 @pytest.mark.slow
-def test_a_list_has_references_if_it_has_the_keys(fencepost, settings, db_url):
+def test_list_shows_references_only_with_the_right_keys(fencepost, settings, db_url):
     with Receiver(400) as receiver, WorkerThread(Worker(settings(db_url))):
         fencepost.run("subscription", "add", "shop", receiver.url)
         fencepost.run("publish", "a", "--data", "{}", "--ref", "order:No.4711")
@@ -184,7 +186,7 @@ def test_an_unknown_tenant_is_pointed_out(fencepost):
 
 
 @pytest.mark.slow
-def test_discarding_keeps_the_letters_and_takes_them_out_of_the_list(
+def test_discarded_dead_letters_are_kept_but_not_listed(
     fencepost: Commands, records: Records
 ) -> None:
     records.dead(records.subscription("shop").id, 1200)
@@ -196,7 +198,7 @@ def test_discarding_keeps_the_letters_and_takes_them_out_of_the_list(
     assert fencepost.json("dlq", "replay", "--dry-run")["matched"] == 1
 
 
-def test_nothing_matches_is_done_at_once(fencepost: Commands) -> None:
+def test_replay_and_discard_succeed_when_nothing_matches(fencepost: Commands) -> None:
     done = fencepost.run("dlq", "replay", "--yes")
     assert "0 dead letters match" in done.stderr
     assert done.stdout == "0 sent again\n"
@@ -204,7 +206,7 @@ def test_nothing_matches_is_done_at_once(fencepost: Commands) -> None:
 
 
 @pytest.mark.parametrize("action", ["replay", "discard"])
-def test_without_a_terminal_it_must_be_told_yes(
+def test_bulk_action_without_a_terminal_needs_the_yes_flag(
     fencepost: Commands, records: Records, action: str
 ) -> None:
     records.dead(records.subscription().id, 1)
@@ -239,7 +241,9 @@ def test_on_a_terminal_the_exact_count_must_be_typed(
     assert (b"nothing was changed" in stderr) is (status == 1)
 
 
-def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, records: Records) -> None:
+def test_list_shows_why_and_when_a_delivery_entered_the_dlq(
+    fencepost: Commands, records: Records
+) -> None:
     (found,) = records.dead(records.subscription().id, 1)
     plain = fencepost.run("dlq", "list").stdout
     assert plain.splitlines()[0].split()[-2:] == ["REASON", "ENTERED"]
@@ -249,7 +253,9 @@ def test_a_list_has_reason_and_moment_of_entry(fencepost: Commands, records: Rec
 
 
 @pytest.mark.slow
-def test_what_comes_in_after_the_count_is_left_alone(fencepost: Commands, records: Records) -> None:
+def test_replay_skips_dead_letters_that_arrive_after_the_draft(
+    fencepost: Commands, records: Records
+) -> None:
     shop = records.subscription("shop")
     records.dead(shop.id, 2)
     records.beat()

@@ -1,4 +1,4 @@
-"""``fencepost doctor`` finds what is wrong and nothing else."""
+"""``fencepost doctor`` reports each problem, and none on a healthy installation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def healthy(owner: Connection[Any]) -> None:
 
 
 @pytest.mark.usefixtures("healthy")
-def test_a_healthy_installation_has_only_good_news(fencepost: Commands) -> None:
+def test_healthy_installation_has_no_unexpected_findings(fencepost: Commands) -> None:
     assert findings(fencepost, allow_networks=None) == []
     found = json.loads(fencepost.run_quietly("doctor", "--json", status=1).stdout)["data"]
     network, tenants, fsync = [finding for finding in found if finding["level"] != "ok"]
@@ -68,7 +68,7 @@ def test_a_worker_of_another_version_is_named(fencepost: Commands, owner: Connec
 
 
 @pytest.mark.usefixtures("healthy")
-def test_traps_in_the_settings(fencepost: Commands) -> None:
+def test_risky_settings_are_warnings(fencepost: Commands) -> None:
     found = findings(fencepost, lease_seconds=5, bind="0.0.0.0:8080", allow_networks="10.0.0.0/8")
     assert [line.split()[:2] for line in found] == [
         ["warning", "lease:"],
@@ -78,14 +78,14 @@ def test_traps_in_the_settings(fencepost: Commands) -> None:
     ]
 
 
-def test_faults_of_the_settings_end_it_there(fencepost: Commands) -> None:
+def test_invalid_settings_are_reported_and_skip_the_other_checks(fencepost: Commands) -> None:
     found = findings(fencepost, bind="x", keys="nonsense")
     assert len(found) == 2
     assert all(line.startswith("problem  settings: FENCEPOST_") for line in found)
 
 
 @pytest.mark.usefixtures("healthy")
-def test_a_guard_that_is_off_is_a_problem_with_its_mend(
+def test_disabled_guard_trigger_is_reported_with_a_working_fix(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     owner.execute("ALTER TABLE webhook_deliveries ENABLE TRIGGER webhook_deliveries_legal_move")
@@ -96,7 +96,9 @@ def test_a_guard_that_is_off_is_a_problem_with_its_mend(
 
 
 @pytest.mark.usefixtures("healthy")
-def test_what_waits_too_long(fencepost: Commands, owner: Connection[Any]) -> None:
+def test_stale_outbox_event_and_long_expired_lease_are_problems(
+    fencepost: Commands, owner: Connection[Any]
+) -> None:
     owner.execute(
         "INSERT INTO webhook_outbox (event_id, payload, created_at)"
         " VALUES (gen_random_uuid(), '', fencepost_now() - interval '5 minutes')"
@@ -114,7 +116,9 @@ def test_what_waits_too_long(fencepost: Commands, owner: Connection[Any]) -> Non
 
 
 @pytest.mark.usefixtures("healthy")
-def test_keys_that_do_not_open_what_is_stored(fencepost: Commands, owner: Connection[Any]) -> None:
+def test_keys_that_cannot_decrypt_stored_data_are_reported(
+    fencepost: Commands, owner: Connection[Any]
+) -> None:
     delivery_id = make_deliveries(owner, make_subscription(owner, name="orders"))[0]
     owner.execute(
         "INSERT INTO webhook_payloads SELECT event_id, 'k-lost', '' FROM webhook_deliveries"
@@ -126,22 +130,24 @@ def test_keys_that_do_not_open_what_is_stored(fencepost: Commands, owner: Connec
     assert any("the URL of subscription orders cannot be decrypted" in line for line in found)
 
 
-def test_a_database_that_is_away_is_the_finding(fencepost: Commands) -> None:
+def test_unreachable_database_is_a_problem(fencepost: Commands) -> None:
     away = Commands(fencepost.environ, "postgresql://nobody@127.0.0.1:9/none")
     assert "problem  database: The database cannot be reached" in findings(away)[-1]
 
 
-def test_an_older_schema_names_the_command(fencepost: Commands, owner: Connection[Any]) -> None:
+def test_outdated_schema_suggests_fencepost_migrate(
+    fencepost: Commands, owner: Connection[Any]
+) -> None:
     owner.execute("UPDATE fencepost_schema_version SET version_num = '0000'")
     assert "run `fencepost migrate`" in findings(fencepost)[-1]
 
 
-def test_no_database_yet(fencepost: Commands) -> None:
+def test_missing_database_suggests_fencepost_up(fencepost: Commands) -> None:
     none = Commands(fencepost.environ, None)
     assert "fencepost up" in findings(none)[-1]
 
 
-def test_secrets_that_others_can_read(tmp_path: Path) -> None:
+def test_world_readable_secret_file_is_a_problem(tmp_path: Path) -> None:
     for name, mode in (("keys", 0o644), ("secret_key", 0o600)):
         (tmp_path / name).touch(mode)
         (tmp_path / name).chmod(mode)
@@ -152,7 +158,7 @@ def test_secrets_that_others_can_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("healthy")
-def test_doors_that_go_by_other_settings(fencepost: Commands) -> None:
+def test_publish_settings_that_differ_from_the_database_are_reported(fencepost: Commands) -> None:
     (found,) = findings(fencepost, allow_networks=None, require_sealed=1)
     assert "FENCEPOST_REQUIRE_SEALED = 0, the settings here 1" in found
     fencepost.run("migrate", require_sealed=1)
@@ -160,14 +166,14 @@ def test_doors_that_go_by_other_settings(fencepost: Commands) -> None:
 
 
 @pytest.mark.usefixtures("healthy")
-def test_a_transaction_that_stays_open(
+def test_long_transaction_and_missing_stats_privilege_are_reported(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "_LONG_TRANSACTION_SECONDS", 0)
     with owner.transaction():
         (found,) = findings(fencepost, allow_networks=None)
     assert "a transaction has been open" in found
-    # Whoever migrated has granted it; only what each of them gave can be taken back.
+    # Each login that migrated has granted this role, and each grant needs its own REVOKE.
     granted = "SELECT DISTINCT grantor::regrole FROM pg_auth_members WHERE roleid = %s::regrole"
     revoke = sql.SQL("REVOKE {} FROM fencepost_worker, fencepost_dashboard GRANTED BY {}")
     right = "pg_read_all_stats"
@@ -179,7 +185,7 @@ def test_a_transaction_that_stays_open(
 
 
 @pytest.mark.usefixtures("healthy")
-def test_a_worker_whose_clock_is_wrong(fencepost: Commands, owner: Connection[Any]) -> None:
+def test_worker_clock_skew_is_reported(fencepost: Commands, owner: Connection[Any]) -> None:
     owner.execute("UPDATE webhook_workers SET clock_ahead = -61")
     (found,) = findings(fencepost, allow_networks=None)
     assert "w-1 and of the database differ by 1 min 01 s" in found

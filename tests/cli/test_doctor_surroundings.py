@@ -1,4 +1,4 @@
-"""``fencepost doctor`` on what lies around: PostgreSQL's upkeep, its standbys, the way out."""
+"""``fencepost doctor`` on bloat, replication slots, replicas, egress and newer schemas."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def owner(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 @pytest.mark.slow
-def test_dead_rows_and_what_they_leave_behind_have_their_mends(
+def test_dead_rows_and_index_bloat_are_reported_with_working_fixes(
     fencepost: Commands,
     owner: Connection[Any],
     superuser_url: str,
@@ -46,7 +46,7 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
         (found,) = findings(fencepost, allow_networks=None)
         assert f"public.webhook_outbox has {ROWS:,} dead rows and 0 live ones" in found
         owner.execute(found.rpartition("then: ")[2])
-        assert findings(fencepost, allow_networks=None) == [found], "the snapshot holds them"
+        assert findings(fencepost, allow_networks=None) == [found], "the snapshot blocks VACUUM"
     owner.execute("SET ROLE fencepost_owner")
     owner.execute("SET search_path = pg_catalog")
     owner.execute(found.rpartition("then: ")[2])
@@ -60,7 +60,7 @@ def test_dead_rows_and_what_they_leave_behind_have_their_mends(
     assert findings(fencepost, allow_networks=None) == []
 
 
-def test_a_slot_that_nobody_reads_is_named(
+def test_unused_replication_slot_is_reported_with_a_working_fix(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checks, "MAX_RETAINED_WAL_BYTES", 0)
@@ -72,7 +72,7 @@ def test_a_slot_that_nobody_reads_is_named(
     assert findings(fencepost, allow_networks=None) == []
 
 
-def test_a_replica_that_is_none_is_named(
+def test_replica_that_is_unreachable_or_no_standby_is_a_warning(
     fencepost: Commands, owner: Connection[Any], db_url: str
 ) -> None:
     del owner
@@ -85,7 +85,7 @@ def test_a_replica_that_is_none_is_named(
 
 
 def fail(conn: Connection[Any], error: str | None, status: int | None = None) -> None:
-    """Let a delivery have ended in this way."""
+    """Create a delivery with this last error and status."""
     (delivery_id,) = make_deliveries(conn, make_subscription(conn, name=f"to {error}"))
     conn.execute(
         "UPDATE webhook_deliveries SET last_error = %s, last_status = %s WHERE id = %s",
@@ -93,7 +93,7 @@ def fail(conn: Connection[Any], error: str | None, status: int | None = None) ->
     )
 
 
-def test_a_way_out_that_is_shut_is_told_from_one_receiver_that_is_down(
+def test_blocked_egress_is_distinguished_from_one_failing_receiver(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     def of_egress() -> list[str]:
@@ -121,7 +121,7 @@ def test_blocked_endpoints_of_tenants_are_reported_with_their_setting(fencepost,
     assert named == ["egress:", "tenants:"]
 
 
-def test_a_newer_schema_that_serves_is_a_warning(
+def test_newer_schema_is_a_warning_if_compatible_and_else_a_problem(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     owner.execute("UPDATE fencepost_schema_version SET version_num = '9999'")

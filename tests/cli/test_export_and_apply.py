@@ -88,12 +88,12 @@ def stored(url, keyring):
         return subs, conn.execute(tenants).fetchall()
 
 
-def test_the_options_with_a_setting_are_those_that_are_tried():
+def test_sample_installations_cover_every_option_with_a_setting():
     declared = {name for name, option in OPTIONS_BY_NAME.items() if option.has_setting}
     assert declared == INSTALLATIONS[-1].keys()
 
 
-def test_every_option_and_pause_arrives(
+def test_every_option_and_pause_survives_export_and_apply(
     fencepost, db_url, environ, settings, fresh_database, endpoint_keyring
 ):
     random = Random(1)
@@ -131,7 +131,7 @@ def test_every_option_and_pause_arrives(
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, 1), (0, 2), (1, 2)])
-def test_other_settings_change_no_endpoint_of_a_file(fencepost, before, after):
+def test_reapplying_under_other_defaults_changes_no_subscription(fencepost, before, after):
     file = """subscriptions:
       - {name: a, url: https://a.example/}
       - {name: b, url: https://b.example/, signature_scheme: stripe}
@@ -147,7 +147,7 @@ def test_a_tenants_pause_changes_only_if_the_file_names_it(fencepost):
     fencepost.run_quietly("apply", "-f", "-", stdin="tenants: [{id: a, paused: soon}]", status=2)
 
 
-def test_export_names_what_does_not_move(fencepost):
+def test_export_warns_that_old_secrets_and_holds_are_not_exported(fencepost):
     id_ = fencepost.json("subscription", "add", "a", "https://a.example/")["id"]
     fencepost.run("subscription", "rotate-secret", "a")
     fencepost.run("hold", "start", "--event-type", "invoice.*", "--reason", "a bad release")

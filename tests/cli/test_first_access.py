@@ -29,7 +29,7 @@ def rows(db):
     return [db.execute(f"SELECT * FROM {table} ORDER BY id").fetchall() for table in tables]
 
 
-def test_a_repeat_undoes_no_change(fencepost, db):
+def test_migrating_again_keeps_changes_to_the_first_admin_and_token(fencepost, db):
     fencepost.run("migrate", **SECRETS)
     assert authenticate_token(db, TOKEN).role == "admin"
     fencepost.run("user", "set-password", "admin", "--password-stdin", stdin="a better password")
@@ -47,7 +47,7 @@ def test_a_repeat_undoes_no_change(fencepost, db):
     assert authenticate_token(db, TOKEN[::-1])
 
 
-def test_concurrent_runs_add_one_of_each(settings, db_url, db, monkeypatch):
+def test_concurrent_runs_add_one_admin_and_one_token(settings, db_url, db, monkeypatch):
     both_found_nothing = threading.Barrier(2, timeout=LIMIT)
     begin = Session.audited_transaction
 
@@ -61,20 +61,20 @@ def test_concurrent_runs_add_one_of_each(settings, db_url, db, monkeypatch):
     assert [len(each) for each in rows(db)] == [1, 1, 2]
 
 
-def test_an_ordinary_token_is_not_a_given_one(fencepost, db):
+def test_generated_api_token_is_rejected_as_the_admin_token_setting(fencepost, db):
     text = fencepost.run("token", "create", "shop", "--role", "viewer").stdout.strip()
     assert authenticate_token(db, text[-43:]) is None
     assert "new secret" in fencepost.run("migrate", status=2, admin_token=text).stderr
 
 
-def test_a_bad_secret_fails_the_release(fencepost):
+def test_migrate_fails_on_a_short_password_or_missing_platform_setting(fencepost):
     short = fencepost.run("migrate", status=2, admin_password="short")
     assert "FENCEPOST_ADMIN_PASSWORD" in short.stderr
     assert "FENCEPOST_KEYS" in fencepost.run("migrate", status=2, platform=1, keys=None).stderr
     assert "FENCEPOST_DASHBOARD_URL" in fencepost.run("migrate", status=2, platform=1).stderr
 
 
-def test_a_release_needs_a_key_until_it_is_rotated(fencepost, db):
+def test_platform_migrate_needs_the_old_key_until_it_is_rotated(fencepost, db):
     old, new = TOKEN, TOKEN[::-1]
     hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
     fencepost.run("migrate", **hosted, endpoint_keys=old)
@@ -90,7 +90,7 @@ def test_a_release_needs_a_key_until_it_is_rotated(fencepost, db):
     fencepost.run("migrate", **hosted, endpoint_keys=new)
 
 
-def test_a_release_names_a_missing_environment_and_a_second_schema(fencepost):
+def test_platform_migrate_reports_missing_environment_and_second_schema(fencepost):
     hosted = {"platform": 1, "dashboard_url": "https://ops.example.com", "environment": "live"}
     assert "another" not in fencepost.run("migrate", **hosted).stderr
     assert '"live"' in fencepost.run("migrate", **hosted | {"environment": None}, status=2).stderr

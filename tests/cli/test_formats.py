@@ -1,4 +1,4 @@
-"""Thirteen products' requests, each checked as that product's source makes them."""
+"""Requests in the webhook formats of thirteen products match what those products send."""
 
 import base64
 import hmac
@@ -100,7 +100,7 @@ COLUMNS = {
 USUAL = ("host", "accept", "content-length", "content-type", "user-agent", "webhook-", "fencepost-")
 
 
-def test_the_page_has_all_thirteen():
+def test_documented_formats_are_the_thirteen_tested_products():
     assert list(FORMATS) == list(EXPECTED)
 
 

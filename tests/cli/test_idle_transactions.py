@@ -37,7 +37,9 @@ def idle_during(superuser_url, monkeypatch):
         yield watch
 
 
-def test_the_demo_generates_and_checks_first(idle_during, settings, db_url, monkeypatch):
+def test_demo_seeding_does_slow_work_outside_transactions(
+    idle_during, settings, db_url, monkeypatch
+):
     monkeypatch.setattr(history, "HISTORY_DURATION", timedelta(minutes=3))
     generating = idle_during(history, "seal_refs")
     checking = idle_during(Sandbox, "run_within_time_budget")
@@ -46,7 +48,7 @@ def test_the_demo_generates_and_checks_first(idle_during, settings, db_url, monk
     assert (generating, checking) == ({0}, {0})
 
 
-def test_apply_checks_expressions_first(idle_during, fencepost, tmp_path):
+def test_apply_checks_expressions_outside_its_transaction(idle_during, fencepost, tmp_path):
     file = tmp_path / "webhooks.yaml"
     file.write_text("subscriptions: [{name: a, url: 'http://127.0.0.1:8999/', filter: payload.a}]")
     checking = idle_during(Sandbox, "run_within_time_budget")

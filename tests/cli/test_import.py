@@ -1,4 +1,4 @@
-"""``fencepost import``: what moves behaves as before, and what does not is listed."""
+"""``fencepost import``: imported endpoints behave as before, and the rest are listed."""
 
 import base64
 import re
@@ -62,7 +62,7 @@ def from_csv(fencepost, tmp_path):
 
 
 @pytest.mark.parametrize(("generation", "is_open_source"), [(1, True), (2, False)])
-def test_svix_moves_over_pages_and_429s(
+def test_svix_import_follows_pagination_and_retries_failed_requests(
     from_svix, fencepost, records, endpoint_keyring, tmp_path, generation, is_open_source
 ):
     with FakeSvix(generation, page=2, is_open_source=is_open_source) as svix:
@@ -117,7 +117,7 @@ def test_svix_moves_over_pages_and_429s(
     )
 
 
-def test_what_would_behave_differently_is_left_out_and_listed(from_svix, written, fencepost):
+def test_unsupported_svix_entries_are_left_out_and_listed(from_svix, written, fencepost):
     reasons = {
         "--channels-as-refs": {"channels": ["eu"]},
         "hides the values of its headers Authorization": {"headers": {"Authorization": "x"}},
@@ -158,7 +158,7 @@ def test_a_server_that_fails_half_way_leaves_no_file(from_svix, tmp_path, status
     assert [each.name for each in tmp_path.iterdir()] == ["token"]
 
 
-def test_what_is_deleted_during_the_import_is_not_imported(from_svix, written):
+def test_svix_endpoint_deleted_during_the_import_is_skipped(from_svix, written):
     with FakeSvix() as svix:
         for name in "abc":
             svix.endpoint(svix.app(name), URL)
@@ -196,7 +196,7 @@ def test_channels_become_references(from_svix, fencepost, records, settings, db_
     assert sorted(each.body for each in receiver.requests) == [b"0", b"1", b"9"]
 
 
-# A table
+# CSV and other tables
 
 PLAIN = f"""tenant,url,secret,event_types
 007,{URL},hush é,"invoice.paid,order.*"
@@ -227,7 +227,7 @@ SAVED = {
 
 
 @pytest.mark.parametrize("how", SAVED)
-def test_a_table_means_the_same_however_it_was_saved(from_csv, written, how):
+def test_every_table_file_format_imports_the_same_rows(from_csv, written, how):
     from_csv(SAVED[how])
     rows = [
         (one["tenant"], one["url"], one["secret"], one.get("event_types"))
@@ -314,13 +314,13 @@ def test_a_row_that_is_unclear_is_left_out_with_its_line(from_csv, written, row,
         "a_b\norders/create",
     ],
 )
-def test_a_structured_cell_is_read_as_it_was_meant(from_csv, written, cell):
+def test_event_types_cell_is_parsed_in_each_list_and_map_syntax(from_csv, written, cell):
     quoted = cell.replace('"', '""')
     from_csv(f'tenant,url,secret,events\na,{URL},hush,"{quoted}"\n')
     assert written()["subscriptions"][0]["event_types"] == ["a_b", "orders/create"]
 
 
-def test_a_column_that_is_not_understood_leaves_out_its_rows_until_it_is_ignored(from_csv, written):
+def test_unknown_column_leaves_its_rows_out_until_it_is_ignored(from_csv, written):
     table = f"""id,team_id,url,secret,events,deactivated_at,headers,created_at
 1,7,{URL},hush,a,2026-01-05 10:00:00,,2025-01-01
 2,8,{URL},hush,a,,"{{""X-Api-Key"": ""k1""}}",2025-01-01
@@ -336,7 +336,7 @@ def test_a_header_that_is_null_leaves_its_row_out(from_csv):
     assert "its headers are not names with text" in from_csv(table, status=3)
 
 
-def test_what_psql_may_have_changed_to_align_it_is_left_out(from_csv, written):
+def test_rows_that_psql_alignment_may_have_altered_are_left_out(from_csv, written):
     table = f""" tenant | url   | secret    | events
 --------+-------+-----------+--------
  quoted | {URL} | "q" s+    | ---   +
@@ -354,12 +354,12 @@ def test_what_psql_may_have_changed_to_align_it_is_left_out(from_csv, written):
     assert [one["tenant"] for one in written()["x-left-out"]] == ["lead", "tab", "return", "lines"]
 
 
-def test_a_blank_can_be_what_keeps_an_endpoint_from_events(from_csv, written):
+def test_row_with_a_blank_verified_at_column_is_left_out(from_csv, written):
     from_csv(f"tenant,url,secret,events,verified_at\na,{URL},hush,a,\n", status=3)
     assert "subscriptions" not in written()
 
 
-def test_a_file_of_into_outfile_is_read_with_its_escapes(from_csv, written):
+def test_mysql_into_outfile_escapes_are_decoded(from_csv, written):
     from_csv(
         '"tenant","url","secret","events","headers"\n'
         rf'"1001","{URL}","hush\\\"","[\"orders\\/create\"]",\N'
@@ -393,7 +393,7 @@ def test_a_secret_that_does_not_fit_its_scheme_is_named(from_csv):
     assert "must be base64" in from_csv(PLAIN, status=3, signature_scheme="standard")
 
 
-def test_options_say_what_the_table_does_not(
+def test_options_supply_the_tenant_column_secret_and_event_types(
     from_csv, fencepost, tmp_path, records, endpoint_keyring
 ):
     (tmp_path / "secret").write_text("hush\n")
@@ -410,7 +410,7 @@ def test_options_say_what_the_table_does_not(
     assert "pass --force" in fencepost.run("import", "csv", "t.csv", status=2).stderr
 
 
-def test_another_import_finds_the_same_subscriptions(from_csv, fencepost):
+def test_reimport_matches_existing_subscriptions(from_csv, fencepost):
     def imported(paths, *flags, key="hush"):
         rows = "".join(f"acme,{URL}/{path},{key}-{path},*\n" for path in paths)
         from_csv(f"tenant,url,secret,event_types\n{rows}", "--force")
@@ -430,7 +430,7 @@ def test_another_import_pauses_and_resumes_as_the_table_says(from_csv, fencepost
 
 
 @pytest.mark.parametrize("cell", ["hush ", "  hush", '" hush "'])
-def test_a_secret_with_a_space_is_moved_by_hand_and_never_pruned(
+def test_row_with_a_space_padded_secret_is_left_out_and_not_pruned(
     from_csv, written, fencepost, cell
 ):
     table = f"tenant,url,secret,events\n7,{URL},hush,*\n7,{URL}/2,{cell},*\n"
@@ -451,13 +451,13 @@ def test_pruning_spares_the_types_and_limits_that_were_left_out(fencepost):
 
 
 @pytest.mark.parametrize(("text", "warns"), [("hush \n", True), ("hush\r\n", False)])
-def test_a_secrets_file_is_not_trimmed_in_silence(from_csv, tmp_path, text, warns):
+def test_trimming_spaces_from_a_secret_file_prints_a_warning(from_csv, tmp_path, text, warns):
     (tmp_path / "secret").write_text(text)
     said = from_csv(f"tenant,url,events\na,{URL},*\n", "--secret-file=secret")
     assert ("drops the spaces" in said) == warns
 
 
-def test_the_standard_signature_goes_beside_any_scheme(from_csv, written):
+def test_standard_signature_setting_applies_beside_another_scheme(from_csv, written):
     table = f"tenant,url,secret,event_types\nacme,{URL},hush,*\n"
     from_csv(table, "--signature-scheme", "shopify", standard_signature=1)
     assert written()["subscriptions"][0]["standard_signature"] is True

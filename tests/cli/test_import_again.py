@@ -1,4 +1,4 @@
-"""Another import finds the subscriptions of the first, whatever has changed in the old sender."""
+"""A repeated import matches the existing subscriptions, also after changes in the old sender."""
 
 import itertools
 
@@ -60,7 +60,7 @@ def test_importing_again_in_any_order_changes_nothing(imported, ids, cells, data
     assert said.startswith("0 added, 0 updated, 0 removed")
 
 
-def test_a_subscription_follows_its_id_to_another_url_and_secret(imported, stored):
+def test_row_with_a_known_id_updates_the_subscriptions_url_and_secret(imported, stored):
     imported([ONE, TWIN])
     before = stored()
     rows = [TWIN, "1,acme,https://b.example/in,new,a"]
@@ -76,13 +76,13 @@ def test_a_new_id_does_not_inherit_from_a_deleted_endpoint(imported):
     assert "1 added, 0 updated, 1 removed" in imported([TWIN], "--prune")
 
 
-def test_a_second_table_with_the_same_url_and_secret_adds(imported, stored):
+def test_new_id_with_a_known_url_and_secret_adds_a_subscription(imported, stored):
     imported([ONE])
     imported([f"b1,acme,{URL}/in,one,b"])
     assert stored().keys() == set("ab")
 
 
-def test_the_plan_doubts_a_new_url_and_a_new_tenant(imported, fencepost):
+def test_plan_warns_when_a_known_id_has_a_new_url_or_tenant(imported, fencepost):
     imported([ONE])
     assert "another table's" in imported([f"1,acme,{URL}/x,one,a"])
     table = f"{HEADINGS}\n1,globex,{URL}/x,one,a"
@@ -91,7 +91,7 @@ def test_the_plan_doubts_a_new_url_and_a_new_tenant(imported, fencepost):
 
 
 @pytest.mark.parametrize("step", [1, -1])
-def test_a_merged_row_that_is_disabled_leaves_the_subscription_to_the_other(imported, stored, step):
+def test_disabling_a_merged_row_keeps_the_subscription_for_the_other_row(imported, stored, step):
     rows = [f"{ONE},t", f"2,acme,{URL}/in,one,b,t"]
     imported(rows, headings=f"{HEADINGS},active")
     before = stored()
@@ -99,7 +99,7 @@ def test_a_merged_row_that_is_disabled_leaves_the_subscription_to_the_other(impo
     assert stored()["b"] == before["ab"]
 
 
-def test_a_cleared_method_becomes_the_installations(fencepost, records):
+def test_cleared_http_method_resets_to_the_installations_default(fencepost, records):
     for method in ("PATCH", ""):
         table = f"{HEADINGS},method\n{ONE},{method}"
         file = fencepost.run_quietly(*IMPORT, "-", "-o-", stdin=table, http_method="PUT").stdout
@@ -107,7 +107,7 @@ def test_a_cleared_method_becomes_the_installations(fencepost, records):
     assert records.value("SELECT http_method FROM webhook_subscriptions") == "PUT"
 
 
-def test_the_plan_names_what_it_takes_over_and_what_it_spares_in_doubt(imported, fencepost):
+def test_plan_names_adopted_subscriptions_and_those_it_does_not_prune(imported, fencepost):
     common = f"tenant: acme, url: '{URL}/in', signature_scheme: github"
     entries = f"{{name: pilot, secret: one, {common}}}, {{name: ERP 3f9a1c, {common}}}"
     fencepost.run("apply", "-f-", stdin=f"subscriptions: [{entries}]")
@@ -123,7 +123,7 @@ def test_pruning_with_an_import_spares_the_tenants_settings(fencepost):
     fencepost.run("apply", "-f-", "--exit-code", stdin=ours)
 
 
-def test_a_deleted_row_is_left_out_without_its_live_twin(imported, stored):
+def test_deleted_row_is_left_out_but_a_live_row_with_its_url_is_kept(imported, stored):
     twin = f"2,acme,{URL}/in,one,b"
     imported([ONE, twin])
     before = stored()
@@ -131,7 +131,7 @@ def test_a_deleted_row_is_left_out_without_its_live_twin(imported, stored):
     assert stored() == {"b": before["ab"]}
 
 
-def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
+def test_merged_subscription_is_kept_when_one_row_changes_its_url(imported, stored):
     second = TWIN.replace("two", "one")
     imported([ONE, second])
     before = stored()
@@ -139,7 +139,9 @@ def test_merged_rows_keep_their_subscription_when_one_leaves(imported, stored):
     assert stored()["b"] == before["ab"]
 
 
-def test_what_version_0_5_imported_is_adopted(imported, stored, environ, db_url, tmp_path):
+def test_subscriptions_imported_by_version_0_5_are_adopted(
+    imported, stored, environ, db_url, tmp_path
+):
     typed = "https://A.example"  # which is stored in lower case
     merged = [f"3,acme,{URL}/rows,three,c", f"4,acme,{URL}/rows,three,d"]
     rows = [ONE, TWIN, *merged, f"5,acme,{typed}/old,five,e", f"6,acme,{typed}/gone,six,f"]
@@ -157,7 +159,7 @@ def test_what_version_0_5_imported_is_adopted(imported, stored, environ, db_url,
     assert stored() | {"f": before["f"]} == before
 
 
-def test_pruning_spares_what_was_not_imported_or_is_left_out(imported, stored, fencepost):
+def test_prune_spares_manually_added_subscriptions_and_left_out_rows(imported, stored, fencepost):
     for tenant, type_ in (("'*'", "x"), ("null", "y"), ("acme", "z")):
         entry = f"name: sync 202601, tenant: {tenant}, url: '{URL}/in', event_types: {type_}"
         fencepost.run("apply", "-f-", stdin=f"subscriptions: [{{{entry}}}]")
@@ -166,7 +168,7 @@ def test_pruning_spares_what_was_not_imported_or_is_left_out(imported, stored, f
     assert stored().keys() == set("abxyz")
 
 
-def test_the_ids_survive_export_and_apply(imported, stored, fencepost):
+def test_import_ids_survive_export_and_apply(imported, stored, fencepost):
     imported([ONE, TWIN])
     key = fencepost.run("keys", "public").stdout.strip()
     file = fencepost.run("export", "--seal-for", key).stdout

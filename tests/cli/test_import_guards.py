@@ -1,4 +1,4 @@
-"""An import waives only what was named, and its parsers have only the limits that we state."""
+"""``fencepost import`` on ambiguous, malformed and oversized input."""
 
 import tracemalloc
 
@@ -41,7 +41,7 @@ def from_csv(fencepost):
         ("headers=", "custom_headers", "{X-A: b}"),
     ],
 )
-def test_naming_a_column_waives_no_other(from_csv, named, other, value):
+def test_mapping_one_column_does_not_ignore_other_unknown_columns(from_csv, named, other, value):
     table = f"{HEADINGS},status,{other}\n{ROW},1,{value}\n"
     assert f"the column {other!r}" in from_csv(table, "--column", named, status=3).stderr
 
@@ -57,7 +57,7 @@ def test_an_id_that_cannot_tell_endpoints_apart_leaves_its_row_out(from_csv, ids
 
 
 @pytest.mark.parametrize("delimiter", ",\t")
-def test_a_lone_quote_and_long_cells_take_memory_like_the_file(from_csv, delimiter):
+def test_memory_stays_linear_with_a_lone_quote_and_long_cells(from_csv, delimiter):
     notes = ['27"', '"a\n--+--\nb"', *["n" * 140_000] * 10]
     rows = [f"{number}{ROW},{note}" for number, note in enumerate(notes)]
     table = "\n".join([f"{HEADINGS},notes", *rows]).replace(",", delimiter)
@@ -87,7 +87,7 @@ CELLS = {
 
 
 @pytest.mark.parametrize(("cell", "cause"), CELLS.values(), ids=CELLS)
-def test_a_cell_has_the_guards_of_apply(from_csv, cell, cause):
+def test_malformed_or_oversized_structured_cell_leaves_its_row_out(from_csv, cell, cause):
     quoted = cell.replace('"', '""')
     assert cause in from_csv(f'{HEADINGS}\n{ROW[:-1]}"{quoted}"\n', status=3).stderr
 
@@ -98,13 +98,13 @@ def from_svix(fencepost, svix, status):
 
 
 @pytest.mark.parametrize("kind", ["mTLS", "OAuth"])
-def test_credentials_of_which_svix_shows_nothing_leave_the_endpoint_out(fencepost, kind):
+def test_svix_endpoint_with_hidden_mtls_or_oauth_is_left_out(fencepost, kind):
     with FakeSvix() as svix:
         svix.endpoint(svix.app("acme"), "https://a.example/in", **{kind.lower(): {}})
         assert f"it has {kind}" in from_svix(fencepost, svix, 3)
 
 
-def test_an_endless_list_or_answer_ends_the_import(fencepost, monkeypatch):
+def test_looping_pagination_or_an_oversized_response_fails_the_import(fencepost, monkeypatch):
     with FakeSvix() as svix:
         page = {"data": [], "done": False}
         svix.answer = lambda *_: (200, page | {"iterator": str(svix.requests % 2)})
@@ -113,7 +113,7 @@ def test_an_endless_list_or_answer_ends_the_import(fencepost, monkeypatch):
         assert "larger than 10 bytes" in from_svix(fencepost, svix, 1)
 
 
-def test_a_url_from_standard_input_has_the_limit_of_a_file(fencepost):
+def test_oversized_source_url_on_stdin_is_rejected(fencepost):
     said = fencepost.run("source", "add", "a", "--url-file=-", stdin="x" * 2_000_000, status=2)
     assert "larger than" in said.stderr
 

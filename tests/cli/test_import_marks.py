@@ -1,4 +1,4 @@
-"""Another tool's mark makes a new event type private, and is named for a stored one."""
+"""``event-type import`` with markers such as ``x-internal``, which make new types private."""
 
 import shlex
 
@@ -11,7 +11,9 @@ from support.commands import Commands
     ("mark", "private"),
     [("x-internal: true", (True, None)), ("x-svix-feature-flag: beta", (False, "beta"))],
 )
-def test_an_import_withholds_no_type_that_tenants_have(environ, db_url, tmp_path, mark, private):
+def test_marker_makes_a_new_type_private_and_only_warns_for_a_stored_type(
+    environ, db_url, tmp_path, mark, private
+):
     fencepost = Commands(environ, db_url)
     file = tmp_path / "openapi.yaml"
 
@@ -33,7 +35,7 @@ def test_an_import_withholds_no_type_that_tenants_have(environ, db_url, tmp_path
     assert (privacy("stored"), warnings()) == (private, [])
 
 
-def test_a_subscribed_type_stays_open_and_an_unmarked_one_is_named(fencepost, tmp_path):
+def test_subscribed_type_stays_public_and_a_removed_marker_warns(fencepost, tmp_path):
     entry = "subscriptions: [{name: a, tenant: acme, url: 'https://a.example', event_types: used}]"
     fencepost.run("apply", "-f-", stdin=entry)
     file = tmp_path / "openapi.yaml"

@@ -1,4 +1,4 @@
-"""``fencepost keys`` replaces a key under everything that is stored, while everything runs."""
+"""``fencepost keys``: listing, generating and rotating encryption keys."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def store_payload(conn: Connection[Any], body: bytes = BODY) -> UUID:
 
 
 def open_payload(conn: Connection[Any], keys: str, event_id: UUID) -> bytes:
-    """Open it again, with these keys alone."""
+    """Decrypt a stored payload with only these keys."""
     row = conn.execute(
         "SELECT key_id, sealed FROM webhook_payloads WHERE event_id = %s", (event_id,)
     ).fetchone()
@@ -72,7 +72,7 @@ def store_response(conn: Connection[Any], attempt: int) -> UUID:
     return delivery_id
 
 
-def test_everything_opens_with_the_new_keys_alone(
+def test_after_rotation_all_data_decrypts_with_only_the_new_keys(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     old, new = Keyring.parse(OLD_ENDPOINT), Keyring.parse(NEW_ENDPOINT)
@@ -104,7 +104,7 @@ def test_everything_opens_with_the_new_keys_alone(
     place = ("signing-secret", str(id_), str(secret_id))
     assert new.unseal_with_context(sealed_secret, context=place).decode() == secret
     assert new.unseal_with_context(response, context=("response", str(delivery_id), "3")) == b"{}"
-    assert version == 1, "nothing that is sent has changed"
+    assert version == 1, "a rotation must not raise config_version"
     logged = owner.execute(
         "SELECT params FROM webhook_operator_actions WHERE action = 'keys.rotate'"
     ).fetchall()
@@ -113,7 +113,9 @@ def test_everything_opens_with_the_new_keys_alone(
     assert set(again["wrapped_anew"].values()) == {0}
 
 
-def test_the_list_says_when_an_old_key_can_go(fencepost: Commands, owner: Connection[Any]) -> None:
+def test_list_shows_which_data_still_needs_an_old_key(
+    fencepost: Commands, owner: Connection[Any]
+) -> None:
     store_payload(owner)
     mac = Keyring.parse(OLD).compute_mac("a")
     owner.execute(
@@ -143,7 +145,7 @@ def test_the_list_says_when_an_old_key_can_go(fencepost: Commands, owner: Connec
         assert keys.partition(":")[2] not in shown
 
 
-def test_a_rotation_that_was_killed_is_run_again(owner: Connection[Any]) -> None:
+def test_interrupted_rotation_is_completed_by_a_second_run(owner: Connection[Any]) -> None:
     events = [store_payload(owner) for _ in range(5)]
     ring = Keyring.parse(BOTH["keys"])
     killed = rewrap_in_batches(owner, ring, PAYLOADS, batch=2)
@@ -154,7 +156,7 @@ def test_a_rotation_that_was_killed_is_run_again(owner: Connection[Any]) -> None
     assert {open_payload(owner, NEW, event_id) for event_id in events} == {BODY}
 
 
-def test_what_changes_meanwhile_is_not_overwritten(
+def test_rotation_does_not_overwrite_a_concurrently_changed_row(
     owner: Connection[Any], superuser_url: str
 ) -> None:
     """Another rotation, or a new URL, comes between the reading of a batch and its writing."""
@@ -176,7 +178,7 @@ def test_what_changes_meanwhile_is_not_overwritten(
 def test_a_key_replaces_another_with_the_same_id(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
-    """Everybody's first key is called key1."""
+    """Ids can collide, because a first key is commonly called key1."""
     new = f"{OLD.partition(':')[0]}:{NEW.partition(':')[2]}"
     event_id = store_payload(owner)
     both: dict[str, Any] = {"keys": f"{new},{OLD}"}
@@ -192,7 +194,7 @@ def test_a_key_replaces_another_with_the_same_id(
 
 
 @pytest.mark.parametrize("is_namesake", [True, False])
-def test_a_key_that_was_taken_away_too_early_is_missed(fencepost, owner, is_namesake):
+def test_key_removed_before_rotation_is_reported_as_missing(fencepost, owner, is_namesake):
     store_payload(owner)
     name = OLD.partition(":")[0]
     keys = f"{name}:{NEW.partition(':')[2]}" if is_namesake else NEW
@@ -203,7 +205,7 @@ def test_a_key_that_was_taken_away_too_early_is_missed(fencepost, owner, is_name
     assert f"recent payloads are sealed with keys that are not set: {name}" in found
 
 
-def test_what_cannot_be_opened_is_told_and_left_alone(
+def test_rotation_reports_and_skips_rows_it_cannot_decrypt(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
     kept, good = store_payload(owner), store_payload(owner)
@@ -229,7 +231,7 @@ def test_what_cannot_be_opened_is_told_and_left_alone(
 def test_keys_that_no_worker_has_are_refused_and_named(
     fencepost: Commands, owner: Connection[Any]
 ) -> None:
-    """Somebody made keys for this machine, and did not copy those of the workers."""
+    """The command's host has newly generated keys instead of a copy of the workers' keys."""
     report_worker(owner, Keyring.parse(OLD), Keyring.parse(OLD_ENDPOINT))
     add = ("subscription", "add", "shop", "http://127.0.0.1/x")
     for command in (("publish", "a.b", "--data", "{}"), add):
@@ -243,7 +245,7 @@ def test_keys_that_no_worker_has_are_refused_and_named(
     assert "give both sides" not in fencepost.run_quietly("doctor", status=1, **right).stdout
 
 
-def test_a_missing_endpoint_key_is_asked_for_in_its_own_setting(fencepost, owner):
+def test_error_for_a_missing_endpoint_key_names_its_setting(fencepost, owner):
     store_response(owner, 1)
     failed = fencepost.run_quietly("keys", "rotate", status=1, endpoint_keys=NEW_ENDPOINT)
     assert "is not in FENCEPOST_ENDPOINT_KEYS: put it back" in failed.stderr
@@ -265,7 +267,7 @@ def test_nothing_is_rewrapped_with_a_key_that_a_running_worker_lacks(fencepost, 
     assert open_payload(owner, NEW, event_id) == BODY
 
 
-def test_the_kept_answers_of_the_api_are_rotated(fencepost, owner):
+def test_saved_idempotent_api_responses_are_rotated(fencepost, owner):
     keys = [idempotency.Key(tenant, text) for tenant in (None, "acme") for text in ("a", "b")]
     for key in keys:
         idempotency.save_response(owner, Keyring.parse(OLD_ENDPOINT), key, repr(key).encode())
@@ -299,13 +301,13 @@ def test_every_encrypted_column_is_rotated(owner):
     assert {column for column in columns if column[1] not in not_rewrapped} == rewrapped
 
 
-def test_a_generated_key_can_be_set(fencepost: Commands) -> None:
+def test_generate_prints_a_valid_new_key_each_time(fencepost: Commands) -> None:
     printed = fencepost.run("keys", "generate").stdout
     assert len(Keyring.parse(printed).key_ids) == 1
     assert fencepost.run("keys", "generate").stdout != printed
 
 
-def test_a_refused_or_locked_row_stops_no_rotation_of_others(owner, superuser_url):
+def test_rotation_continues_past_a_refused_or_locked_row(owner, superuser_url):
     bad, locked, *others = [store_payload(owner) for _ in range(5)]
     refuse(owner, "UPDATE ON webhook_payloads", f"NEW.event_id = '{bad}'")
     owner.execute("SET lock_timeout = '50ms'")

@@ -1,4 +1,4 @@
-"""What is too large is refused before it is read or parsed."""
+"""Oversized input is rejected before it is fully read or parsed."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_huge_logo_is_refused_at_startup(environ, tmp_path):
         Settings.load(environ(portal_logo=file.name), require=("secret_key",))
 
 
-def test_the_limit_is_exact():
+def test_read_accepts_the_limit_and_rejects_one_byte_more():
     assert read_all_within_limit(io.BytesIO(b"abc"), 3) == b"abc"
     with pytest.raises(FileTooLargeError):
         read_all_within_limit(io.BytesIO(b"abcd"), 3)

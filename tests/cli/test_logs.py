@@ -1,4 +1,4 @@
-"""Log lines are logfmt or JSON, in UTC, whoever writes them."""
+"""The worker and the dashboard log one logfmt or JSON line per record, in UTC."""
 
 from __future__ import annotations
 

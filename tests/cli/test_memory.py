@@ -52,7 +52,7 @@ def test_a_worker_imports_nothing_of_pages_commands_or_migrations(environ, db_ur
 
 
 @pytest.mark.slow
-def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_path):
+def test_dashboard_has_one_serving_process_and_a_master_without_flask(environ, db_url, tmp_path):
     code = LISTING.format(folder=tmp_path, module="fencepost.dashboard")
     bind = f"127.0.0.1:{free_port()}"
     given = environ(db_url, bind=bind, transport=None)
@@ -64,7 +64,7 @@ def test_the_dashboard_is_one_process_under_a_bare_master(environ, db_url, tmp_p
     assert serving & {*NEVER, "flask"} == {"flask"}
 
 
-def test_an_evaluator_does_not_import_the_shell_of_its_library():
+def test_expression_evaluator_does_not_import_cels_cli_packages():
     found = set(python("import sys, fencepost.expressions.evaluator; print(*sys.modules)").split())
     assert found & {"cel", "prompt_toolkit", "rich", "typer"} == {"cel"}
 
@@ -84,7 +84,7 @@ def test_the_supervisor_of_workers_imports_no_library():
 
 
 @pytest.mark.parametrize("first", ["fencepost", "fencepost.publish"])
-def test_publish_is_the_function_whichever_is_imported_first(first):
+def test_fencepost_publish_is_the_function_in_either_import_order(first):
     code = f"import {first}; from fencepost import *; print(publish.__name__, apublish.__name__)"
     assert python(code) == "publish apublish\n"
 

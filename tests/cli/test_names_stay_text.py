@@ -1,4 +1,4 @@
-"""Names stay text in errors, and the commands that we advise get them back unchanged."""
+"""Unusual names are escaped in messages, and quoted correctly in suggested SQL and commands."""
 
 import subprocess
 

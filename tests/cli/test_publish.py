@@ -39,7 +39,7 @@ def test_the_payload_is_published_byte_for_byte(
     assert payload_of(db_url, keyring, printed.strip()) == data.encode()
 
 
-def test_a_file_and_standard_input_hold_any_bytes(
+def test_binary_payload_is_published_from_a_file_or_stdin(
     fencepost: Commands, db_url: str, keyring: Keyring, tmp_path: Path
 ) -> None:
     data = bytes(range(256))
@@ -51,7 +51,7 @@ def test_a_file_and_standard_input_hold_any_bytes(
         assert payload_of(db_url, keyring, result.stdout.strip()) == data
 
 
-def test_an_idempotency_key_gives_the_first_event(fencepost: Commands) -> None:
+def test_repeated_idempotency_key_returns_the_first_event(fencepost: Commands) -> None:
     keyed = ("publish", "invoice.paid", "--data", "{}", "--idempotency-key", "k1")
     first = fencepost.json(*keyed)
     again = fencepost.json(*keyed)
@@ -72,7 +72,7 @@ def test_an_idempotency_key_gives_the_first_event(fencepost: Commands) -> None:
         (("invoice.paid", "--data", "{}", "--content-type", "json"), "content type"),
     ],
 )
-def test_what_cannot_be_published_is_wrong_usage(
+def test_invalid_publish_arguments_are_usage_errors(
     fencepost: Commands, args: tuple[str, ...], says: str
 ) -> None:
     assert says in fencepost.run("publish", *args, status=2).stderr
@@ -82,18 +82,20 @@ def test_migrating_again_is_harmless(fencepost: Commands) -> None:
     assert fencepost.run("migrate").stdout == f"The schema public is at {head_revision()}.\n"
 
 
-def test_a_database_that_is_away_is_said_in_one_line(fencepost: Commands) -> None:
+def test_unreachable_database_is_a_one_line_error(fencepost: Commands) -> None:
     away = Commands(fencepost.environ, "postgresql://nobody@127.0.0.1:9/none")
     assert "cannot be reached" in away.run("publish", "a.b", "--data", "{}", status=1).stderr
     assert "cannot be reached" in away.run("migrate", status=1).stderr
 
 
-def test_without_a_database_the_line_says_how_to_get_one(fencepost: Commands) -> None:
+def test_missing_database_suggests_fencepost_up(fencepost: Commands) -> None:
     none = Commands(fencepost.environ, None)
     assert "fencepost up" in none.run("publish", "a.b", "--data", "{}", status=1).stderr
 
 
-def test_an_unmigrated_database_names_the_command(fencepost: Commands, superuser_url: str) -> None:
+def test_unmigrated_database_suggests_fencepost_migrate(
+    fencepost: Commands, superuser_url: str
+) -> None:
     with psycopg.connect(superuser_url) as conn:
         conn.execute("CREATE SCHEMA empty")
         conn.execute("GRANT USAGE ON SCHEMA empty TO PUBLIC")
@@ -101,7 +103,7 @@ def test_an_unmigrated_database_names_the_command(fencepost: Commands, superuser
     assert "fencepost migrate" in result.stderr
 
 
-def test_each_fault_of_the_settings_is_a_line() -> None:
+def test_each_invalid_setting_gets_its_own_error_line() -> None:
     result = CliRunner().invoke(
         cli, ["migrate"], env={"FENCEPOST_SCHEMA": "A", "FENCEPOST_BIND": "nowhere"}
     )
@@ -119,13 +121,13 @@ def test_a_json_file_saved_on_windows_is_read(fencepost, db_url, keyring, tmp_pa
     assert payload_of(db_url, keyring, printed.strip()) == '["é"]\r\n'.encode()
 
 
-def test_a_file_name_without_its_at_sign_is_named(fencepost, tmp_path):
+def test_file_name_as_data_suggests_the_missing_at_sign(fencepost, tmp_path):
     (tmp_path / "ok.json").write_text("{}")
     refused = fencepost.run("publish", "a.b", "--data", f"{tmp_path}/ok.json", status=2)
     assert f"--data @{tmp_path}/ok.json" in refused.stderr
 
 
-def test_a_file_of_lines_is_published_whole_or_not_at_all(fencepost, records):
+def test_ndjson_input_is_published_atomically(fencepost, records):
     lines = [
         f'{{"event_type": "a", "payload": {n}, "idempotency_key": "k{n}"}}' for n in range(1500)
     ]

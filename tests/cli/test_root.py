@@ -32,12 +32,12 @@ def commands() -> Iterator[tuple[str, click.Command]]:
             yield from ((f"{name} {sub}", one) for sub, one in found.commands.items())
 
 
-def test_the_commands_are_those_that_are_promised() -> None:
+def test_top_level_commands_match_the_expected_list() -> None:
     assert sorted(MODULE_AND_HELP_BY_COMMAND) == sorted(NAMED.split())
 
 
 @pytest.mark.parametrize("name", [name for name, _ in commands()])
-def test_every_command_says_what_it_is_for_and_how_it_is_used(name: str) -> None:
+def test_every_command_has_help_and_examples(name: str) -> None:
     result = CliRunner().invoke(cli, [*name.split(), "--help"])
     assert result.exit_code == 0
     found = dict(commands())[name]
@@ -50,19 +50,19 @@ def test_every_command_says_what_it_is_for_and_how_it_is_used(name: str) -> None
 
 
 @pytest.mark.parametrize("name", [name for name, one in commands() if isinstance(one, click.Group)])
-def test_a_group_alone_shows_its_help_as_wrong_usage(name: str) -> None:
+def test_group_without_a_subcommand_prints_usage_and_exits_with_2(name: str) -> None:
     result = CliRunner().invoke(cli, [name])
     assert result.exit_code == 2
     assert f"Usage: cli {name}" in result.stderr
 
 
-def test_listings_and_shows_take_json() -> None:
+def test_list_and_show_commands_have_a_json_option() -> None:
     for name, one in commands():
         if name.rpartition(" ")[2] in {"list", "show", "stats", "verify", "doctor"}:
             assert "as_json" in {option.name for option in one.params}, name
 
 
-def test_version_and_unknown_commands(fencepost: Commands) -> None:
+def test_version_is_printed_and_unknown_commands_are_usage_errors(fencepost: Commands) -> None:
     assert fencepost.run("--version").stdout == f"fencepost {__version__}\n"
     assert "No such command 'nope'" in fencepost.run("nope", status=2).stderr
     assert "fencepost delivery --help" in fencepost.run(
@@ -70,7 +70,7 @@ def test_version_and_unknown_commands(fencepost: Commands) -> None:
     ).stderr.replace("cli ", "fencepost ")
 
 
-def test_without_the_extra_one_line_says_what_to_install() -> None:
+def test_missing_server_extra_prints_the_install_command() -> None:
     code = (
         "import sys; sys.modules['click'] = None\n"
         "from fencepost.cli import main\nsys.argv = ['fencepost', 'up']\nmain()"
@@ -92,7 +92,7 @@ def test_help_needs_no_database_and_none_of_the_heavy_packages() -> None:
 
 
 @pytest.mark.slow
-def test_a_list_that_nobody_reads_to_its_end_is_no_error(fencepost: Commands) -> None:
+def test_closed_stdout_pipe_is_not_an_error(fencepost: Commands) -> None:
     env = fencepost.environ(fencepost.db_url)
     line = f"{sys.executable} -m fencepost subscription list --json | true"
     done = subprocess.run(["sh", "-c", line], env=env, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Workers and dashboards under a service manager."""
+"""Workers and dashboards under systemd: notifications and journal priorities."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COMMAND = [sys.executable, "-P", "-m", "fencepost", "worker"]
 pytestmark = pytest.mark.slow
 
 
-def test_the_manager_hears_a_worker_start_live_and_stop(
+def test_worker_notifies_systemd_of_ready_watchdog_and_stopping(
     db_url: str, environ: Any, tmp_path: Path
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
@@ -50,7 +50,7 @@ def manager(tmp_path):
 
 
 def managed(manager, log):
-    """Return the variables with which systemd says where it listens, and that ``log`` is its."""
+    """Return systemd's variables for the notify socket, with ``log`` as the journal stream."""
     log.touch()
     stream = f"{log.stat().st_dev}:{log.stat().st_ino}"
     return {"NOTIFY_SOCKET": manager.getsockname(), "JOURNAL_STREAM": stream}
@@ -64,7 +64,7 @@ def hear(manager, text):
     return heard
 
 
-def test_a_worker_says_each_reason_for_which_it_waits(db_url, server, environ, manager, tmp_path):
+def test_worker_reports_each_reason_it_cannot_connect(db_url, server, environ, manager, tmp_path):
     log, name = tmp_path / "log", psycopg.conninfo.conninfo_to_dict(db_url)["dbname"]
     closed, full = "not currently accepting connections", "too many connections"
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as admin:
@@ -95,7 +95,7 @@ def test_a_worker_says_each_reason_for_which_it_waits(db_url, server, environ, m
     }
 
 
-def test_the_supervisor_of_several_workers_speaks_for_them(db_url, environ, manager, tmp_path):
+def test_supervisor_of_several_workers_notifies_systemd(db_url, environ, manager, tmp_path):
     log = tmp_path / "log"
     told = environ(db_url) | managed(manager, log) | {"WATCHDOG_USEC": "60000000"}
     with Running([*COMMAND, "--processes", "2"], told, log) as supervisor:

@@ -118,7 +118,7 @@ def test_doctor_names_a_table_that_was_added_twice(fencepost, app, ours, records
     assert any("twin: it has the same table as source billing" in f for f in findings(fencepost))
 
 
-def test_the_backlog_of_a_source_that_nobody_reads_is_not_shown_as_none(fencepost, ours, records):
+def test_backlog_of_an_unread_source_is_shown_as_unknown(fencepost, ours, records):
     ours.add("postgresql://db/billing")
     records.conn.execute("UPDATE webhook_sources SET backlog = 0, read_at = now() - interval '1 h'")
     assert "unknown" in fencepost.run("source", "list").stdout

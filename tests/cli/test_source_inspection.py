@@ -1,4 +1,4 @@
-"""Commands report the same inspection of a source's table."""
+"""``source add``, ``source edit``, ``doctor`` and ``apply`` inspect a source's outbox table."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def app(fresh_database):
         yield application
 
 
-def test_add_and_doctor_say_who_can_insert_and_what_stops_the_relay(fencepost, app):
+def test_commands_report_a_public_insert_grant_and_a_missing_column(fencepost, app):
     assert "REVOKE INSERT" in fencepost.run("source", "add", "billing", app.url).stderr
     said = fencepost.run("doctor", status=1, one_line=False).stdout
     assert "REVOKE INSERT" in said
@@ -28,7 +28,7 @@ def test_add_and_doctor_say_who_can_insert_and_what_stops_the_relay(fencepost, a
     )
 
 
-def test_apply_warns_and_saves_also_a_source_that_it_cannot_reach(fencepost, app, tmp_path):
+def test_apply_warns_of_an_unreachable_source_and_saves_it(fencepost, app, tmp_path):
     file = tmp_path / "sources.yaml"
     away = f"postgresql:///away?host={tmp_path}"
     file.write_text(f"sources: [{{name: a, url: '{app.url}'}}, {{name: b, url: '{away}'}}]")

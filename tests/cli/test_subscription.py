@@ -33,7 +33,7 @@ def test_delays_that_a_preset_overrides_are_marked(fencepost):
     assert "ignored" not in fencepost.run("subscription", "show", "own").stdout
 
 
-def test_what_is_added_is_listed_and_shown_without_its_secrets(
+def test_added_subscription_is_listed_and_shown_without_its_secrets(
     fencepost: Commands, tmp_path: Path
 ) -> None:
     lines = tmp_path / "headers.txt"
@@ -59,18 +59,18 @@ def test_what_is_added_is_listed_and_shown_without_its_secrets(
     for text in (listing, told):
         assert "shop" in text
         assert "hush" not in text
-    # The URL is whole to who has the keys and asks for this one.
+    # `show` decrypts the full URL; `list` masks it.
     assert "token=secret" in told
     assert "token=secret" not in listing
 
 
-def test_the_secret_is_printed_once_for_people_too(fencepost: Commands) -> None:
+def test_add_prints_the_secret_in_plain_output(fencepost: Commands) -> None:
     result = fencepost.run("subscription", "add", "shop", URL)
     assert "whsec_" in result.stdout
     assert "to the receiver" in result.stderr
 
 
-def test_receivers_keep_the_secret_that_they_have(fencepost: Commands, tmp_path: Path) -> None:
+def test_add_takes_an_existing_secret_from_a_file(fencepost: Commands, tmp_path: Path) -> None:
     secret = add(fencepost)["secret"]
     (tmp_path / "secret").write_text(secret + "\n", encoding="utf-8-sig")
     assert add(fencepost, "again", "--secret-file", str(tmp_path / "secret"))["secret"] == secret
@@ -90,14 +90,14 @@ def test_receivers_keep_the_secret_that_they_have(fencepost: Commands, tmp_path:
         (("shop",), "URL"),
     ],
 )
-def test_what_cannot_be_added_is_wrong_usage(
+def test_invalid_add_arguments_are_usage_errors(
     fencepost: Commands, args: tuple[str, ...], says: str
 ) -> None:
     assert says in fencepost.run("subscription", "add", *args, status=2).stderr
     assert fencepost.json("subscription", "list")["data"] == []
 
 
-def test_pause_and_resume(fencepost: Commands) -> None:
+def test_pause_and_resume_change_the_subscriptions_state(fencepost: Commands) -> None:
     add(fencepost)
     fencepost.run("subscription", "pause", "shop", "--reason", "moving")
     paused = fencepost.json("subscription", "show", "shop")
@@ -118,7 +118,7 @@ def test_rotation_prints_the_new_secret_and_revocation_ends_the_old(fencepost: C
     assert third["secret"] not in (first, second)
 
 
-def test_a_test_event_is_for_this_subscription_alone(fencepost: Commands) -> None:
+def test_the_test_command_publishes_a_test_event(fencepost: Commands) -> None:
     added = add(fencepost, "shop", "--event-type", "invoice.*")
     event_id = fencepost.json("subscription", "test", "shop")["id"]
     event = fencepost.json("event", "show", event_id)
@@ -128,7 +128,7 @@ def test_a_test_event_is_for_this_subscription_alone(fencepost: Commands) -> Non
     assert added["id"]
 
 
-def test_removal_is_asked_for_and_final(fencepost: Commands) -> None:
+def test_remove_needs_confirmation_and_hides_the_subscription(fencepost: Commands) -> None:
     add(fencepost)
     refused = fencepost.run("subscription", "remove", "shop", stdin="shop\n", status=2)
     assert "no terminal to ask on: add --yes" in refused.stderr
@@ -139,7 +139,7 @@ def test_removal_is_asked_for_and_final(fencepost: Commands) -> None:
     assert removed["removed_at"] is not None
 
 
-def test_a_name_that_two_have_asks_for_an_id(fencepost: Commands) -> None:
+def test_ambiguous_subscription_name_needs_an_id(fencepost: Commands) -> None:
     add(fencepost)
     second = fencepost.json("subscription", "add", "shop", f"{URL}2")
     assert "id" in fencepost.run("subscription", "pause", "shop", status=1).stderr
@@ -172,7 +172,9 @@ def test_concurrent_scripts_add_a_subscription_once(fencepost, db_url, settings,
         assert second.result()["id"] == str(first.id)
 
 
-def test_the_catalogue_points_out_typos_and_supplies_tests(fencepost: Commands, records) -> None:
+def test_catalogue_suggests_typo_fixes_and_supplies_test_events(
+    fencepost: Commands, records
+) -> None:
     describe(records.conn, "invoice.paid")
     added = fencepost.run("subscription", "add", "shop", URL, "--event-type", "invoice.paidd")
     assert "Did you mean invoice.paid?" in added.stderr

@@ -65,7 +65,7 @@ def test_every_field_can_be_added_edited_and_cleared(fencepost, flags):
     assert differing(fencepost.json("subscription", "edit", "plain", *rest, *flags), full) == set()
     kept = {"name", "url", "tenant"}
     clear = [f"--clear={name}" for name in WRITABLE_FIELDS if name not in {*kept, "retry_preset"}]
-    clear.append("--clear=oauth2.scope")  # a part beside its whole
+    clear.append("--clear=oauth2.scope")  # a subfield of a field that is also cleared
     cleared = fencepost.json(
         "subscription", "edit", full["id"], *clear, "--retry-preset", "three-days"
     )
@@ -136,7 +136,7 @@ def test_expressions_are_tried_on_past_events(fencepost, db):
     assert "No recent" in fencepost.run("subscription", "try", "shop", "--event-type", "b").stderr
 
 
-def test_an_event_names_who_did_not_get_it(fencepost, db):
+def test_event_show_lists_subscriptions_that_filtered_the_event_out(fencepost, db):
     sub = fencepost.json("subscription", "add", "shop", URL, "--event-type", "other")
     event = fencepost.json("publish", "invoice.paid", "--data", "{}")["id"]
     fan_out(db)

@@ -1,4 +1,4 @@
-"""Our programs on a platform, which signals every process, and may do so again and again."""
+"""Processes in a container, where the platform may signal every process repeatedly."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ def test_duplicates_and_lists_are_per_tenant(fencepost):
     assert "tenant" in fencepost.run(*ADD, "--tenant", "", status=2).stderr
 
 
-def test_a_tenant_from_creation_to_removal_and_back(fencepost):
+def test_tenant_is_created_updated_paused_removed_and_recreated(fencepost):
     fencepost.run(
         "tenant", "create", "acme", "--max-in-flight", "3", "--rate-limit-per-second", "0.5"
     )

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    """A folder that is not pytest's: it takes away the right of way that a server of root needs."""
+    """A folder outside pytest's, whose permissions lock out a server that root starts."""
     folder = Path(tempfile.mkdtemp(prefix="fencepost-up-"))
     yield folder / "home"
     for pid in processes_of(folder):
@@ -42,7 +42,7 @@ def home() -> Iterator[Path]:
 
 @pytest.fixture
 def environ_of_home(environ: Any, home: Path) -> dict[str, str]:
-    """Nothing set but the folder and a free port: what a newcomer has."""
+    """A new user's environment, with only the home folder and a free port set."""
     bare = environ(
         home=home,
         bind=f"127.0.0.1:{free_port()}",
@@ -72,7 +72,7 @@ def staged_by_git(folder: Path) -> str:
 
 
 @pytest.mark.versions
-def test_up_runs_everything_mends_it_and_leaves_nothing(
+def test_up_starts_all_processes_restarts_a_worker_and_stops_cleanly(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
     up = Command(environ_of_home, "up")
@@ -103,7 +103,7 @@ def test_up_runs_everything_mends_it_and_leaves_nothing(
     assert staged_by_git(home.parent) == ""
 
 
-def test_up_on_a_server_writes_no_file_and_prints_no_secret(environ, db_url, records, tmp_path):
+def test_up_in_production_writes_no_file_and_prints_no_secret(environ, db_url, records, tmp_path):
     with records.conn.transaction():
         _, printed_earlier = create_token(records.conn, "up", role="admin", actor="test")
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}", environment="production")
@@ -114,9 +114,7 @@ def test_up_on_a_server_writes_no_file_and_prints_no_secret(environ, db_url, rec
     assert authenticate_token(records.conn, printed_earlier) is None
 
 
-def test_up_that_is_killed_takes_everything_with_it(
-    environ_of_home: dict[str, str], home: Path
-) -> None:
+def test_killing_up_ends_all_its_processes(environ_of_home: dict[str, str], home: Path) -> None:
     up = Command(environ_of_home, "up", "--no-show-logs")
     up.says(
         r"\n\nDashboard .+\nLog in .+\nNew link .+ user link admin --base-url http\S+\n"
@@ -129,7 +127,7 @@ def test_up_that_is_killed_takes_everything_with_it(
     wait_until_nothing_runs(home)
 
 
-def test_up_that_is_stopped_while_it_starts_leaves_nothing(
+def test_stopping_up_during_startup_leaves_no_process(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
     up = Command(environ_of_home, "up")
@@ -140,7 +138,7 @@ def test_up_that_is_stopped_while_it_starts_leaves_nothing(
     wait_until_nothing_runs(home)
 
 
-def test_a_taken_port_is_said_before_anything_starts(
+def test_port_in_use_is_reported_before_anything_starts(
     environ_of_home: dict[str, str], home: Path
 ) -> None:
     with socket.socket() as taken:
@@ -154,7 +152,7 @@ def test_a_taken_port_is_said_before_anything_starts(
 
 
 @pytest.mark.parametrize("logs", ["--show-logs", "--no-show-logs"])
-def test_a_program_that_cannot_start_ends_it_all(
+def test_up_exits_when_its_worker_cannot_start(
     environ_of_home: dict[str, str], home: Path, logs: str
 ) -> None:
     with socket.socket() as taken:
@@ -168,7 +166,9 @@ def test_a_program_that_cannot_start_ends_it_all(
     wait_until_nothing_runs(home)
 
 
-def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -> None:
+def test_demo_shows_a_retry_a_fenced_write_an_outage_and_a_replay(
+    environ_of_home: dict[str, str], home: Path
+) -> None:
     demo = Command(environ_of_home, "demo")
     receivers = demo.says(r"repair it at (\S+)")[1]
 
@@ -205,7 +205,7 @@ def test_the_demo_tells_its_story(environ_of_home: dict[str, str], home: Path) -
     assert "globex" in {each["tenant"] for each in listed}
     replay = json.loads(demo.run("dlq", "replay", "--yes", "--json").stdout)
     assert (replay["state"], replay["failed"]) == ("DONE", 0)
-    assert replay["requeued"] > 100, "of both outages"
+    assert replay["requeued"] > 100, "the dead letters of both outages"
 
     own = ("own", f"{receivers}/", "--tenant", "globex")
     networks = ("FENCEPOST_ALLOW_NETWORKS", "FENCEPOST_TENANT_ALLOW_NETWORKS")
@@ -237,7 +237,7 @@ def test_a_frozen_worker_ends_with_a_demo_that_is_killed(
     wait_until_nothing_runs(home)
 
 
-def test_the_demo_keeps_away_from_real_subscriptions(environ: Any, db_url: str) -> None:
+def test_demo_refuses_a_database_with_real_subscriptions(environ: Any, db_url: str) -> None:
     settings = environ(db_url, bind=f"127.0.0.1:{free_port()}")
     assert Command(settings, "subscription", "add", "orders", "http://127.0.0.1:8999/").wait() == 0
     demo = Command(settings, "demo")
@@ -260,7 +260,7 @@ def test_several_workers_work_and_stop_together(environ: Any, db_url: str) -> No
     assert states() == ["stopped", "stopped"]
 
 
-def test_one_worker_is_the_command_itself(environ: Any, db_url: str) -> None:
+def test_single_worker_runs_in_the_commands_own_process(environ: Any, db_url: str) -> None:
     worker = Command(environ(db_url), "worker")
     cmdline = Path(f"/proc/{worker.process.pid}/cmdline")
     eventually(lambda: b"-m\0fencepost.worker" in cmdline.read_bytes())
@@ -268,7 +268,7 @@ def test_one_worker_is_the_command_itself(environ: Any, db_url: str) -> None:
     assert worker.end() == 0
 
 
-def test_a_transport_that_is_not_there_is_wrong_usage(environ: Any, db_url: str) -> None:
+def test_unknown_transport_is_a_usage_error(environ: Any, db_url: str) -> None:
     worker = Command(environ(db_url), "worker", "--transport", "pigeon")
     assert worker.wait() == 2
     worker.says("--transport")

@@ -1,4 +1,4 @@
-"""``fencepost verify`` on a live database: what it says, and what it leaves alone."""
+"""``fencepost verify``: its output, its exit status, and which rows it checks."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def claimed(owner: Connection[Any]) -> list[UUID]:
 
 
 @pytest.mark.usefixtures("claimed")
-def test_a_line_for_each_rule_says_that_it_holds(fencepost: Commands) -> None:
+def test_verify_prints_an_ok_line_for_each_rule(fencepost: Commands) -> None:
     *lines, last = fencepost.run("verify").stdout.splitlines()
     assert [line.split()[:2] for line in lines] == [["ok", name] for name in INVARIANT_RULES]
     assert last == "Checked all 300 deliveries and 300 events."
 
 
-def test_what_breaks_a_rule_is_shown_and_is_a_failure(
+def test_rule_violations_are_listed_and_exit_with_1(
     fencepost: Commands, owner: Connection[Any], claimed: list[UUID]
 ) -> None:
     owner.execute("ALTER TABLE webhook_deliveries DISABLE TRIGGER USER")
@@ -70,7 +70,7 @@ def test_what_breaks_a_rule_is_shown_and_is_a_failure(
     assert {row["delivery_id"] for row in tokens["rows"]} == {str(id_) for id_ in claimed[:2]}
 
 
-def test_since_a_moment_it_judges_what_has_moved(
+def test_since_checks_only_recently_changed_rows(
     fencepost: Commands, owner: Connection[Any], claimed: list[UUID]
 ) -> None:
     publish(owner, "invoice.paid", 2)
@@ -84,7 +84,7 @@ def test_since_a_moment_it_judges_what_has_moved(
 
 
 @pytest.mark.usefixtures("claimed")
-def test_of_very_many_it_judges_a_sample(owner: Connection[Any]) -> None:
+def test_large_database_is_checked_by_sample(owner: Connection[Any]) -> None:
     found = verify_database(owner, maximum=200)
     assert found.coverage == "sample"
     assert 0 < found.judged["deliveries"] <= 300
@@ -92,7 +92,7 @@ def test_of_very_many_it_judges_a_sample(owner: Connection[Any]) -> None:
 
 
 @pytest.mark.usefixtures("claimed")
-def test_a_busy_server_is_asked_for_less_at_once(
+def test_statement_timeout_halves_the_batch_size(
     fencepost: Commands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: list[int] = []

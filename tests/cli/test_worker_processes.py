@@ -1,4 +1,4 @@
-"""``fencepost worker --processes N``: one that dies is replaced, all drain, none is left behind."""
+"""``fencepost worker --processes N``: restarting dead workers, and draining on a stop."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def receiver() -> Iterator[Receiver]:
-    """One that lets nobody go before ``release()``."""
+    """A receiver that holds every request until ``release()``."""
     with Receiver(Answer(hold=True)) as receiver:
         yield receiver
 
@@ -98,7 +98,7 @@ def count_expiries(db: Connection[Any]) -> int:
     return int(row[0])
 
 
-def test_one_that_is_killed_is_started_again_and_its_work_is_taken_over(
+def test_killed_worker_is_restarted_and_its_leases_are_reclaimed(
     db: Connection[Any], receiver: Receiver, busy: tuple[Workers, set[int]]
 ) -> None:
     workers, pids = busy
@@ -108,7 +108,7 @@ def test_one_that_is_killed_is_started_again_and_its_work_is_taken_over(
     receiver.release()
     eventually(lambda: states(db) == {"DELIVERED": OPEN + 2})
     eventually(lambda: workers.says("worker.started", PROCESSES + 1))
-    assert kept in workers.pids, "its neighbour was left alone"
+    assert kept in workers.pids, "the other worker was not restarted"
     assert len(workers.pids) == PROCESSES
     assert count_expiries(db) == FIRST_SHARE
     check(db, receiver.requests)
@@ -116,7 +116,7 @@ def test_one_that_is_killed_is_started_again_and_its_work_is_taken_over(
     assert workers.wait() == 0
 
 
-def test_sigterm_lets_every_process_finish_what_it_has_sent(
+def test_sigterm_lets_every_worker_finish_its_open_requests(
     db: Connection[Any], receiver: Receiver, busy: tuple[Workers, set[int]]
 ) -> None:
     workers, pids = busy

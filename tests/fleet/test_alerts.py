@@ -88,7 +88,7 @@ def test_the_first_node_with_workers_raises_an_alert_about_another(servers, look
     assert [one.node for one in alerts.read_open_alerts(b.records.conn)] == ["c"]
 
 
-def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypatch):
+def test_stale_copy_retained_wal_and_lost_slot_raise_alerts(fleet, look, monkeypatch):
     add_workers(*fleet)
     fleet.a.rows("UPDATE webhook_nodes SET marked_at = marked_at - interval '1 hour'")
     eventually(lambda: nodes.read_status(fleet.b.records.conn).mark_age > 3000)
@@ -105,7 +105,7 @@ def test_stale_copies_held_wal_and_a_lost_slot_are_raised(fleet, look, monkeypat
     assert ("a", "node.slot_lost", "open") in [told[:3] for told in look(*fleet)]
 
 
-def test_a_subscription_is_spoken_for_by_its_tenants_node_or_the_owner(fleet, look):
+def test_subscription_alerts_come_from_the_tenants_node_or_the_owner(fleet, look):
     add_workers(*fleet)
     fleet.tenant("acme", "b")
     owner, soon = fleet.a.records.conn, datetime.now(UTC) + timedelta(days=3)

@@ -137,7 +137,7 @@ def crashing(node, api, monkeypatch, step, *, at_call):
         come_back(node, api)
 
 
-def test_the_dlq_page_is_that_of_one_database(fleet, api, operator):
+def test_dlq_page_matches_a_single_database(fleet, api, operator):
     def rows(spread):
         subs = [subscription(fleet, **counts) for counts in spread]
         page = operator.get("/dlq", query_string={"sub": subs}).text
@@ -186,7 +186,7 @@ def test_one_replay_sends_exactly_what_was_counted_on_all_nodes(fleet, api, oper
     api.post(f"{url}/cancel", status=409)
 
 
-def test_nodes_portion_a_subscriptions_rate(fleet, api, sub):
+def test_replay_rate_of_a_subscription_is_split_between_nodes(fleet, api, sub):
     alone = subscription(fleet, b=5)
     url = start(api, sub, alone, rate_per_second=4)
     wait = (
@@ -203,7 +203,7 @@ def test_nodes_portion_a_subscriptions_rate(fleet, api, sub):
     assert [part["requeued"] for part in api.get(url)["subscriptions"]] == [4, 4]
 
 
-def test_what_a_cancel_left_is_redrafted_on_every_node(fleet, api, operator, sub):
+def test_remainder_of_a_cancelled_replay_is_redrafted_on_every_node(fleet, api, operator, sub):
     url = start(api, sub, rate_per_second=4)
     for node in fleet:
         with node.records.conn.transaction():
@@ -262,7 +262,7 @@ def test_a_portion_that_paused_itself_can_be_resumed_while_others_run(fleet, api
     assert states(fleet, url) == ["DONE", "RUNNING"]
 
 
-def test_nothing_is_claimed_about_a_node_that_is_away(fleet, api, operator, sub):
+def test_replay_with_an_unreachable_node_is_refused_or_marked_incomplete(fleet, api, operator, sub):
     running, drafted = start(api, sub), f"/replays/{draft(api, sub)['id']}"
     own = subscription(fleet, tenant=name())
     (picked,) = fleet.a.records.dead(own, 1)
@@ -308,7 +308,7 @@ def test_other_nodes_replay_while_the_owner_is_away(fleet, api):
         assert [api.get(url)[key] for key in ("state", "requeued")] == ["DONE", 3]
 
 
-def test_a_group_counts_the_nodes_where_it_is_too_small_to_be_listed(fleet, app, sub):
+def test_dlq_group_total_includes_nodes_where_it_is_not_a_top_group(fleet, app, sub):
     scope = DeliveryFilter(sub=(UUID(sub), UUID(subscription(fleet, a=3))))
     with app.test_request_context():
         groups = dead_letters.group_by_subscription(ctx, scope, maximum=1)

@@ -21,7 +21,7 @@ def states(fleet):
     return {(compression.read_choice(c), compression.admits_old_programs(c)) for c in conns}
 
 
-def test_nodes_join_switch_and_move_payloads_as_one(servers, environ, keyring):
+def test_compression_switches_on_all_nodes_and_survives_a_tenant_move(servers, environ, keyring):
     as_if_upgraded(servers.start("a").url)
     fleet = servers.join("b")
     commands = Commands(environ, fleet.a.url)
@@ -55,7 +55,7 @@ def test_nodes_join_switch_and_move_payloads_as_one(servers, environ, keyring):
 
 
 @pytest.mark.programs
-def test_the_advice_for_a_pooled_node_works_and_leaves_the_migrating_login_alone(servers, environ):
+def test_suggested_sql_for_a_pooled_node_works_and_spares_the_migrator(servers, environ):
     owner = servers.start("a")
     node = servers.start("b")
     with pooling(node.url, connections=5) as pooler:

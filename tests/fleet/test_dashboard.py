@@ -79,7 +79,7 @@ def test_a_page_whose_node_fails_in_the_middle_is_read_from_another(fleet, new_a
     assert Api(app.test_client(), {"admin": token}).get("/users") == {"node": "b"}
 
 
-def test_a_frozen_owner_holds_requests_briefly_and_keeps_no_thread(fleet, new_app):
+def test_frozen_owner_delays_requests_briefly_and_leaks_no_thread(fleet, new_app):
     app = new_app(fleet.b)
     answers(app)
     with fleet.a.frozen(), ThreadPoolExecutor(20) as callers:
@@ -100,7 +100,7 @@ def test_liveness_and_static_files_need_no_database(settings):
         assert not select.select([silent], [], [], 0)[0]
 
 
-def test_a_full_pool_is_not_a_node_that_is_away(fleet, new_app):
+def test_exhausted_pool_does_not_mark_the_node_unreachable(fleet, new_app):
     app = new_app(fleet.a)
     with app.test_request_context(), ExitStack() as held:
         b = nodes.fleet_nodes().get_node("b")
@@ -113,7 +113,7 @@ def test_a_full_pool_is_not_a_node_that_is_away(fleet, new_app):
         assert nodes.unreachable_node_names() == []
 
 
-def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
+def test_configured_node_is_reached_by_the_configured_url(fleet, new_app):
     host = conninfo_to_dict(fleet.b.url)["host"]
     fleet.b.url = fleet.b.url.replace("host=", "host=/.")  # another way there, as by a pooler
     with new_app(fleet.b).test_request_context():
@@ -122,7 +122,7 @@ def test_the_node_in_the_settings_is_reached_their_way(fleet, new_app):
         )
 
 
-def test_a_dashboard_follows_the_beginning_and_the_end_of_a_fleet(servers, new_app):
+def test_running_dashboard_notices_nodes_joining_and_leaving(servers, new_app):
     a = servers.start("a")
     api = Api(new_app(a).test_client(), {"admin": a.records.token("admin")})
 

@@ -33,7 +33,7 @@ def faults(fleet, environ, monkeypatch):
     return run
 
 
-def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypatch):
+def test_doctor_reports_differences_between_nodes(fleet, faults, endpoint_keyring, monkeypatch):
     def ahead_on_b(conn, read=checks.read_postgres_server_info):
         server = read(conn)
         return replace(
@@ -71,9 +71,7 @@ def test_the_doctor_compares_the_nodes(fleet, faults, endpoint_keyring, monkeypa
     assert "differs from that of node a" in found["b", "clock"]
 
 
-def test_the_doctor_follows_replication_from_a_stall_to_an_owner_that_is_away(
-    fleet, faults, monkeypatch
-):
+def test_doctor_reports_stalled_replication_lost_slot_and_owner_outage(fleet, faults, monkeypatch):
     monkeypatch.setattr(doctor, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
@@ -120,7 +118,7 @@ def test_the_owner_is_migrated_last_and_only_after_all_others(servers, environ):
     assert limits() == [True, True]
 
 
-def test_a_release_needs_the_keys_of_every_nodes_payloads(fleet, environ):
+def test_platform_migrate_needs_the_payload_keys_of_every_node(fleet, environ):
     hosted = {"platform": 1, "dashboard_url": "https://ops.example.com"}
     hosted["keys"] = Keyring.generate_key_setting()
     subscription = fleet.a.records.subscription("shop")

@@ -1,4 +1,4 @@
-"""Edits and logins go to the owner, and the rest goes on without it."""
+"""Edits and logins need the owner node; other requests work while it is unreachable."""
 
 import re
 import time
@@ -36,7 +36,7 @@ def log_in(client):
     return client.post("/login", data=form | {"csrf_token": form_token(client.get("/login").text)})
 
 
-def test_an_edit_answers_once_the_nodes_have_it_but_does_not_wait_for_long(fleet, api):
+def test_edit_waits_for_replication_up_to_a_timeout(fleet, api):
     assert api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)["node"] == "b"
     assert api.post("/tenants", json={"tenant": "x", "node": "z"}, status=422)["field"] == "node"
     fleet.b.rows(
@@ -76,7 +76,7 @@ def test_a_tenant_cannot_redirect_earlier_deliveries_of_any_node(fleet, api):
     api.call("PATCH", f"/subscriptions/{own}", json=moved, headers=theirs, status=200)
 
 
-def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
+def test_only_edits_and_logins_fail_while_the_owner_is_unreachable(fleet, app, api):
     api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)
     sub, theirs = api.subscribe(tenant="acme")["id"], bound(api, "acme")
     dead, obsolete = fleet.b.records.dead(sub, 2)
@@ -125,7 +125,7 @@ def test_without_the_owner_all_goes_on_but_edits_and_logins(fleet, app, api):
     eventually(lambda: log_in(stranger).status_code == 303)
 
 
-def test_a_removed_tenant_returns_only_when_its_node_has_found_all_its_events(fleet, api):
+def test_removed_tenant_can_be_recreated_only_after_its_node_erased_it(fleet, api):
     api.post("/tenants", json={"tenant": "acme", "node": "b"}, status=201)
     fleet.b.records.dead(api.subscribe(tenant="acme")["id"], ERASE_BATCH_SIZE + 1)
     assert api.get("/tenants/acme")["dead_letters"] == ERASE_BATCH_SIZE + 1

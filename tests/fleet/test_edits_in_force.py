@@ -1,4 +1,4 @@
-"""What is published after an edit's answer obeys the edit, or the answer said that it does not yet.
+"""Events published after an edit obey it, unless the response said that it is not in force yet.
 
 The edits are those of the dashboard's routes and the command line. A new one needs a line in EDITS.
 """
@@ -49,7 +49,7 @@ class Edit:
     reaches: tuple[str, ...] = ("old",)
     waits: bool = True  # whether the event stays unsent until the node has the edit
     ends_access_of: str = ""
-    is_announced: bool = False  # whether no hold can keep it in force
+    is_announced: bool = False  # whether the response says that the edit is not in force
 
 
 def endpoint(**fields):
@@ -136,11 +136,11 @@ EDITS = [
 ]
 
 NO_EDITS = {"list", "show", "try", "test", "reveal-secret", "backfill", "move", "user link"}
-"""Commands that change nothing that a node goes by, or that wait for their nodes themselves."""
+"""Commands that change nothing that a node relies on, or that wait for their nodes themselves."""
 
 
 def routes(app):
-    """Yield the door, action, method and path of every route that edits the configuration."""
+    """Yield the interface, action, method and path of every route that edits the configuration."""
     for rule in app.url_map.iter_rules():
         choice = re.search(r"<any\((.*)\):(\w+)>", rule.rule)
         words = re.findall(r"[\w-]+", choice[1]) if choice else [""]
@@ -158,14 +158,14 @@ def routes(app):
 
 
 def ways_to_edit(app):
-    """Yield each edit with each of its doors, and the method and path there."""
+    """Yield each edit with each of its interfaces, and the method and path there."""
     for door, action, *route in routes(app):
         yield from ((door, edit, *route) for edit in EDITS if edit.action == action)
     yield from (("command", edit, "", "") for edit in EDITS if edit.command)
     yield from (("apply", edit, "", "") for edit in EDITS if edit.applied)
 
 
-def test_every_edit_is_listed(shared, new_app):
+def test_edits_table_covers_every_editing_route_and_command(shared, new_app):
     assert {action for _, action, _, _ in routes(new_app(shared.a))} == {e.action for e in EDITS}
     commands = {
         f"{group} {name}"
@@ -294,14 +294,14 @@ def sent(receiver):
 
 
 @pytest.mark.parametrize("trouble", [lags, has_lost_its_slot, restarts_after_its_owner])
-def test_what_is_published_after_an_edit_obeys_it(
+def test_events_published_after_an_edit_obey_it_on_a_lagging_node(
     trouble, shared, new_app, environ, settings, endpoint_keyring, monkeypatch
 ):
     monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
     doors = Doors(new_app(shared.a), shared.a, environ)
     ways = list(ways_to_edit(doors.app))
-    if trouble is not lags:  # the doors share what follows the edit
+    if trouble is not lags:  # all interfaces run the same code after an edit
         ways = [way for way in ways if way[0] == "api" and way[1].waits]
 
     def are_all_up():

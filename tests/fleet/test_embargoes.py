@@ -1,4 +1,4 @@
-"""A node that lacks an edit: what it embargoes, what it cannot, and how it makes up for that."""
+"""A node that lacks an edit embargoes the affected work, and backfills the events it missed."""
 
 import sys
 from datetime import timedelta
@@ -64,7 +64,9 @@ def is_announced(api, method, path, **options):
     return answer.headers.get(NOT_IN_FORCE)
 
 
-def test_subscriptions_without_a_tenant_or_for_all_concern_every_node(shared, api, tenant, keyring):
+def test_new_untenanted_or_all_tenant_subscription_embargoes_other_nodes(
+    shared, api, tenant, keyring
+):
     shared.tenant(tenant, "b")
     with shared.stalled():
         api.subscribe(name="of the owner's tenant", tenant=f"other-{tenant}")
@@ -130,9 +132,7 @@ def test_fan_out_does_not_read_embargoed_events_without_a_tenant(
             assert conn.execute(read).fetchone()[0] - before < 100
 
 
-def test_no_tenant_overtakes_an_embargoed_one_at_an_ordered_subscription_for_all(
-    shared, api, tenant
-):
+def test_ordered_all_tenant_subscription_extends_a_tenants_embargo(shared, api, tenant):
     shared.tenant(tenant, "b")
     api.subscribe(name="archive", tenant="*", ordered=True)
     shared.catch_up()
@@ -144,7 +144,7 @@ def test_no_tenant_overtakes_an_embargoed_one_at_an_ordered_subscription_for_all
         assert not free_to_fan_out(shared.b)
 
 
-def test_a_backlog_waits_too_and_the_embargo_shows(shared, api, tenant, environ, monkeypatch):
+def test_embargo_stops_claims_and_shows_in_node_list(shared, api, tenant, environ, monkeypatch):
     monkeypatch.setattr(nodes, "EMBARGO_WARN_SECONDS", 1e-6)
     shared.tenant(tenant, "b")
     subs = [
@@ -168,7 +168,7 @@ def test_a_backlog_waits_too_and_the_embargo_shows(shared, api, tenant, environ,
     assert not shared.b.rows("SELECT FROM webhook_waiting_for_copies")
 
 
-def test_embargoed_events_keep_the_types_of_their_time_through_a_repair(shared, api, tenant):
+def test_embargoed_events_match_the_types_subscribed_when_published(shared, api, tenant):
     shared.tenant(tenant, "b")
     path = f"/subscriptions/{api.subscribe(tenant=tenant, event_types=['a.*'])['id']}"
     with shared.stalled():
@@ -188,7 +188,7 @@ def test_embargoed_events_keep_the_types_of_their_time_through_a_repair(shared, 
     assert {id_ for (id_,) in made} == wanted
 
 
-def test_a_new_endpoint_is_not_unknown_while_it_is_on_its_way(shared, api, tenant):
+def test_subscription_that_is_not_yet_replicated_is_a_503(shared, api, tenant):
     shared.tenant(tenant, "b")
     with shared.stalled():
         id_ = api.subscribe(tenant=tenant)["id"]
@@ -213,7 +213,7 @@ def test_a_worker_of_the_release_before_obeys_an_embargo(shared, api, tenant, en
     assert [got.target for got in receiver.requests] == ["/free", "/free"]
 
 
-def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, monkeypatch):
+def test_worker_sync_embargoes_edits_made_by_other_workers(shared, api, tenant, monkeypatch):
     monkeypatch.setattr(store_fleet, "REPLICATION_MARK_INTERVAL", timedelta())
     shared.tenant(tenant, "b")
     id_ = api.subscribe(tenant="*")["id"]
@@ -233,7 +233,7 @@ def test_a_worker_learns_of_edits_that_nobody_waited_for(shared, api, tenant, mo
         assert id_ not in claimable(shared.b)
 
 
-def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
+def test_node_unreachable_during_an_edit_is_reported_and_backfills_later(
     shared, api, tenant, environ, settings, monkeypatch
 ):
     monkeypatch.setattr(missed, "EVENTS_PER_BATCH", 2)
@@ -272,9 +272,7 @@ def test_a_node_that_could_not_be_told_is_named_and_makes_up_for_it(
     verify("verify", "--node", "b", "--since", "-1h")
 
 
-def test_a_revoked_token_works_neither_on_the_short_path_nor_without_the_owner(
-    fleet, environ, tmp_path
-):
+def test_revoked_token_fails_on_the_fast_path_and_without_the_owner(fleet, environ, tmp_path):
     fleet.tenant("acme", "b")
     revoked, kept = fleet.a.records.token("operator"), fleet.a.records.token("admin")
     fleet.catch_up()
@@ -312,9 +310,7 @@ def test_an_edit_that_has_arrived_survives_a_crash_of_the_node(servers, environ)
     assert fleet.b.rows("SELECT FROM webhook_subscriptions UNION SELECT FROM webhook_holds")
 
 
-def test_a_fleet_that_0_3_joined_notes_edits_also_those_of_the_release_before(
-    servers, environ, tmp_path
-):
+def test_fleet_joined_by_0_3_records_edits_of_the_previous_release(servers, environ, tmp_path):
     urls = {}
     for name in "ab":
         node = servers.start(name)

@@ -125,7 +125,7 @@ def test_no_read_fails_and_a_node_that_is_away_is_named(fleet, new_app):
     assert 'data-testid="away"' not in customer.get("/portal/docs").text
 
 
-def test_a_customer_hears_of_a_node_that_is_away_under_the_companys_name(fleet, new_app):
+def test_not_in_force_header_uses_the_configured_prefix(fleet, new_app):
     client = new_app(fleet.a, header_prefix="X-Acme-").test_client()
     fleet.tenant("globex", "b")
     theirs = {"Authorization": f"Bearer {fleet.a.records.token('admin', tenant='globex')}"}

@@ -145,7 +145,7 @@ def samples(response):
     }
 
 
-def test_pages_are_those_of_one_database(staged, clients):
+def test_fleet_pages_match_a_single_database(staged, clients):
     window = staged.window
     for path in (
         f"/overview?{window}&vs=previous",
@@ -172,7 +172,7 @@ def test_pages_are_those_of_one_database(staged, clients):
     assert 'data-testid="node">b<' in get(clients[1], staged.sides[1], "/tenants").text
 
 
-def test_statistics_are_those_of_one_database(staged, clients):
+def test_fleet_statistics_match_a_single_database(staged, clients):
     for query in ("", "&tenant=acme", "&sub={all}"):
         for route in ("stats", "stats/steps"):
             path = f"/api/v1/{route}?{staged.window}{query}"
@@ -232,7 +232,7 @@ def test_alerts_and_missing_workers_of_any_node_are_shown(fleet, new_app):
     assert (page.count('data-testid="alert"'), page.count('data-testid="unserved"')) == (2, 1)
 
 
-def test_a_tenant_is_erased_once_its_node_says_so(fleet, new_app):
+def test_tenant_shows_as_removed_only_after_its_node_erased_it(fleet, new_app):
     fleet.tenant("acme", "b")
     fleet.a.rows("UPDATE webhook_tenants SET removed_at = now(), erased_at = now()")
     fleet.catch_up()
@@ -276,7 +276,7 @@ def test_health_comes_from_the_tenants_node(staged, clients):
 
 
 @pytest.mark.parametrize(("name", "waiting"), [("c", "4"), ("a", "5")])
-def test_the_others_answer_while_a_node_is_away(staged, clients, name, waiting):
+def test_pages_and_metrics_work_while_a_node_is_unreachable(staged, clients, name, waiting):
     client, side, node = clients[1], staged.sides[1], staged.servers.nodes[name]
     before = samples(get(client, side, "/metrics"))
     node.crash()

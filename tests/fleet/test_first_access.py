@@ -5,7 +5,7 @@ import hashlib
 from support.commands import Commands
 
 
-def test_a_release_on_any_node_adds_them_once_for_all(fleet, environ):
+def test_migrate_on_any_node_adds_one_admin_and_token_for_the_fleet(fleet, environ):
     secrets = {"admin_password": "a long password", "admin_token": hashlib.sha256().hexdigest()}
     assert Commands(environ, fleet.b.url).run("migrate", **secrets).stdout.count("Added") == 2
     again = Commands(environ, fleet.a.url).run("migrate", "--all-nodes", **secrets)

@@ -1,11 +1,11 @@
-"""Health says so when deliveries wait for an edit to reach their node."""
+"""Health reports deliveries that wait for an edit to reach their node."""
 
 from fencepost.cli import doctor
 from fencepost.operations import context
 from support.dashboard import Api
 
 
-def test_a_node_that_lacks_an_edit_is_the_reason(fleet, new_app, monkeypatch):
+def test_health_reports_node_behind_while_an_edit_is_not_replicated(fleet, new_app, monkeypatch):
     monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     client = new_app(fleet.a).test_client()
     fleet.tenant("acme", "b")

@@ -1,10 +1,10 @@
-"""An imported subscription has its identity on every node."""
+"""A subscription's import ids are replicated to every node."""
 
 from support.commands import Commands
 from support.waiting import eventually
 
 
-def test_another_import_finds_it_through_any_node(shared, environ, tenant):
+def test_reimport_through_another_node_updates_the_subscription(shared, environ, tenant):
     for node, version in ((shared.a, "old"), (shared.b, "new")):
         fencepost = Commands(environ, node.url)
         table = f"id,tenant,url,secret,events\n7,{tenant},https://{version}.example,{version},*"

@@ -14,7 +14,7 @@ from support.factories import fan_out, pass_time
 from support.moves import acting_as, track
 
 
-def test_it_moves_and_what_is_missing_is_sent_from_the_new_node(fleet, new_app):
+def test_incident_moves_with_its_tenant_and_is_settled_on_the_new_node(fleet, new_app):
     fleet.tenant("acme", "b")
     api = Api(new_app(fleet.a).test_client(), {"admin": fleet.a.records.token("admin")})
     sub = api.subscribe(tenant="acme")["id"]
@@ -99,7 +99,7 @@ def move_to_a(fleet):
         list(mover.move_tenant("acme", "a"))
 
 
-def test_a_410_on_a_node_turns_it_off_and_its_account_moves(fleet, api):
+def test_410_turns_the_subscription_off_and_its_account_survives_a_move(fleet, api):
     path = f"/subscriptions/{api.subscribe(tenant='acme', off_when_gone=True)['id']}"
     url = answer_410_on_b(fleet, api)
     assert (api.get(path)["state"], api.get(path)["stop_cause"]) == ("off", "gone")
@@ -114,7 +114,7 @@ def test_a_410_on_a_node_turns_it_off_and_its_account_moves(fleet, api):
 
 
 @pytest.mark.parametrize("has_arrived", [True, False])
-def test_what_a_backfill_brings_still_counts_after_a_move(fleet, api, has_arrived):
+def test_backfilled_events_still_count_as_arrived_after_a_move(fleet, api, has_arrived):
     sub = api.subscribe(tenant="acme", off_when_gone=True)["id"]
     url = answer_410_on_b(fleet, api)
     publish(fleet.b, "acme", 5)
@@ -133,7 +133,7 @@ def test_what_a_backfill_brings_still_counts_after_a_move(fleet, api, has_arrive
     assert api.get(url)["account"]["arrived"] == 6
 
 
-def test_what_passed_by_on_another_node_keeps_it_unsettled_and_is_fetched(fleet, api):
+def test_events_missed_on_another_node_keep_the_incident_unsettled(fleet, api):
     sub = api.subscribe(tenant="*", off_when_gone=True)["id"]
     url = answer_410_on_b(fleet, api)
     publish(fleet.a, "globex", 20)
@@ -152,7 +152,7 @@ def test_what_passed_by_on_another_node_keeps_it_unsettled_and_is_fetched(fleet,
     assert (incident["stage"], incident["account"]["arrived"]) == ("settled", 21)
 
 
-def test_what_was_discarded_on_another_node_is_told_and_listed(fleet, api):
+def test_incident_reports_deliveries_discarded_on_another_node(fleet, api):
     sub = api.subscribe(tenant="*")["id"]
     url = answer_410_on_b(fleet, api)
     publish(fleet.a, "globex", 20)
@@ -166,7 +166,7 @@ def test_what_was_discarded_on_another_node_is_told_and_listed(fleet, api):
     assert len(listed["data"]) == 20
 
 
-def test_no_button_acts_while_a_node_with_its_events_is_away(fleet, api):
+def test_send_and_discard_missing_are_a_503_while_a_node_is_unreachable(fleet, api):
     sub = api.subscribe(tenant="*")["id"]
     publish(fleet.a, "globex", 1)
     fleet.a.records.send(*list_waiting(fleet.a), 410)
@@ -178,7 +178,7 @@ def test_no_button_acts_while_a_node_with_its_events_is_away(fleet, api):
     assert api.get(f"/subscriptions/{sub}")["state"] == "paused"
 
 
-def test_pages_add_up_the_nodes(fleet, api, new_app):
+def test_incident_pages_sum_the_counts_of_all_nodes(fleet, api, new_app):
     sub = api.subscribe(tenant="*")["id"]
     fleet.catch_up()
     for node, tenant, count in ((fleet.a, "globex", 1), (fleet.b, "acme", 3)):

@@ -1,4 +1,4 @@
-"""Commands that are ended half way."""
+"""Tenant moves, node joins and workers that are interrupted by a signal or a lost connection."""
 
 import os
 import pty
@@ -25,7 +25,7 @@ from support.waiting import LIMIT, eventually
 from support.workers import WorkerThread
 
 FENCEPOST = [sys.executable, "-P", "-m", "fencepost"]
-# An open producer keeps a move in its switch, for as long as the test needs.
+# An open producer keeps a move in its cutover, for as long as the test needs.
 PATIENT = [
     *FENCEPOST[:2],
     "-c",
@@ -124,9 +124,7 @@ def moving(fleet, tenant, to):
         yield transfers
 
 
-def test_a_worker_undoes_a_move_that_had_hardly_begun_or_says_which_right_it_lacks(
-    shared, tenant, caplog
-):
+def test_worker_undoes_an_early_move_or_logs_the_missing_grant(shared, tenant, caplog):
     shared.tenant(tenant, None)
     with moving(shared, tenant, "b") as transfers:
         assert any(states(shared, tenant) == ["here", "arriving"] for _ in transfers)
@@ -142,7 +140,7 @@ def test_a_worker_undoes_a_move_that_had_hardly_begun_or_says_which_right_it_lac
 
 
 @pytest.mark.parametrize("ending", ["undone", "finished"])
-def test_a_command_that_lost_its_lock_never_opens_a_second_node(shared, tenant, ending):
+def test_move_that_lost_its_lock_leaves_the_tenant_on_exactly_one_node(shared, tenant, ending):
     shared.tenant(tenant, None)
     event = shared.a.publish(tenant=tenant)
     with moving(shared, tenant, "b") as transfers:
@@ -197,7 +195,7 @@ def test_a_join_that_is_interrupted_within_a_statement_is_undone(servers, monkey
 
 
 @pytest.mark.parametrize("more", [(), ("--processes", "2")])
-def test_workers_stop_in_order_when_their_terminal_closes(shared, environ, tmp_path, more):
+def test_workers_stop_gracefully_on_sighup(shared, environ, tmp_path, more):
     running = "SELECT FROM webhook_workers WHERE state <> 'stopped'"
     with Running([*FENCEPOST, "worker", *more], environ(shared.a.url), tmp_path / "log") as program:
         eventually(lambda: len(shared.a.rows(running)) == (2 if more else 1))

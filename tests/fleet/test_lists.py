@@ -129,7 +129,7 @@ def results(who, path):
     return html.unescape(page)
 
 
-def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
+def test_api_pagination_matches_a_single_database_in_both_directions(simulation, many, one):
     subs = "&".join(f"sub={id_}" for id_ in list(simulation.subs.values())[:2])
     for query in (
         "",
@@ -154,7 +154,7 @@ def test_the_api_lists_the_same_pages_in_both_directions(simulation, many, one):
     assert {row["id"] for row in rows_of(bound)} == set(map(str, simulation.ids["acme"]))
 
 
-def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch):
+def test_per_node_scan_limit_shortens_pages_without_losing_rows(many, one, monkeypatch):
     path = "/deliveries?limit=50&min_attempts=1"
     everything = rows_of(walk(one.api, path))
     monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 4)
@@ -164,7 +164,7 @@ def test_the_node_that_stops_scanning_first_ends_the_page(many, one, monkeypatch
     assert "At least" in results(many, "/deliveries?min_attempts=1")
 
 
-def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one, monkeypatch):
+def test_delivery_list_and_export_match_a_single_database(simulation, many, one, monkeypatch):
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 7)
     last = results(one, "/deliveries?from=&before=end")
     top = re.search(r"before=([\w-]{20,})", last)[1]
@@ -184,7 +184,7 @@ def test_the_list_its_regions_and_its_export_are_the_same(simulation, many, one,
     assert "deliveries-first-10-of-60.csv" in name
 
 
-def test_search_finds_the_same(simulation, many, one):
+def test_search_results_match_a_single_database(simulation, many, one):
     id_ = str(simulation.ids["globex"][0])
     for text in (id_, id_[:8], "invoice-07", "invoice-", "order:4", "to glob", "worker-b"):
         found = one.api.get("/search", query_string={"q": text})
@@ -196,7 +196,7 @@ def test_search_finds_the_same(simulation, many, one):
     assert not many.api.get(f"/search?q={id_}", role="viewer")["data"]
 
 
-def test_a_search_of_older_events_goes_on_where_every_node_has_been(many, monkeypatch):
+def test_paged_search_finds_every_event_of_every_node_once(many, monkeypatch):
     monkeypatch.setattr(deliveries, "MAX_EVENTS_SEARCHED", 6)
     path, keys = "/search?q=voice-", []
     while path:
@@ -249,7 +249,7 @@ def test_the_audit_log_is_merged_by_time(many):
     assert set(re.findall(r'"Node">(\w)<', results(many, "/audit"))) == set("abc")
 
 
-def test_a_cursor_of_the_audit_log_from_before_the_fleet_is_refused(many, one):
+def test_fleets_audit_cursor_is_rejected_by_a_single_database(many, one):
     cursor = many.api.get("/audit?limit=1")["next"]
     assert "leave after out" in one.api.call("GET", f"/audit?after={cursor}", status=422).text
 
@@ -265,7 +265,7 @@ def test_workers_are_listed_with_their_nodes(simulation, many, one):
     assert re.findall(r"No worker is running for node <strong>(\w)", page) == ["c"]
 
 
-def test_a_trial_takes_the_newest_events_of_all_nodes(many, one):
+def test_expression_trial_uses_the_newest_events_of_all_nodes(many, one):
     asked = {"tenant": "*", "filter": "true", "limit": 9}
     tried = one.api.post("/subscriptions/try", json=asked)
     assert len(tried["data"]) == 9
@@ -288,7 +288,7 @@ def pair(fleet, new_app):
     return SimpleNamespace(**vars(who), **ids, sub=sub)
 
 
-def test_actions_happen_and_are_logged_on_the_node(fleet, pair):
+def test_delivery_actions_run_and_are_audited_on_the_deliverys_node(fleet, pair):
     at, guest = f"/deliveries/{pair.b}", portal_client(pair.app, fleet.a.records)
     fleet.catch_up()
     form = {"csrf_token": form_token(pair.browser.get(f"{at}/confirm/discard").text)}
@@ -337,7 +337,7 @@ def test_after_a_move_everything_is_found_on_the_new_node(fleet, pair):
     assert 'data-testid="node">a<' in pair.browser.get(f"/deliveries/{moved}").text
 
 
-def test_the_last_success_is_that_of_the_node_with_the_outage(fleet, pair):
+def test_from_last_success_filter_reads_the_tenants_node(fleet, pair):
     success = fleet.b.value("SELECT date_trunc('minute', fencepost_now() - interval '1 hour')")
     add_minute(fleet.b.records, pair.sub, success, delivered=1)
     for query in (f"sub={pair.sub}", "tenant=acme"):
@@ -345,7 +345,7 @@ def test_the_last_success_is_that_of_the_node_with_the_outage(fleet, pair):
         assert f"from={success:%Y-%m-%dT%H:%M}" in url
 
 
-def test_without_a_node_the_rest_answers_and_says_so(fleet, pair, monkeypatch):
+def test_lists_are_marked_incomplete_while_a_node_is_unreachable(fleet, pair, monkeypatch):
     fleet.a.records.deliveries(fleet.a.value("SELECT subscription_id FROM webhook_deliveries"), 2)
     monkeypatch.setattr(lists, "EXPORT_BATCH_ROWS", 1)
     download = pair.browser.get("/deliveries/export.csv", buffered=False)

@@ -34,7 +34,7 @@ def join(hub, *topics, **more):
     return viewer
 
 
-def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
+def test_change_on_any_node_reaches_only_the_affected_streams(fleet, hub):
     fleet.tenant("acme", "b")
     sub = fleet.a.records.subscription(tenant="acme").id
     fleet.catch_up()
@@ -49,7 +49,7 @@ def test_changes_on_any_node_reach_those_they_concern(fleet, hub):
     assert update.mark is None
 
 
-def test_the_owner_may_hang_or_be_away_and_sessions_still_end(fleet, hub):
+def test_streams_survive_an_owner_outage_and_end_with_their_session(fleet, hub):
     sub = fleet.a.records.subscription().id
     sessions = [hash_session_token(fleet.a.records.user(name)) for name in ("dana", "erin")]
     fleet.catch_up()

@@ -45,7 +45,7 @@ def copies(node):
     }
 
 
-def test_a_node_gets_what_exists_and_what_follows_with_its_limits(servers, admin):
+def test_joined_node_copies_existing_and_new_configuration(servers, admin):
     a, b = servers.start("a"), servers.start("b")
     before = a.records.subscription("before", tenant="acme", max_in_flight=2)
     a.records.user()
@@ -99,7 +99,7 @@ def test_a_node_refuses_edits_and_the_events_of_other_nodes(fleet, keyring):
         fleet.tenant("unknown", "b")
 
 
-def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings):
+def test_pause_and_token_use_are_reported_when_the_owner_is_back(fleet, settings):
     with Receiver(in_turn(410)) as receiver:
         fleet.a.records.subscription(url=receiver.url)
         token = fleet.a.records.token()
@@ -116,7 +116,7 @@ def test_what_a_node_learns_reaches_the_owner_when_that_is_back(fleet, settings)
     assert fleet.a.value("SELECT last_used_at FROM webhook_api_tokens")
 
 
-def test_a_410_on_one_node_turns_it_off_on_all_and_a_resume_turns_it_on(fleet, settings):
+def test_410_on_one_node_turns_the_subscription_off_until_resumed(fleet, settings):
     def wait_until_fanned_out():
         eventually(lambda: not fleet.b.rows("SELECT FROM webhook_outboxes"))
 
@@ -136,7 +136,7 @@ def test_a_410_on_one_node_turns_it_off_on_all_and_a_resume_turns_it_on(fleet, s
     assert fleet.b.value("SELECT count(*) FROM webhook_deliveries") == 2
 
 
-def test_a_pause_does_not_count_for_a_subscription_that_was_changed_since(fleet):
+def test_reported_pause_is_ignored_if_the_subscription_changed_since(fleet):
     sub = fleet.a.records.subscription()
     fleet.catch_up()
     with connect(fleet.b.url, role="worker") as conn:
@@ -155,7 +155,7 @@ def test_a_pause_does_not_count_for_a_subscription_that_was_changed_since(fleet)
     ] * 2
 
 
-def test_what_is_learned_during_a_report_is_reported_next(fleet, monkeypatch):
+def test_change_during_a_report_is_kept_for_the_next_report(fleet, monkeypatch):
     fleet.a.records.token()
     fleet.catch_up()
     use = "UPDATE webhook_api_tokens SET last_used_at = now()"
@@ -213,7 +213,7 @@ def test_joining_again_repairs_a_node_whose_slot_was_lost(fleet, admin):
     fleet.b.publish(tenant="new")
 
 
-def test_a_repair_drops_what_the_owner_lost_in_a_failover(fleet, admin):
+def test_rejoin_removes_rows_that_the_owner_lost_in_a_failover(fleet, admin):
     fleet.a.records.subscription(tenant="acme")
     fleet.catch_up()
     fleet.b.rows(
@@ -319,7 +319,7 @@ def test_a_node_leaves_only_when_it_is_empty_and_then_refuses_events(fleet, admi
     fleet.b.publish()
 
 
-def test_the_tenants_of_a_lost_node_go_to_the_owner_and_it_cannot_return(servers, admin):
+def test_lost_node_cannot_rejoin_and_its_tenants_go_to_the_owner(servers, admin):
     servers.join("b", "c").tenant("acme", "b")
     servers.b.crash()
     assert (
@@ -331,7 +331,7 @@ def test_the_tenants_of_a_lost_node_go_to_the_owner_and_it_cannot_return(servers
     assert "lost" in admin("node", "join", "b", servers.b.superuser_url, status=1).stderr
 
 
-def test_a_node_that_leaves_keeps_nothing_for_a_removal_to_erase(fleet, admin):
+def test_leaving_node_needs_pending_removals_and_erases_its_endpoints(fleet, admin):
     fleet.tenant("acme", "b")
     fleet.a.records.subscription(tenant="other")
     fleet.catch_up()

@@ -22,7 +22,7 @@ def read(rows, matching, key, *, limit, reach, is_backwards, is_oldest_first):
 
 @pytest.mark.parametrize("is_backwards", [False, True])
 @pytest.mark.parametrize("is_oldest_first", [False, True])
-def test_cursors_pass_no_row_and_repeat_none(is_backwards, is_oldest_first):
+def test_merged_pages_neither_skip_nor_repeat_a_row(is_backwards, is_oldest_first):
     chance = random.Random(21)
     for _ in range(200):
         nodes = [chance.sample(range(60), chance.randrange(40)) for _ in range(3)]  # they overlap

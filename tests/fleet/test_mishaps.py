@@ -1,4 +1,4 @@
-"""The dashboard while a node lags, fails within a request, or has a tenant on its way."""
+"""The dashboard while a node lags or fails within a request, or while a tenant is moving."""
 
 import re
 import threading
@@ -25,9 +25,7 @@ def log_in(app, cookie):
     return client
 
 
-def test_a_customers_page_goes_on_if_the_owner_dies_just_after_the_login_check(
-    fleet, new_app, monkeypatch
-):
+def test_portal_page_loads_if_the_owner_crashes_after_the_login_check(fleet, new_app, monkeypatch):
     app, _, _ = dashboard(fleet, new_app)
     customer, bind = portal_client(app, fleet.a.records, "globex"), auth.bind_request_to_tenant
     fleet.catch_up()
@@ -41,9 +39,7 @@ def test_a_customers_page_goes_on_if_the_owner_dies_just_after_the_login_check(
     assert customer.get("/portal/deliveries").status_code == 200
 
 
-def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
-    fleet, new_app, monkeypatch
-):
+def test_concurrent_pages_needing_two_nodes_do_not_deadlock_the_pools(fleet, new_app, monkeypatch):
     monkeypatch.setattr(database, "POOL_SIZE", 2)
     app, _, sub = dashboard(fleet, new_app)
     cookie, (delivery,) = fleet.a.records.user("dana", "admin"), fleet.b.records.deliveries(sub)
@@ -73,7 +69,7 @@ def test_pages_that_hold_one_node_and_need_the_other_do_not_block_each_other(
     assert [page.result() for page in pages] == [200] * 4
 
 
-def test_a_node_that_was_not_migrated_is_explained(fleet, new_app):
+def test_unmigrated_node_is_a_503_that_names_the_node(fleet, new_app):
     _, api, _ = dashboard(fleet, new_app)
     fleet.b.rows("ALTER TABLE webhook_replays DROP COLUMN nodes CASCADE")
     fleet.b.rows("UPDATE fencepost_schema_version SET version_num = '0053'")
@@ -104,7 +100,7 @@ def test_a_customer_sees_an_endpoint_that_has_not_reached_its_node(fleet, new_ap
         assert api.client.get(path, headers=theirs).status_code == 200, path
 
 
-def test_a_pause_is_not_blamed_on_somebody_else_while_the_owner_is_away(fleet, new_app):
+def test_portal_calls_a_pause_reason_unreadable_while_the_owner_is_down(fleet, new_app):
     app, api, sub = dashboard(fleet, new_app)
     customer = portal_client(app, fleet.a.records, "globex")
     operator = log_in(app, fleet.a.records.user("dana", "admin"))
@@ -118,7 +114,7 @@ def test_a_pause_is_not_blamed_on_somebody_else_while_the_owner_is_away(fleet, n
     assert "(repairs)." in operator.get(f"/subscriptions/{sub}").text
 
 
-def test_operators_are_told_of_a_move_and_of_figures_that_are_unknown(fleet, new_app):
+def test_operator_pages_show_a_move_and_mark_unavailable_figures(fleet, new_app):
     app, api, sub = dashboard(fleet, new_app)
     fleet.tenant("acme", "a")
     other = api.subscribe(tenant="acme")["id"]

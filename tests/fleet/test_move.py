@@ -197,7 +197,7 @@ def test_under_load_each_event_is_sent_once_and_in_order(fleet, settings, keyrin
     check(fleet)
 
 
-def test_everything_arrives_unchanged_and_can_return(shared, tenant, keyring):
+def test_tenants_rows_are_unchanged_by_a_move_there_and_back(shared, tenant, keyring):
     a, b = shared
     sub = fill(shared, tenant, a)
     shared.a.records.subscription("all", tenant="*", event_types=["with.refs"])
@@ -294,7 +294,7 @@ def test_a_move_that_is_interrupted_after_any_step_can_be_finished(shared, tenan
     assert counted(shared, sub) == [4, 3, 1]
 
 
-def test_an_interrupted_move_is_shown_and_repeats_are_duplicates_meanwhile(shared, tenant, environ):
+def test_interrupted_move_is_shown_and_idempotency_keys_still_work(shared, tenant, environ):
     a, b = shared
     fill(shared, tenant, a)
     first = a.publish(tenant=tenant, key="k0")
@@ -340,7 +340,7 @@ def test_a_move_survives_the_crash_of_either_server(shared, tenant, victim):
 
 
 @pytest.mark.parametrize("lost", ["b", "c"])
-def test_a_move_ends_when_one_of_its_nodes_is_given_up(servers, tenant, lost):
+def test_move_can_be_finished_after_one_of_its_nodes_is_lost(servers, tenant, lost):
     servers.join("b", "c")
     servers.tenant(tenant, "b")
     fill(servers, tenant, servers.b)
@@ -352,7 +352,7 @@ def test_a_move_ends_when_one_of_its_nodes_is_given_up(servers, tenant, lost):
     check(servers)
 
 
-def test_an_open_producer_stops_the_move_and_loses_nothing(shared, tenant, monkeypatch):
+def test_open_producer_transaction_aborts_the_move_and_loses_no_event(shared, tenant, monkeypatch):
     a, b = shared
     fill(shared, tenant, a)
     publish = "SELECT webhook_publish('a.b', '{}'::bytea, tenant => %s)"
@@ -372,7 +372,7 @@ def test_an_open_producer_stops_the_move_and_loses_nothing(shared, tenant, monke
     assert len(contents(b, tenant)["webhook_events"]) == 8
 
 
-def test_a_tenant_without_a_row_waits_for_older_transactions(shared, tenant, monkeypatch):
+def test_moving_a_tenant_without_a_row_waits_for_older_transactions(shared, tenant, monkeypatch):
     a, b = shared
     a.publish(tenant=tenant)
     with psycopg.connect(a.url) as producer, monkeypatch.context() as patch:
@@ -386,7 +386,7 @@ def test_a_tenant_without_a_row_waits_for_older_transactions(shared, tenant, mon
     assert len(contents(b, tenant)["webhook_events"]) == 2
 
 
-def test_the_target_sends_nothing_until_a_lease_has_ended_and_its_holder_is_fenced(shared, tenant):
+def test_target_waits_for_an_open_lease_whose_holder_is_then_fenced(shared, tenant):
     a, b = shared
     shared.a.records.subscription(tenant, tenant=tenant, ordered=True)
     for _ in range(2):
@@ -451,7 +451,7 @@ def test_waiting_events_reach_a_subscription_that_is_newer_on_the_target(servers
     check(servers)
 
 
-def test_edits_reach_the_rows_that_were_in_a_parcel(shared, tenant, environ):
+def test_edits_during_a_move_apply_to_rows_in_transit(shared, tenant, environ):
     a, b = shared
     sub = fill(shared, tenant, a)
     fan_out(a)
@@ -497,7 +497,7 @@ def test_a_running_replay_or_a_backlog_without_tenant_stops_the_move(shared, ten
     assert factories.trail(a.records.conn, early)[-1] == "DELIVERED"
 
 
-def test_only_a_move_gets_past_the_guards(shared, tenant):
+def test_bypassing_guard_triggers_needs_the_owner_role_and_moving_flag(shared, tenant):
     fill(shared, tenant, shared.a)
     insert = (
         "INSERT INTO webhook_deliveries (id, event_id, subscription_id, event_type, current_state,"
@@ -553,7 +553,7 @@ def test_commands_place_move_and_show_tenants(fleet, environ):
     assert "not in a fleet" in command.run("tenant", "move", "busy", "--to", "b", status=1).stderr
 
 
-def test_the_owner_takes_back_its_parcels_from_a_lost_node(fleet, tenant):
+def test_owner_restores_rows_in_transit_when_the_target_is_lost(fleet, tenant):
     fill(fleet, tenant, fleet.a)
     before = contents(fleet.a, tenant)
     with moving(fleet, tenant, "b") as steps:

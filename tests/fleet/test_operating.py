@@ -37,7 +37,7 @@ def test_nodes_are_listed_from_a_copy_also_while_the_owner_is_away(fleet, on):
     assert listed.stderr.startswith("Node a is away: ")
 
 
-def test_an_edit_returns_once_the_nodes_have_it_or_names_them(fleet, on, monkeypatch):
+def test_edit_waits_for_replication_or_names_the_lagging_nodes(fleet, on, monkeypatch):
     def add(name):
         return on(fleet.a).run("subscription", "add", name, "http://127.0.0.1/").stderr
 

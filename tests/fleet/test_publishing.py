@@ -74,9 +74,7 @@ def test_a_batch_over_two_nodes_keeps_its_order_and_is_refused_as_a_whole(shared
     assert where(shared, "refused") == [[], []]
 
 
-def test_no_node_idles_with_its_part_of_a_batch_while_another_part_is_checked(
-    shared, api, monkeypatch
-):
+def test_batch_is_validated_before_any_node_is_written_to(shared, api, monkeypatch):
     """PostgreSQL would end its transaction if the checks were slow."""
     writers = []
     check = Producer.check
@@ -112,7 +110,7 @@ def test_a_failure_between_the_commits_of_a_batch_names_the_lines(shared, api, k
     assert where(shared, event_type) == [[], ["globex"]]
 
 
-def test_a_node_that_has_not_heard_of_its_tenant_is_not_taken_for_a_move(
+def test_unreplicated_tenant_is_reported_as_a_stale_copy_not_a_move(
     shared, new_app, environ, monkeypatch
 ):
     token = shared.a.records.token("admin")
@@ -170,7 +168,7 @@ def test_a_new_endpoint_can_be_tested_immediately_and_its_node_counts_the_tests(
 @pytest.mark.parametrize(
     ("tenant", "expected"), [("*", ["globex", None, "globex"]), ("globex", ["globex"] * 2)]
 )
-def test_a_listener_hears_every_node_once_and_in_order(api, tenant, expected):
+def test_listen_poll_returns_events_of_all_nodes_once_and_in_order(api, tenant, expected):
     def poll(**more):
         return api.post("/listen/poll", json={"tenant": tenant, **more})
 
@@ -182,7 +180,7 @@ def test_a_listener_hears_every_node_once_and_in_order(api, tenant, expected):
     assert poll(cursor=heard["cursor"])["data"] == []
 
 
-def test_the_short_path_serves_each_node_and_survives_the_owner(fleet, environ, tmp_path):
+def test_fast_path_serves_each_node_and_survives_an_owner_crash(fleet, environ, tmp_path):
     fleet.tenant("globex", "b")
     address = f"127.0.0.1:{free_port()}"
     caller = requests.Session()

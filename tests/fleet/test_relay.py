@@ -141,7 +141,7 @@ def test_a_row_that_shares_the_id_of_a_moving_event_waits_to_be_compared(fleet, 
     assert (len(waiting(fleet.a, "acme")), ours.refused()) == (steps, [])
 
 
-def test_what_one_node_has_lost_is_relayed_again(fleet, app, ours):
+def test_event_lost_by_a_node_is_relayed_again(fleet, app, ours):
     ours.add(app.url, keep_seconds=600)
     relay = ours.relay()
     id_ = app.insert(tenant="acme")

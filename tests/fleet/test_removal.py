@@ -20,7 +20,7 @@ def remove(fleet, tenant):
     tenants.erase_tenant_data_batch(fleet.a.records.conn, tenant)
 
 
-def test_a_tenant_returns_only_when_its_node_has_had_the_removal(shared, tenant, environ):
+def test_tenant_can_be_recreated_only_after_its_node_applied_the_removal(shared, tenant, environ):
     run = Commands(environ, shared.a.url).run
     shared.tenant(tenant, "b")
     with shared.stalled():
@@ -31,7 +31,7 @@ def test_a_tenant_returns_only_when_its_node_has_had_the_removal(shared, tenant,
     run("tenant", "create", tenant)
 
 
-def test_an_earlier_removal_does_not_erase_what_moves_to_a_node(shared, tenant, environ):
+def test_earlier_removal_does_not_erase_a_recreated_tenants_moved_events(shared, tenant, environ):
     run = Commands(environ, shared.a.url).run
     shared.tenant(tenant, None)
     remove(shared, tenant)
@@ -42,7 +42,7 @@ def test_an_earlier_removal_does_not_erase_what_moves_to_a_node(shared, tenant, 
     assert not shared.b.rows("SELECT FROM webhook_erasures WHERE event_id = %s", event)
 
 
-def test_removals_that_arrive_at_once_erase_only_what_came_before(
+def test_removals_replicated_together_erase_only_earlier_events(
     shared, tenant, environ, monkeypatch
 ):
     monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
@@ -76,7 +76,7 @@ def test_removals_that_arrive_at_once_erase_only_what_came_before(
     assert b.publish(tenant=tenant, key="k") == event
 
 
-def test_a_tenant_is_not_placed_elsewhere_beside_an_open_producer(shared, tenant, environ):
+def test_open_producer_transaction_blocks_placing_its_tenant_elsewhere(shared, tenant, environ):
     place = ("tenant", "create", tenant, "--node", "b")
     run = Commands(environ, shared.a.url).run
     with psycopg.connect(shared.a.url) as producer:
@@ -95,7 +95,7 @@ def test_a_producer_waits_for_a_tenant_that_is_being_placed(shared, tenant):
             publishing.result()
 
 
-def test_a_producer_with_an_older_snapshot_is_told_to_try_again(shared, tenant):
+def test_producer_with_an_older_snapshot_gets_a_serialization_failure(shared, tenant):
     with psycopg.connect(shared.a.url) as producer:
         producer.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
         producer.execute(PUBLISH, (f"other-{tenant}",))

@@ -3,7 +3,7 @@
 from support.dashboard import Api
 
 
-def test_a_repeat_gets_the_first_answer_for_a_tenant_on_another_node(shared, new_app, tenant):
+def test_idempotency_key_works_for_a_tenant_on_another_node(shared, new_app, tenant):
     shared.tenant(tenant, "b")
     client = new_app(shared.a).test_client()
     for terms in ({}, {"tenant": tenant}):

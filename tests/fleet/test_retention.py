@@ -54,7 +54,7 @@ def everywhere(fleet, query):
     return sorted(value for node in fleet for (value,) in node.rows(query))
 
 
-def test_what_was_done_to_a_kept_dead_letter_stays(fleet, keyring):
+def test_retention_keeps_audit_entries_and_replays_of_moved_dead_letters(fleet, keyring):
     (erased, _), (_, alone), (_, in_bulk) = fill(fleet, keyring, 404, 404, 404)
     records = fleet.a.records
     records.send_again(alone)

@@ -6,7 +6,9 @@ from support.relay import Application, Relaying
 from support.waiting import eventually
 
 
-def test_no_two_nodes_get_one_id(fleet, fresh_database, keyring, endpoint_keyring):
+def test_source_rows_sharing_an_event_id_get_distinct_ids_across_nodes(
+    fleet, fresh_database, keyring, endpoint_keyring
+):
     fleet.tenant("acme", "b")
     with (
         fresh_database("template0") as url,

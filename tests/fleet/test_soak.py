@@ -43,7 +43,7 @@ def judge(endpoint, *answers):
     return judge_arrivals([endpoint], ACKNOWLEDGED, requests)
 
 
-def test_the_account_notices_a_loss_and_an_overtaking_request():
+def test_soak_check_detects_lost_and_out_of_order_events():
     ordered = Endpoint("id", "t", is_ordered=True, path="/t")
     first, second, third = (("first", "204"), ("second", "204"), ("third", "204"))
     assert judge(ordered, first, second, first, third) == (0, 0, 0)
@@ -51,7 +51,7 @@ def test_the_account_notices_a_loss_and_an_overtaking_request():
     assert judge(ordered, ("first", "0"), second, first, third) == (0, 1, 0)
 
 
-def test_the_account_notices_an_edit_that_was_not_in_force():
+def test_soak_check_detects_an_edit_that_was_not_in_force():
     added = Endpoint("id", "t", is_ordered=False, path="/t", since=2)
     second, third = ("second", "204"), ("third", "204")
     assert judge(added, second, third) == (0, 0, 0)

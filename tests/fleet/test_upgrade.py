@@ -39,7 +39,7 @@ def old_fleet(release, node_template, environ, endpoint_keyring, keyring, tmp_pa
         (PREVIOUS, {"free": None, "two": 2}, "RUNNING"),
     ],
 )
-def test_limits_and_a_running_replay_come_through(
+def test_limits_and_a_running_replay_survive_a_rolling_upgrade(
     release, stored_limits, stored_state, old_fleet, environ, settings, tmp_path
 ):
     def run_old(*args, url=None):

@@ -29,7 +29,7 @@ def broken(fleet, environ):
     return run
 
 
-def test_tenants_and_their_events_are_where_they_are_listed(fleet, broken, environ):
+def test_verify_finds_tenants_and_events_on_the_wrong_node(fleet, broken, environ):
     fleet.tenant("acme", "b")
     fleet.tenant("globex", None)
     for node, tenant in ((fleet.b, "acme"), (fleet.a, "globex"), (fleet.a, "not created")):
@@ -51,7 +51,7 @@ def test_tenants_and_their_events_are_where_they_are_listed(fleet, broken, envir
     assert broken() == {"residents": [twice[0] | {"node": "b"}], "strays": twice}
 
 
-def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, monkeypatch):
+def test_verify_finds_differing_copies_but_allows_node_local_changes(fleet, broken, monkeypatch):
     paused, edited = (fleet.a.records.subscription(name).id for name in ("paused", "edited"))
     fleet.a.records.link()
     fleet.a.records.token()
@@ -80,7 +80,7 @@ def test_copies_equal_the_owners_rows_but_for_what_a_node_learns(fleet, broken, 
         assert broken() == {"copies": [{"node": "b", "copy": "gets no changes"}]}
 
 
-def test_a_fault_names_its_node_and_a_node_that_is_away_is_one(fleet, broken):
+def test_verify_names_the_node_of_a_violation_and_an_unreachable_node(fleet, broken):
     event = fleet.a.publish()
     fleet.a.rows(AS_REPLICATION.format("DELETE FROM webhook_events"))
     for options in ((), ("--node", "a")):
@@ -92,7 +92,7 @@ def test_a_fault_names_its_node_and_a_node_that_is_away_is_one(fleet, broken):
     assert broken("--node", "b", status=0) == {}
 
 
-def test_nothing_is_broken_at_any_step_of_a_move(fleet, broken):
+def test_verify_passes_at_every_step_of_a_move(fleet, broken):
     fleet.tenant("acme", None)
     sub = fleet.a.records.subscription(tenant="acme")
     fleet.a.records.deliveries(sub.id, 2)

@@ -19,7 +19,7 @@ def ask_for_passwords(node):
 
 
 @pytest.mark.parametrize("has_copier", [False, True])
-def test_the_messages_name_the_rights_that_are_enough(servers, environ, has_copier):
+def test_grants_suggested_by_errors_suffice_to_join_move_and_leave(servers, environ, has_copier):
     a, b = servers.start("a"), servers.start("b")
     owner_url, url = ask_for_passwords(a), ask_for_passwords(b)
     run = Commands(environ, owner_url).run

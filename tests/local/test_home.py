@@ -1,4 +1,4 @@
-"""``FENCEPOST_HOME`` among the user's own files."""
+"""Preparing the ``FENCEPOST_HOME`` folder."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from fencepost.local.home import prepare_home
 from fencepost.local.ports import LastUsedPortFile
 
 
-def test_the_users_own_rules_stay_and_ours_are_added_once(tmp_path):
+def test_gitignore_keeps_existing_rules_and_gains_ours_once(tmp_path):
     rules = tmp_path / ".gitignore"
     rules.write_text("*.pyc")
     prepare_home(tmp_path)
@@ -17,7 +17,7 @@ def test_the_users_own_rules_stay_and_ours_are_added_once(tmp_path):
     assert not {"*", "/.gitignore"} & set(lines)
 
 
-def test_a_folder_that_cannot_be_made_is_named_but_a_port_needs_none(tmp_path):
+def test_uncreatable_home_is_an_error_but_choosing_a_port_still_works(tmp_path):
     (tmp_path / "file").touch()
     home = tmp_path / "file" / "home"
     with pytest.raises(SettingsError, match="FENCEPOST_HOME"):

@@ -1,4 +1,4 @@
-"""The embedded PostgreSQL: private, shared, never left behind, never guessed at."""
+"""The embedded PostgreSQL: its permissions, sharing between processes, recovery and errors."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def postmaster(home: Path) -> int:
     return int((home / "postgres" / "postmaster.pid").read_text().splitlines()[0])
 
 
-# what it is
+# Configuration and permissions
 
 
 def test_the_login_owns_its_database_makes_roles_and_is_no_superuser(make: MakeServer) -> None:
@@ -118,7 +118,7 @@ def test_the_login_owns_its_database_makes_roles_and_is_no_superuser(make: MakeS
     assert ask(url, question) == ("fencepost", False, True, "fencepost", "UTF8")
 
 
-def test_it_keeps_what_was_written_and_syncs_by_default(home: Path) -> None:
+def test_data_survives_a_restart_and_fsync_is_on_by_default(home: Path) -> None:
     server = EmbeddedServer(home, bin_dir())
     with server:
         assert ask(server.url(), "SELECT current_setting('fsync')") == ("on",)
@@ -129,23 +129,21 @@ def test_it_keeps_what_was_written_and_syncs_by_default(home: Path) -> None:
         assert ask(server.url(), "SELECT answer FROM kept") == (42,)
 
 
-def test_nobody_else_reaches_data_or_socket_and_no_port_is_open(
-    home: Path, make: MakeServer
-) -> None:
+def test_data_and_socket_are_private_and_no_port_is_open(home: Path, make: MakeServer) -> None:
     url = make().start()
     assert mode(home / "postgres") == mode(home / "run") == 0o700
     assert not mode(home) & 0o066
     assert ask(url, "SELECT current_setting('listen_addresses')") == ("",)
 
 
-def test_it_never_runs_as_root(home: Path, make: MakeServer) -> None:
+def test_server_never_runs_as_root(home: Path, make: MakeServer) -> None:
     make().start()
     owner = (home / "postgres").stat().st_uid
     assert owner != 0
     assert os.stat(f"/proc/{postmaster(home)}").st_uid == owner  # noqa: PTH116  # a process
 
 
-def test_as_root_the_folders_above_are_opened_for_passing_and_no_more(tmp_path: Path) -> None:
+def test_parent_folders_get_only_the_traverse_permission(tmp_path: Path) -> None:
     folder = tmp_path / "above" / "home"
     folder.mkdir(parents=True)
     folder.parent.chmod(0o700)
@@ -187,10 +185,10 @@ def test_a_path_that_postgresql_would_misread_is_refused(
     assert not home.exists()
 
 
-# who uses it
+# Sharing between processes
 
 
-def test_the_last_user_stops_it_and_no_other(home: Path, make: MakeServer) -> None:
+def test_server_stops_only_with_its_last_user(home: Path, make: MakeServer) -> None:
     first, second = make(), make()
     assert first.start() == second.start()
     first.stop()
@@ -200,7 +198,7 @@ def test_the_last_user_stops_it_and_no_other(home: Path, make: MakeServer) -> No
     second.stop()
 
 
-def test_processes_that_start_it_at_once_share_one_server(
+def test_concurrent_starts_share_one_server(
     home: Path, other_user: Callable[[], subprocess.Popen[str]]
 ) -> None:
     users = [other_user() for _ in range(4)]
@@ -214,7 +212,7 @@ def test_processes_that_start_it_at_once_share_one_server(
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_a_user_that_is_killed_leaves_no_server_behind(
+def test_server_stops_when_the_only_process_using_it_is_killed(
     home: Path, other_user: Callable[[], subprocess.Popen[str]], how: signal.Signals
 ) -> None:
     user = other_user()
@@ -225,7 +223,7 @@ def test_a_user_that_is_killed_leaves_no_server_behind(
     eventually(lambda: not runs(home))
 
 
-def test_a_user_that_is_killed_takes_the_server_from_nobody(
+def test_server_keeps_running_when_one_of_two_processes_is_killed(
     home: Path, make: MakeServer, other_user: Callable[[], subprocess.Popen[str]]
 ) -> None:
     server = make()
@@ -253,7 +251,7 @@ def watches_of(home: Path) -> list[Path]:
     return found
 
 
-# what went wrong before
+# Recovery
 
 
 def test_a_server_that_was_killed_recovers_at_the_next_start(home: Path, make: MakeServer) -> None:
@@ -266,7 +264,7 @@ def test_a_server_that_was_killed_recovers_at_the_next_start(home: Path, make: M
     assert ask(server.start(), "SELECT answer FROM kept") == (7,)
 
 
-def test_a_process_number_that_now_is_somebody_elses_does_not_stop_the_start(
+def test_stale_pid_file_with_a_reused_pid_does_not_block_the_start(
     home: Path, make: MakeServer
 ) -> None:
     server = make()
@@ -286,7 +284,9 @@ def test_a_process_number_that_now_is_somebody_elses_does_not_stop_the_start(
         bystander.wait()
 
 
-def test_a_start_that_was_killed_half_way_is_made_whole(home: Path, make: MakeServer) -> None:
+def test_interrupted_initialisation_is_completed_at_the_next_start(
+    home: Path, make: MakeServer
+) -> None:
     (home / "postgres.new").mkdir(parents=True)
     (home / "postgres.new" / "PG_VERSION").write_text("18")
     server = make()
@@ -297,7 +297,7 @@ def test_a_start_that_was_killed_half_way_is_made_whole(home: Path, make: MakeSe
     assert ask(server.start(), "SELECT 1") == (1,)
 
 
-def test_a_socket_folder_that_was_cleaned_away_is_laid_anew(home: Path, make: MakeServer) -> None:
+def test_deleted_socket_folder_is_recreated(home: Path, make: MakeServer) -> None:
     server = make(home / ("a" * 90))
     server.start()
     shutil.rmtree((home / ("a" * 90) / "run").readlink())
@@ -311,7 +311,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
-# what is refused
+# Errors
 
 
 def test_data_of_another_major_version_are_refused_and_kept(home: Path, make: MakeServer) -> None:
@@ -352,7 +352,7 @@ def test_a_home_that_is_a_file_is_refused(home: Path, make: MakeServer) -> None:
         make().start()
 
 
-def test_programs_that_are_not_there_are_told(home: Path) -> None:
+def test_missing_postgresql_binaries_are_reported(home: Path) -> None:
     with pytest.raises(SettingsError, match="there is no PostgreSQL at /nowhere/bin"):
         EmbeddedServer(home, Path("/nowhere/bin")).start()
 
@@ -368,7 +368,7 @@ def test_a_server_that_does_not_start_says_why_and_leaves_nothing(
         EmbeddedServer(home).url()
 
 
-def test_programs_that_are_gone_at_the_stop_are_told(home: Path, make: MakeServer) -> None:
+def test_stop_reports_an_error_when_the_home_folder_is_gone(home: Path, make: MakeServer) -> None:
     server = make()
     server.start()
     home.rename(home.with_name("away"))
@@ -385,7 +385,7 @@ def test_programs_that_are_gone_at_the_stop_are_told(home: Path, make: MakeServe
         (["/nowhere/pg_ctl"], "/nowhere/pg_ctl: No such file or directory"),
     ],
 )
-def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
+def test_server_is_sent_sigint_when_pg_ctl_fails(
     home: Path,
     make: MakeServer,
     monkeypatch: pytest.MonkeyPatch,
@@ -404,7 +404,7 @@ def test_a_server_that_pg_ctl_does_not_stop_is_sent_its_signal(
     assert caplog.messages == [f"PostgreSQL was not stopped by pg_ctl ({told}); sending SIGINT"]
 
 
-# with settings
+# Settings
 
 
 def test_settings_with_a_url_are_left_alone() -> None:
@@ -413,7 +413,7 @@ def test_settings_with_a_url_are_left_alone() -> None:
         assert given is settings
 
 
-def test_settings_without_a_url_get_the_embedded_one_and_its_keys(home: Path) -> None:
+def test_settings_without_a_url_get_the_embedded_database_and_its_keys(home: Path) -> None:
     settings = Settings.load({"FENCEPOST_HOME": str(home)})
     with ensure_database_running(settings) as given:
         assert given.database_url
@@ -434,7 +434,7 @@ def test_a_new_cluster_needs_no_locale_of_the_system(make):
             assert conn.execute("SELECT 'KÄSE' ILIKE 'käse'").fetchone() == (True,)
 
 
-def test_an_application_may_create_its_test_database_also_in_an_earlier_releases_folder(home):
+def test_login_can_create_databases_also_after_an_upgrade(home):
     server = EmbeddedServer(home, bin_dir(), configuration=FAST, listens=True)
     for name in ("test_new", "test_upgraded"):
         with server:

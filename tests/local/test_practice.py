@@ -9,7 +9,7 @@ from fencepost.local import practice
 from support.ports import free_port
 
 
-def test_it_listens_on_the_port_that_is_set_or_says_why_not(tmp_path):
+def test_receiver_listens_on_the_given_port_and_fails_if_it_is_in_use(tmp_path):
     port = free_port()
     with practice.run_receiver(tmp_path, port):
         assert practice.fetch_response_status(port) == 200

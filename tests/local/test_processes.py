@@ -1,4 +1,4 @@
-"""Programs are kept running, stopped in order, and never left behind."""
+"""The supervisor restarts its processes, stops them gracefully, and leaves none running."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def bench(tmp_path: Path) -> Iterator[Bench]:
             assert not is_alive(pid), "a test left a process running"
 
 
-def test_a_stop_asks_first_and_leaves_nothing(bench: Bench) -> None:
+def test_stop_terminates_a_process_without_sigkill(bench: Bench) -> None:
     bench.add("polite", SAYS_ITS_ID + "signal.pause()")
     supervisor = bench.start()
     (pid,) = bench.ids("polite")
@@ -72,7 +72,7 @@ def test_a_stop_asks_first_and_leaves_nothing(bench: Bench) -> None:
     assert bench.said == []
 
 
-def test_what_does_not_stop_is_killed_with_its_children(bench: Bench) -> None:
+def test_process_that_ignores_sigterm_is_killed_with_its_children(bench: Bench) -> None:
     bench.add(
         "stubborn",
         "import subprocess; signal = __import__('signal'); signal.signal(15, signal.SIG_IGN); "
@@ -87,7 +87,7 @@ def test_what_does_not_stop_is_killed_with_its_children(bench: Bench) -> None:
     assert bench.said == ["stubborn does not stop; killing it"]
 
 
-def test_an_urgent_stop_asks_again(bench: Bench) -> None:
+def test_urgent_stop_sends_sigint_after_sigterm(bench: Bench) -> None:
     bench.add(
         "slow",
         "import signal, os, time\n"
@@ -103,7 +103,7 @@ def test_an_urgent_stop_asks_again(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_the_dead_are_started_again_later_each_time_and_said_so(bench: Bench) -> None:
+def test_exited_process_is_restarted_with_backoff_and_reported(bench: Bench) -> None:
     bench.add("frail", SAYS_ITS_ID + "sys.exit(3)")
     supervisor = bench.start()
 
@@ -119,7 +119,7 @@ def test_the_dead_are_started_again_later_each_time_and_said_so(bench: Bench) ->
     ]
 
 
-def test_what_the_dead_had_started_ends_with_them(bench: Bench) -> None:
+def test_children_of_an_exited_process_are_killed(bench: Bench) -> None:
     bench.add(
         "parent",
         "import subprocess; print(subprocess.Popen(['sleep', '1000']).pid, flush=True); "
@@ -166,7 +166,7 @@ def test_a_repeated_sigterm_is_one_request_and_a_further_sigint_is_urgent(reques
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
 
-def test_exits_in_words() -> None:
+def test_describe_exit_names_the_signal_or_status() -> None:
     assert describe_exit(-9) == "was killed by SIGKILL"
     assert describe_exit(1) == "ended with status 1"
 

@@ -1,7 +1,7 @@
-"""The API as a program sees it: the whole application on one database for each module.
+"""Fixtures for API tests: the whole application, on one database for each module.
 
-A clone for every test would take longer than the tests; so each test uses event types of its
-own, and counts what is its own.
+Cloning a database for every test would take longer than the tests. So each test uses its own
+event types, and counts only its own rows.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def database(server: EmbeddedServer, template: str) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def environment(database: str, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """What a dashboard of this database is started with."""
+    """The environment variables for a dashboard on this database."""
     home: Path = tmp_path_factory.mktemp("home")
     return {
         "FENCEPOST_DATABASE_URL": database,
@@ -68,7 +68,7 @@ def api_settings(environment: dict[str, str]) -> Settings:
 
 @pytest.fixture(scope="module")
 def app(api_settings: Settings) -> Iterator[Flask]:
-    """The application, its connections closed behind it."""
+    """The Flask application. Its connections are closed afterwards."""
     app = create_app(api_settings)
     yield app
     with app.app_context():
@@ -77,14 +77,14 @@ def app(api_settings: Settings) -> Iterator[Flask]:
 
 @pytest.fixture(scope="module")
 def owner(database: str) -> Iterator[Connection[Any]]:
-    """A connection beside the application's, in autocommit, that may look at everything."""
+    """An autocommit connection with the owner role."""
     with connect(database, role="owner") as conn:
         yield conn
 
 
 @pytest.fixture(scope="module")
 def worker_connection(database: str) -> Iterator[Connection[Any]]:
-    """What a worker has."""
+    """A connection with the worker role."""
     with connect(database, role="worker") as conn:
         yield conn
 
@@ -109,7 +109,7 @@ class MakeSite(Protocol):
     """Puts the API behind its real server."""
 
     def __call__(self, *program: str) -> str:
-        """Give its address; ``program`` is another than the dashboard's own."""
+        """Return the server's URL. ``program`` replaces the dashboard's entry point."""
 
 
 @pytest.fixture(scope="module")
@@ -143,7 +143,7 @@ def site(make_site: MakeSite) -> str:
 
 @pytest.fixture(scope="module")
 def records(server: EmbeddedServer, database: str, api_settings: Settings) -> Iterator[Records]:
-    """A worker's moves on the same database."""
+    """Creates deliveries and makes a worker's transitions, in the module's database."""
     name = database.partition("?")[0].rpartition("/")[2]
     rings = api_settings.endpoint_keyring(), api_settings.keyring()
     with closing(Records(server.superuser_url(name), *rings)) as found:
@@ -152,12 +152,12 @@ def records(server: EmbeddedServer, database: str, api_settings: Settings) -> It
 
 @pytest.fixture(scope="module")
 def fan_out(worker_connection: Connection[Any]) -> Callable[[], int]:
-    """Do what a worker does with the outbox, once; give the number of deliveries made."""
+    """A function that fans out the outbox once, and returns the number of new deliveries."""
 
     def run() -> int:
         with worker_connection.transaction():
             rows = fanout.read_outbox(worker_connection, 1000)
-            assert all(row.payload is None for row in rows), "it came in clear"
+            assert all(row.payload is None for row in rows), "a payload was not sealed"
             sealed_already = [(row, None) for row in rows]
             return fanout.fan_out(worker_connection, sealed_already, worker_id="fan-out").deliveries
 
@@ -166,7 +166,7 @@ def fan_out(worker_connection: Connection[Any]) -> Callable[[], int]:
 
 @pytest.fixture
 def count_events(owner: Connection[Any]) -> Callable[[], int]:
-    """Count the events that there are."""
+    """A function that counts all events."""
 
     def count() -> int:
         row = owner.execute("SELECT count(*) FROM webhook_events").fetchone()

@@ -1,4 +1,4 @@
-"""People and tokens over the API."""
+"""Managing users and tokens through the API."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from support.dashboard import Api
 NOBODY = "01a22de9-dad9-7ef9-8482-d27f8cea0835"
 
 
-def test_a_user_is_added_changed_and_shut_out(api: Api) -> None:
+def test_user_is_added_and_changed_but_the_last_admin_is_not_disabled(api: Api) -> None:
     added = api.post("/users", json={"name": "Eve", "role": "viewer"}, status=201)
     path = f"/users/{added['id']}"
     link = added.pop("login_url").removeprefix("http://localhost")
@@ -57,7 +57,7 @@ def test_a_token_is_made_and_revoked(api: Api) -> None:
         ("/tokens", {"name": "a", "role": "viewer", "days": 4000}, "days"),
     ],
 )
-def test_what_is_no_user_and_no_token(
+def test_invalid_user_or_token_field_is_a_422(
     api: Api, path: str, body: dict[str, Any], field: str
 ) -> None:
     assert api.post(path, json=body, status=422)["field"] == field
@@ -67,5 +67,5 @@ def test_what_is_no_user_and_no_token(
     "path", ["/users/{}/disable", "/users/{}/end-sessions", "/tokens/{}/revoke"]
 )
 @pytest.mark.parametrize("id_", [NOBODY, "x"])
-def test_whoever_is_not_there_is_not_found(api: Api, path: str, id_: str) -> None:
+def test_unknown_user_or_token_is_a_404(api: Api, path: str, id_: str) -> None:
     api.post(path.format(id_), status=404)

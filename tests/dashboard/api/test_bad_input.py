@@ -1,4 +1,4 @@
-"""Every kind of bad input to the producers' door: a clear refusal, no event, never a 500.
+"""Bad input to the publishing routes gets a clear 4xx response and creates no event.
 
 The numbers are those of ``bad_inputs``.
 """
@@ -166,7 +166,7 @@ OPAQUE = [
 
 @pytest.mark.bad_input(7, 10, 11, 12, 13, 14, 15, 19, 20, 21, 25, 26)
 @pytest.mark.parametrize(("row", "content_type", "body"), OPAQUE)
-def test_what_is_only_odd_is_taken_in(
+def test_unusual_but_valid_payload_is_accepted(
     api: Api, request: pytest.FixtureRequest, row: int, content_type: str, body: bytes
 ) -> None:
     assert row in request.node.get_closest_marker("bad_input").args
@@ -189,7 +189,9 @@ def test_a_viewer_may_not_publish(api: Api, count_events: Callable[[], int]) -> 
 
 
 @pytest.mark.bad_input(27)
-def test_all_refusals_of_a_token_look_alike(api: Api, owner: Connection[Any]) -> None:
+def test_missing_and_invalid_tokens_get_identical_401_responses(
+    api: Api, owner: Connection[Any]
+) -> None:
     texts = set()
     for header in (None, "Basic x", "Bearer x", f"Bearer fp_{'0' * 32}_{'A' * 43}"):
         headers = {} if header is None else {"Authorization": header}
@@ -210,19 +212,19 @@ def test_all_refusals_of_a_token_look_alike(api: Api, owner: Connection[Any]) ->
 
 
 @pytest.mark.bad_input(30)
-def test_a_doubled_slash_leads_nowhere_else(api: Api) -> None:
+def test_doubled_slash_redirects_to_the_normalised_path(api: Api) -> None:
     response = api.client.post("/api/v1//events", data=b"x")
     assert response.status_code == 308
     assert response.headers["Location"].endswith("/api/v1/events")
 
 
-def test_a_browsers_login_is_worth_nothing_here(api: Api) -> None:
+def test_session_cookie_does_not_authenticate_api_requests(api: Api) -> None:
     api.client.set_cookie("fencepost_session", "x" * 43)
     api.call("GET", "/deliveries", role=None, status=401)
     api.client.delete_cookie("fencepost_session")
 
 
-def test_nothing_changes_by_being_looked_at(api: Api) -> None:
+def test_post_only_routes_reject_get(api: Api) -> None:
     rules = list(api.client.application.url_map.iter_rules())
     lists = {rule.rule for rule in rules if "GET" in (rule.methods or ())}
     for rule in rules:
@@ -236,7 +238,7 @@ def test_nothing_changes_by_being_looked_at(api: Api) -> None:
         path = rule.rule.removeprefix("/api/v1")
         for name in rule.arguments:
             path = path.replace(f"<{name}>", "01a22de9-dad9-7ef9-8482-d27f8cea0835")
-        if path in {"/event-types/import", "/subscriptions/try"}:  # reads the one of that name
+        if path in {"/event-types/import", "/subscriptions/try"}:  # GET reads it as a name
             api.call("GET", path, status=404)
             continue
         is_list = rule.rule in lists

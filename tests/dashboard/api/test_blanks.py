@@ -1,4 +1,4 @@
-"""A value that is blank or unset never selects, sends or resets more than was meant."""
+"""Blank and null values in ``apply``, command options, API parameters and the client."""
 
 from __future__ import annotations
 
@@ -90,12 +90,12 @@ def test_every_route_refuses_a_blank_parameter(app, api):
                 assert answer.json["field"] == name, (path, answer.text)
 
 
-def test_the_client_does_not_drop_an_empty_list():
+def test_client_rejects_an_empty_list_as_a_filter():
     with Fencepost("http://127.0.0.1:1", "t") as client, pytest.raises(InvalidInputError):
         list(client.deliveries.list(tenant=[]))
 
 
-def test_generated_clients_are_told_to_send_only_what_is_set(app):
+def test_openapi_patch_fields_are_omitempty_and_have_no_default(app):
     document = describe_api(app)
     for methods in document["paths"].values():
         if "patch" in methods:

@@ -1,4 +1,4 @@
-"""The client against the real server: every operation, and answers that do not come."""
+"""The Python client: every operation against the real server, and its retries and errors."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _fencepost(site: str, role_tokens: Mapping[Role, str]) -> Iterator[Fencepost
 
 @pytest.fixture(name="asked")
 def _asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
-    """What requests left, by method and path."""
+    """The method and path of each request that was sent."""
     asked: list[tuple[str, str]] = []
     send = HTTPAdapter.send
 
@@ -49,7 +49,7 @@ def _asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
 
 
 @pytest.mark.slow
-def test_every_operation_can_be_reached(
+def test_client_covers_every_api_operation(
     app: Flask, fencepost: Fencepost, records: Records, asked: list[tuple[str, str]]
 ) -> None:
     use_events(fencepost)
@@ -74,7 +74,7 @@ def test_every_operation_can_be_reached(
                 assert set(queries) == {"idempotent=true"}, path
 
 
-def test_a_release_can_be_forced(fencepost, records):
+def test_hold_release_can_be_forced_after_a_failed_discard(fencepost, records):
     draft = fencepost.discards.draft(unsent=True, type="forced.*", since="-1h", reason="wrong")
     fencepost.discards.start(draft["id"])
     records.conn.execute(
@@ -110,7 +110,7 @@ def use_event_types(fencepost, name):
 
 
 @pytest.mark.parametrize("name", ["import", "orders/update", "customer:created"])
-def test_any_event_type_can_be_described(fencepost, name):
+def test_event_type_methods_accept_unusual_names(fencepost, name):
     use_event_types(fencepost, name)
 
 
@@ -253,7 +253,7 @@ def use_figures(fencepost: Fencepost) -> None:
     assert fencepost.document()["openapi"].startswith("3.1")
 
 
-def test_a_list_is_read_to_its_end(fencepost: Fencepost, records: Records) -> None:
+def test_list_iterates_over_all_pages(fencepost: Fencepost, records: Records) -> None:
     sub = records.subscription("long")
     made = records.deliveries(sub.id, 205)
     found = [each["id"] for each in fencepost.deliveries.list(sub=str(sub.id))]
@@ -261,7 +261,7 @@ def test_a_list_is_read_to_its_end(fencepost: Fencepost, records: Records) -> No
 
 
 @pytest.mark.slow
-def test_an_answer_lost_with_its_server_publishes_once(
+def test_retry_after_a_server_crash_publishes_once(
     make_site: Callable[..., str],
     role_tokens: Mapping[Role, str],
     count_events: Callable[[], int],
@@ -286,13 +286,15 @@ PROBLEM = b'{"code": "busy", "detail": "Try again.", "field": "url", "line": 3, 
 @pytest.mark.parametrize(
     ("answer", "made"),
     [
-        (Answer(503, {"Retry-After": "0"}), 2),  # it says that nothing was done
+        (Answer(503, {"Retry-After": "0"}), 2),  # the request had no effect
         (Answer(429), 2),
-        (Answer(502), 1),  # something may have been done
+        (Answer(502), 1),  # the request may have had an effect
         (Answer(end="before_head"), 1),
     ],
 )
-def test_what_may_have_happened_is_not_done_twice(answer: Answer, made: int) -> None:
+def test_unkeyed_post_is_retried_only_if_it_certainly_had_no_effect(
+    answer: Answer, made: int
+) -> None:
     script = in_turn(answer, Answer(body=b"{}"))
     with Receiver(script) as server, Fencepost(server.url, "t") as client:
         try:
@@ -302,7 +304,7 @@ def test_what_may_have_happened_is_not_done_twice(answer: Answer, made: int) -> 
         assert len(server.requests) == made
 
 
-def test_a_token_is_stripped_and_never_quoted() -> None:
+def test_token_is_stripped_and_never_appears_in_errors() -> None:
     script, secret = in_turn(Answer(200, body=b"ok")), uuid4().hex
     with Receiver(script) as server, Fencepost(server.url, f"{secret}\r\n") as client:
         assert client.is_alive()
@@ -314,7 +316,7 @@ def test_a_token_is_stripped_and_never_quoted() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("answer", [502, 504, Answer(end="in_head"), Answer(end="before_head")])
-def test_what_reads_or_has_a_key_is_asked_again(answer: Any) -> None:
+def test_gets_and_requests_with_an_idempotency_key_are_retried(answer: Any) -> None:
     body = Answer(200, body=b'{"id": "1", "duplicate": true}')
     with Receiver(in_turn(answer, body)) as server, Fencepost(server.url, "t") as client:
         assert client.publish("a", b"1")["duplicate"]
@@ -340,7 +342,9 @@ def test_what_reads_or_has_a_key_is_asked_again(answer: Any) -> None:
         (302, errors.ApiError),
     ],
 )
-def test_a_refusal_is_an_error_of_its_kind(status: int, kind: type[errors.ApiError]) -> None:
+def test_each_error_status_raises_its_exception_class(
+    status: int, kind: type[errors.ApiError]
+) -> None:
     headers = {"Location": "http://127.0.0.1:1/"}
     script = in_turn(Answer(status, headers, PROBLEM), Answer(status, headers, b"<html>"))
     with Receiver(script) as server, Fencepost(server.url, "t", retries=0) as client:
@@ -353,7 +357,7 @@ def test_a_refusal_is_an_error_of_its_kind(status: int, kind: type[errors.ApiErr
             client.event("7")
 
 
-def test_nobody_there_is_told() -> None:
+def test_unreachable_server_raises_no_answer_error() -> None:
     with Fencepost("http://127.0.0.1:1", "t", retries=0) as client:
         assert not client.is_alive()
         with pytest.raises(errors.NoAnswerError, match="GET /api/v1/workers"):
@@ -380,7 +384,7 @@ def test_the_client_publishes_any_event_type_and_python_values(fencepost, name):
 
 
 @pytest.mark.parametrize("key", ["5€", "two\nlines"])
-def test_a_key_that_no_header_can_carry_is_refused_at_once(fencepost, asked, key):
+def test_idempotency_key_invalid_in_a_header_is_rejected_before_sending(fencepost, asked, key):
     with pytest.raises(InvalidInputError, match="Idempotency-Key must be printable ASCII"):
         fencepost.publish("a.b", {}, idempotency_key=key)
     with pytest.raises(InvalidInputError, match="Idempotency-Key must be printable ASCII"):

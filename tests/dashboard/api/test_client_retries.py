@@ -1,4 +1,4 @@
-"""The client repeats a creating call whose answer was lost, and never makes twins."""
+"""The client retries a creating call whose response was lost, and creates no duplicate."""
 
 from __future__ import annotations
 
@@ -73,12 +73,12 @@ def test_a_creating_call_takes_effect_once_whichever_release_answers(
 
 
 @pytest.mark.parametrize(("value", "field"), [("true", "Idempotency-Key"), ("0", "idempotent")])
-def test_the_parameter_needs_a_key(api, value, field):
+def test_idempotent_parameter_must_be_true_and_needs_an_idempotency_key(api, value, field):
     refusal = api.post(f"/tenants?idempotent={value}", json={"tenant": "a"}, status=422)
     assert refusal["field"] == field
 
 
-def test_every_creating_method_takes_a_key():
+def test_every_creating_method_takes_an_idempotency_key():
     creating = [
         method
         for _, resource in inspect.getmembers(resources, inspect.isclass)

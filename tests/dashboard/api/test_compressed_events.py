@@ -15,7 +15,7 @@ from support.waiting import eventually
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_a_call_is_compressed(app, owner, records, api_settings, tenant):
+def test_payload_published_through_flask_is_compressed(app, owner, records, api_settings, tenant):
     response = app.test_client().post(
         "/api/v1/events/a.b",
         data=invoice(),
@@ -27,7 +27,7 @@ def test_a_call_is_compressed(app, owner, records, api_settings, tenant):
     assert read_decrypted_payload(owner, api_settings.keyring(), id_) == invoice()
 
 
-def test_a_shared_commit_is_compressed(app, owner, api_settings):
+def test_payload_published_in_a_group_commit_is_compressed(app, owner, api_settings):
     with owner.transaction():
         token, _ = accounts.create_token(owner, "shared", role="operator", actor="test")
     call = HttpPublishRequest(token.id, NewEvent("a.b", invoice()))

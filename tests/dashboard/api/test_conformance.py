@@ -1,4 +1,4 @@
-"""The API does what its document says, and nothing else, whatever Schemathesis thinks of."""
+"""Schemathesis checks the API against its OpenAPI document."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ SHORT = (
     "3",
     "--generation-deterministic",
 )
-"""What the document alone decides: the edges of every value, and a few requests in a row."""
+"""Options for a deterministic run: boundary values, and short sequences of requests."""
 LONG = ("--max-examples", os.environ.get("TEST_EXAMPLES", ""))
-"""For each route and kind of data."""
+"""Options for a random run, with TEST_EXAMPLES examples for each route and kind of data."""
 
 
 @pytest.mark.slow
-def test_the_api_is_as_its_document_says(
+def test_api_conforms_to_its_openapi_document(
     site: str, records: Records, role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:
-    tour(records)  # all that there can be, so that answers are more than empty lists
+    tour(records)  # creates records of every kind, so that responses are not empty
     command = [
         str(Path(sys.executable).with_name("schemathesis")), "run", f"{site}/openapi.json",
         "--header", f"Authorization: Bearer {role_tokens['admin']}",

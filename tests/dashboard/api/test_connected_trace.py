@@ -20,7 +20,7 @@ STATE = "vendor=th:8,shop=eu"
 
 
 @pytest.mark.slow
-def test_every_way_in_and_every_attempt_is_in_one_trace(
+def test_every_attempt_continues_the_producers_trace_from_any_interface(
     api, site, role_tokens, database, api_settings
 ):
     exporter = InMemorySpanExporter()

@@ -1,4 +1,4 @@
-"""The API and the commands refuse a costly payload, and accept a valid one."""
+"""The API and the CLI reject a payload that is costly to validate; a valid one is accepted."""
 
 import json
 
@@ -10,7 +10,7 @@ from support.factories import describe
 
 
 @pytest.mark.slow
-def test_every_interface_refuses_within_the_limits(api, owner, environment, database):
+def test_api_and_cli_reject_payloads_that_are_costly_to_validate(api, owner, environment, database):
     commands = Commands(lambda *_, **__: environment, database)
     describe(owner, "order", schema=ORDER_SCHEMA, validation="refuse")
     for finding, order in BAD_ORDERS.items():

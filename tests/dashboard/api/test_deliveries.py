@@ -1,4 +1,4 @@
-"""Deliveries over HTTP: lists by cursor, timelines, and what operators do to one."""
+"""Deliveries through the API: pagination, list filters, timelines, replay and discard."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def delivery(owner: Connection[Any], sub: UUID) -> UUID:
 
 @pytest.fixture
 def statements(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
-    """Count what is sent to the database, by whichever way it goes there."""
+    """A function that returns how many statements psycopg has executed."""
     sent: list[object] = []
     execute = psycopg.Cursor.execute
 
@@ -87,7 +87,7 @@ def test_a_timeline_has_rows_segments_and_fenced_writes(
     assert [write["worker_id"] for write in found["fenced"]] == ["late"]
 
 
-def test_an_open_wait_is_held_while_its_subscription_is_paused_and_not_removed(
+def test_timeline_shows_held_only_while_the_subscription_is_paused(
     api: Api, owner: Connection[Any], delivery: UUID
 ) -> None:
     def waits_as() -> str:
@@ -120,7 +120,9 @@ def test_pages_of_a_list_meet_without_gap_or_overlap(
     assert [row["id"] for row in back["data"]] == seen[1]
 
 
-def test_links_lead_through_the_list(api: Api, owner: Connection[Any], sub: UUID) -> None:
+def test_link_header_points_to_the_next_and_previous_page(
+    api: Api, owner: Connection[Any], sub: UUID
+) -> None:
     make_deliveries(owner, sub, 3)
     first = api.call("GET", f"/deliveries?sub={sub}&type=invoice.*&limit=2", status=200)
     link = first.headers["Link"]
@@ -133,7 +135,9 @@ def test_links_lead_through_the_list(api: Api, owner: Connection[Any], sub: UUID
     assert document["next"] is None
 
 
-def test_a_list_is_filtered_as_on_the_pages(api: Api, owner: Connection[Any], sub: UUID) -> None:
+def test_list_filters_select_the_matching_deliveries(
+    api: Api, owner: Connection[Any], sub: UUID
+) -> None:
     dead, waiting = make_deliveries(owner, sub, 2)
     (sleeping,) = make_deliveries(owner, sub, due="fencepost_now() + interval '1 hour'")
     api.post(f"/deliveries/{dead}/discard")
@@ -187,11 +191,13 @@ def test_a_bad_parameter_is_named(api: Api, query: str, field: str) -> None:
 
 
 @pytest.mark.parametrize("q", ["%25", "_", "%5C", "'", "%C3%A9", "%F0%9F%98%80"])
-def test_what_is_looked_for_means_itself(api: Api, q: str) -> None:
+def test_search_text_is_matched_literally(api: Api, q: str) -> None:
     assert api.get(f"/deliveries?q={q}")["data"] == []
 
 
-def test_a_cursor_belongs_to_its_filter(api: Api, owner: Connection[Any], sub: UUID) -> None:
+def test_cursor_is_rejected_if_altered_or_used_with_another_filter(
+    api: Api, owner: Connection[Any], sub: UUID
+) -> None:
     make_deliveries(owner, sub, 2)
     cursor = api.get(f"/deliveries?sub={sub}&limit=1")["next"]
     assert api.get(f"/deliveries?limit=1&after={cursor}", status=422)["field"] == "after"
@@ -201,7 +207,7 @@ def test_a_cursor_belongs_to_its_filter(api: Api, owner: Connection[Any], sub: U
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
-def test_the_oldest_come_first_where_that_is_asked_for(
+def test_sort_oldest_lists_the_oldest_deliveries_first(
     api: Api, owner: Connection[Any], sub: UUID, *, is_dead: bool
 ) -> None:
     ids = sorted(str(each) for each in make_deliveries(owner, sub, 5))
@@ -236,7 +242,7 @@ def test_every_filter_is_declared(api: Api) -> None:
 
 @pytest.mark.parametrize("path", ["", "/timeline"])
 @pytest.mark.parametrize("id_", ["7", "not-a-uuid", "\u202e", str(UUID(int=7))])
-def test_what_is_not_there_is_not_found(api: Api, id_: str, path: str) -> None:
+def test_unknown_delivery_is_a_404(api: Api, id_: str, path: str) -> None:
     assert api.get(f"/deliveries/{id_}{path}", status=404)["code"] == "not_found"
     for act in ("replay", "discard"):
         assert api.post(f"/deliveries/{id_}/{act}", status=404)["code"] == "not_found"
@@ -259,7 +265,7 @@ def test_a_delivery_is_discarded_and_replayed(
     ]
 
 
-def test_a_refused_act_changes_nothing_and_is_logged(
+def test_refused_replay_changes_nothing_and_is_audited(
     api: Api, owner: Connection[Any], delivery: UUID
 ) -> None:
     problem = api.post(f"/deliveries/{delivery}/replay", role="operator", status=409)
@@ -276,7 +282,9 @@ def test_a_refused_act_changes_nothing_and_is_logged(
     ]  # fmt: skip
 
 
-def test_a_denied_act_is_logged(api: Api, owner: Connection[Any], delivery: UUID) -> None:
+def test_viewers_discard_is_a_403_and_is_audited(
+    api: Api, owner: Connection[Any], delivery: UUID
+) -> None:
     problem = api.post(f"/deliveries/{delivery}/discard", role="viewer", status=403)
     assert problem["code"] == "forbidden"
     assert trail(owner, delivery) == ["RECEIVED", "ENCRYPTED"]
@@ -306,7 +314,7 @@ def test_a_list_costs_the_same_statements_for_any_number_of_rows(
 
 def test_only_an_admin_erases_an_event(api: Api, fan_out: Callable[[], int]) -> None:
     event = api.publish("erase.me", b"{}")["id"]
-    api.post(f"/events/{event}/erase", status=409)  # it has not met its subscriptions
+    api.post(f"/events/{event}/erase", status=409)  # not fanned out yet
     fan_out()
     api.post(f"/events/{event}/erase", role="operator", status=403)
     assert api.get(f"/events/{event}")["erased_at"] is None

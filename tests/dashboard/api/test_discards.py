@@ -1,4 +1,4 @@
-"""Bulk discards through the API: what a page can do, a program can."""
+"""Bulk discards through the API."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def test_a_discard_is_drafted_started_and_done(api: Api, owner: Connection[Any],
     api.post(f"{path}/cancel", role="operator", json={}, status=409)
 
 
-def test_a_draft_is_dropped(api: Api, sub: UUID) -> None:
+def test_cancelled_draft_cannot_be_started(api: Api, sub: UUID) -> None:
     path = f"/discards/{draft(api, sub)['id']}"
     assert api.post(f"{path}/cancel", role="operator", json={})["state"] == "CANCELLED"
     api.post(f"{path}/start", role="operator", json={"reason": "x"}, status=409)
 
 
-def test_a_viewer_orders_none_and_an_unknown_one_is_not_found(api: Api, sub: UUID) -> None:
+def test_viewer_cannot_draft_a_discard_and_an_unknown_id_is_a_404(api: Api, sub: UUID) -> None:
     api.post("/discards", role="viewer", json={"filter": {"sub": str(sub)}}, status=403)
     api.get(f"/discards/{uuid4()}", status=404)

@@ -1,4 +1,4 @@
-"""Single events published without Flask, in shared commits: no caller can tell the difference."""
+"""The fast path publishes single events in group commits, and responds as the Flask view does."""
 
 import json
 import socket
@@ -44,7 +44,7 @@ def read(connection):
 
 
 class Caller:
-    """A client with a token of its own, whose calls have a precedent."""
+    """A client with its own token, which is already in the fast path's cache of callers."""
 
     def __init__(self, site, owner, tenant=None):
         self.port, self.owner = int(site.rpartition(":")[2]), owner
@@ -104,7 +104,7 @@ def caller(request, site, owner):
         {"headers": {"traceparent": TRACE, "TraceState": "a=1 2, invalid,b=3"}},
     ],
 )
-def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts):
+def test_fast_path_and_flask_view_store_and_respond_identically(caller, owner, api_settings, parts):
     def outcome(status, headers, document):
         id_, keyring = UUID(document.pop("id")), api_settings.keyring()
         (row,) = owner.execute(
@@ -138,7 +138,7 @@ def test_both_paths_store_and_answer_the_same(caller, owner, api_settings, parts
         {"headers": {"Content-Type": ""}},
     ],
 )
-def test_a_precedent_changes_no_refusal(caller, count_events, parts):
+def test_cached_caller_gets_the_same_errors_as_from_the_flask_view(caller, count_events, parts):
     before = count_events()
     answers = caller.post(**parts), caller.post_by_view(**parts)
     for _, _, problem in answers:
@@ -147,7 +147,7 @@ def test_a_precedent_changes_no_refusal(caller, count_events, parts):
     assert count_events() == before
 
 
-def test_the_view_knows_a_key_of_the_short_path(caller):
+def test_flask_view_honours_an_idempotency_key_from_the_fast_path(caller):
     key = {}
 
     def publish():
@@ -161,13 +161,13 @@ def test_the_view_knows_a_key_of_the_short_path(caller):
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
 @pytest.mark.parametrize("column", ["revoked_at", "expires_at"])
-def test_a_token_stops_at_once(site, owner, tenant, column):
+def test_revoked_or_expired_token_is_rejected_despite_the_cache(site, owner, tenant, column):
     caller = Caller(site, owner, tenant)
     caller.change_token(f"{column} = fencepost_now()")
     assert caller.post()[0] == 401
 
 
-def test_a_request_may_come_in_pieces_or_break_off(caller):
+def test_fragmented_request_is_accepted_and_a_truncated_body_rejected(caller):
     data = caller.write()
     with caller.open() as connection:
         for cut in (-2, 20, -1):
@@ -180,7 +180,7 @@ def test_a_request_may_come_in_pieces_or_break_off(caller):
         assert read(connection)[2]["code"] == "broken_body"
 
 
-def test_each_of_a_crowd_gets_its_own_answer(caller, owner):
+def test_concurrent_requests_each_get_their_own_response(caller, owner):
     def post(number):
         return caller.post(path=f"crowd.{number}", body=b"{}" if number % 5 else b"{")
 
@@ -191,7 +191,7 @@ def test_each_of_a_crowd_gets_its_own_answer(caller, owner):
                 assert events.get_event(owner, document["id"]).event_type == f"crowd.{number}"
 
 
-def test_a_call_that_waits_for_a_key_holds_nobody_up(caller, owner):
+def test_request_waiting_on_an_idempotency_key_blocks_no_other_request(caller, owner):
     key = str(uuid4())
     with caller.open() as connection:
         with owner.transaction():
@@ -204,7 +204,7 @@ def test_a_call_that_waits_for_a_key_holds_nobody_up(caller, owner):
         assert read(connection)[2] == {"id": str(first), "duplicate": True}
 
 
-def test_a_call_is_not_repeated_after_a_lost_connection(caller, records):
+def test_lost_database_connection_is_a_503_without_a_retry(caller, records):
     records.conn.execute(
         "CREATE FUNCTION cut() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS"
         " 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()); RETURN NEW; END';"
@@ -229,13 +229,13 @@ def test_a_call_is_not_repeated_after_a_lost_connection(caller, records):
     ],
     ids=lambda line: repr(line[:20]),
 )  # fmt: skip
-def test_a_doubtful_head_is_left_to_gunicorn(line):
+def test_request_with_unusual_headers_is_left_to_gunicorn(line):
     head = "POST /api/v1/events/a HTTP/1.1\r\nContent-Length: 2\r\n{}\r\n\r\n"
     assert parse_request_head(head.format("A: b").encode())
     assert parse_request_head(head.format(line).encode()) is None
 
 
-def test_the_short_path_knows_every_header_that_the_view_reads(environment, role_tokens):
+def test_fast_path_handles_every_header_that_the_flask_view_reads(environment, role_tokens):
     asked = set()
 
     class Watched(dict):
@@ -275,7 +275,7 @@ def test_repeated_tracestate_headers_are_joined(caller, owner):
     assert found.fetchone() == ("a=1,c=3",)
 
 
-# Shared commits
+# Group commits
 
 
 @pytest.fixture
@@ -291,7 +291,7 @@ def call(owner, committer):
     return good
 
 
-def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner):
+def test_group_commit_stores_valid_events_and_skips_invalid_events(committer, call, owner):
     bound = make_token(owner, "acme")[0].id
     keyed = HttpPublishRequest(bound, NewEvent("a.b", b"{}", idempotency_key="once", tenant="acme"))
     bad = [
@@ -312,14 +312,14 @@ def test_good_events_share_a_commit_without_the_bad_ones(committer, call, owner)
     assert set(rows) == {(first, None), (last, TRACE)}
 
 
-def test_a_new_schema_applies_at_once(committer, call, owner):
+def test_group_commit_applies_a_new_payload_schema_immediately(committer, call, owner):
     describe(owner, call.event.event_type, schema={"type": "array"}, validation="refuse")
     assert committer.publish([call]) == [None]
     fitting = call._replace(event=NewEvent(call.event.event_type, b"[]"))
     eventually(lambda: all(committer.publish([fitting])))
 
 
-def test_the_keys_of_a_new_worker_apply_at_once(committer, call, owner):
+def test_group_commit_skips_events_when_a_new_worker_lacks_the_key(committer, call, owner):
     checks = Keyring.parse(Keyring.generate_key_setting()).key_check_values("payloads")
     workers.record_heartbeat(
         owner,
@@ -341,7 +341,7 @@ def test_the_size_limit_of_the_database_applies(committer, call, owner, api_sett
 
 
 @pytest.mark.slow
-def test_a_restart_between_two_calls_fails_neither(committer, call, records):
+def test_group_committer_reconnects_after_its_session_is_terminated(committer, call, records):
     assert records.value(
         "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity"
         " WHERE datname = current_database() AND application_name = 'fencepost web'"

@@ -1,4 +1,4 @@
-"""Whatever a client sends to whichever route, the answer is its own fault or a success."""
+"""Randomly generated requests get a success or a 4xx response, never a 5xx."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ VALUES = st.recursive(
     ),
     max_leaves=6,
 )
-# What might pass, so that the code behind the checks is reached as well.
+# Values that may be valid, so that the code behind the checks is reached as well.
 PLAUSIBLE: dict[str, list[Any]] = {
     "id": [str(UUID(int=0))],
     "sub": [str(UUID(int=0)), [str(UUID(int=1)), str(UUID(int=2))]],
@@ -116,7 +116,7 @@ PARTS = st.sampled_from([*PLAUSIBLE, *EXTRA])
 def mostly(
     likely: st.SearchStrategy[Any], otherwise: st.SearchStrategy[Any]
 ) -> st.SearchStrategy[Any]:
-    """Draw what is likely nine times of ten."""
+    """Draw from ``likely`` nine times out of ten."""
     return st.integers(0, 9).flatmap(lambda die: otherwise if die == 0 else likely)
 
 
@@ -148,7 +148,7 @@ QUERIES: st.SearchStrategy[list[tuple[str, str]]] = mostly(
 
 @pytest.fixture(scope="module")
 def ids(api: Api, owner: Connection[Any]) -> dict[str, list[UUID | str]]:
-    """Things to act on, beside what is not there."""
+    """The ids of existing records, by resource."""
     subscription = make_subscription(owner)
     return {
         "subscriptions": [api.subscribe()["id"]],

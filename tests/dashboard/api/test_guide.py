@@ -28,7 +28,7 @@ def blocks(language: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_guide_can_be_followed(
+def test_code_blocks_of_the_api_guide_run_in_order(
     site: str, environment: dict[str, str], role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:
     with (
@@ -53,7 +53,7 @@ def test_the_guide_can_be_followed(
 
         published = run("sh", "-euc", "\n".join(blocks("sh")[1:]))
         assert published.count('"duplicate":false') == 3
-        # The endpoint refuses what comes: by the time of the replay there is a dead letter.
+        # The endpoint answers 400. Wait for the dead letter, which the guide then replays.
         first, *others = blocks("python")
         died = (
             "while next(fencepost.deliveries.list(state='dlq', sub=shop['id']), None) is None: pass"

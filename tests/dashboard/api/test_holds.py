@@ -36,12 +36,12 @@ def test_a_repeated_start_or_release_happens_once(api, owner):
 
 
 @pytest.mark.parametrize("types", [[], [""], ["a b"], ["fencepost.*"], "a.b"])
-def test_bad_types_hold_nothing(api, types):
+def test_invalid_event_types_are_a_422_and_start_no_hold(api, types):
     start(api, 422, event_types=types)
     assert api.get("/holds")["data"] == []
 
 
-def test_the_answer_names_typos_and_old_workers(api, owner):
+def test_start_response_warns_of_typos_and_old_workers(api, owner):
     api.post("/event-types", role="admin", json={"name": "voucher.paid"}, status=201)
     owner.execute(WORKER, ("w-old", __version__, 0))
     owner.execute("UPDATE webhook_workers SET revision = '0110'")

@@ -1,7 +1,6 @@
-"""What a query string can hold that it should not: lists and pages name it, or take it as text.
+"""Hostile query parameters are rejected by name or treated as text, in the API and on pages.
 
-A token may read pages, too, so that one client asks for both. The numbers are those of
-``bad_inputs``.
+A token may also read pages, so one client requests both. The numbers are those of ``bad_inputs``.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ EMPTY_IS_NONE = {("limit", "")}
 
 @pytest.mark.bad_input(26, 73, 74, 75, 76, 77, 78)
 @pytest.mark.parametrize(("row", "name", "text"), REFUSED)
-def test_a_hostile_parameter_is_refused_by_its_name(
+def test_hostile_parameter_is_a_422_that_names_the_parameter(
     api: Api, request: pytest.FixtureRequest, row: int, name: str, text: str
 ) -> None:
     assert row in request.node.get_closest_marker("bad_input").args
@@ -64,14 +63,12 @@ def test_parameters_that_contradict_are_refused(api: Api, query: str, field: str
 
 @pytest.mark.bad_input(77)
 @pytest.mark.parametrize("text", ["%", "_", "\\", "'", "%%", "';--", "日本", "😀"])
-def test_what_is_searched_for_is_taken_by_the_letter(api: Api, text: str) -> None:
+def test_sql_metacharacters_in_a_search_are_matched_literally(api: Api, text: str) -> None:
     assert api.get(f"/deliveries?q={quote(text)}")["data"] == []
 
 
 @pytest.mark.bad_input(79)
-def test_what_is_no_id_is_not_found_like_what_is_nobodys(
-    api: Api, owner: Connection[object]
-) -> None:
+def test_malformed_and_unknown_ids_are_both_a_404(api: Api, owner: Connection[object]) -> None:
     (there,) = make_deliveries(owner, make_subscription(owner), 1)
     api.get(f"/deliveries/{there}")
     codes = {

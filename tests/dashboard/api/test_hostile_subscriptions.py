@@ -1,4 +1,4 @@
-"""Every way to write a subscription that leads where it must not, or sends what it must not.
+"""Subscriptions with forbidden URLs, unsafe headers or other hostile fields are rejected.
 
 The numbers are those of ``bad_inputs``.
 """
@@ -30,7 +30,7 @@ HOSTS = {
     45: "127.0.0.1\\@a.com",
     46: "%31%32%37.0.0.1 a%2ecom",
     47: "a.com@127.0.0.1 a.com:80@127.0.0.1:2222 u:p@a.com @a.com",
-    50: "①②⑦.⓪.⓪.① ⓛⓞⓒⓐⓛⓗⓞⓢⓣ 127。0。0。1 ａ.com",  # noqa: RUF001 - that is the trick
+    50: "①②⑦.⓪.⓪.① ⓛⓞⓒⓐⓛⓗⓞⓢⓣ 127。0。0。1 ａ.com",  # noqa: RUF001 - look-alike characters
     51: "faß.de аpple.com xn-- xn--a",  # noqa: RUF001 - likewise
     54: "a.com:0 a.com:65536 a.com:-1 a.com: a.com:080 a.com:٨٠ a.com:22 a.com:25 a.com:6379"
     " a.com:5432 127.0.0.1:8080",
@@ -93,7 +93,7 @@ CASES: list[tuple[int, str, object]] = [
 @pytest.mark.bad_input(34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52)
 @pytest.mark.bad_input(53, 54, 55, 56, 57, 64, 65, 66, 67, 68, 69, 70, 71, 72)
 @pytest.mark.parametrize(("row", "field", "value"), CASES)
-def test_a_hostile_field_is_refused_by_its_name(
+def test_hostile_field_is_a_422_that_names_the_field(
     api: Api, request: pytest.FixtureRequest, row: int, field: str, value: object
 ) -> None:
     assert row in [
@@ -104,6 +104,6 @@ def test_a_hostile_field_is_refused_by_its_name(
     assert problem["field"] == field
 
 
-def test_nothing_hostile_was_kept(owner: Connection[Any], api: Api) -> None:
-    del api  # it made the database
+def test_rejected_subscriptions_are_not_stored(owner: Connection[Any], api: Api) -> None:
+    del api  # requested only for its set-up
     assert owner.execute("SELECT name FROM webhook_subscriptions").fetchall() == []

@@ -89,7 +89,7 @@ def with_token(api, **terms):
     return Api(api.client, {"admin": made["token"]})
 
 
-def test_every_post_takes_a_key_or_makes_nothing(app):
+def test_every_creating_post_accepts_an_idempotency_key(app):
     posts = [path["post"] for path in describe_api(app)["paths"].values() if "post" in path]
     for post in posts:
         if post["operationId"] not in MAKE_NOTHING:
@@ -98,7 +98,7 @@ def test_every_post_takes_a_key_or_makes_nothing(app):
 
 
 @pytest.mark.parametrize("endpoint", sorted(idempotency.ROUTES_ACCEPTING_KEY))
-def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, records, owner):
+def test_repeated_request_gets_the_saved_response_and_has_no_effect(endpoint, api, records, owner):
     path, body = CALLS[endpoint.removeprefix("api.")](api, records)
     key = name()
     first = send(api, key, path, json=body)
@@ -111,7 +111,7 @@ def test_a_repeat_gets_the_first_answer_and_does_nothing(endpoint, api, records,
     assert count(owner, "operator_actions") == actions
 
 
-def test_calls_that_arrive_together_make_one(app, role_tokens, owner):
+def test_concurrent_requests_with_one_key_create_one_subscription(app, role_tokens, owner):
     key, before = name(), count(owner, "subscriptions")
     clients = [Api(app.test_client(), role_tokens) for _ in range(6)]
     with ThreadPoolExecutor(6) as pool:
@@ -120,7 +120,7 @@ def test_calls_that_arrive_together_make_one(app, role_tokens, owner):
     assert count(owner, "subscriptions") == before + 1
 
 
-def test_without_a_key_twins_are_accepted_and_a_blank_key_is_refused(api):
+def test_duplicates_without_a_key_are_accepted_and_a_blank_key_is_a_422(api):
     assert api.subscribe()["id"] != api.subscribe()["id"]
     blank = send(api, "", json={"name": "a", "url": URL}, status=422)
     assert blank.json["field"] == "Idempotency-Key"
@@ -141,13 +141,13 @@ def test_each_tenant_has_its_own_keys(api):
     assert made[1] == made[3]
 
 
-def test_only_its_creator_gets_a_token_again(api):
+def test_saved_token_response_is_returned_only_to_its_creator(api):
     key, body = name(), {"name": name(), "role": "admin"}
     send(api, key, "/tokens", json=body, status=201)
     send(with_token(api, days=1), key, "/tokens", json=body, status=409)
 
 
-def test_answers_are_encrypted_and_expire(api, owner, database):
+def test_saved_responses_are_encrypted_and_expire(api, owner, database):
     key = name()
     first = send(api, key, status=201).json
     for (answer,) in owner.execute("SELECT answer FROM webhook_answers"):
@@ -159,20 +159,20 @@ def test_answers_are_encrypted_and_expire(api, owner, database):
     assert count(owner, "answers") == 1
 
 
-def test_a_customer_cannot_use_up_the_backends_keys(api):
+def test_customer_and_admin_tokens_of_a_tenant_have_separate_keys(api):
     key = name()
     send(with_token(api, tenant="acme", role="customer"), key, status=201)
     send(with_token(api, tenant="acme"), key, json={"name": "other", "url": URL}, status=201)
 
 
-def test_a_removed_tenants_answers_are_deleted(api, owner):
+def test_removing_a_tenant_deletes_its_saved_responses(api, owner):
     tenant, before = name(), count(owner, "answers")
     send(with_token(api, tenant=tenant), name(), status=201)
     api.call("DELETE", f"/tenants/{tenant}", status=202)
     assert count(owner, "answers") == before
 
 
-def test_a_call_whose_answer_was_lost_is_not_made_again(api, owner):
+def test_repeat_of_a_request_whose_response_was_not_saved_is_a_409(api, owner):
     key = name()
     send(api, key, status=201)
     owner.execute("UPDATE webhook_answers SET answer = NULL, created_at = now() - interval '2 min'")

@@ -1,4 +1,4 @@
-"""The producers' door over HTTP: bytes in, the same bytes sealed in the database."""
+"""Publishing single events and batches over HTTP: payloads are sealed and stored unchanged."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_payload_is_stored_byte_for_byte(
     assert row[:5] == ("invoice.paid", "application/json", len(payload), None, "producer")
 
 
-def test_nothing_of_a_payload_is_in_the_database_in_clear(api: Api, owner: Connection[Any]) -> None:
+def test_payload_is_not_stored_in_plaintext(api: Api, owner: Connection[Any]) -> None:
     answer = api.publish("invoice.paid", b'"a marker of its own"')
     found = owner.execute(
         "SELECT p.sealed, o.payload FROM webhook_payloads p JOIN webhook_outbox o USING (event_id)"
@@ -83,7 +83,7 @@ def test_the_content_type_is_kept_as_it_was_sent(
     assert (found, row[1]) == (body, content_type)
 
 
-def test_without_a_content_type_it_is_json(api: Api, owner: Connection[Any]) -> None:
+def test_content_type_defaults_to_json(api: Api, owner: Connection[Any]) -> None:
     api.publish("untyped", b"{}", content_type=None)
     found = owner.execute(
         "SELECT content_type FROM webhook_events WHERE event_type = 'untyped'"
@@ -108,14 +108,18 @@ def test_an_event_can_be_read_from_the_moment_of_its_202(
     assert (delivery["event_id"], delivery["state"]) == (event_id, "ENCRYPTED")
 
 
-def test_an_event_that_nobody_wants_has_an_empty_list(api: Api, fan_out: Callable[[], int]) -> None:
+def test_event_without_a_matching_subscription_has_no_deliveries(
+    api: Api, fan_out: Callable[[], int]
+) -> None:
     event_id = api.publish("wanted.by.nobody", b"{}")["id"]
     fan_out()
     assert api.get(f"/events/{event_id}")["deliveries"] == []
 
 
 @pytest.mark.bad_input(22, 24)
-def test_a_key_makes_posting_again_safe(api: Api, count_events: Callable[[], int]) -> None:
+def test_idempotency_key_deduplicates_and_rejects_different_content(
+    api: Api, count_events: Callable[[], int]
+) -> None:
     before = count_events()
     key = {"Idempotency-Key": 'order-1,"~!'}
     first = api.publish("invoice.paid", b'{"a":1}', headers=key)
@@ -142,7 +146,7 @@ def batch(api: Api, *lines: str, status: int = 202, **options: Any) -> Any:
     return api.post("/events", data="\n".join(lines).encode(), status=status, **options)
 
 
-def test_events_carry_on_the_trace_of_their_request(api: Api) -> None:
+def test_events_store_the_traceparent_of_their_request(api: Api) -> None:
     def published(traceparent: str) -> list[Any]:
         headers = {"traceparent": traceparent}
         one = api.publish("a.b", b"{}", headers=headers)
@@ -150,7 +154,7 @@ def test_events_carry_on_the_trace_of_their_request(api: Api) -> None:
                 (one, *batch(api, line(), line(), headers=headers)["events"])]  # fmt: skip
 
     assert published(VALID[0]) == [VALID[0]] * 3
-    assert published(INVALID[1]) == [None] * 3, "the standard has it ignored, not refused"
+    assert published(INVALID[1]) == [None] * 3, "an invalid traceparent is ignored, not rejected"
 
 
 def test_a_batch_keeps_every_payload_byte_for_byte(
@@ -176,7 +180,9 @@ def test_a_batch_keeps_every_payload_byte_for_byte(
 
 
 @pytest.mark.bad_input(31)
-def test_a_batch_is_taken_in_whole_or_not_at_all(api: Api, count_events: Callable[[], int]) -> None:
+def test_one_invalid_line_rejects_the_whole_batch(
+    api: Api, count_events: Callable[[], int]
+) -> None:
     before = count_events()
     problem = batch(api, line(), line(event_type="not a type"), line(), status=422)
     assert (problem["line"], problem["field"]) == (2, "event_type")
@@ -209,7 +215,9 @@ def test_a_bad_line_is_named(
     assert count_events() == before
 
 
-def test_keys_work_in_batches_too(api: Api, count_events: Callable[[], int]) -> None:
+def test_idempotency_keys_deduplicate_within_and_across_batches(
+    api: Api, count_events: Callable[[], int]
+) -> None:
     before = count_events()
     first = batch(api, line(idempotency_key="k1"), line(), line(idempotency_key="k1"))["events"]
     assert [event["duplicate"] for event in first] == [False, False, True]
@@ -237,7 +245,7 @@ def test_a_thousand_lines_are_one_transaction_and_one_more_is_too_large(
     assert batch(api, *[many] * 1001, status=413)["code"] == "too_large"
 
 
-def test_what_is_no_batch_is_refused(api: Api) -> None:
+def test_batch_with_an_empty_body_or_wrong_headers_is_rejected(api: Api) -> None:
     assert batch(api, "", status=400)["code"] == "empty_body"
     problem = batch(api, line(), content_type="application/json", status=415)
     assert problem["field"] == "Content-Type"

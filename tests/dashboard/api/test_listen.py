@@ -66,7 +66,7 @@ class Listener:
         return [event["event_id"] for event in self.poll()]
 
 
-def test_a_type_on_hold_is_not_heard(api, bound, owner, tenant):
+def test_poll_omits_event_types_on_hold(api, bound, owner, tenant):
     listener = Listener(bound)
     hold = api.call("POST", "/holds", json={"event_types": ["wrong.*"], "reason": "x"}).json
     publish(owner, tenant, "wrong.total")
@@ -75,7 +75,7 @@ def test_a_type_on_hold_is_not_heard(api, bound, owner, tenant):
     api.post(f"/holds/{hold['id']}/release", json={})
 
 
-def test_a_late_commit_is_heard_once_and_holds_nothing_up(bound, owner, database, tenant):
+def test_late_commit_is_returned_once_and_delays_no_other_event(bound, owner, database, tenant):
     publish(owner, tenant)
     listener = Listener(bound)
     with psycopg.connect(database) as slow, psycopg.connect(database) as undone:
@@ -90,7 +90,9 @@ def test_a_late_commit_is_heard_once_and_holds_nothing_up(bound, owner, database
     assert listener.ids() == [late]
 
 
-def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant, monkeypatch):
+def test_events_of_interleaved_transactions_are_returned_exactly_once(
+    bound, database, tenant, monkeypatch
+):
     monkeypatch.setattr(listen, "MAX_EVENTS_PER_POLL", 3)
     listener, rng, heard, committed = Listener(bound), random.Random(7), [], []
     with ExitStack() as stack:
@@ -116,7 +118,7 @@ def test_interleaved_transactions_are_heard_exactly_once(bound, database, tenant
     assert sorted(heard) == sorted(committed)
 
 
-def test_a_listener_hears_what_it_asked_for(api, subscribe, bound, owner, tenant):
+def test_poll_filters_by_tenant_event_type_and_subscription(api, subscribe, bound, owner, tenant):
     sub = subscribe(name=tenant, tenant=tenant, event_types=["a.*"], filter="payload.n > 1")
     other = subscribe(tenant=tenant, event_types=["z"])
     listeners = [
@@ -144,7 +146,7 @@ def test_a_listener_hears_what_it_asked_for(api, subscribe, bound, owner, tenant
     api.post("/listen/poll", role="viewer", status=403)
 
 
-def test_an_erased_payload_is_reported_and_passed(api, bound, fan_out, owner):
+def test_poll_reports_an_erased_payload_and_continues(api, bound, fan_out, owner):
     owner.execute("DELETE FROM webhook_outbox; DELETE FROM webhook_tenant_outbox")
     listener = Listener(bound)
     erased, _ = (bound.publish("a.b", b"1")["id"] for _ in range(2))
@@ -176,7 +178,7 @@ def test_a_cursor_that_could_miss_events_is_refused(bound, monkeypatch):
     assert bound.post("/listen/poll", json={"cursor": cursor}, status=422)["field"] == "cursor"
 
 
-def test_events_are_indexed_only_while_somebody_listens(bound, owner, records, tenant):
+def test_events_are_indexed_only_while_a_listener_is_active(bound, owner, records, tenant):
     query = "SELECT written_in FROM webhook_events WHERE id = %s"
     owner.execute("SELECT setval('webhook_listened_until', extract(epoch FROM now())::bigint - 1)")
     assert records.value(query, publish(owner, tenant)) is None
@@ -230,7 +232,9 @@ def listening(url, token, log, *arguments):
     assert "Traceback" not in log.read_text()
 
 
-def test_requests_have_the_method_and_the_templates(api, site, records, tenant, tmp_path):
+def test_forwarded_request_uses_the_http_method_and_header_templates(
+    api, site, records, tenant, tmp_path
+):
     token = records.token("operator", tenant=tenant, scopes=["listen"])
     lines = ["X-Parts: {event.type} {event.refs.order} {secret}"]
     with Receiver() as local:
@@ -242,7 +246,7 @@ def test_requests_have_the_method_and_the_templates(api, site, records, tenant, 
     assert (got.method, got.header("X-Parts")) == ("PATCH", f"a.b 7 {secret}")
 
 
-def test_requests_are_a_workers_but_for_their_secret(
+def test_forwarded_request_matches_a_workers_except_for_secrets(
     api, site, records, environment, tenant, tmp_path
 ):
     token, log = records.token("operator", tenant=tenant, scopes=["listen"]), tmp_path / "log"
@@ -277,7 +281,9 @@ def test_requests_are_a_workers_but_for_their_secret(
     assert again.stdout == f"{secret}\n"
 
 
-def test_it_continues_after_restarts(records, environment, tenant, tmp_path):
+def test_listen_resumes_after_a_dashboard_restart_and_a_lost_connection(
+    records, environment, tenant, tmp_path
+):
     address, log = f"127.0.0.1:{free_port()}", tmp_path / "log"
     environ = {**os.environ, **environment, "FENCEPOST_BIND": address}
     url, token = f"http://{address}", records.token("operator", tenant=tenant)
@@ -304,7 +310,7 @@ def test_it_continues_after_restarts(records, environment, tenant, tmp_path):
     assert [request.header("webhook-id") for request in local.requests] == events
 
 
-def test_each_failure_of_the_local_server_has_its_line(subscribe, site, records, tenant, tmp_path):
+def test_each_failure_of_the_local_server_is_printed(subscribe, site, records, tenant, tmp_path):
     subscribe(tenant=tenant, signature_scheme="ed25519", failure_text="nope")
     token, log, port = records.token("operator", tenant=tenant), tmp_path / "log", free_port()
 
@@ -348,7 +354,7 @@ def test_each_failure_of_the_local_server_has_its_line(subscribe, site, records,
         (["--print-secret", "--token", "fp_wrong"], 1, "unknown, expired or revoked"),
     ],
 )
-def test_a_mistake_gets_one_line(site, role_tokens, arguments, status, words):
+def test_bad_arguments_print_a_one_line_error(site, role_tokens, arguments, status, words):
     environ = {"FENCEPOST_URL": site, "FENCEPOST_TOKEN": role_tokens["operator"]}
     done = CliRunner().invoke(cli, ["listen", *arguments], env=environ)
     assert (done.exit_code, done.stderr.count("\n")) == (status, 1), done.stderr

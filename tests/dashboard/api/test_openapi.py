@@ -1,4 +1,4 @@
-"""The document says what there is, all of it, and is one that other programs can read."""
+"""The OpenAPI document is valid, complete and up to date."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ def test_no_route_is_missing(app: Flask, document: dict[str, Any]) -> None:
         name = app.view_functions[rule.endpoint].__name__
         assert is_page or name in operations(document), rule
     routes = [rule for rule in app.url_map.iter_rules() if is_documented_route(rule)]
-    assert len(operations(document)) == len(routes), "two have one name"
+    assert len(operations(document)) == len(routes), "two routes share an operationId"
 
 
-def test_every_operation_says_what_it_does(document: dict[str, Any]) -> None:
+def test_every_operation_has_a_summary_and_a_success_response(document: dict[str, Any]) -> None:
     for name, operation in operations(document).items():
         assert operation["summary"], name
         assert any(status.startswith("2") for status in operation["responses"]), name
@@ -57,18 +57,18 @@ OWN = {
     "/login", "/login/<>", "/logout", "/settings", "/settings/password", "/settings/end-sessions",
     "/practice/subscription", "/practice/status",
 }  # fmt: skip
-"""Forms about the very person and browser that they are shown to."""
+"""Forms without an API route: the user's own login and settings, and the practice receiver."""
 
 
 def spread(rule: str) -> Iterator[str]:
-    """Give the paths of a rule, with one for each of the words that it lets in at a place."""
+    """Yield a rule's paths, one for each alternative of its ``any(...)`` converter."""
     words = re.search(r"<any\((.*)\):\w+>", rule)
     for word in words[1].split(",") if words else [""]:
         path = rule.replace(words[0], word.strip(" '")) if words else rule
         yield re.sub(r"<[^>]+>", "<>", path)
 
 
-def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
+def test_every_dashboard_form_has_an_api_route(app: Flask) -> None:
     rules = [rule for rule in app.url_map.iter_rules() if "POST" in (rule.methods or ())]
     forms = {path for rule in rules for path in spread(rule.rule)} - OWN
     here = {
@@ -86,7 +86,9 @@ def test_what_a_page_can_do_the_api_can_do(app: Flask) -> None:
     assert here - forms == by_method | second | {"/api/v1/tenants/<>/update"}
 
 
-def test_anyone_may_read_it_and_the_repository_has_it(api: Api, document: dict[str, Any]) -> None:
+def test_document_is_public_and_matches_the_committed_copy(
+    api: Api, document: dict[str, Any]
+) -> None:
     committed = ROOT / "docs" / "openapi.json"
     assert api.client.get("/openapi.json").json == document == json.loads(committed.read_bytes())
 

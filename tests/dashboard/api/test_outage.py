@@ -1,4 +1,4 @@
-"""The API while its database is away, slow or restarting: 503, nothing half done, nothing stuck."""
+"""The API answers 503 while its database is unreachable or slow, and recovers afterwards."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def end_sessions(superuser: Connection[Any], name: str) -> int:
 
 @contextmanager
 def away(superuser: Connection[Any], name: str) -> Iterator[None]:
-    """Let the server refuse this database, and end who is in it."""
+    """Refuse new connections to this database, and end the application's sessions."""
     allow = sql.SQL("ALTER DATABASE {} ALLOW_CONNECTIONS {}")
     superuser.execute(allow.format(sql.Identifier(name), sql.SQL("false")))
     end_sessions(superuser, name)
@@ -61,7 +61,7 @@ def away(superuser: Connection[Any], name: str) -> Iterator[None]:
 
 
 def every_request() -> list[tuple[str, str, dict[str, Any]]]:
-    """Name a good request to each route."""
+    """Return a valid request for each route."""
     id_ = UUID(int=1)  # the same in every process that collects
     line = b'{"event_type":"a","payload":1}'
     acts = {
@@ -149,7 +149,7 @@ def every_request() -> list[tuple[str, str, dict[str, Any]]]:
 REQUESTS = every_request()
 
 
-def test_every_route_is_among_these(api: Api) -> None:
+def test_sample_requests_cover_every_route(api: Api) -> None:
     rules = api.client.application.url_map.iter_rules()
     routes = [rule.methods or set() for rule in rules if rule.endpoint.startswith("api.")]
     assert sum(len(methods - {"HEAD", "OPTIONS"}) for methods in routes) == len(REQUESTS)
@@ -157,7 +157,7 @@ def test_every_route_is_among_these(api: Api) -> None:
 
 @pytest.mark.bad_input(33)
 @pytest.mark.parametrize(("method", "path", "options"), REQUESTS, ids=lambda each: str(each)[:40])
-def test_without_a_server_every_route_answers_503(
+def test_every_route_is_a_503_without_a_database(
     environment: dict[str, str], method: str, path: str, options: dict[str, Any]
 ) -> None:
     nowhere = "postgresql://nobody@127.0.0.1:1/none"
@@ -173,7 +173,7 @@ def test_without_a_server_every_route_answers_503(
         db.engine.dispose()
 
 
-def test_an_outage_is_over_when_it_is_over(
+def test_publishing_recovers_as_soon_as_the_database_is_back(
     api: Api, superuser: Connection[Any], name: str, count_events: Callable[[], int]
 ) -> None:
     api.publish("a.b", b"{}")
@@ -185,7 +185,7 @@ def test_an_outage_is_over_when_it_is_over(
     assert count_events() == before + 1
 
 
-def test_a_restart_between_two_requests_costs_neither(
+def test_request_succeeds_after_pooled_connections_were_terminated(
     api: Api, superuser: Connection[Any], name: str
 ) -> None:
     api.get("/deliveries")
@@ -193,7 +193,7 @@ def test_a_restart_between_two_requests_costs_neither(
     api.get("/deliveries")
 
 
-def test_a_session_that_dies_under_a_request_leaves_nothing_behind(
+def test_connection_lost_during_a_request_rolls_back_its_event_and_key(
     api: Api,
     owner: Connection[Any],
     superuser: Connection[Any],
@@ -203,7 +203,7 @@ def test_a_session_that_dies_under_a_request_leaves_nothing_behind(
     before = count_events()
     key = {"Idempotency-Key": "dies-under-a-request"}
     with ThreadPoolExecutor(1) as aside, owner.transaction():
-        # Who publishes under this key waits for us.
+        # This uncommitted row blocks any request that publishes with the same key.
         owner.execute(
             "INSERT INTO webhook_idempotency_keys (key, event_id)"
             " VALUES ('dies-under-a-request', gen_random_uuid())"
@@ -254,9 +254,7 @@ def test_no_transaction_is_left_open(api: Api, superuser: Connection[Any], name:
     assert open_[1] == 0
 
 
-def test_a_schema_that_is_not_there_is_a_503(
-    environment: dict[str, str], role_tokens: dict[Role, str]
-) -> None:
+def test_missing_schema_is_a_503(environment: dict[str, str], role_tokens: dict[Role, str]) -> None:
     app = create_app(Settings.load(environment | {"FENCEPOST_SCHEMA": "elsewhere"}))
     api = Api(app.test_client(), role_tokens)
     assert api.get("/deliveries", status=503)["code"] == "schema_unknown"

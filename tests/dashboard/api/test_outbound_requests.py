@@ -1,4 +1,4 @@
-"""Where requests may go: to endpoints, by a worker alone, and never back to ourselves."""
+"""Only workers send requests to endpoints, and no delivery loops back into Fencepost."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from support.factories import make_deliveries, make_subscription
 
 
 @pytest.mark.bad_input(61)
-def test_a_delivery_of_ours_cannot_publish(api: Api, owner: Connection[Any]) -> None:
+def test_publish_request_from_our_own_delivery_is_rejected_as_a_loop(
+    api: Api, owner: Connection[Any]
+) -> None:
     (sent,) = make_deliveries(owner, make_subscription(owner), 1)
     headers = {"Fencepost-Delivery": str(sent)}
     ndjson = {"content_type": "application/x-ndjson"}

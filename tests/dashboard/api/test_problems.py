@@ -1,4 +1,4 @@
-"""What errors become: a table, and that no route of the blueprint answers in another form."""
+"""How exceptions become ``application/problem+json`` responses on every API route."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_an_untrusted_host_is_named_as_the_cause() -> None:
     assert "trusted hosts" in problem_from_error(SecurityError()).detail
 
 
-def test_a_defect_says_nothing_of_itself() -> None:
+def test_unexpected_exceptions_message_is_not_exposed() -> None:
     assert "ours" not in problem_from_error(ValueError("ours")).detail
 
 
@@ -126,7 +126,7 @@ def problem_of(response: Any, status: int) -> dict[str, Any]:
     return dict(response.json)
 
 
-def test_hostile_text_comes_back_tame(client: FlaskClient) -> None:
+def test_hostile_text_in_an_error_is_sanitised_and_truncated(client: FlaskClient) -> None:
     response = client.get("/api/v1/raise/input")
     problem = problem_of(response, 422)
     assert response.data.isascii()
@@ -137,12 +137,12 @@ def test_hostile_text_comes_back_tame(client: FlaskClient) -> None:
     assert "\0" not in problem["detail"]
 
 
-def test_a_line_is_named(client: FlaskClient) -> None:
+def test_batch_error_includes_its_line_and_field(client: FlaskClient) -> None:
     problem = problem_of(client.get("/api/v1/raise/line"), 422)
     assert (problem["line"], problem["field"]) == (7, "payload")
 
 
-def test_a_defect_is_logged_under_the_id_it_is_answered_with(
+def test_unexpected_exception_is_logged_with_the_responses_request_id(
     client: FlaskClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.ERROR):
@@ -154,7 +154,7 @@ def test_a_defect_is_logged_under_the_id_it_is_answered_with(
 
 
 @pytest.mark.parametrize("code", [400, 401, 403, 404, 405, 408, 413, 415, 422, 429, 503])
-def test_the_applications_own_pages_stay_out_of_it(client: FlaskClient, code: int) -> None:
+def test_api_errors_bypass_the_html_error_handlers(client: FlaskClient, code: int) -> None:
     problem_of(client.get(f"/api/v1/abort/{code}"), code)
 
 
@@ -168,7 +168,7 @@ def test_the_applications_own_pages_stay_out_of_it(client: FlaskClient, code: in
         ("TRACE", "/api/v1/abort/404", 405),
     ],
 )
-def test_what_has_no_route_gets_a_problem_too(
+def test_unknown_api_path_or_method_gets_a_problem_response(
     client: FlaskClient, method: str, path: str, status: int
 ) -> None:
     response = client.open(path, method=method, headers={"X-HTTP-Method-Override": "GET"})
@@ -176,9 +176,9 @@ def test_what_has_no_route_gets_a_problem_too(
     assert ("Allow" in response.headers) == (status == 405)
 
 
-def test_pages_are_left_to_the_application(client: FlaskClient) -> None:
+def test_errors_outside_the_api_use_the_html_error_handlers(client: FlaskClient) -> None:
     assert client.get("/nothing").status_code == 418
 
 
-def test_text_that_is_tame_stays_as_it_is() -> None:
+def test_printable_unicode_is_left_unchanged() -> None:
     assert to_printable_line("Grüße, 日本 é", 50) == "Grüße, 日本 é"

@@ -113,7 +113,9 @@ def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
     pytest.fail("the replay does not end")
 
 
-def test_a_draft_tells_reasons_parts_and_order(api: Api, sub: UUID, dead: list[UUID]) -> None:
+def test_draft_reports_ineligible_reasons_subscriptions_and_order(
+    api: Api, sub: UUID, dead: list[UUID]
+) -> None:
     api.post(f"/deliveries/{dead[0]}/discard")
     made = draft(api, sub, order="newest_first", rate_per_second=2)
     assert (made["order"], made["not_eligible"]) == ("newest_first", {"discarded": 1})
@@ -126,7 +128,9 @@ def test_a_draft_tells_reasons_parts_and_order(api: Api, sub: UUID, dead: list[U
     assert (shown["in_flight"], shown["paused_reason"], shown["first_failures"]) == (0, None, [])
 
 
-def test_a_cancelled_replay_stays_so(api: Api, sub: UUID, dead: list[UUID]) -> None:
+def test_cancelled_replay_cannot_be_started_paused_or_resumed(
+    api: Api, sub: UUID, dead: list[UUID]
+) -> None:
     assert dead
     path = f"/replays/{draft(api, sub)['id']}"
     assert api.post(f"{path}/cancel", role="operator")["state"] == "CANCELLED"
@@ -184,6 +188,6 @@ def test_a_bad_draft_names_its_field(api: Api, body: Any, field: str) -> None:
 
 @pytest.mark.parametrize("act", ["start", "pause", "resume", "cancel"])
 @pytest.mark.parametrize("id_", ["7", str(UUID(int=7))])
-def test_what_is_not_there_is_not_found(api: Api, id_: str, act: str) -> None:
+def test_unknown_replay_is_a_404(api: Api, id_: str, act: str) -> None:
     assert api.post(f"/replays/{id_}/{act}", status=404)["code"] == "not_found"
     assert api.get(f"/replays/{id_}", status=404)["code"] == "not_found"

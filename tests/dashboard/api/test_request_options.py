@@ -43,7 +43,7 @@ def certificate():
     }
 
 
-def test_what_is_shown_has_no_secret_and_can_be_sent_back(api, receiver):
+def test_subscription_json_hides_credentials_and_can_be_patched_back(api, receiver):
     url = receiver.url.replace("http:", "https:")
     options = {
         "filter": "payload.n > 1", "transform": "slack", "deadline_seconds": 2.5,
@@ -74,7 +74,7 @@ def test_what_is_shown_has_no_secret_and_can_be_sent_back(api, receiver):
     assert (removed["oauth2"], removed["client_certificate"]) == (None, None)
 
 
-def test_an_event_names_who_was_left_out_and_a_body_can_be_read(
+def test_event_lists_filtered_subscriptions_and_body_reveal_is_audited(
     api, environment, receiver, tenant, tmp_path
 ):
     with Program(environment, tmp_path / "log", name="worker"):
@@ -96,7 +96,7 @@ def test_an_event_names_who_was_left_out_and_a_body_can_be_read(
     assert [each["outcome"] for each in entries] == ["done", "denied"]
 
 
-def test_a_trial_shows_only_what_the_token_may_read(api, app, records, tenant):
+def test_expression_trial_shows_only_events_that_the_token_may_read(api, app, records, tenant):
     def client(**terms):
         return Api(app.test_client(), {"admin": records.token("operator", **terms)})
 
@@ -119,7 +119,7 @@ def test_a_trial_shows_only_what_the_token_may_read(api, app, records, tenant):
     assert api.post("/subscriptions/try", json={"filter": "1 >"}, status=422)["field"] == "filter"
 
 
-def test_anybody_can_fetch_public_keys_and_learn_nothing_else(api):
+def test_public_keys_need_no_token_and_their_404s_are_identical(api):
     made, shared = api.subscribe(signature_scheme="ed25519"), api.subscribe()
     path = f"/subscriptions/{made['id']}"
     rotated = api.post(f"{path}/rotate-secret")

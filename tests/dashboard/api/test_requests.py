@@ -74,13 +74,13 @@ def _client() -> Iterator[FlaskClient]:
 
 
 def document(response: Any) -> dict[str, Any]:
-    """Give the problem that a response is."""
+    """Return the response's problem document."""
     assert response.content_type == "application/problem+json"
     return dict(response.json)
 
 
 def post_stream(client: FlaskClient, stream: io.IOBase, **environ: Any) -> Any:
-    """Post a body as a server hands it on, its length as announced and not as it is."""
+    """Post a raw WSGI input stream, whose declared length may differ from its real one."""
     given = {"wsgi.input": stream, "wsgi.input_terminated": True} | environ
     return client.post("/api/v1/raw", environ_overrides=given)
 
@@ -106,7 +106,7 @@ class Untouchable(io.RawIOBase):
         pytest.fail("the body was read")
 
 
-def test_a_body_that_announces_too_much_is_not_read(client: FlaskClient) -> None:
+def test_content_length_over_the_limit_is_a_413_without_reading(client: FlaskClient) -> None:
     response = post_stream(client, Untouchable(), CONTENT_LENGTH=str(LIMIT + 1))
     assert (response.status_code, document(response)["code"]) == (413, "too_large")
 
@@ -116,7 +116,7 @@ def test_a_chunked_body_over_the_limit_is_refused_while_reading(client: FlaskCli
     assert chunked(client, b"x" * 200_000).status_code == 413
 
 
-def test_a_body_that_ends_early_is_not_taken_for_a_whole_one(client: FlaskClient) -> None:
+def test_truncated_body_is_a_400(client: FlaskClient) -> None:
     response = post_stream(client, io.BytesIO(b"abc"), CONTENT_LENGTH="9")
     assert (response.status_code, document(response)["code"]) == (400, "broken_body")
 
@@ -141,7 +141,7 @@ class Listening(socket.socket):
         self.limits.append(seconds)
 
 
-def test_a_silent_client_is_given_up(client: FlaskClient) -> None:
+def test_idle_client_times_out_with_408(client: FlaskClient) -> None:
     connection = Listening()
     environ = {"CONTENT_LENGTH": "9", "gunicorn.socket": connection}
     response = post_stream(client, Silent(), **environ)
@@ -149,9 +149,7 @@ def test_a_silent_client_is_given_up(client: FlaskClient) -> None:
     assert connection.limits == [requests.BODY_IDLE_TIMEOUT_SECONDS, None]
 
 
-def test_a_body_that_drips_for_too_long_is_given_up(
-    client: FlaskClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_body_times_out_with_408(client: FlaskClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "BODY_READ_TIMEOUT_SECONDS", -1)
     assert client.post("/api/v1/raw", data=b"x").status_code == 408
 
@@ -232,7 +230,7 @@ def test_a_bad_field_is_named(client: FlaskClient, body: bytes, field: str) -> N
         b'{"reason": "\x01"}',
     ],
 )
-def test_what_is_no_json_object_does_not_parse(client: FlaskClient, body: bytes) -> None:
+def test_body_that_is_not_a_valid_json_object_is_a_400(client: FlaskClient, body: bytes) -> None:
     response = client.post("/api/v1/fields", data=body, headers=JSON)
     assert (response.status_code, document(response)["code"]) == (400, "invalid_json")
 
@@ -269,7 +267,9 @@ def test_a_required_field_must_be_there(client: FlaskClient) -> None:
         ("before=abc&state=a&state=b", [50, None, "abc"]),
     ],
 )
-def test_a_window_is_read(client: FlaskClient, query: str, answer: list[Any]) -> None:
+def test_pagination_parameters_are_parsed(
+    client: FlaskClient, query: str, answer: list[Any]
+) -> None:
     assert client.get(f"/api/v1/list?{query}").json == answer
 
 
@@ -300,5 +300,5 @@ def test_a_bad_parameter_is_named(client: FlaskClient, query: str, field: str) -
     assert (response.status_code, document(response)["field"]) == (422, field)
 
 
-def test_a_route_without_parameters_takes_none(client: FlaskClient) -> None:
+def test_route_without_parameters_rejects_a_query_string(client: FlaskClient) -> None:
     assert document(client.post("/api/v1/raw?x=1", data=b""))["field"] == "x"

@@ -1,4 +1,4 @@
-"""The HTTP door behind its real server: what only a socket can do to it."""
+"""Publishing through gunicorn over raw sockets: framing, timeouts and repeated headers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIMIT = 262_144
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A running dashboard, spoken to in bytes."""
+    """A raw socket client for a running dashboard."""
 
     port: int
     token: str
@@ -110,7 +110,7 @@ def web(
 
 
 @pytest.mark.bad_input(4)
-def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
+def test_stalled_client_gets_408_while_other_clients_are_served(
     web: Server, count_events: Callable[[], int]
 ) -> None:
     with closing(web.open()) as silent:
@@ -125,7 +125,7 @@ def test_a_client_that_says_nothing_is_given_up_and_others_are_served(
     assert count_events() == before
 
 
-def test_a_chunked_body_is_taken_in_byte_for_byte(web: Server, owner: Connection[Any]) -> None:
+def test_chunked_body_is_decoded_and_accepted(web: Server, owner: Connection[Any]) -> None:
     head = web.head("Content-Type: text/plain", "Transfer-Encoding: chunked")
     response, answer = web.send(head + b"3\r\nabc\r\n2;x=y\r\n\r\n\r\n0\r\n\r\n")
     assert response.status == 202
@@ -154,7 +154,7 @@ def test_a_chunked_body_over_the_limit_ends_the_connection(
 
 
 @pytest.mark.bad_input(2)
-def test_a_body_that_announces_too_much_is_refused_before_it_comes(web: Server) -> None:
+def test_content_length_over_the_limit_is_a_413_before_the_body_is_sent(web: Server) -> None:
     head = web.head("Content-Type: text/plain", f"Content-Length: {LIMIT + 1}")
     response, problem = web.send(head)
     assert (response.status, problem["code"]) == (413, "too_large")
@@ -173,7 +173,7 @@ def test_a_body_that_announces_too_much_is_refused_before_it_comes(web: Server) 
         ["Transfer-Encoding: chunked", "Transfer-Encoding: chunked"],
     ],
 )
-def test_a_body_of_two_lengths_is_refused(
+def test_conflicting_or_invalid_length_headers_are_rejected(
     web: Server, count_events: Callable[[], int], lines: list[str]
 ) -> None:
     before = count_events()
@@ -193,7 +193,7 @@ def test_a_body_of_two_lengths_is_refused(
         (["Transfer-Encoding: chunked"], b'4\r\n"ab"x0\r\n\r\n'),
     ],
 )
-def test_a_body_that_breaks_off_is_not_taken_in(
+def test_truncated_or_badly_chunked_body_is_a_400(
     web: Server, count_events: Callable[[], int], lines: list[str], body: bytes
 ) -> None:
     before = count_events()
@@ -211,7 +211,9 @@ def test_a_body_without_a_length_is_empty(web: Server) -> None:
 
 
 @pytest.mark.bad_input(23)
-def test_fifty_at_once_with_one_key_are_one_event(web: Server, owner: Connection[Any]) -> None:
+def test_concurrent_requests_with_one_idempotency_key_create_one_event(
+    web: Server, owner: Connection[Any]
+) -> None:
     def post(_number: int) -> tuple[HTTPResponse, Any]:
         return web.publish(b'{"order": 7}', "Idempotency-Key: fifty-at-once")
 
@@ -228,7 +230,7 @@ def test_fifty_at_once_with_one_key_are_one_event(web: Server, owner: Connection
     assert (response.status, problem["code"]) == (409, "idempotency_key_reused")
 
 
-def test_a_key_with_a_comma_is_one_key_and_two_keys_are_none(web: Server) -> None:
+def test_idempotency_key_may_contain_a_comma_but_not_be_sent_twice(web: Server) -> None:
     response, _ = web.publish(b"{}", "Idempotency-Key: a,b")
     assert response.status == 202
     response, problem = web.publish(b"{}", "Idempotency-Key: a", "Idempotency-Key: b")
@@ -236,7 +238,7 @@ def test_a_key_with_a_comma_is_one_key_and_two_keys_are_none(web: Server) -> Non
 
 
 @pytest.mark.bad_input(27)
-def test_two_tokens_are_none(web: Server) -> None:
+def test_two_authorization_headers_are_a_401(web: Server) -> None:
     response, problem = web.publish(b"{}", f"Authorization: Bearer {web.token}")
     assert (response.status, problem["code"]) == (401, "unauthenticated")
 
@@ -251,7 +253,7 @@ def test_a_connection_serves_one_request_after_another(web: Server) -> None:
 
 
 @pytest.mark.bad_input(91)
-def test_another_host_is_refused_with_a_problem(web: Server) -> None:
+def test_untrusted_host_header_is_a_400(web: Server) -> None:
     head = web.head("Content-Length: 0").replace(b"127.0.0.1", b"evil.example")
     response, problem = web.send(head)
     assert (response.status, problem["code"]) == (400, "bad_request")

@@ -1,4 +1,4 @@
-"""The names that programs rely on: more may be added, none renamed."""
+"""The JSON field names that clients rely on: fields may be added, but not renamed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ DELIVERY = Delivery(
 )  # fmt: skip
 
 
-def test_a_moment_is_utc_to_the_microsecond() -> None:
+def test_timestamps_are_utc_with_microseconds() -> None:
     assert convert.format_rfc3339(AT) == "2026-11-30T16:55:01.123457Z"
     assert convert.format_rfc3339(AT.replace(microsecond=0)) == "2026-11-30T16:55:01.000000Z"
     assert convert.format_rfc3339(None) is None
@@ -68,7 +68,7 @@ def test_a_delivery_shows_numbers_as_numbers() -> None:
     json.dumps(shown)
 
 
-def test_an_event_has_no_list_until_it_is_fanned_out() -> None:
+def test_event_deliveries_are_null_until_fan_out() -> None:
     about = (ID, "a.b", "text/plain", 3, None, "n", None, None, None, None, None, AT)
     event = Event(*about, is_fanned_out=False)
     shown = convert.event_json(event, [])
@@ -79,7 +79,7 @@ def test_an_event_has_no_list_until_it_is_fanned_out() -> None:
     assert convert.event_json(done, [DELIVERY])["deliveries"] == [convert.delivery_json(DELIVERY)]
 
 
-def test_a_timeline_shows_rows_segments_and_what_was_fenced() -> None:
+def test_timeline_has_rows_segments_and_fenced_writes() -> None:
     row = TrailRow(1, "RECEIVED", AT, "n", 0, None, None, None, {"node": "n"})
     write = FencedWrite(ID, "w-0", 41, "DELIVERED", AT, None)
     timeline = build_timeline([row], delivery=DELIVERY, fenced=[write], now=AT)
@@ -93,7 +93,7 @@ def test_a_timeline_shows_rows_segments_and_what_was_fenced() -> None:
     json.dumps(shown)
 
 
-def test_a_replay_shows_what_remains() -> None:
+def test_replay_has_remaining_and_in_flight_counts() -> None:
     replay = Replay(
         id=ID, state="RUNNING", filter={"state": ["dlq"]}, reason="why", matched=9, eligible=8,
         skipped=1, failure=None, created_by="user dana", created_at=AT.astimezone(UTC),

@@ -1,4 +1,4 @@
-"""The figures of a window over HTTP."""
+"""Delivery statistics for a time window, through the API."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from support.factories import make_deliveries, make_subscription
 from support.moves import roll
 
 
-def test_the_figures_are_those_of_the_window(api: Api, owner: Connection[Any]) -> None:
+def test_stats_count_only_the_given_subscription_and_time_window(
+    api: Api, owner: Connection[Any]
+) -> None:
     sub = make_subscription(owner)
     dead, *_ = make_deliveries(owner, sub, 3)
     api.post(f"/deliveries/{dead}/discard")

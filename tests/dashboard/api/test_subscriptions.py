@@ -1,4 +1,4 @@
-"""Subscriptions over HTTP: everything about an endpoint but its secrets."""
+"""Creating, changing, listing and removing subscriptions through the API."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_secrets_are_never_shown_again(api: Api, owner: Connection[Any]) -> None
     assert "secret" not in shown
 
 
-def test_a_subscription_changes_by_what_is_named(api: Api, owner: Connection[Any]) -> None:
+def test_patch_changes_only_the_given_fields(api: Api, owner: Connection[Any]) -> None:
     made = api.subscribe(event_types=["invoice.*"], max_attempts=3)
     path = f"/subscriptions/{made['id']}"
     change = {"name": "renamed", "max_attempts": None, "headers": {"X-A": "1"}}
@@ -74,7 +74,7 @@ def test_a_subscription_changes_by_what_is_named(api: Api, owner: Connection[Any
     ]
 
 
-def test_it_is_paused_resumed_and_removed(api: Api, owner: Connection[Any]) -> None:
+def test_subscription_is_paused_resumed_and_removed(api: Api, owner: Connection[Any]) -> None:
     path = f"/subscriptions/{(made := api.subscribe())['id']}"
     paused = api.post(f"{path}/pause", role="operator", json={"reason": "moving house"})
     assert (paused["state"], paused["paused_reason"]) == ("paused", "moving house")
@@ -107,7 +107,7 @@ def test_a_secret_is_rotated_with_an_overlap_and_revoked(api: Api, owner: Connec
     assert api.post(f"{path}/revoke-secret")["revoked"] == 0
 
 
-def test_a_test_is_an_event_for_this_subscription_alone(
+def test_a_test_event_goes_only_to_the_tested_subscription(
     api: Api, owner: Connection[Any], api_settings: Settings, fan_out: Callable[[], int]
 ) -> None:
     fan_out()
@@ -175,7 +175,9 @@ def test_a_bad_field_is_named_and_nothing_is_made(
     ("change", "field"),
     [({"secret": "whsec_x"}, "secret"), ({"url": "http://10.0.0.1/"}, "url"), ({"x": 1}, "x")],
 )
-def test_a_bad_change_changes_nothing(api: Api, change: dict[str, Any], field: str) -> None:
+def test_invalid_patch_is_a_422_and_changes_nothing(
+    api: Api, change: dict[str, Any], field: str
+) -> None:
     made = api.subscribe()
     path = f"/subscriptions/{made['id']}"
     before = api.get(path)
@@ -185,14 +187,14 @@ def test_a_bad_change_changes_nothing(api: Api, change: dict[str, Any], field: s
 
 
 @pytest.mark.parametrize("overlap", [-1, 30 * 86_400 + 1, "60", None, 10**17])
-def test_an_overlap_has_its_bounds(api: Api, overlap: Any) -> None:
+def test_invalid_secret_rotation_overlap_is_a_422(api: Api, overlap: Any) -> None:
     path = f"/subscriptions/{api.subscribe()['id']}/rotate-secret"
     problem = api.post(path, json={"overlap_seconds": overlap}, status=422)
     assert problem["field"] == "overlap_seconds"
 
 
 @pytest.mark.parametrize("id_", ["7", str(UUID(int=7))])
-def test_what_is_not_there_is_not_found(api: Api, id_: str) -> None:
+def test_unknown_subscription_is_a_404(api: Api, id_: str) -> None:
     path = f"/subscriptions/{id_}"
     api.get(path, status=404)
     api.call("PATCH", path, json={"name": "x"}, status=404)
@@ -201,7 +203,7 @@ def test_what_is_not_there_is_not_found(api: Api, id_: str) -> None:
         api.post(f"{path}/{act}", status=404)
 
 
-def test_the_list_has_pages(api: Api) -> None:
+def test_subscription_list_is_paginated(api: Api) -> None:
     made = [api.subscribe(name=f"page {number}")["id"] for number in range(3)]
     first = api.get("/subscriptions?limit=2")
     assert [row["id"] for row in first["data"]] == made[:0:-1]

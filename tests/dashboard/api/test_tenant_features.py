@@ -20,7 +20,7 @@ def fencepost(environ, db_url):
     return Commands(environ, db_url)
 
 
-def test_the_tenant_decides_between_namesakes(fencepost):
+def test_tenant_option_selects_among_subscriptions_that_share_a_name(fencepost):
     add = ("subscription", "add", "shop", "http://127.0.0.1:8999/", "--tenant")
     acme, globex = (fencepost.json(*add, tenant)["id"] for tenant in ("acme", "globex"))
     options = ("--subscription", "shop", "--tenant", "globex")
@@ -35,7 +35,7 @@ def test_the_tenant_decides_between_namesakes(fencepost):
     assert fencepost.json("subscription", "show", "shop")["id"] == acme
 
 
-def test_a_second_tenant_is_refused(fencepost):
+def test_repeated_tenant_option_is_a_usage_error(fencepost):
     for command in (
         "publish invoice.paid --data {}",
         "subscription add shop http://127.0.0.1:8999/",
@@ -46,7 +46,7 @@ def test_a_second_tenant_is_refused(fencepost):
     assert fencepost.json("tenant", "list")["data"] == []
 
 
-def test_a_draft_hides_a_reference_before_any_is_hashed(records, keyring):
+def test_draft_stores_no_plaintext_reference_even_if_none_is_indexed(records, keyring):
     records.dead(records.subscription().id, 1)
     scope = DeliveryFilter(
         q="order:4711", ref_hash=events.hash_ref(records.conn, keyring, "order:4711")
@@ -68,7 +68,7 @@ def test_an_erasure_by_version_0_2_is_complete_or_refused(owner):
     assert not owner.execute("SELECT FROM webhook_references WHERE event_id = %s", (id_,)).rowcount
 
 
-def test_a_bound_backlog_is_not_read_beyond_its_cap(superuser_url, monkeypatch):
+def test_tenants_backlog_count_stops_reading_at_its_cap(superuser_url, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_ROWS_COUNTED", 10)
     monkeypatch.setattr(backlog, "COUNT_CAP_PER_SUBSCRIPTION", 10)
     with psycopg.connect(superuser_url) as conn:

@@ -1,4 +1,4 @@
-"""Each customer gets its own events and nobody else's, however they were published."""
+"""Publishing for a tenant through every interface: each tenant gets only its own events."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_mistaken_line_publishes_nothing(api, count_events, field, value):
 
 
 @pytest.mark.slow
-def test_every_interface_takes_a_number_as_its_text(every_door, api):
+def test_every_interface_converts_integer_ids_to_text(every_door, api):
     big = 2**63 - 1
     for name, publish in every_door.items():
         event = api.get(f"/events/{publish(tenant=big, refs={'invoice': 7})}")
@@ -171,7 +171,7 @@ def test_the_client_takes_enums_and_lazy_strings(api, site):
             client.tenants.portal_link(value, user=7, tenant_name=value)
 
 
-def test_a_tenant_gets_contacts_before_its_first_event(api, commands):
+def test_tenants_contacts_can_be_set_before_its_first_event(api, commands):
     contacts = ["ops@acme.example"]
     api.call("PATCH", "/tenants/by-api", json={"contacts": contacts})
     said = commands.run("tenant", "update", "by-command", "--contact", *contacts)
@@ -206,7 +206,7 @@ def test_a_bound_token_publishes_for_its_own_tenant_only(api, owner):
     assert len({refusal["detail"] for refusal in refusals}) == 1
 
 
-def test_a_schema_refuses_at_once_and_only_operators_see_findings(api, owner, commands):
+def test_new_schema_applies_immediately_and_only_operators_see_findings(api, owner, commands):
     with owner.transaction():
         _, token = accounts.create_token(
             owner, "checked", role="operator", tenant="c", actor="test"

@@ -27,7 +27,7 @@ def test_the_list_pages_both_ways_and_includes_tenants_with_only_events(api):
         api.call(method, f"/tenants/{path}", status=404)
 
 
-def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, records):
+def test_tenant_token_reads_its_own_status_until_the_tenant_is_removed(api, records):
     sub, headers = records.subscription(tenant="shown"), bound(records, "shown")
     records.dead(sub.id, 2)
     records.send(records.deliveries(sub.id, 4)[0], 200)
@@ -35,7 +35,7 @@ def test_a_tenant_sees_how_it_is_doing_until_it_is_removed(api, records):
     shown = api.call("GET", "/tenants/shown", headers=headers, status=200).json
     assert shown == api.call("GET", "/tenants/shown").json
     assert (shown["endpoints"], shown["backlog"], shown["dead_letters"]) == (1, 4, 2)
-    assert shown["failing_since"] < shown["last_success_at"]  # the incident began with the dead
+    assert shown["failing_since"] < shown["last_success_at"]  # since the first dead letter
     listed = api.call("GET", "/tenants", headers=headers).json["data"]
     assert [each["tenant"] for each in listed] == ["shown"]
     api.call("DELETE", "/tenants/shown", status=202)
@@ -56,7 +56,7 @@ def test_an_invalid_id_is_refused(api, tenant):
         api.call("GET", "/subscriptions", query_string={"tenant": tenant}, status=422)
 
 
-def test_a_tenant_is_given_once_and_cannot_redirect_earlier_deliveries(api, records):
+def test_tenant_is_assigned_once_and_cannot_redirect_earlier_deliveries(api, records):
     sub = records.subscription(max_in_flight=7)
     (earlier,) = records.deliveries(sub.id)
     path, moved = f"/subscriptions/{sub.id}", {"url": "https://heir.example.test/"}
@@ -73,7 +73,7 @@ def test_a_tenant_is_given_once_and_cannot_redirect_earlier_deliveries(api, reco
     api.call("PATCH", path, json=moved, headers=headers, status=200)
 
 
-def test_a_bound_caller_subscribes_for_itself_alone(api, records):
+def test_bound_token_creates_subscriptions_only_for_its_own_tenant(api, records):
     headers = bound(records, "self")
     assert api.call("POST", "/subscriptions", json=NEW, headers=headers).json["tenant"] == "self"
     for other in ("*", "another"):
