@@ -1,4 +1,4 @@
-"""The wheel, and an environment that has nothing else."""
+"""Fixtures that build the wheel and install it into a clean virtual environment."""
 
 import fcntl
 import shutil

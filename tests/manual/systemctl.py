@@ -28,7 +28,7 @@ def start(name):
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices,
         (ROOT / f"{name}.pid").open("w") as pid,
     ):
-        fcntl.flock(pid, fcntl.LOCK_EX)  # the service holds it, so this waits for the one before
+        fcntl.flock(pid, fcntl.LOCK_EX)  # the service holds this lock, so a restart waits
         notices.bind(address := f"{ROOT}/notify-{os.getpid()}-{name}")
         notices.settimeout(120)
         process = subprocess.Popen(

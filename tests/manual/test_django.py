@@ -26,7 +26,7 @@ print("driver", connection.Database.__name__, "here")'"""
 
 
 @pytest.mark.parametrize(("database", "driver"), [("own", "psycopg2"), ("embedded", "psycopg")])
-def test_an_application_gets_from_its_installation_to_a_delivery(
+def test_django_guide_leads_from_installation_to_a_delivery(
     database, driver, server_env, wheel, place, fresh_database
 ):
     page = (

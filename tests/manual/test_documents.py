@@ -1,4 +1,4 @@
-"""The documents say what the code does."""
+"""The documentation: generated parts are current, links resolve, and the site builds."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DOCUMENTS = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 @pytest.mark.slow
-def test_all_that_is_generated_is_current(monkeypatch) -> None:
+def test_generated_docs_are_current(monkeypatch) -> None:
     monkeypatch.setattr("sys.argv", ["generated.py", "--check"])
     assert generated.main() == 0, "run: make docs"
 
@@ -31,7 +31,7 @@ def test_examples_that_no_longer_fit_the_api_are_not_used() -> None:
     assert api_examples.load(api) is None
 
 
-def test_a_part_whose_markers_are_gone_is_told() -> None:
+def test_generating_docs_fails_when_section_markers_are_missing() -> None:
     with pytest.raises(ValueError, match="<!-- states -->"):
         generated.rewritten("nothing here", "docs/reference/architecture.md")
 
@@ -74,7 +74,7 @@ def anchors(document: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_link_leads_somewhere(document: Path) -> None:
+def test_every_local_link_and_anchor_resolves(document: Path) -> None:
     for link in re.findall(r"\]\(([^)\s]*)\)", prose(document)):
         if re.match(r"https?://[\w.-]+\.[a-z]+(/|$)", link):
             continue

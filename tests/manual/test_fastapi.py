@@ -30,7 +30,7 @@ def ancestors(output, name):
     return found
 
 
-def test_an_application_gets_from_uv_add_to_a_signed_event_in_one_trace(
+def test_fastapi_guide_leads_to_a_signed_delivery_in_one_trace(
     wheel, place, tmp_path, fresh_database
 ):
     ports = {"8000": str(free_port()), "8080": str(free_port())}

@@ -70,7 +70,7 @@ def test_the_readme_lists_every_guide_and_each_has_a_test():
 
 
 @pytest.mark.parametrize("name", [each for each in GUIDES if each not in WITH_A_RIG_OF_THEIR_OWN])
-def test_a_guide_can_be_followed(follow, name, server, fresh_database):
+def test_guide_commands_run_and_print_the_documented_output(follow, name, server, fresh_database):
     assert list(steps(guide(name)))
     with fresh_database("template0") as url:
         empty = server.superuser_url(psycopg.conninfo.conninfo_to_dict(url)["dbname"])

@@ -28,7 +28,7 @@ ENVIRON = {
 }
 
 
-def test_no_requirement_is_for_one_platform():
+def test_no_requirement_has_an_environment_marker():
     """uv and Poetry resolve for all platforms together, so its cap would bind the others."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     for group in (project["dependencies"], *project["optional-dependencies"].values()):
@@ -38,7 +38,7 @@ def test_no_requirement_is_for_one_platform():
 @pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.parametrize("command", ["add --no-sync", "tool run poetry add --lock"])
-def test_uv_and_poetry_add_it_beside_the_newest_cryptography(command, wheel, tmp_path):
+def test_uv_and_poetry_resolve_fencepost_with_the_newest_cryptography(command, wheel, tmp_path):
     (tmp_path / "pyproject.toml").write_text(APPLICATION)
     environ = ENVIRON | {"UV_PYTHON": sys.executable, "POETRY_VIRTUALENVS_IN_PROJECT": "1"}
     arguments = [find_uv_bin(), "--system-certs", *command.split(), f"{wheel}[server]"]
@@ -50,7 +50,7 @@ def test_uv_and_poetry_add_it_beside_the_newest_cryptography(command, wheel, tmp
 @pytest.mark.slow
 @pytest.mark.release
 @pytest.mark.parametrize("source", ["wheel", "git"])
-def test_a_plain_user_runs_the_job_of_the_readme(source, wheel, place):
+def test_non_root_user_can_install_and_follow_the_readme(source, wheel, place):
     user = pwd.getpwuid(os.getuid()) if os.getuid() else pwd.getpwnam("nobody")
     home = place / source
     home.mkdir()

@@ -1,4 +1,4 @@
-"""What we release works without the checkout, and the manual can be followed with it."""
+"""The wheel and the sdist work without the checkout, and the tutorial runs with them."""
 
 from __future__ import annotations
 

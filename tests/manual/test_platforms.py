@@ -1,4 +1,4 @@
-"""The guide to hosting platforms, on an imitation of one."""
+"""The guide to hosting platforms, followed on a simulated platform."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""Installing, single sign-on and upgrading, typed in order with the wheel, below a folder."""
+"""The production, single sign-on and upgrade guides, run with the wheel in a temporary root."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""What has been public stays. `make docs` adds to the snapshot, and never takes from it."""
+"""Nothing is removed from the public interface. `make docs` only adds to its snapshot."""
 
 import json
 
@@ -13,11 +13,11 @@ def broken():
     return sorted(public_interface.promised() - public_interface.current(OPENAPI))
 
 
-def test_all_that_was_promised_is_there():
+def test_everything_in_the_public_interface_snapshot_still_exists():
     assert broken() == []
 
 
-def test_a_new_required_argument_and_a_lost_one_are_noticed(monkeypatch):
+def test_snapshot_check_detects_new_required_and_removed_arguments(monkeypatch):
     def publish(conn, event_type, payload, region): ...
 
     monkeypatch.setattr(fencepost, "publish", publish)

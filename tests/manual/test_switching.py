@@ -1,4 +1,4 @@
-"""A home-made sender moves by the commands of the manual, and its receivers notice nothing."""
+"""The guide to switching from a home-made sender: existing receivers need no change."""
 
 import hashlib
 import hmac

@@ -1,4 +1,4 @@
-"""Every CHECK of the schema refuses what it is there for, also when all triggers are off."""
+"""Every CHECK constraint rejects an invalid row, without help from the triggers."""
 
 from __future__ import annotations
 
@@ -199,7 +199,7 @@ REFUSED: Final = [
 
 
 @pytest.mark.parametrize(("constraint", "statement"), REFUSED)
-def test_what_cannot_be_is_refused(
+def test_check_constraint_rejects_invalid_row(
     superuser: Connection[Any], constraint: str, statement: str
 ) -> None:
     make_deliveries(superuser, make_subscription(superuser))
@@ -218,12 +218,12 @@ def test_what_cannot_be_is_refused(
         "INSERT INTO webhook_event_types (name, schema, validation) VALUES ('a', '{}', 'note')",
     ],
 )
-def test_either_side_of_a_check_suffices(superuser, statement):
+def test_event_type_constraints_accept_valid_combinations(superuser, statement):
     make_subscription(superuser)
     assert superuser.execute(statement).rowcount == 1
 
 
-def test_no_check_is_without_its_trial(superuser: Connection[Any]) -> None:
+def test_every_check_constraint_has_a_test_case(superuser: Connection[Any]) -> None:
     rows = superuser.execute(
         "SELECT DISTINCT conname FROM pg_constraint"
         " WHERE contype = 'c' AND connamespace = 'public'::regnamespace"

@@ -1,8 +1,8 @@
 """Every path that a delivery can take between two workers, a reaper and an operator, in SQL.
 
-The statements are executed, not modelled: each step is taken in a savepoint, and taken back once
-everything that can follow it is known. Places are told apart by what matters from there on, which
-leaves some hundreds of them.
+The real statements run. Each step runs in a savepoint, which is rolled back once all the steps
+after it are explored. A ``Place`` has only the columns that affect later steps, which
+leaves a few hundred places.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 
 LEASE: Final = timedelta(seconds=30)
 MOST: Final = 2
-"""Attempts."""
+"""The subscription's ``max_attempts``."""
 
 ENDS: Final = {
     State.LEASED: (Cause.RELEASE, Cause.REFUSE, Cause.FILTER),
@@ -50,7 +50,7 @@ ENDS: Final = {
 
 
 class Row(NamedTuple):
-    """A delivery as it stands; up to the worker, all that matters from there on."""
+    """A delivery's row. Only the fields before ``worker_id`` affect later steps."""
 
     state: State
     used: int
@@ -64,24 +64,24 @@ class Row(NamedTuple):
 
 
 class Hand(NamedTuple):
-    """What its holder believes: a lease, and in what state the delivery is."""
+    """A worker's view of a delivery: its lease, and the state that it last saw."""
 
     lease: Lease
     state: State
 
 
 class Step(NamedTuple):
-    """Something that can happen."""
+    """An action of a worker, the reaper, an operator or the clock."""
 
     who: str
     causes: tuple[Cause, ...]
-    """What it may be called in the table of moves; none: the delivery does not move."""
+    """The step's possible causes in ``TRANSITIONS``. Empty if the state does not change."""
     take: Callable[[], Hand | None]
-    """Does it, and gives what the holder believes afterwards; None: there is none, or it died."""
+    """Runs the step and returns the lease holder's view, or None if no holder is alive."""
 
 
 Place = tuple[Row, State | None]
-"""A delivery without the numbers that only rise, and what its holder believes."""
+"""A delivery's row without its worker and counters, and the state that its holder last saw."""
 
 
 class Paths:
@@ -103,7 +103,7 @@ class Paths:
         self.moves: set[tuple[State, Cause]] = set()
 
     def explore(self, row: Row | None = None, hand: Hand | None = None) -> Place:
-        """Take every step from here, and from wherever it leads; give where "here" is."""
+        """Take every possible step, recursively, and return the starting place."here" is."""
         row = row or self._row()
         here = row._replace(worker_id=None, fencing_token=0, seq=0), hand and hand.state
         if here in self.ways:
@@ -119,7 +119,7 @@ class Paths:
         return here
 
     def _judge(self, before: Row, after: Row, step: Step) -> None:
-        """Compare what a step did with the table of moves."""
+        """Check a step's transition and trail rows against ``TRANSITIONS``."""
         if after.seq == before.seq:
             assert after[6:] == before[6:]
             return
@@ -137,7 +137,7 @@ class Paths:
             check(self._conn)
 
     def _try_what_is_stale(self, row: Row) -> None:
-        """Let both workers write all that they could with every lease that is not the one."""
+        """Check that no write with a stale lease, by either worker, changes the delivery."""
         with self._conn.transaction(force_rollback=True):
             for worker in ("a", "b"):
                 leases = [
@@ -166,7 +166,7 @@ class Paths:
             yield Step("operator", (Cause.DISCARD,), self._discard)
         if hand is None:
             return
-        yield Step("worker", (), lambda: None)  # it dies
+        yield Step("worker", (), lambda: None)  # the worker dies
         yield Step("heartbeat", (), partial(self._beat, hand))
         if hand.state is State.LEASED:
             yield Step("worker", (Cause.ATTEMPT,), partial(self._attempt, hand))
@@ -177,7 +177,7 @@ class Paths:
                 yield Step("worker", (cause,), partial(self._settle, hand, cause))
 
     def _wait(self, hand: Hand | None) -> Hand | None:
-        """Longer than any lease or delay."""
+        """Advance the clock past any lease or retry delay."""
         self._conn.execute(
             "SELECT set_config('test.now', (fencepost_now() + interval '31 s')::text, true)"
         )
@@ -211,7 +211,7 @@ class Paths:
         return Hand(lease, State.ATTEMPTED)
 
     def _settle(self, hand: Hand, cause: Cause) -> Hand | None:
-        """End a lease, and once more: the answer to the first time was lost."""
+        """Record an outcome twice, as a worker does when the database's response is lost."""
         end = self._end(hand, cause)
         (settled,) = record_lease_outcomes(self._conn, [end], worker_id=hand.lease.worker_id)
         (again,) = record_lease_outcomes(self._conn, [end], worker_id=hand.lease.worker_id)
@@ -248,12 +248,12 @@ def paths(server: EmbeddedServer, shared_database: str) -> Iterator[Paths]:
         yield found
 
 
-def test_every_move_of_the_table_can_happen(paths: Paths) -> None:
+def test_every_declared_transition_is_reachable(paths: Paths) -> None:
     assert paths.moves == set(TRANSITIONS) - {(State.RECEIVED, Cause.SEAL)}
 
 
-def test_every_path_ends_or_waits(paths: Paths) -> None:
-    """What goes round in circles waits: for an operator, for an answer, or until it can be sent."""
+def test_every_path_ends_in_a_finished_state(paths: Paths) -> None:
+    """Apart from operators' actions, heartbeats and releases, the graph of steps has no cycle."""
     print(len(paths.ways), "places,", sum(map(len, paths.ways.values())), "steps")
     onward = {
         here: {

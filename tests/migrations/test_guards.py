@@ -1,4 +1,4 @@
-"""The database refuses what the table of moves does not have, for its owner and a superuser too."""
+"""Triggers and constraints reject illegal changes to deliveries and trails, even by a superuser."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VALUES (fencepost_uuid7(fencepost_now()), gen_random_uuid(), gen_random_uuid(), 
         'ENCRYPTED', 2, fencepost_now())
 RETURNING id
 """
-# A way from the start to each state, by legal moves only.
+# The legal transitions that lead a new delivery to each state.
 WAYS = {
     State.RECEIVED: (),
     State.ENCRYPTED: (),
@@ -37,7 +37,7 @@ WAYS = {
 
 @pytest.fixture
 def owner(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
-    """A superuser in a transaction that is rolled back: nobody has more rights."""
+    """A superuser's connection, in a transaction that is rolled back."""
     with superuser.transaction(force_rollback=True):
         yield superuser
 
@@ -86,7 +86,7 @@ def _move(conn: Connection[Any], id_: UUID, at: State, to: State, rows: int) -> 
 
 
 @pytest.mark.parametrize(("at", "to"), list(product(State, State)))
-def test_every_pair_of_states_is_judged_as_the_table_judges_it(
+def test_database_accepts_exactly_the_declared_transitions(
     owner: Connection[Any], at: State, to: State
 ) -> None:
     id_ = _put(owner, at)
@@ -121,7 +121,7 @@ def test_every_pair_of_states_is_judged_as_the_table_judges_it(
         (State.ENCRYPTED, "created_at = created_at - interval '1 s'"),
     ],
 )
-def test_numbers_and_names_do_not_change_by_themselves(
+def test_counters_and_ids_cannot_change_without_a_transition(
     owner: Connection[Any], state: State, change: str
 ) -> None:
     id_ = _put(owner, state)
@@ -141,7 +141,7 @@ def test_numbers_and_names_do_not_change_by_themselves(
         (State.ENCRYPTED, "lane = 3", "lane_known"),
     ],
 )
-def test_what_belongs_to_a_state_must_be_there(
+def test_columns_inconsistent_with_the_state_are_rejected(
     owner: Connection[Any], state: State, change: str, constraint: str
 ) -> None:
     id_ = _put(owner, state)
@@ -157,7 +157,7 @@ def test_a_refunded_attempt_is_not_charged_again(owner: Connection[Any]) -> None
         owner.execute("UPDATE webhook_deliveries SET budget_start = 0 WHERE id = %s", (id_,))
 
 
-def test_a_heartbeat_is_no_move(owner: Connection[Any]) -> None:
+def test_lease_renewal_needs_no_transition(owner: Connection[Any]) -> None:
     id_ = _put(owner, State.ATTEMPTED)
     owner.execute(
         "UPDATE webhook_deliveries SET lease_expires_at = fencepost_now() WHERE id = %s", (id_,)
@@ -165,14 +165,14 @@ def test_a_heartbeat_is_no_move(owner: Connection[Any]) -> None:
 
 
 @pytest.mark.parametrize("state", sorted(set(State) - {State.RECEIVED, State.ENCRYPTED}))
-def test_a_delivery_begins_at_the_beginning(owner: Connection[Any], state: State) -> None:
+def test_delivery_cannot_be_inserted_in_a_later_state(owner: Connection[Any], state: State) -> None:
     sql = DELIVERY.replace("'ENCRYPTED'", f"'{state}'")
     with pytest.raises(psycopg.errors.CheckViolation, match="cannot begin"):
         owner.execute(sql)
 
 
 @pytest.mark.parametrize("other", [{}, {"seq": 2}, {"fencing_token": 0}, {"fencing_token": 2}])
-def test_a_delivery_can_begin_with_its_first_lease_only(owner, other) -> None:
+def test_delivery_can_be_inserted_as_leased_only_with_its_first_lease(owner, other) -> None:
     ids = {"id": str(uuid4()), "event_id": str(uuid4())}
     lease = {"current_state": "LEASED", "worker_id": "w", "lease_expires_at": "infinity"}
     changed = Jsonb(ids | lease | {"seq": 3, "fencing_token": 1} | other)
@@ -187,7 +187,9 @@ def test_a_delivery_can_begin_with_its_first_lease_only(owner, other) -> None:
 @pytest.mark.parametrize(
     "column", ["attempt_count", "fencing_token", "budget_start", "expiries", "seq"]
 )
-def test_nothing_was_done_with_a_delivery_that_begins(owner: Connection[Any], column: str) -> None:
+def test_delivery_cannot_be_inserted_with_advanced_counters(
+    owner: Connection[Any], column: str
+) -> None:
     changed = Jsonb({"id": str(uuid4()), column: 3})
     with pytest.raises(psycopg.errors.CheckViolation, match="cannot begin"):
         owner.execute(
@@ -245,7 +247,7 @@ def test_a_trail_with_rows_is_not_truncated(owner: Connection[Any]) -> None:
         owner.execute("TRUNCATE webhook_delivery_attempts")
 
 
-def test_the_same_seq_is_not_written_twice(owner: Connection[Any]) -> None:
+def test_duplicate_trail_seq_is_rejected(owner: Connection[Any]) -> None:
     id_ = _trail_row(owner)
     with pytest.raises(psycopg.errors.UniqueViolation):
         owner.execute(
@@ -274,7 +276,7 @@ def test_guards_cannot_be_switched_off_by_a_replication_role(owner: Connection[A
         ("unfinished", "unfinished_has_due", WAITING | HELD),
     ],
 )
-def test_the_catalog_holds_the_table_of_moves(owner, name, guard, expected):
+def test_state_lists_in_the_database_match_those_in_python(owner, name, guard, expected):
     ((listed,),) = owner.execute("SELECT webhook_states(%s)", [name])
     assert sorted(listed) == sorted(expected)
     ((definition,),) = owner.execute(
@@ -289,12 +291,12 @@ ROLES = ("fencepost_worker", "fencepost_dashboard", "fencepost_producer")
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_no_role_may_touch_what_the_trail_says(owner: Connection[Any], role: str) -> None:
+def test_no_role_may_update_delete_or_truncate_the_trail(owner: Connection[Any], role: str) -> None:
     may = "SELECT has_table_privilege(%s, 'webhook_delivery_attempts', 'UPDATE, DELETE, TRUNCATE')"
     assert owner.execute(may, (role,)).fetchone() == (False,)
 
 
-def test_a_producer_may_only_publish(owner: Connection[Any]) -> None:
+def test_producer_role_has_no_table_privileges(owner: Connection[Any]) -> None:
     rows = owner.execute(
         "SELECT relname FROM pg_class WHERE relname LIKE 'webhook%%' AND relkind IN ('r', 'p')"
         " AND has_table_privilege('fencepost_producer', oid, 'SELECT, INSERT, UPDATE, DELETE')"
@@ -303,7 +305,7 @@ def test_a_producer_may_only_publish(owner: Connection[Any]) -> None:
 
 
 @pytest.mark.parametrize("table", ["webhook_replays", "webhook_discards"])
-def test_a_tenant_s_bulk_action_names_it_in_its_filter(superuser, table):
+def test_tenant_is_added_to_the_filter_of_its_bulk_action(superuser, table):
     row = superuser.execute(
         f"INSERT INTO {table} (id, tenant, filter, snapshot, matched, eligible, created_by,"
         " expires_at) VALUES (gen_random_uuid(), 'acme', '{}', pg_current_snapshot(), 1, 1, 'dana',"
@@ -313,7 +315,7 @@ def test_a_tenant_s_bulk_action_names_it_in_its_filter(superuser, table):
 
 
 @pytest.mark.parametrize(("internal", "feature"), [(False, None), (True, None), (False, "beta")])
-def test_either_kind_of_private_type_is_noted(superuser, internal, feature):
+def test_internal_and_feature_types_are_recorded_as_once_private(superuser, internal, feature):
     insert = "INSERT INTO webhook_event_types (name, internal, feature) VALUES ('a', %s, %s)"
     superuser.execute(insert, (internal, feature))
     noted = superuser.execute("SELECT FROM webhook_once_private_types").rowcount
@@ -321,7 +323,7 @@ def test_either_kind_of_private_type_is_noted(superuser, internal, feature):
 
 
 @pytest.mark.parametrize(("sub", "minutes"), [(0, 1), (0, 60), (1, 1)])
-def test_only_a_minute_of_the_totals_has_its_half_hour_summed_again(superuser, sub, minutes):
+def test_only_a_minute_rollup_of_totals_rewinds_the_half_hour_sums(superuser, sub, minutes):
     superuser.execute("UPDATE webhook_rollup_progress SET halves_upto = now()")
     superuser.execute(
         "INSERT INTO webhook_rollups (subscription_id, starts_at, minutes, received, attempts,"

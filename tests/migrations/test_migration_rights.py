@@ -50,7 +50,7 @@ def refusal(admin, login, schema):
     ("schema", "lacks"),
     [("public", "ownership of the schema public"), ("webhooks", "CREATE on the database")],
 )
-def test_a_login_that_does_not_own_the_database(admin, login, schema, lacks):
+def test_non_owner_is_told_the_grants_needed_to_migrate(admin, login, schema, lacks):
     admin.execute(f'GRANT {", ".join(rights.NON_TENANT_ROLES)} TO "{login}"')
     named, statements = refusal(admin, login, schema)
     assert lacks in named
@@ -59,7 +59,7 @@ def test_a_login_that_does_not_own_the_database(admin, login, schema, lacks):
     assert migrate(url_of(admin, login), schema) == head_revision()
 
 
-def test_a_second_installation_on_one_server(admin, login):
+def test_second_installation_on_a_server_is_told_the_role_grants_it_needs(admin, login):
     is_16 = admin.info.server_version >= 160000  # before, CREATEROLE could grant any role
     admin.execute(f'ALTER ROLE "{login}" {"CREATEROLE" if is_16 else "NOCREATEROLE"}')
     admin.execute(f'ALTER DATABASE {admin.info.dbname} OWNER TO "{login}"')
@@ -74,7 +74,7 @@ def test_a_second_installation_on_one_server(admin, login):
 
 
 @pytest.mark.slow
-def test_an_owner_who_may_not_create_roles(tmp_path):
+def test_owner_without_createrole_can_migrate_after_the_suggested_sql(tmp_path):
     with (
         EmbeddedServer(tmp_path / "home") as server,
         psycopg.connect(server.superuser_url(), autocommit=True) as admin,
@@ -86,7 +86,7 @@ def test_an_owner_who_may_not_create_roles(tmp_path):
         assert migrate(server.url(), "webhooks") == head_revision()
 
 
-def test_tables_that_were_given_to_another_role(db_url, superuser_url):
+def test_migrate_names_the_other_role_that_owns_its_tables(db_url, superuser_url):
     with psycopg.connect(superuser_url, autocommit=True) as conn:
         conn.execute(f"ALTER TABLE fencepost_schema_version OWNER TO {conn.info.user}")
     with pytest.raises(SchemaError, match="once as 'postgres', who owns them now"):

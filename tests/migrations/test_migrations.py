@@ -1,4 +1,4 @@
-"""What a migration may do to the programs that run meanwhile, and what each of them finds."""
+"""Migrations stay compatible with earlier releases, limit their lock waits and run one by one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 Fresh = Callable[..., AbstractContextManager[str]]
 
 LATER = sorted(resource_path("migrations").glob("versions/*.py"))[1:]
-"""Revisions that may find somebody at work: all but the first."""
+"""Revisions that may run while the database is in use: all but the first."""
 DROPPED_OVERLOAD = "webhook_publish_json(anycompatible, json, anyelement, text, text, jsonb, uuid)"
 """It raised an error for every call, and made valid calls ambiguous."""
 USED: dict[str, LiteralString] = {
@@ -43,7 +43,7 @@ USED: dict[str, LiteralString] = {
           FROM information_schema.column_privileges
          WHERE table_schema = 'public' AND grantee LIKE 'fencepost%'""",
 }
-"""What statements of a program rest on."""
+"""Queries for the parts of the schema that a release's statements depend on."""
 
 DROPPED = {
     (table, column)
@@ -57,7 +57,7 @@ DROPPED_OBJECTS = {
     "webhook_fan_out_and_lease",
     "webhook_recoveries",
 }
-"""The same for tables and functions."""
+"""Tables and functions that neither a producer nor the previous release uses."""
 
 DEMANDING: LiteralString = """
     SELECT table_name, column_name FROM information_schema.columns
@@ -78,7 +78,7 @@ def _connected(url: str) -> Iterator[Connection[Any]]:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_nothing_that_a_supported_release_uses_is_gone(
+def test_migration_keeps_columns_functions_and_grants_of_supported_releases(
     release: str, fresh_database: Fresh, environ: Any, tmp_path: Path
 ) -> None:
     with fresh_database("template0") as url:
@@ -97,7 +97,7 @@ def test_nothing_that_a_supported_release_uses_is_gone(
             tables = {table for table, *_ in before["columns"]}
             assert {
                 column for column in _read(conn, DEMANDING) - demanded if column[0] in tables
-            } == set(), "an INSERT of that release does not name them"
+            } == set(), "new required columns would break that release's INSERTs"
 
 
 def test_no_function_changes_its_language(fresh_database, environ, tmp_path):
@@ -112,7 +112,7 @@ def test_no_function_changes_its_language(fresh_database, environ, tmp_path):
     assert [name for name in before.keys() & after.keys() if before[name] != after[name]] == []
 
 
-def test_no_statement_of_the_release_before_names_what_was_dropped():
+def test_previous_release_uses_no_dropped_column_table_or_function():
     statements = "".join(path.read_text() for path in unpacked(PREVIOUS).glob("fencepost/**/*.sql"))
     words = set(re.findall(r"\w+", re.sub(r"--.*|\{\w+\}", "", statements)))
     for table, column in DROPPED:
@@ -122,7 +122,7 @@ def test_no_statement_of_the_release_before_names_what_was_dropped():
 
 
 @pytest.mark.parametrize("path", LATER, ids=lambda path: path.stem)
-def test_no_revision_keeps_others_waiting_for_long(path: Path) -> None:
+def test_every_revision_starts_with_a_lock_timeout(path: Path) -> None:
     code = path.read_text(encoding="utf-8")
     body = code[code.index("def upgrade") :]
     first = re.search(r"\w*execute\w*\(", body)
@@ -130,7 +130,7 @@ def test_no_revision_keeps_others_waiting_for_long(path: Path) -> None:
     assert first[0] == "execute_sql("  # which sets a lock_timeout
 
 
-def test_two_migrations_at_once_are_one_after_the_other(fresh_database: Fresh) -> None:
+def test_concurrent_migrations_all_reach_the_head_revision(fresh_database: Fresh) -> None:
     with fresh_database("template0") as url:
         found: list[str] = []
         threads = [threading.Thread(target=lambda: found.append(migrate(url))) for _ in range(3)]
@@ -141,7 +141,7 @@ def test_two_migrations_at_once_are_one_after_the_other(fresh_database: Fresh) -
         assert found == [head_revision()] * 3
 
 
-def test_a_migration_that_waits_too_long_says_for_whom(
+def test_migration_lock_timeout_explains_what_blocks_it(
     fresh_database: Fresh, environ: Any, tmp_path: Path
 ) -> None:
     with fresh_database("template0") as url:
@@ -165,7 +165,7 @@ def _pretend(conn: Connection[Any], found: str, serves_from: str = "0001") -> No
     )
 
 
-def test_a_newer_schema_serves_until_it_says_otherwise(db_url: str) -> None:
+def test_newer_schema_is_accepted_unless_serves_from_excludes_this_release(db_url: str) -> None:
     with _connected(db_url) as conn:
         _pretend(conn, "9998", head_revision())
         check_schema_compatible(conn)

@@ -1,4 +1,4 @@
-"""What each role may do: what its program does, and nothing of anybody else's."""
+"""Each database role has only the privileges that its program needs."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ WORKER = {
         "webhook_workers",
         "webhook_wrapped_keys",
     },
-    # Of no table all columns.
+    # UPDATE is granted only on single columns.
     "UPDATE": set(),
 }
 """The worker's rights to change whole tables."""
@@ -92,7 +92,7 @@ SECRETS = {
     "webhook_login_failures",
     "webhook_responses",
 }
-"""What only people's programs read."""
+"""Tables with credentials or receivers' responses, which workers must not read."""
 
 
 def rights(conn: Connection[Any], role: str, right: str) -> set[str]:
@@ -105,13 +105,13 @@ def rights(conn: Connection[Any], role: str, right: str) -> set[str]:
 
 
 @pytest.mark.parametrize("right", sorted(WORKER))
-def test_a_worker_changes_what_its_statements_change(
+def test_worker_role_has_exactly_the_listed_write_privileges(
     superuser: Connection[Any], right: str
 ) -> None:
     assert rights(superuser, "worker", right) == WORKER[right]
 
 
-def test_a_worker_changes_no_delivery_into_another(superuser: Connection[Any]) -> None:
+def test_worker_role_cannot_update_a_deliverys_identity_columns(superuser: Connection[Any]) -> None:
     rows = superuser.execute(
         "SELECT column_name FROM information_schema.columns WHERE table_name = 'webhook_deliveries'"
         " EXCEPT SELECT column_name FROM information_schema.role_column_grants"
@@ -123,7 +123,7 @@ def test_a_worker_changes_no_delivery_into_another(superuser: Connection[Any]) -
     }  # fmt: skip
 
 
-def test_a_worker_reads_no_people_and_no_answers(superuser: Connection[Any]) -> None:
+def test_worker_role_cannot_read_credentials_or_responses(superuser: Connection[Any]) -> None:
     assert not rights(superuser, "worker", "SELECT") & SECRETS
 
 
@@ -137,12 +137,14 @@ def test_a_tenant_has_rights_on_its_views_alone(superuser: Connection[Any]) -> N
     assert rows.fetchall() == [("public_fencepost_tenant", "v")]
 
 
-def test_nobody_empties_a_table(superuser: Connection[Any]) -> None:
+def test_no_program_role_may_truncate_a_table(superuser: Connection[Any]) -> None:
     for role in ("worker", "dashboard", "producer", "tenant"):
         assert rights(superuser, role, "TRUNCATE") == set()
 
 
-def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
+def test_each_role_may_execute_only_its_listed_security_definer_functions(
+    superuser: Connection[Any],
+) -> None:
     allowed = {
         "worker": {
             "webhook_join_environment", "webhook_expire_events", "webhook_expire_trail",
@@ -200,7 +202,7 @@ def test_a_role_runs_only_its_own_functions(superuser: Connection[Any]) -> None:
 
 @pytest.fixture
 def shop(server: EmbeddedServer) -> Iterator[str]:
-    """A producers' database: a login that is not ours has tables in the same schema."""
+    """An application's database, with another role's table in the same schema."""
     name = f"shop_{uuid.uuid4().hex}"
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as conn:
         conn.execute(sql.SQL("CREATE DATABASE {} OWNER fencepost").format(sql.Identifier(name)))
@@ -211,7 +213,7 @@ def shop(server: EmbeddedServer) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
+def test_no_role_can_read_application_tables_in_the_same_schema(
     server: EmbeddedServer, shop: str
 ) -> None:
     migrate(server.url().replace("/fencepost?", f"/{shop}?"))
@@ -225,7 +227,9 @@ def test_it_moves_in_beside_the_producers_tables_and_reads_none_of_them(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("template")
-def test_roles_that_exist_need_no_right_to_create_any(server: EmbeddedServer, shop: str) -> None:
+def test_migrate_needs_no_createrole_when_the_roles_exist(
+    server: EmbeddedServer, shop: str
+) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
         conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(DATABASE_ROLES)}")
         conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")

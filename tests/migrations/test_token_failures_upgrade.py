@@ -82,7 +82,9 @@ def dashboard(environ, db_url, records, tmp_path):
         stop(process)
 
 
-def test_both_releases_read_them(failed, dashboard, records, environ, db_url, tmp_path):
+def test_current_and_previous_release_both_read_token_failures(
+    failed, dashboard, records, environ, db_url, tmp_path
+):
     new, old = dashboard(), dashboard(PREVIOUS)
 
     def errors(ask, query):
@@ -121,13 +123,15 @@ def test_both_releases_read_them(failed, dashboard, records, environ, db_url, tm
     assert "Traceback" not in log.read_text()
 
 
-def test_a_filter_as_0_4_0_stored_it_keeps_its_meaning(failed, records):
+def test_filter_stored_by_0_4_0_still_matches_token_failures(failed, records):
     scope = DeliveryFilter.from_json({"state": "dlq", "err": "http_5xx", "code": "none"})
     assert [row.subscription_id for row in list_deliveries(records.conn, scope).rows] == [failed]
 
 
 @pytest.mark.parametrize("stored", ["http_5xx", "token_unavailable"])
-def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypatch, stored):
+def test_health_lists_and_dlq_groups_tell_token_failures_from_a_503(
+    failed, records, monkeypatch, stored
+):
     query = "UPDATE webhook_deliveries SET last_error = %s WHERE last_status IS NULL"
     records.conn.execute(query, (stored,))
     group = {"state": "dlq", "sub": str(failed), "err": "token_unavailable"}
@@ -148,7 +152,7 @@ def test_health_lists_and_groups_tell_them_from_a_503(failed, records, monkeypat
 
 
 @pytest.mark.usefixtures("failed")
-def test_the_operator_is_alerted_and_the_customer_told(records):
+def test_token_failures_alert_the_operator_and_notify_the_customer(records):
     db = records.conn
     retried = records.value("SELECT id FROM webhook_subscriptions WHERE name = 'retried'")
     for seconds in (900, 1800, 2700):

@@ -35,7 +35,9 @@ def test_editing_the_types_of_a_subscription_that_is_off_begins_a_new_period(db)
     ("closed_at", "stated", "stored"),
     [(None, None, None), ("now", None, "off"), ("now", "removed", "removed")],
 )
-def test_an_incidents_end_is_guessed_only_if_it_closes_without_one(db, closed_at, stated, stored):
+def test_ended_by_is_inferred_only_when_an_incident_closes_without_it(
+    db, closed_at, stated, stored
+):
     found = db.execute(
         "INSERT INTO webhook_incidents (id, subscription_id, health, cause, began_at,"
         " first_failure_id, first_failure_seq, last_failure_id, last_failure_seq, last_failure_at,"

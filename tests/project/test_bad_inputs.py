@@ -1,4 +1,4 @@
-"""That every promise about bad input has a test, and every test a known promise."""
+"""The catalogue of bad inputs and the tests that refer to it agree."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from support.bad_inputs import BAD_INPUTS, table
 
 
 @pytest.mark.slow
-def test_every_bad_input_is_tried() -> None:
+def test_every_catalogued_bad_input_has_a_test() -> None:
     found = table()
     assert [number for number, tests in found.items() if not tests] == []
     assert found.keys() == BAD_INPUTS.keys()

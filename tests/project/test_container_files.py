@@ -31,7 +31,7 @@ def test_a_manifest_follows_the_kubernetes_schema(name, version):
 
 
 @pytest.mark.parametrize("name", PODS)
-def test_a_pod_is_restricted(name):
+def test_pod_has_a_restricted_security_context(name):
     pod = PODS[name]["spec"]
     assert pod["securityContext"]["runAsNonRoot"]
     assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}

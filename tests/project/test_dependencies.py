@@ -1,4 +1,4 @@
-"""Libraries whose internals we use cannot change under us."""
+"""Libraries whose internals we use are capped at the tested minor version."""
 
 import tomllib
 from importlib.metadata import version
@@ -29,7 +29,7 @@ def test_a_library_is_capped_at_the_minor_version_that_is_tested(name):
     assert f"{pin.major}.{pin.minor + 1}" not in ALLOWED[name]
 
 
-def test_the_dashboard_does_not_start_without_its_waiting_room(monkeypatch, capsys):
+def test_dashboard_refuses_to_start_on_an_untested_gunicorn(monkeypatch, capsys):
     (cap,) = (each.version for each in ALLOWED["gunicorn"] if each.operator == "<")
     monkeypatch.setattr(gunicorn, "version_info", (*Version(cap).release, 0))
     monkeypatch.setattr(dashboard.logs, "install_stderr_logging", lambda _level: None)

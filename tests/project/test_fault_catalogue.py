@@ -1,4 +1,4 @@
-"""What the catalogues of trials promise: a test for each, or the reason why there is none."""
+"""Every entry of the fault and case catalogues has tests, or a reason for having none."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ TRIALS = [
 
 
 @pytest.mark.parametrize("trial", TRIALS)
-def test_its_tests_are_there(trial: Trial) -> None:
+def test_catalogue_entry_names_existing_tests_or_a_reason_for_none(trial: Trial) -> None:
     assert [test for test in trial.tests if not test.is_there] == []
     assert bool(trial.tests) != bool(trial.why_not)
 
 
-def test_no_fault_has_anothers_number() -> None:
+def test_fault_numbers_are_unique_and_consecutive() -> None:
     numbers = sorted(trial.number for trials in FAULTS.values() for trial in trials)
     assert numbers == list(range(1, len(numbers) + 1))

@@ -78,7 +78,7 @@ def test_last(): pass
 """
 
 
-def test_exactly_the_tests_that_leave_something_fail(tmp_path):
+def test_only_tests_that_leak_a_thread_or_process_fail(tmp_path):
     (tmp_path / "test_a.py").write_text(HELPERS + LEAKING)
     (tmp_path / "test_b.py").write_text(HELPERS + CLEAN)
     environ = {

@@ -1,4 +1,4 @@
-"""The faults that `make mutants` puts into the code can still be put there."""
+"""The mutations of `make mutants` still apply to the current code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from mutants.tree import FAILED
 from support import ROOT
 
 
-def test_every_fault_finds_its_place_and_its_tests() -> None:
+def test_every_mutant_changes_its_file_and_names_existing_tests() -> None:
     found = [*faults.mutants(ROOT), *guards.of_statements(ROOT), *guards.of_moves(ROOT)]
     assert len({mutant.name for mutant in found}) == len(found)
     for mutant in found:
@@ -17,7 +17,7 @@ def test_every_fault_finds_its_place_and_its_tests() -> None:
         assert [test for test in mutant.tests if not (ROOT / test).exists()] == [], mutant.name
 
 
-def test_every_guard_is_a_condition_on_a_line_of_its_own() -> None:
+def test_every_guard_comment_in_sql_yields_one_mutant() -> None:
     marked = sum(
         path.read_text(encoding="utf-8").count("-- guard:")
         for path in (ROOT / "fencepost/store").rglob("*.sql")
@@ -33,13 +33,13 @@ def test_every_guard_is_a_condition_on_a_line_of_its_own() -> None:
         ("(a = ANY (ARRAY['x'::text]))", 1),
     ],
 )
-def test_a_condition_is_divided_at_its_top(condition: str, left: int) -> None:
+def test_condition_is_split_only_at_top_level_operators(condition: str, left: int) -> None:
     assert len(list(guards.without_each(condition))) == left
 
 
 @pytest.mark.parametrize("name", ["test_a", "test_a[b-1]", "test_a[count = count - 1]"])
 @pytest.mark.parametrize("why", ["", " - assert [] == [1]"])
-def test_who_noticed_is_read_from_what_pytest_says(name: str, why: str) -> None:
+def test_failed_test_name_is_parsed_from_pytest_output(name: str, why: str) -> None:
     found = FAILED.search(f"..F\nFAILED tests/test_x.py::{name}{why}\n1 failed in 0.1s\n")
     assert found is not None
     assert found[1] == f"tests/test_x.py::{name}"

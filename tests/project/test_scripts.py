@@ -1,4 +1,4 @@
-"""What the Makefile calls says what is missing, where it cannot bring it itself."""
+"""The Makefile's setup scripts find their prerequisites, or say which are missing."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_setup_without_a_supported_python_says_which_one_is_needed(path: Path, v
         ("darwin", "arm64", "python3.12"),
     ],
 )
-def test_a_python_without_wheels_is_passed_over(path: Path, system, machine, chosen) -> None:
+def test_python_version_without_wheels_is_skipped(path: Path, system, machine, chosen) -> None:
     python_as(path, "python3", (3, 15), system, machine)
     python_as(path, "python3.12", (3, 12), system, machine)
     assert run("python.sh", path).stdout.strip() == chosen
@@ -109,7 +109,7 @@ def test_a_mac_is_told_how_to_get_its_loopback_addresses(path: Path) -> None:
     assert run("needs.sh", path, "loopback").returncode == 0
 
 
-def test_chromium_is_taken_by_any_of_its_names(path: Path) -> None:
+def test_chromium_is_found_under_the_name_chromium_browser(path: Path) -> None:
     program(path, "chromium-browser", "exit 0")
     assert run("chromium.sh", path).stdout.strip() == str(path / "chromium-browser")
     assert run("needs.sh", path, "chromium").returncode == 0

@@ -1,4 +1,4 @@
-"""CI goes on after a failure, and lists them all at its end."""
+"""CI continues after a failed stage, and lists all failures at the end."""
 
 import os
 import subprocess
@@ -57,7 +57,7 @@ def test_every_failure_is_listed_by_stage_and_test(stages, tmp_path, second):
     ]
 
 
-def test_stages_that_pass_leave_no_list(stages):
+def test_passing_stages_print_no_failure_list(stages):
     done = stages("good")
     assert done.returncode == 0
     assert "Failures" not in done.stdout
@@ -70,7 +70,7 @@ def test_a_stage_that_does_not_exist_fails(stages):
 
 
 @pytest.mark.parametrize("target", ["lint", "test", "test-slow"])
-def test_a_failed_command_does_not_hide_the_rest_of_its_target(target):
+def test_failed_command_does_not_skip_the_rest_of_its_make_target(target):
     installed = ["-osetup", "-oneeds.test", "-oneeds.slow", "-otoolchains", "NODE_PACKAGES="]
     failing = ["make", *installed, "BIN=/nonexistent", "AS_ROOT=", target]
     planned = run(*failing, "--dry-run", cwd=ROOT).stdout

@@ -1,4 +1,4 @@
-"""The receiver that other tests rely on does what it says."""
+"""The scripted HTTP receiver that other tests use."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def post(url: str, body: bytes = b"x", **headers: str) -> int:
             return error.code
 
 
-def test_each_event_gets_the_answers_in_turn() -> None:
+def test_each_event_gets_the_scripted_responses_in_order() -> None:
     with Receiver(in_turn(503, 200)) as server:
         statuses = [post(server.url, webhook_id=event) for event in ("a", "b", "a", "b", "a")]
         assert statuses == [503, 503, 200, 200, 200]
         assert [request.header("webhook-id") for request in server.wait_for(5)] == list("ababa")
 
 
-def test_a_request_is_written_down_before_it_is_answered(tmp_path: Path) -> None:
+def test_request_is_logged_before_the_response_is_sent(tmp_path: Path) -> None:
     log = tmp_path / "requests"
     with Receiver(Answer(hold=True), log=log) as server:
         asking = subprocess.Popen(
@@ -61,7 +61,7 @@ def test_a_request_is_written_down_before_it_is_answered(tmp_path: Path) -> None
         ("in_body", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nbody"),
     ],
 )
-def test_an_exchange_breaks_off_where_it_should(end: str, sent: bytes) -> None:
+def test_connection_is_closed_at_the_scripted_point(end: str, sent: bytes) -> None:
     with Receiver(Answer(body=b"body", end=end)) as server:  # type: ignore[arg-type]
         assert b"".join(exchange(server.port)) == sent
         assert len(server.requests) == 1
@@ -78,7 +78,7 @@ def exchange(port: int) -> Iterator[bytes]:
         yield from iter(lambda: connection.recv(4096), b"")
 
 
-def test_it_speaks_tls() -> None:
+def test_receiver_serves_https() -> None:
     authority = trustme.CA()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(context)
@@ -91,7 +91,7 @@ def test_it_speaks_tls() -> None:
         connection.close()
 
 
-def test_scripts_are_read_from_words_and_from_json() -> None:
+def test_script_is_parsed_from_a_comma_list_or_json() -> None:
     asked = receiver.Received(0, "POST", "/", (), b"")
     words = read_script("503,drop,200")
     assert [words(asked) for _ in range(4)] == [
@@ -104,7 +104,7 @@ def test_scripts_are_read_from_words_and_from_json() -> None:
     assert fields(asked) == Answer(429, {"Retry-After": "1"}, b"no")
 
 
-def test_as_a_program_it_takes_a_new_script(tmp_path: Path) -> None:
+def test_receiver_process_accepts_a_new_script_over_http(tmp_path: Path) -> None:
     command = [sys.executable, receiver.__file__, "--log", str(tmp_path / "log"), "--script", "404"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
         assert program.stdout is not None

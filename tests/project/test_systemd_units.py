@@ -1,4 +1,4 @@
-"""The systemd units: valid, and exposed as little as a network service can be."""
+"""The systemd units are valid and sandboxed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support import ROOT
 
 UNITS = sorted((ROOT / "deploy/systemd").glob("*.service"))
 MOST_EXPOSED = "15"
-"""Tenths: systemd's scale ends at 10.0, and a unit that says nothing has 9.2 or more."""
+"""The highest exposure score allowed, in tenths. A unit without hardening has 9.2 or more."""
 
 
 def systemd_analyze(*arguments: object) -> str:
@@ -30,7 +30,7 @@ def systemd_analyze(*arguments: object) -> str:
 
 @pytest.mark.programs
 @pytest.mark.slow
-def test_the_units_that_are_written_run_this_installation(tmp_path: Path) -> None:
+def test_generated_units_are_valid_and_start_the_installed_program(tmp_path: Path) -> None:
     program = Path(sys.executable).with_name("fencepost")
     command = [str(program), "units", "--root", str(tmp_path)]
     written = subprocess.check_output(command, text=True).split()
@@ -55,12 +55,12 @@ def test_a_unit_finds_a_program_whose_path_has_a_space_or_a_percent_sign(tmp_pat
 
 @pytest.mark.programs
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_a_unit_is_exposed_as_little_as_can_be(unit: Path) -> None:
+def test_unit_exposure_score_is_within_the_threshold(unit: Path) -> None:
     systemd_analyze("security", "--offline=true", f"--threshold={MOST_EXPOSED}", unit)
 
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
-def test_a_unit_hands_over_what_it_names(unit: Path) -> None:
+def test_unit_credentials_match_its_file_settings(unit: Path) -> None:
     text = unit.read_text()
     handed = set(re.findall(r"^LoadCredential=([a-z-]+):/etc/fencepost/\1$", text, re.MULTILINE))
     named = dict(re.findall(r"^Environment=(FENCEPOST_\w+)_FILE=%d/([a-z-]+)$", text, re.MULTILINE))
@@ -73,12 +73,12 @@ def test_a_unit_hands_over_what_it_names(unit: Path) -> None:
 
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
 def test_a_unit_blocks_no_address(unit: Path) -> None:
-    """The list knows no ports, and some clouds' name servers have their metadata's address."""
+    """IPAddressDeny ignores ports, and some clouds serve DNS at their metadata address."""
     assert "IPAddressDeny=" not in unit.read_text()
 
 
-def test_c18_a_worker_has_the_time_to_finish_what_it_has_sent() -> None:
-    """By default; who lets requests take longer gives the unit more time, too."""
+def test_c18_worker_stop_timeout_exceeds_the_request_deadline() -> None:
+    """This holds for the default deadline. A longer one needs a longer TimeoutStopSec."""
     (unit,) = [unit for unit in UNITS if "worker" in unit.name]
     (given,) = re.findall(r"^TimeoutStopSec=(\d+)$", unit.read_text(), re.MULTILINE)
     assert int(given) > Settings.load({}).deadline_seconds + 2 * OUTCOME_WRITE_GRACE_SECONDS

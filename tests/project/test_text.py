@@ -1,3 +1,5 @@
+"""``check_single_line_text`` normalizes white space and rejects invalid text."""
+
 from __future__ import annotations
 
 import pytest
@@ -14,7 +16,7 @@ def test_white_space_of_any_kind_becomes_one_space() -> None:
     )
 
 
-def test_letters_of_all_languages_and_emoji_stay() -> None:
+def test_non_ascii_letters_and_emoji_are_kept() -> None:
     text = "Ünïcode 日本 👩\u200d👩\u200d👧"
     assert check_single_line_text(text, field="name", max_length=40) == text
 
@@ -23,14 +25,14 @@ def test_letters_of_all_languages_and_emoji_stay() -> None:
     "value",
     [None, 7, b"a", "", " \n", "x" * 21, "a\0b", "a\x1b[31m", "\x7f", "\ud800", "safe\u202etxt"],
 )
-def test_anything_else_is_refused_by_the_name_of_its_field(value: object) -> None:
+def test_invalid_text_is_rejected_with_its_field_name(value: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
         check_single_line_text(value, field="reason", max_length=20)
     assert caught.value.field == "reason"
 
 
 @given(st.text(max_size=30))
-def test_what_is_accepted_is_one_line_and_stays_as_it_is(text: str) -> None:
+def test_accepted_text_is_one_line_and_normalizing_is_idempotent(text: str) -> None:
     try:
         line = check_single_line_text(text, field="name", max_length=20)
     except InvalidInputError:

@@ -1,4 +1,4 @@
-"""The server reads binary arrays as what they were made of."""
+"""Arrays that we encode in PostgreSQL's binary format are decoded correctly by the server."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ from fencepost.store.queries import (
         ),
     ],
 )
-def test_an_array_arrives_as_it_was_made(
+def test_encoded_array_round_trips_with_its_type(
     db: Connection[Any], make: Callable[[list[Any]], bytes], kind: str, values: list[Any]
 ) -> None:
     row = db.execute("SELECT %(a)s, pg_typeof(%(a)s)::text", {"a": make(values)}).fetchone()
@@ -61,14 +61,14 @@ def test_an_array_arrives_as_it_was_made(
 @pytest.mark.parametrize(
     ("make", "value"), [(encode_text_array, "a\0b"), (encode_jsonb_array, {"a": "\0"})]
 )
-def test_text_that_no_column_takes_is_an_error_of_the_data(
+def test_nul_character_raises_a_data_error(
     db: Connection[Any], make: Callable[[list[Any]], bytes], value: object
 ) -> None:
     with pytest.raises(psycopg.DataError), db.transaction():
         db.execute("SELECT %s", (make([value]),))
 
 
-def test_one_statement_is_prepared_once_whatever_is_missing(db: Connection[Any]) -> None:
+def test_statement_is_prepared_once_even_for_null_or_empty_arrays(db: Connection[Any]) -> None:
     none: list[int | None] = []
     for values in ([1], [None], [2**40], none):
         db.execute("SELECT %s AS told", (encode_bigint_array(values),), prepare=True)

@@ -1,4 +1,4 @@
-"""A database with settings of its own: events arrive there as everywhere."""
+"""Migrating, publishing and delivering work with unusual database settings and encodings."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_payload_arrives_whole_from_every_producer(
     assert {request.body for request in requests} == {payload}
 
 
-def test_numbers_are_not_rounded(unusual_url):
+def test_floats_are_not_rounded_by_extra_float_digits(unusual_url):
     with connect(unusual_url, role="worker") as conn:
         assert conn.execute("SELECT 1234.5::float8").fetchone() == (1234.5,)
 
@@ -176,7 +176,9 @@ def test_all_ddl_runs_with_our_settings_and_without_citus_propagation(empty_url,
 @pytest.mark.parametrize(
     ("encoding", "cursor"), [("SQL_ASCII", psycopg.ClientCursor), ("LATIN1", psycopg.RawCursor)]
 )
-def test_publishing_and_the_inbox_work_on_any_session(unusual_url, settings, encoding, cursor):
+def test_publish_and_inbox_work_with_other_encodings_and_cursor_classes(
+    unusual_url, settings, encoding, cursor
+):
     producer, payload = Producer.of(settings(unusual_url)), {"path": "C:\\é😀"}
     with WorkerThread(Worker(settings(unusual_url))), connect(unusual_url, role="owner") as owner:
         eventually(lambda: owner.execute("SELECT FROM webhook_worker_keys()").rowcount)

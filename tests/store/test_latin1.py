@@ -1,4 +1,4 @@
-"""A database in LATIN1 takes everything of ours, and refuses people's text that it cannot hold."""
+"""A LATIN1 database can store Fencepost's own text. User input outside LATIN1 is rejected."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def api(latin_url, settings):
         db.engine.dispose()
 
 
-def test_masks_are_shown_but_not_stored(api):
+def test_secret_masks_are_shown_but_not_stored(api):
     oauth2 = {"token_url": f"{URL}?key=1", "client_id": "id", "client_secret": "hush"}
     sub = api.subscribe(name="Käse", oauth2=oauth2, headers={"X-Key": "hush"})
     assert sub["oauth2"]["client_secret"] == "••••"
@@ -49,7 +49,7 @@ def test_masks_are_shown_but_not_stored(api):
     assert changed["oauth2"] == change["oauth2"]
 
 
-def test_text_that_it_cannot_hold_is_refused(api, latin_url, environ):
+def test_input_outside_latin1_is_rejected_by_api_and_cli(api, latin_url, environ):
     sub = api.subscribe()["id"]
     for method, path, body in (
         ("POST", "/subscriptions", {"name": "5 €", "url": URL}),
@@ -68,7 +68,7 @@ def test_text_that_it_cannot_hold_is_refused(api, latin_url, environ):
     assert "'€'" in refusal.stderr
 
 
-def test_a_workers_messages_are_stored_with_question_marks(latin_url):
+def test_worker_messages_store_non_latin1_characters_as_question_marks(latin_url):
     arrays = (
         queries.encode_text_array(["Käse…", None, ""]),
         queries.encode_jsonb_array([{"said": "🧀 ä"}]),

@@ -1,4 +1,4 @@
-"""Through a real PgBouncer that lends connections by the transaction."""
+"""Fencepost behind a real PgBouncer in transaction mode."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def bare_login(db: Connection[Any]) -> Iterator[MakeLogin]:
-    """Make logins that may act as a role, and bring nothing; they are gone afterwards."""
+    """Create logins without grants or settings, and drop them after the test."""
     made: list[sql.Identifier] = []
 
     def make(role: DatabaseRole) -> str:
@@ -81,7 +81,7 @@ def bare_login(db: Connection[Any]) -> Iterator[MakeLogin]:
 
 @pytest.fixture
 def login(pooler: Pooler, db: Connection[Any], bare_login: MakeLogin) -> MakeLogin:
-    """Make logins as the refusal of a bare one says."""
+    """Create logins, and configure them with the SQL that ``connect`` suggests in its error."""
 
     def make(role: DatabaseRole) -> str:
         name = bare_login(role)
@@ -114,7 +114,7 @@ UNION ALL SELECT 'scratch ' || relname FROM pg_class WHERE relnamespace = pg_my_
 
 
 def left_behind(pooler: Pooler, login: str) -> list[str]:
-    """Look at both of a login's connections, as the pooler's next clients would find them."""
+    """List the session state that is left on a login's two server connections."""
     first, second = (psycopg.connect(pooler.url(login), prepare_threshold=None) for _ in range(2))
     with first, second:
         pids = {conn.execute("SELECT pg_backend_pid()").fetchone() for conn in (first, second)}
@@ -124,7 +124,7 @@ def left_behind(pooler: Pooler, login: str) -> list[str]:
 
 @pytest.mark.programs
 @pytest.mark.parametrize("role", ["worker", "dashboard", "producer"])
-def test_the_refusal_of_a_bare_login_says_how_it_is_mended(
+def test_unconfigured_login_works_after_the_sql_in_its_error(
     role: DatabaseRole, pooler: Pooler, login: MakeLogin
 ) -> None:
     name = login(role)
@@ -250,7 +250,7 @@ def of_django(url: str) -> Iterator[Act]:
         of_sqlalchemy_on_asyncpg,
     ],
 )
-def test_producers_and_receivers_need_no_settings_for_it(
+def test_publish_and_inbox_work_through_the_pooler_with_every_library(
     library: Callable[[str], AbstractContextManager[Act]],
     pooler: Pooler,
     db: Connection[Any],
@@ -286,9 +286,7 @@ def test_producers_and_receivers_need_no_settings_for_it(
 
 
 @pytest.mark.programs
-def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
-    pooler: Pooler, login: MakeLogin
-) -> None:
+def test_tenant_confinement_ends_with_the_transaction(pooler: Pooler, login: MakeLogin) -> None:
     who = "SELECT current_user::text, current_schema()::text, fencepost_tenant()"
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
         with conn.transaction():
@@ -298,7 +296,7 @@ def test_a_dashboards_login_serves_a_tenant_for_one_transaction(
 
 
 @pytest.mark.programs
-def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: MakeLogin) -> None:
+def test_rejected_login_leaves_no_session_state(pooler: Pooler, bare_login: MakeLogin) -> None:
     name = bare_login("worker")
     with pytest.raises(SettingsError):
         connect(pooler.url(name), role="worker")
@@ -306,15 +304,15 @@ def test_a_refused_program_leaves_nothing_behind(pooler: Pooler, bare_login: Mak
 
 
 @pytest.mark.programs
-def test_two_programs_do_not_share_a_login(pooler: Pooler, login: MakeLogin) -> None:
+def test_worker_login_is_rejected_for_the_dashboard(pooler: Pooler, login: MakeLogin) -> None:
     name = login("worker")
     with pytest.raises(SettingsError, match="fencepost_dashboard") as refusal:
         connect(pooler.url(name), role="dashboard")
-    assert "jit" not in str(refusal.value)  # names what lacks, and no more
+    assert "jit" not in str(refusal.value)  # only the missing settings are named
 
 
 @pytest.mark.programs
-def test_a_schema_of_its_own_is_asked_for(
+def test_custom_schema_must_be_in_the_logins_search_path(
     pooler: Pooler, db: Connection[Any], login: MakeLogin
 ) -> None:
     name = login("worker")
@@ -328,7 +326,7 @@ def test_a_schema_of_its_own_is_asked_for(
 
 
 @pytest.mark.programs
-def test_a_login_behind_a_pooler_may_have_limits_of_its_own_but_not_none(
+def test_pooled_login_may_change_statement_timeout_but_not_disable_it(
     pooler: Pooler, db: Connection[Any], login: MakeLogin
 ) -> None:
     name = login("dashboard")
@@ -344,13 +342,13 @@ def test_a_login_behind_a_pooler_may_have_limits_of_its_own_but_not_none(
             connect(pooler.url(name), role="dashboard").close()
 
 
-def test_nothing_is_asked_of_a_direct_connection(db_url: str) -> None:
+def test_direct_connection_keeps_prepared_statements_enabled(db_url: str) -> None:
     with connect(db_url, role="worker") as conn:
         assert conn.prepare_threshold is not None
 
 
 @pytest.mark.programs
-def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
+def test_migrating_through_the_pooler_is_rejected(pooler: Pooler, db_url: str) -> None:
     name = str(psycopg.conninfo.conninfo_to_dict(db_url)["user"])
     with pytest.raises(SchemaError, match="own address"):
         migrate(pooler.url(name))
@@ -358,7 +356,9 @@ def test_a_migration_is_refused(pooler: Pooler, db_url: str) -> None:
 
 
 @pytest.mark.programs
-def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLogin) -> None:
+def test_notify_listener_does_not_listen_through_the_pooler(
+    pooler: Pooler, login: MakeLogin
+) -> None:
     name = login("worker")
     link, notifier = (
         ReconnectingDbConnection(pooler.url(name), name=part) for part in ("bell", "ringer")
@@ -373,7 +373,9 @@ def test_the_bell_does_not_listen_through_a_pooler(pooler: Pooler, login: MakeLo
 
 
 @pytest.mark.programs
-def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login: MakeLogin) -> None:
+def test_doctor_warns_that_notify_does_not_work_through_the_pooler(
+    pooler: Pooler, db_url: str, login: MakeLogin
+) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
         (found,) = doctor.check_listen_notify(conn)
         assert (found.level, found.subject) == ("warning", "doorbell")
@@ -383,7 +385,7 @@ def test_the_doctor_says_what_a_pooler_costs(pooler: Pooler, db_url: str, login:
 
 @pytest.mark.programs
 @pytest.mark.slow
-def test_everything_works_through_it_and_leaves_nothing_behind(
+def test_worker_dashboard_and_producers_work_and_leave_no_session_state(
     pooler: Pooler,
     db: Connection[Any],
     superuser_url: str,
@@ -391,7 +393,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
     settings: MakeSettings,
     endpoint_keyring: Keyring,
 ) -> None:
-    """Worker, dashboard and producers at once, each with more clients than connections."""
+    """They run concurrently, each with more clients than server connections."""
     names = {role: login(role) for role in ("worker", "dashboard", "producer")}
     records = Records(superuser_url, endpoint_keyring)
     app = create_app(settings(pooler.url(names["dashboard"])), streams=3)
@@ -420,7 +422,7 @@ def test_everything_works_through_it_and_leaves_nothing_behind(
                 == (40,)
             )
         )
-        assert not fanout.poll_outbox(db).is_marked  # nobody would hear a ring
+        assert not fanout.poll_outbox(db).is_marked  # no worker can LISTEN through the pooler
     for role, name in names.items():
         assert left_behind(pooler, name) == [], role
     check(db)

@@ -1,4 +1,4 @@
-"""A made-up process id does not mean that clients share their sessions."""
+"""Proxies and session poolers hide the backend's pid, but are not taken for transaction pools."""
 
 import selectors
 import socket
@@ -88,7 +88,9 @@ def session_pooler(url, connections=30):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("front", [proxy, pytest.param(session_pooler, marks=pytest.mark.programs)])
-def test_it_installs_listens_and_delivers(front, fresh_database, environ, settings):
+def test_migrate_listen_and_delivery_work_through_a_proxy_or_session_pool(
+    front, fresh_database, environ, settings
+):
     with fresh_database("template0") as direct, front(direct) as url, Receiver() as receiver:
         commands = Commands(environ, url)
         commands.run("migrate")
@@ -103,7 +105,7 @@ def test_it_installs_listens_and_delivers(front, fresh_database, environ, settin
 
 
 @pytest.mark.programs
-def test_a_session_pool_of_one_is_not_shared(db_url):
+def test_session_pool_of_size_one_is_not_taken_for_a_transaction_pool(db_url):
     with session_pooler(db_url, connections=1) as url, connect(url, role="worker") as conn:
         assert is_through_pooler(conn)
         assert not is_transaction_pooled(conn)
@@ -127,11 +129,11 @@ def test_an_idle_transaction_pool_is_recognised(db_url, size, round_robin):
 
 
 @pytest.mark.slow
-def test_a_steady_session_that_hears_nothing_counts_as_shared(db_url):
+def test_proxy_that_drops_notifications_counts_as_a_transaction_pool(db_url):
     with proxy(db_url, drops=NOTIFICATION) as url, psycopg.connect(url, autocommit=True) as conn:
         assert is_transaction_pooled(conn)
 
 
-def test_a_fleet_is_administered_through_a_proxy(db_url):
+def test_fleet_admin_connection_is_allowed_through_a_proxy(db_url):
     with proxy(db_url) as url, _connect_as_admin(url, "public", is_owner=True) as conn:
         assert is_through_pooler(conn)

@@ -31,7 +31,7 @@ def test_each_statement_that_is_used_exists():
     ] == []
 
 
-def test_each_statement_is_mentioned():
+def test_each_sql_statement_is_referenced_from_python():
     words = set(re.findall(r"\w+", " ".join(SOURCES.values())))
     unused = [
         f"{path.name}: {name}"

@@ -1,4 +1,4 @@
-"""Every test here runs a whole installation, and has a browser if it wants one."""
+"""Fixtures for tests that run a whole installation."""
 
 from __future__ import annotations
 

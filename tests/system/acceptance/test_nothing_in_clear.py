@@ -1,7 +1,7 @@
-"""With sealed payloads alone, no secret lies in clear in anything that is kept, or told in errors.
+"""With ``require_sealed``, no secret appears in plaintext in storage, logs or error messages.
 
-Marks go in at every door and wherever a secret goes. Then everything that is written anywhere is
-searched for them. Texts that may be read go the same ways, and must be found: the search works.
+Marker strings are used as payloads and secrets, through every interface. Everything written is then
+searched for them. Control strings that are not secret must be found, which shows the search works.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ NDJSON = {"Content-Type": "application/x-ndjson"}
 
 @dataclass
 class Traces:
-    """What is not in the folders of the server and the programs.
+    """The secrets and responses that the test collects as it runs.
 
     Attributes:
-        sealed: by kind, marks and secrets of Fencepost's own making, which nobody may find.
-        answers: to what was refused.
+        sealed: the markers and generated secrets that must not be found, by kind.
+        answers: the responses to rejected requests.
     """
 
     sealed: dict[str, list[str]] = field(default_factory=dict)
@@ -58,14 +58,14 @@ class Traces:
 
 @pytest.fixture
 def home() -> Iterator[Path]:
-    """Not of pytest's: root lends the server to a user who may not enter those."""
+    """A folder outside ``tmp_path``, which PostgreSQL's user cannot enter under root."""
     with TemporaryDirectory(prefix="fencepost-test-") as folder:
         yield Path(folder) / "home"
 
 
 @pytest.fixture
 def server(home: Path) -> Iterator[EmbeddedServer]:
-    """A server of its own: everything in its folder was written here."""
+    """A dedicated server, so that its folder has only this test's data."""
     with EmbeddedServer(home) as found:
         yield found
 
@@ -93,7 +93,7 @@ def fencepost(
     _producer_of_this_process.cache_clear()
 
 
-def test_no_secret_is_found_in_clear(
+def test_no_secret_is_stored_or_logged_in_plaintext(
     server: EmbeddedServer, home: Path, fencepost: Fencepost, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = fencepost.start_dashboard()
@@ -151,7 +151,7 @@ def log_in(fencepost: Fencepost, url: str, traces: Traces) -> None:
 
 
 def subscribe(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
-    """Add endpoints that answer, refuse, lead elsewhere and are not there, with tokens in all."""
+    """Add endpoints that succeed, fail, redirect and are unreachable, all with secrets."""
     answers = {"well": 200, "broken": 500, "moved": 302}
     ports = {"away": free_port()}
     for name, status in answers.items():
@@ -176,7 +176,7 @@ def subscribe(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
 
 
 def publish(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
-    """Publish through every door; the one for payloads in clear is closed."""
+    """Publish through every interface. Plain SQL is rejected, because it cannot seal."""
     payload = json.dumps({"card": mark("payload")}).encode()
     traces.hide("payloads", mark("payload"))
 
@@ -184,7 +184,7 @@ def publish(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
         with DOORS[name](fencepost.environ["FENCEPOST_DATABASE_URL"]) as transaction:
             transaction.publish("cleartype", payload, idempotency_key=f"clearkey-{name[:5]}")
 
-    # In a thread of its own: some run an event loop, and so does the browser of other tests.
+    # Use a thread: async libraries need an event loop, and Playwright may run one in this thread.
     with ThreadPoolExecutor(max_workers=1) as pool:
         for name in DOORS:
             done = pool.submit(call, name)
@@ -204,7 +204,7 @@ def publish(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
 
 
 def replay(fencepost: Fencepost, api: HttpApi) -> None:
-    """Look at what was sent, and send the dead letters again, one of them damaged."""
+    """Reveal a payload, corrupt it, and replay all dead letters."""
     ((dead,),) = fencepost.rows(
         "SELECT id FROM webhook_deliveries WHERE current_state = 'DLQ' ORDER BY id LIMIT 1"
     )
@@ -220,7 +220,7 @@ def replay(fencepost: Fencepost, api: HttpApi) -> None:
 
 
 def be_refused(fencepost: Fencepost, url: str, api: HttpApi, traces: Traces) -> None:
-    """Send what cannot be accepted, with a secret in it, and keep the answers."""
+    """Send invalid requests that contain a secret, and keep the responses."""
     payload, subscription = mark("payload"), {"name": "n", "url": "http://clear.localhost/"}
     keyed = {"Idempotency-Key": "clearkey"}
     api.call("POST", "/events/cleartype", status=202, data=b"{}", headers=keyed)
@@ -246,7 +246,7 @@ def be_refused(fencepost: Fencepost, url: str, api: HttpApi, traces: Traces) -> 
     )  # fmt: skip
     assert done.returncode == 2
     traces.answers.append(done.stderr)
-    # Who writes a payload into the text of a statement that is refused has it in the server's log.
+    # PostgreSQL logs a rejected statement's text, including a payload written as a literal.
     with pytest.raises(errors.InsufficientPrivilege):
         fencepost.db.execute("SELECT webhook_publish('cleartype', 'clearliteral')")
 

@@ -29,13 +29,13 @@ def database_url(fencepost: Fencepost, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 
 @pytest.mark.quick
-def test_what_is_committed_arrives_and_what_is_rolled_back_does_not(
+def test_committed_events_arrive_and_rolled_back_events_do_not(
     fencepost: Fencepost, database_url: str
 ) -> None:
     receiver = fencepost.start_receiver("receiver", "200")
     fencepost.run("subscription", "add", "orders", receiver.url)
     fencepost.start_worker("a")
-    # In a thread of its own: some run an event loop, and so does the browser of other tests.
+    # Use a thread: async libraries need an event loop, and Playwright may run one in this thread.
     with ThreadPoolExecutor(max_workers=1) as pool:
         committed = {
             str(pool.submit(order, door, database_url, name).result()): name
@@ -56,7 +56,7 @@ def test_what_is_committed_arrives_and_what_is_rolled_back_does_not(
 
 
 def order(door: Door, url: str, name: str, *, gives_up: bool = False) -> UUID:
-    """Change something of one's own and tell the world of it, in one transaction."""
+    """Insert an order and publish its event, in one transaction."""
     with door(url) as transaction:
         transaction.execute(f"INSERT INTO orders VALUES ('{name}')")
         event_id = transaction.publish("order.placed", f'{{"order":"{name}"}}'.encode())

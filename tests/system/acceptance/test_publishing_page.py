@@ -1,4 +1,4 @@
-"""The code on the page for producers publishes what the receivers of the other page act on."""
+"""The code blocks of the publishing guide publish events that the example receivers process."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def url(fencepost: Fencepost, monkeypatch: pytest.MonkeyPatch) -> Any:
     _producer_of_this_process.cache_clear()
 
 
-def test_every_block_publishes_one_event_that_every_receiver_understands(
+def test_each_code_block_publishes_an_event_that_example_receivers_process(
     fencepost: Fencepost, url: str, receivers_url: str
 ) -> None:
     for name in COMMANDS:
@@ -108,6 +108,6 @@ def run_python(text: str, url: str) -> None:
         names["engine"].dispose()
     if "bill" in names:
         asyncio.run(with_pool(names["bill"], url))
-    if "pay" in names:  # called as a view would, with something that saves itself
+    if "pay" in names:  # call it as a Django view would, with a stub model
         with django_at(url):
             names["pay"](SimpleNamespace(pk=7, amount=1999, save=lambda: None))

@@ -1,4 +1,4 @@
-"""Real input through every door, to an endpoint that is well, one that falters, one that is broken.
+"""Realistic payloads go through every interface to a healthy, a flaky and a broken endpoint.
 
 ``TEST_PAYLOADS`` may name a gzipped file of lines ``{"event_type":"…","payload":…}``: every one
 of its payloads is then sent along with the hostile and the generated ones.
@@ -38,7 +38,7 @@ FRESH = 15
 REASON = "the endpoint is mended"
 BYSTANDERS = 3
 ATTEMPTS = {"well": 1, "faltering": 3, "broken": 1}
-"""How often each endpoint is asked before the mending."""
+"""Attempts per event at each endpoint, before the broken one is fixed."""
 
 
 @dataclass(frozen=True)
@@ -52,11 +52,11 @@ class Endpoint:
     secret: str
 
     def requests(self) -> list[Received]:
-        """Those to its own path."""
+        """Return the requests to this endpoint's path."""
         return [got for got in self.receiver.requests if got.target == f"/{self.name}"]
 
 
-def test_every_byte_arrives_signed_and_what_failed_arrives_after_a_bulk_replay(
+def test_payloads_arrive_intact_and_signed_including_after_a_bulk_replay(
     fencepost: Fencepost, browser: Browser, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = fencepost.start_dashboard()
@@ -137,7 +137,7 @@ def publish_through_every_door(fencepost: Fencepost, api: HttpApi) -> Mapping[st
 
 
 def count_states(api: HttpApi, endpoints: Sequence[Endpoint]) -> dict[str, dict[str, int]]:
-    """Count deliveries by state, as the API tells it; states of which there are none left out."""
+    """Count each endpoint's deliveries by state through the API, omitting zeros."""
     counts = {}
     for endpoint in endpoints:
         states = api.call("GET", "/stats", params={"sub": endpoint.id})["states"]
@@ -154,7 +154,7 @@ def ids_of(api: HttpApi, endpoint: Endpoint, state: str) -> set[str]:
 
 
 def check_arrivals(endpoint: Endpoint, sent: Mapping[str, Sample], *, attempts: int) -> None:
-    """Each event arrived so many times, the same bytes each time, under numbers that rise."""
+    """Check that each event arrived ``attempts`` times, unchanged, with rising tokens."""
     arrived: defaultdict[str, list[Received]] = defaultdict(list)
     for got in endpoint.requests():
         arrived[got.header("webhook-id")].append(got)
@@ -192,7 +192,7 @@ def log_in(page: Page, name: str) -> None:
 
 
 def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
-    """Filter the DLQ, see how many match, say why, confirm, and watch it to its end."""
+    """Replay an endpoint's dead letters in the browser, and wait until all are delivered."""
     shown = f"{count:,}"
     expect(page.get_by_test_id("replay-all")).to_contain_text(f"all {count + BYSTANDERS:,} that")
     choose(page, "Subscription", endpoint.name)
@@ -216,7 +216,7 @@ def replay_all_of(page: Page, endpoint: Endpoint, *, count: int) -> None:
 
 
 def check_trails(fencepost: Fencepost, *, replayed: set[str]) -> None:
-    """Gapless from 1, the last row is the state; each replay names its operator and reason."""
+    """Check that trails have no gaps, end in the current state, and attribute each replay."""
     faulty = fencepost.rows(
         """
         SELECT d.id FROM webhook_deliveries d

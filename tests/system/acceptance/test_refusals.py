@@ -1,4 +1,4 @@
-"""What the database refuses to a superuser and to a worker alike; each refusal is printed."""
+"""The database rejects illegal changes to a delivery, by a superuser or a worker."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ILLEGAL = {
     ),
     "TRUNCATE of the trail": "TRUNCATE webhook_delivery_attempts",
 }
-"""Of a delivery that is DELIVERED."""
+"""Statements that must fail for a DELIVERED delivery."""
 
 
 @pytest.fixture

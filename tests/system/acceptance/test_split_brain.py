@@ -1,4 +1,4 @@
-"""Two workers believe that they hold one delivery; the command line tells who was right."""
+"""Two workers believe that they hold one lease. ``delivery show`` says which was fenced out."""
 
 from __future__ import annotations
 
@@ -35,12 +35,14 @@ next      Nothing more, unless it is replayed\.
 
 [\d.]+ s total: .*
 """.strip()
-# Its heartbeat or its answer, whichever came first.
+# The fenced write is the worker's heartbeat or its outcome, whichever came first.
 LATE = "(was not allowed to write DELIVERED|lost its lease while its request was in flight)"
 
 
 @pytest.mark.quick
-def test_delivery_show_tells_the_story_of_a_worker_that_was_stopped(fencepost: Fencepost) -> None:
+def test_delivery_show_reports_a_frozen_workers_expired_lease_and_fencing(
+    fencepost: Fencepost,
+) -> None:
     receiver = fencepost.start_receiver("receiver", "hold,200")
     fencepost.run("subscription", "add", "orders", f"{receiver.url}/hook")
     a = fencepost.start_worker("a", lease_seconds=2, deadline_seconds=60)

@@ -69,7 +69,7 @@ def debian(untouched, tmp_path):
     ("target", "packages"),
     [("demo", "python3.11-venv"), ("test", "python3.11-venv chromium libatomic1")],
 )
-def test_what_is_missing_is_named_in_one_line_before_anything_else(untouched, target, packages):
+def test_make_first_names_missing_packages_in_one_line(untouched, target, packages):
     done = as_newcomer(untouched).run("make", target)
     assert done.returncode != 0
     ours, _of_make = (done.stdout + done.stderr).splitlines()

@@ -1,4 +1,4 @@
-"""A real Chromium on a real server; whatever its console says fails the test."""
+"""Fixtures for Chromium against a real dashboard. Unexpected console output fails the test."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Tick the checks off."""
+    """Print the results for each numbered check."""
     told: dict[int, Counter[str]] = defaultdict(Counter)
     for outcome in ("passed", "failed", "error"):
         for report in terminalreporter.stats.get(outcome, []):
@@ -52,13 +52,13 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 @pytest.fixture(scope="session")
 def site(make_site: Callable[..., Site]) -> Site:
-    """The one that all tests share: each looks at a subscription of its own."""
+    """The dashboard that all tests share. Each test uses its own subscription."""
     return make_site("browser")
 
 
 @pytest.fixture(scope="session")
 def live_site(make_site: Callable[..., Site]) -> Iterator[LiveSite]:
-    """One with a worker: every event is really sent, to a receiver that refuses it once."""
+    """A dashboard with a worker, and a receiver that answers each event with 404, then 200."""
     allowed = {"FENCEPOST_ALLOW_HTTP": "1", "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}
     site = make_site("live_site", FENCEPOST_TENANT_ALLOW_NETWORKS="127.0.0.0/8", **allowed)
     with (
@@ -71,13 +71,13 @@ def live_site(make_site: Callable[..., Site]) -> Iterator[LiveSite]:
 
 @pytest.fixture(scope="session")
 def empty_site(make_site: Callable[..., Site]) -> Site:
-    """As somebody finds it who has just begun; nothing may be added to it but people."""
+    """The dashboard of a new installation. Tests may add only users to it."""
     return make_site("empty")
 
 
 @pytest.fixture
 def new_page(browser: Browser, site: Site) -> Iterator[Callable[..., Page]]:
-    """Pages that are logged in; their console, their errors and their policy are watched."""
+    """Open logged-in pages, which are watched for console errors and CSP violations."""
     contexts: list[BrowserContext] = []
     watched = Watched()
 
@@ -115,13 +115,13 @@ def page(new_page: Callable[..., Page]) -> Page:
 
 @pytest.fixture(scope="session")
 def places(site: Site) -> Tour:
-    """Every page, with something on it."""
+    """The paths of every page, with sample data."""
     return tour(site.records)
 
 
 @pytest.fixture(scope="session")
 def branded(make_site: Callable[..., Site]) -> Site:
-    """One whose portal has a company's name, logo, and a colour too light for text."""
+    """A site whose portal has a company's name, logo, and a colour too light for text."""
     return make_site(
         "branded",
         FENCEPOST_PORTAL_NAME="Ledgerly",

@@ -1,4 +1,4 @@
-"""Pictures of every page, for people to look at: ``make screenshots``."""
+"""Takes screenshots of every page: ``make screenshots``."""
 
 from __future__ import annotations
 

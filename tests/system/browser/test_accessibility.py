@@ -1,4 +1,4 @@
-"""What axe-core says of every page, and what a screen reader is told while nobody asks."""
+"""Every page passes axe-core, and live updates do not flood screen readers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.check(14)
 
 
 def judge(page: Page, what: str) -> list[str]:
-    """Look at what is open now, in both themes and at both widths."""
+    """Return the current page's axe violations, in both themes and at both widths."""
     found = []
     for width in (1280, 320):
         page.set_viewport_size({"width": width, "height": 800})
@@ -29,14 +29,16 @@ def judge(page: Page, what: str) -> list[str]:
     return found
 
 
-def test_faint_text_is_found_in_the_theme_where_it_is_faint(page):
+def test_axe_check_reports_low_contrast_only_in_the_affected_theme(page):
     page.goto("/settings")
     page.locator("main h1").evaluate("(heading) => { heading.style.color = '#333' }")
     found = [": ".join(each.split(": ")[:2]) for each in judge(page, "faint")]
     assert found == ["faint, dark, 1280: color-contrast", "faint, dark, 320: color-contrast"]
 
 
-def test_no_page_has_a_barrier(new_page: Callable[..., Page], places: Tour) -> None:
+def test_dashboard_pages_have_no_axe_violations(
+    new_page: Callable[..., Page], places: Tour
+) -> None:
     page = new_page("admin")
     found = []
     for name, paths in places.items():
@@ -47,7 +49,7 @@ def test_no_page_has_a_barrier(new_page: Callable[..., Page], places: Tour) -> N
 
 
 @pytest.mark.usefixtures("places")
-def test_a_page_whose_font_comes_too_late_has_no_barrier(page):
+def test_overview_with_the_fallback_font_has_no_axe_violations(page):
     """On a slow machine, the first page keeps the system's font, which has other widths."""
     page.allow("ERR_FAILED")
     page.allow("preload")
@@ -56,7 +58,7 @@ def test_a_page_whose_font_comes_too_late_has_no_barrier(page):
     assert violations(page) == []
 
 
-def test_the_portal_has_no_barrier(portal_pages):
+def test_portal_pages_have_no_axe_violations(portal_pages):
     found = []
     for name, page, path in portal_pages():
         page.goto(path)
@@ -67,7 +69,7 @@ def test_the_portal_has_no_barrier(portal_pages):
     assert not found, "\n".join(found)
 
 
-def test_the_door_has_no_barrier(new_page: Callable[..., Page], places: Tour) -> None:
+def test_login_pages_have_no_axe_violations(new_page: Callable[..., Page], places: Tour) -> None:
     page = new_page(None)
     page.allow("422")  # type: ignore[attr-defined]
     found = []
@@ -83,7 +85,7 @@ def test_the_door_has_no_barrier(new_page: Callable[..., Page], places: Tour) ->
     assert not found, "\n".join(found)
 
 
-def test_an_empty_page_has_no_barrier(
+def test_empty_pages_have_no_axe_violations(
     new_page: Callable[..., Page], empty_site: Site, app: Flask
 ) -> None:
     page = new_page("admin", at=empty_site)
@@ -94,7 +96,7 @@ def test_an_empty_page_has_no_barrier(
     assert not found, "\n".join(found)
 
 
-def test_an_error_has_no_barrier(new_page: Callable[..., Page]) -> None:
+def test_error_pages_have_no_axe_violations(new_page: Callable[..., Page]) -> None:
     page = new_page("viewer")
     for known in ("404", "422", "403"):
         page.allow(known)  # type: ignore[attr-defined]
@@ -107,7 +109,7 @@ def test_an_error_has_no_barrier(new_page: Callable[..., Page]) -> None:
     assert not found, "\n".join(found)
 
 
-def test_an_open_dialog_has_no_barrier(site: Site, page: Page) -> None:
+def test_open_dialogs_have_no_axe_violations(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("behind a dialog")
     (dead, *_) = records.dead(sub.id, 3)
@@ -123,8 +125,8 @@ def test_an_open_dialog_has_no_barrier(site: Site, page: Page) -> None:
     assert not found, "\n".join(found)
 
 
-def test_numbers_that_tick_are_not_read_out(site: Site, page: Page) -> None:
-    """What is announced is what was asked for; whoever listens would have no rest otherwise."""
+def test_live_updates_are_not_announced_to_screen_readers(site: Site, page: Page) -> None:
+    """Only the results of the user's actions are announced. Live updates would never stop."""
     records = site.records
     sub = records.subscription("announced")
     records.deliveries(sub.id, 5)

@@ -1,4 +1,4 @@
-"""What an address carries: for somebody else, for Back and Forward, and for a reload."""
+"""A list's filters are in its URL, so they survive sharing, Back, Forward and a reload."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def rows(page: Page) -> list[str]:
 
 
 def view(page: Page) -> tuple[list[str], list[str], str]:
-    """Give what a reader sees of a list, once it has its whole frame."""
+    """Return a list's rows, filter chips and title, once the whole page is there."""
     expect(page.locator("header.side")).to_have_count(1)
     expect(page.locator("#results")).to_have_count(1)
     return rows(page), page.locator(".chip").all_inner_texts(), page.title()
@@ -32,7 +32,7 @@ def view(page: Page) -> tuple[list[str], list[str], str]:
 
 @pytest.fixture
 def filtered(site: Site, page: Page) -> Page:
-    """A list behind five filters, set as a person sets them."""
+    """The deliveries list, with five filters set through its menus."""
     records = site.records
     sub, other = records.subscription(f"five {uuid4().hex}"), records.subscription("left out")
     once, twice, waiting, elsewhere = *records.deliveries(sub.id, 3), *records.deliveries(other.id)
@@ -57,7 +57,7 @@ def filtered(site: Site, page: Page) -> Page:
     return page
 
 
-def test_an_address_shows_somebody_else_the_same(
+def test_shared_url_shows_another_user_the_same_filtered_list(
     filtered: Page, new_page: Callable[..., Page]
 ) -> None:
     other = new_page("viewer")
@@ -88,7 +88,7 @@ def test_going_back_shows_the_whole_filtered_page_again(filtered: Page) -> None:
     assert not [text for text in filtered.evaluate(STORED) if "<" in text]
 
 
-def test_a_filter_that_is_taken_away_leaves_the_others(filtered: Page) -> None:
+def test_removing_a_filter_keeps_the_other_filters(filtered: Page) -> None:
     filtered.locator(".chip", has_text="2xx").get_by_role("link").click()
     expect(filtered.locator(".chip")).to_have_count(2)
     assert "code=" not in filtered.url

@@ -1,4 +1,4 @@
-"""A bulk replay: of exactly what was counted, never unasked, and with or without its page."""
+"""A bulk replay covers exactly its draft, needs confirmation, and runs on with its page closed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEND_TWICE = """form => {
 
 
 def ask(page: Page, sub: UUID) -> tuple[Locator, UUID]:
-    """Choose all dead letters of a subscription; give the question and the draft behind it."""
+    """Draft a replay of a subscription's dead letters. Return the dialog and the draft's id."""
     page.goto(f"/dlq?sub={sub}")
     page.get_by_test_id("replay-all").click()
     dialog = page.get_by_role("dialog")
@@ -35,7 +35,7 @@ def draft_in(place: Locator) -> UUID:
 
 
 def started(records: Records, replay: UUID) -> tuple[int, int]:
-    """Count how often it was started, and the deliveries that belong to it."""
+    """Return how often the replay was started, and how many deliveries belong to it."""
     starts = (
         "SELECT count(*) FROM webhook_operator_actions"
         " WHERE target = %s AND action = %s AND outcome = 'done'"
@@ -53,7 +53,7 @@ def numbers(page: Page) -> dict[str, int]:
 
 
 @pytest.mark.check(10)
-def test_the_numbers_are_those_of_the_database_and_nothing_else_is_touched(
+def test_counts_match_the_database_and_only_drafted_deliveries_are_replayed(
     site: Site, page: Page
 ) -> None:
     records = site.records
@@ -95,7 +95,7 @@ def test_the_numbers_are_those_of_the_database_and_nothing_else_is_touched(
 
 
 @pytest.mark.check(11)
-def test_a_request_of_ones_own_gets_no_further_than_the_form(
+def test_direct_post_cannot_skip_confirmation_reason_csrf_or_role_checks(
     site: Site, page: Page, new_page: Callable[..., Page]
 ) -> None:
     records = site.records
@@ -123,7 +123,7 @@ def test_a_request_of_ones_own_gets_no_further_than_the_form(
 
 
 @pytest.mark.check(11)
-def test_two_starts_at_once_are_one_replay(site: Site, page: Page) -> None:
+def test_two_concurrent_starts_run_the_replay_once(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("started twice")
     records.dead(sub.id, 30)
@@ -138,7 +138,7 @@ def test_two_starts_at_once_are_one_replay(site: Site, page: Page) -> None:
 
 
 @pytest.mark.check(11)
-def test_a_count_that_has_expired_is_made_again_in_the_dialog(site: Site, page: Page) -> None:
+def test_expired_draft_can_be_recounted_in_the_dialog(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("left open")
     records.dead(sub.id, 2)
@@ -161,7 +161,7 @@ def test_a_count_that_has_expired_is_made_again_in_the_dialog(site: Site, page: 
 
 
 @pytest.mark.check(12)
-def test_it_goes_on_without_its_page_and_ends_when_told_to(
+def test_replay_continues_with_its_page_closed_and_stops_when_cancelled(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     records, sub = live_site.site.records, live_site.subscribe("bulk").id

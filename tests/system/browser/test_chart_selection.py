@@ -48,7 +48,7 @@ def test_a_drag_survives_a_refresh_and_escape_cancels_it(site, page):
     assert selected(page) == timedelta(minutes=1)
 
 
-def test_a_finger_scrolls_up_and_down_and_selects_sideways(site, new_page):
+def test_vertical_swipe_scrolls_and_horizontal_swipe_selects_a_range(site, new_page):
     page = new_page(has_touch=True, viewport={"width": 375, "height": 600})
     session = page.context.new_cdp_session(page)
 
@@ -73,7 +73,7 @@ def test_a_finger_scrolls_up_and_down_and_selects_sideways(site, new_page):
     assert page.url == url
 
 
-def test_tiles_hold_local_times_at_any_width(site, new_page):
+def test_tiles_with_local_times_do_not_overflow_at_any_width(site, new_page):
     sub = site.records.subscription("local times").id
     site.records.deliveries(sub, due="fencepost_now() - interval '2 days'")
     site.records.dead(sub, 1)

@@ -1,4 +1,4 @@
-"""That every promise about the pages has a test, whichever of them a run selects."""
+"""Every numbered browser check has a test, whichever tests a run selects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.browser import CHECKS
 MARK = re.compile(r"^(?:@|pytestmark = )pytest\.mark\.check\((\d+)\)$", re.MULTILINE)
 
 
-def test_every_check_has_a_test_and_every_test_a_known_check() -> None:
+def test_check_markers_match_the_list_of_browser_checks() -> None:
     sources = Path(__file__).parent.glob("test_*.py")
     marked = {int(number) for source in sources for number in MARK.findall(source.read_text())}
     assert marked == set(CHECKS)

@@ -1,4 +1,4 @@
-"""What is copied is exact, runs in a shell, and holds no secret; text stays text."""
+"""Copied ids, payloads and commands are exact and contain no secret. Markup is escaped."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_copied_command_delivers_the_same_bytes(
     expect(page.locator("#content")).to_have_text(PAYLOAD.decode(), use_inner_text=False)
 
 
-def test_a_payload_is_copied_as_it_is(site: Site, page: Page) -> None:
+def test_payload_is_copied_byte_for_byte(site: Site, page: Page) -> None:
     (delivery,) = site.records.deliveries(site.records.subscription("copied").id)
     site.records.give_payload(delivery, PAYLOAD)
     reveal(page, delivery)
@@ -86,7 +86,7 @@ def test_a_payload_is_copied_as_it_is(site: Site, page: Page) -> None:
     assert '"number": 12345678901234567' in page.locator("#payload").inner_text()
 
 
-def test_plain_http_has_no_clipboard_and_copies_all_the_same(
+def test_copying_works_over_plain_http_without_the_clipboard_api(
     site: Site, page: Page, new_page: Callable[..., Page]
 ) -> None:
     (delivery,) = site.records.deliveries(site.records.subscription().id)
@@ -100,7 +100,7 @@ def test_plain_http_has_no_clipboard_and_copies_all_the_same(
     assert copied(page) == str(delivery)
 
 
-def test_a_key_copies_the_id_of_the_row(site: Site, page: Page) -> None:
+def test_c_key_copies_the_id_of_the_focused_row(site: Site, page: Page) -> None:
     sub = site.records.subscription().id
     first, second = site.records.deliveries(sub, 2)
     page.goto(f"/deliveries?sub={sub}")
@@ -111,7 +111,7 @@ def test_a_key_copies_the_id_of_the_row(site: Site, page: Page) -> None:
     assert copied(page) == str(min(first, second))
 
 
-def test_a_time_carries_all_its_digits(site: Site, page: Page) -> None:
+def test_time_element_has_the_timestamp_in_milliseconds(site: Site, page: Page) -> None:
     records = site.records
     (delivery,) = records.deliveries(records.subscription().id)
     page.goto(f"/deliveries?q={delivery}")
@@ -125,7 +125,7 @@ def test_a_time_carries_all_its_digits(site: Site, page: Page) -> None:
     assert received.get_attribute("datetime") == f"{exact.replace(' ', 'T')}Z"
 
 
-def test_markup_in_a_name_is_shown_and_does_nothing(site: Site, page: Page) -> None:
+def test_markup_in_names_and_payloads_is_escaped(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription(HOSTILE)
     (waiting,) = records.deliveries(sub.id)

@@ -30,7 +30,7 @@ def test_follow_says_why_it_paused_and_resumes_at_the_top(site: Site, page: Page
     expect(status).to_be_empty()
 
 
-def test_a_silent_stream_is_not_called_live(page: Page) -> None:
+def test_indicator_stops_showing_live_when_the_stream_is_silent(page: Page) -> None:
     page.add_init_script(  # like a proxy that passes the headers on and swallows the events
         """const listen = EventSource.prototype.addEventListener;
         window.opens = 0;

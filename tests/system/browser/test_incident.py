@@ -36,7 +36,7 @@ def publish(page):
     page.get_by_test_id("publish").click()
 
 
-def test_the_practice_receiver_leads_through_an_incident(up, new_page):
+def test_incident_can_be_caused_and_resolved_with_the_practice_receiver(up, new_page):
     page = new_page(None, SimpleNamespace(url=up.says(r"Dashboard  (\S+)")[1]))
     page.goto(up.says(r"Log in +(\S+)")[1])
     page.get_by_role("button", name="Log in").click()

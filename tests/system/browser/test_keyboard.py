@@ -1,4 +1,4 @@
-"""Everything with the keyboard alone: where one is can be seen, and no key surprises."""
+"""Keyboard use: the focus is visible, and shortcuts fire only when intended."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ def dead(site: Site) -> UUID:
 @pytest.mark.parametrize(
     "path", ["/overview", "/deliveries", "/dlq", "/deliveries/{}", "/subscriptions", "/settings"]
 )
-def test_where_the_focus_is_can_be_seen(page: Page, dead: UUID, path: str, width: int) -> None:
+def test_every_tab_stop_is_visible_and_has_a_focus_ring(
+    page: Page, dead: UUID, path: str, width: int
+) -> None:
     page.set_viewport_size({"width": width, "height": 700})
     page.goto(path.format(dead))
     hidden: list[Any] = []
@@ -48,7 +50,7 @@ def test_where_the_focus_is_can_be_seen(page: Page, dead: UUID, path: str, width
         page.keyboard.press("Tab")
         found = page.evaluate(FOCUS)
         if found["over"]:
-            assert number > 10, "there is more than that to go to"
+            assert number > 10, "the page should have more tab stops"
             break
         hidden += [] if found["ring"] >= 2 and found["seen"] else [found]
     assert hidden == []
@@ -71,7 +73,7 @@ def test_shortcuts_are_off_once_the_settings_say_so(page: Page) -> None:
     expect(page.locator("#live-pill")).to_have_text("live")
 
 
-def test_typing_is_only_typing(page: Page, dead: UUID) -> None:
+def test_typing_in_the_search_box_triggers_no_shortcut(page: Page, dead: UUID) -> None:
     page.goto(f"/deliveries/{dead}")
     expect(page.locator("#live-pill")).to_have_text("live")
     page.keyboard.press("/")
@@ -88,7 +90,7 @@ def test_typing_is_only_typing(page: Page, dead: UUID) -> None:
 
 
 @pytest.mark.usefixtures("dead")
-def test_keys_work_after_a_click_into_a_box(page: Page) -> None:
+def test_shortcuts_work_after_clicking_a_checkbox(page: Page) -> None:
     page.goto("/deliveries")
     open_menu(page, "Filter").get_by_label("DLQ").click()
     page.wait_for_url("**state=dlq**")
@@ -96,7 +98,7 @@ def test_keys_work_after_a_click_into_a_box(page: Page) -> None:
     expect(page.locator("#rows [data-main]").first).to_be_focused()
 
 
-def test_the_first_tab_skips_what_every_page_begins_with(page: Page, dead: UUID) -> None:
+def test_first_tab_stop_is_the_skip_to_content_link(page: Page, dead: UUID) -> None:
     page.goto(f"/deliveries/{dead}")
     page.keyboard.press("Tab")
     skip = page.get_by_role("link", name="Skip to the content")

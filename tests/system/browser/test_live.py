@@ -1,4 +1,4 @@
-"""What changes while somebody looks: without a reload, and without moving what is in use."""
+"""Pages update live, without a reload and without moving the focus or the scroll position."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_columns_stay_where_they_are_while_states_change(site: Site, page: Page)
 
 
 @pytest.mark.check(2)
-def test_an_open_stage_counts_on(site: Site, page: Page) -> None:
+def test_duration_of_an_unfinished_stage_keeps_counting(site: Site, page: Page) -> None:
     records = site.records
     (delivery,) = records.deliveries(records.subscription().id)
     records.attempt(records.claim(delivery))
@@ -81,7 +81,7 @@ def test_an_open_stage_counts_on(site: Site, page: Page) -> None:
 
 @pytest.mark.quick
 @pytest.mark.check(2)
-def test_a_refused_write_appears_beside_the_attempt(site: Site, page: Page) -> None:
+def test_fenced_write_appears_live_in_the_timeline(site: Site, page: Page) -> None:
     records = site.records
     (delivery,) = records.deliveries(records.subscription().id)
     lease = records.claim(delivery)
@@ -96,7 +96,7 @@ def test_a_refused_write_appears_beside_the_attempt(site: Site, page: Page) -> N
 
 
 @pytest.mark.check(2)
-def test_the_numbers_of_the_overview_follow(site: Site, page: Page) -> None:
+def test_overview_dlq_counts_update_live(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription()
     records.deliveries(sub.id)
@@ -110,7 +110,7 @@ def test_the_numbers_of_the_overview_follow(site: Site, page: Page) -> None:
 
 
 @pytest.mark.check(2)
-def test_numbers_that_come_slowly_come_all_the_same(site: Site, page: Page) -> None:
+def test_tiles_update_even_when_refreshes_are_slower_than_changes(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription()
     records.deliveries(sub.id)
@@ -128,7 +128,7 @@ def test_numbers_that_come_slowly_come_all_the_same(site: Site, page: Page) -> N
 
 
 @pytest.mark.check(3)
-def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -> None:
+def test_list_keeps_scroll_and_focus_and_shows_a_count_of_new_rows(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("stays in place")
     first, *_ = records.deliveries(sub.id, 30)
@@ -153,7 +153,7 @@ def test_a_list_stays_where_it_is_and_says_what_is_new(site: Site, page: Page) -
 
 
 @pytest.mark.check(4)
-def test_a_pause_stops_every_request(site: Site, page: Page) -> None:
+def test_pausing_live_updates_stops_requests_even_after_a_reload(site: Site, page: Page) -> None:
     records = site.records
     (delivery,) = records.deliveries(records.subscription().id)
     watch(page, f"/deliveries/{delivery}")
@@ -174,7 +174,7 @@ def test_a_pause_stops_every_request(site: Site, page: Page) -> None:
 
 
 @pytest.mark.check(5)
-def test_a_restart_of_the_server_is_survived(site: Site, new_page: Callable[..., Page]) -> None:
+def test_page_reconnects_after_a_server_restart(site: Site, new_page: Callable[..., Page]) -> None:
     page = new_page()
     for known in ("ERR_", "Failed to load", "Failed to fetch", "status 50", "warning"):
         page.allow(known)  # type: ignore[attr-defined]
@@ -210,7 +210,7 @@ def test_a_region_that_cannot_be_refreshed_says_how_old_it_is(
     expect(banner).to_be_empty()
 
 
-def test_a_session_that_ends_leads_to_the_login_and_back(
+def test_ended_session_redirects_to_login_with_a_return_url(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
     page = new_page()
@@ -224,7 +224,7 @@ def test_a_session_that_ends_leads_to_the_login_and_back(
 
 
 @pytest.mark.check(2)
-def test_an_events_page_follows_its_fan_out(site: Site, page: Page) -> None:
+def test_event_page_updates_after_fan_out(site: Site, page: Page) -> None:
     records = site.records
     event_id = records.value("SELECT webhook_publish('order.paid', '{}')")
     watch(page, f"/events/{event_id}")

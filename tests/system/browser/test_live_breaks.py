@@ -1,4 +1,4 @@
-"""Pauses and breaks: a page that asks for nothing, and one that has lost its server for a while."""
+"""Live updates while they are paused, and while the server is unreachable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STATES = """() => {
 
 
 @pytest.mark.check(4)
-def test_a_pause_asks_for_nothing_whatever_happens(
+def test_paused_page_sends_no_requests_and_refreshes_once_on_resume(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     site, sub = live_site.site, live_site.subscribe("pause").id
@@ -50,13 +50,13 @@ def test_a_pause_asks_for_nothing_whatever_happens(
     expect(page.locator("#new-rows")).to_have_text("20 new, show")
     is_calm(page)
     (stream,) = [url for url in asked if "/live?" in url]
-    assert "last=" not in stream, "everything is asked for again"
+    assert "last=" not in stream, "resuming should refresh everything"
     assert len([url for url in asked if "/_f/deliveries/rows" in url]) == 1
     assert len([url for url in asked if "/_f/deliveries/new" in url]) == 1
 
 
 @pytest.mark.check(5)
-def test_a_server_that_is_away_for_a_while_is_taken_up_again(
+def test_page_polls_during_an_outage_and_then_resumes_its_stream(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     site, sub = live_site.site, live_site.subscribe("away").id
@@ -92,7 +92,7 @@ def test_a_server_that_is_away_for_a_while_is_taken_up_again(
 
 
 @pytest.mark.check(5)
-def test_a_refused_first_stream_is_asked_for_again(
+def test_stream_is_retried_after_an_initial_503(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     sub = live_site.subscribe("refused").id

@@ -1,4 +1,4 @@
-"""From a transition to the screen, and what the screen leaves alone: with a real worker."""
+"""A real worker's transitions reach the screen quickly, and do not disturb the user."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NOTE = """() => {
 
 
 @pytest.mark.check(2)
-def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
+def test_transitions_appear_on_screen_within_two_seconds(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     records = live_site.site.records
@@ -76,7 +76,7 @@ def test_what_a_worker_does_is_on_the_screen_within_two_seconds(
 
 
 @pytest.mark.check(3)
-def test_fifty_transitions_move_nothing_that_is_in_use(
+def test_live_updates_keep_focus_scroll_selection_and_open_menu(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     sub = live_site.subscribe("calm").id
@@ -111,7 +111,7 @@ def test_fifty_transitions_move_nothing_that_is_in_use(
 
 
 @pytest.mark.check(3)
-def test_a_list_follows_where_that_was_asked_for_and_nothing_moves(
+def test_follow_adds_new_rows_unless_a_row_has_the_focus(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     sub = live_site.subscribe("follow").id
@@ -131,7 +131,7 @@ def test_a_list_follows_where_that_was_asked_for_and_nothing_moves(
 
 
 @pytest.mark.check(2)
-def test_a_clock_that_is_wrong_is_told_so(
+def test_wrong_browser_clock_shows_a_warning(
     live_site: LiveSite, new_page: Callable[..., Page]
 ) -> None:
     page = new_page(at=live_site.site)

@@ -1,4 +1,4 @@
-"""The banner that names a node of a fleet while it is away."""
+"""The banner that names an unreachable node of a fleet."""
 
 import pytest
 from playwright.sync_api import expect
@@ -19,7 +19,7 @@ def at(fleet, environ, tmp_path):
     assert "Traceback" not in log.read_text(), log.read_text()
 
 
-def test_the_banner_comes_and_goes_without_a_reload(fleet, at, new_page):
+def test_unreachable_node_banner_appears_and_clears_without_a_reload(fleet, at, new_page):
     fleet.tenant("acme", "b")
     page = new_page(at=at)
     page.goto("/nodes")

@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from support.browser import violations
 
 
-def test_expressions_are_tried_without_javascript_and_enter_saves(site, new_page):
+def test_expression_preview_works_with_or_without_javascript_and_enter_saves(site, new_page):
     sub = site.records.subscription("tried", event_types=["tried.here"])
     for payload in (b'{"total": 120}', b'{"total": 1}', b"{}"):
         (delivery,) = site.records.deliveries(sub.id, event_type="tried.here")

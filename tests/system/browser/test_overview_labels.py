@@ -7,7 +7,7 @@ from uuid import uuid4
 import pytest
 
 
-def test_the_backlogs_age_never_covers_its_name(site, page):
+def test_backlog_tiles_age_and_title_never_overlap(site, page):
     sub = site.records.subscription(f"overdue {uuid4().hex[:6]}").id
     site.records.deliveries(sub, due="fencepost_now() - interval '23 hours 30 minutes'")
     page.goto(f"/overview?sub={sub}")

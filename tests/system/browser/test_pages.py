@@ -1,4 +1,4 @@
-"""Logging in, choosing how things look, and filtering a list, as a person does it."""
+"""Logging in, display preferences and list filters in a browser."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support.records import PASSWORD
 
 
 @pytest.mark.quick
-def test_a_person_logs_in_and_comes_back_to_where_they_were_going(
+def test_login_returns_to_the_requested_page_and_logout_ends_the_session(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
     site.records.user("grace", "viewer")
@@ -60,7 +60,7 @@ def test_a_page_that_is_logging_out_refreshes_nothing(site, new_page):
     assert asked == []
 
 
-def test_a_link_logs_in_once(site: Site, new_page: Callable[..., Page]) -> None:
+def test_login_link_leads_to_the_overview(site: Site, new_page: Callable[..., Page]) -> None:
     page = new_page(None)
     page.goto(f"/login/{site.records.link('linked')}")
     page.get_by_role("button", name="Log in").click()
@@ -96,7 +96,7 @@ def test_times_are_shown_in_the_form_that_was_chosen(
 
 
 @pytest.mark.check(8)
-def test_c114_a_time_that_is_shown_filters_by_that_moment(
+def test_c114_displayed_local_time_works_as_a_filter_value(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
     (delivery,) = site.records.deliveries(site.records.subscription().id)
@@ -115,14 +115,14 @@ def test_c114_a_time_that_is_shown_filters_by_that_moment(
     expect(row).to_have_count(0)
 
 
-def test_a_telephone_shows_where_one_can_go(new_page: Callable[..., Page]) -> None:
+def test_all_navigation_links_fit_on_a_phone_screen(new_page: Callable[..., Page]) -> None:
     page = new_page(viewport={"width": 375, "height": 800})
     page.goto("/overview")
     for link in page.get_by_role("navigation", name="Main").get_by_role("link").all():
         expect(link).to_be_in_viewport(ratio=1)
 
 
-def test_a_state_stands_on_the_line_of_the_text_beside_it(site: Site, page: Page) -> None:
+def test_state_badge_aligns_with_the_text_in_its_row(site: Site, page: Page) -> None:
     site.records.dead(site.records.subscription().id, 1)
     page.goto("/audit")
     bottoms = page.locator("tbody tr").first.evaluate(
@@ -171,7 +171,7 @@ def test_deliveries_are_filtered_by_subscription_and_state(site: Site, page: Pag
     expect(page.get_by_test_id("list-count")).to_contain_text("4 match.")
 
 
-def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
+def test_typing_in_a_filter_is_debounced_and_keeps_the_focus(site: Site, page: Page) -> None:
     site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")
     open_menu(page, "Filter")
@@ -187,7 +187,7 @@ def test_typing_asks_once_and_keeps_the_caret(site: Site, page: Page) -> None:
     assert len([one for one in asked if "/_f/" not in one.url and not one.redirected_from]) <= 3
 
 
-def test_a_filter_that_cannot_be_read_is_named_and_the_list_stays(site: Site, page: Page) -> None:
+def test_invalid_filter_shows_an_error_and_keeps_the_list(site: Site, page: Page) -> None:
     page.allow("422")  # type: ignore[attr-defined]
     site.records.deliveries(site.records.subscription().id)
     page.goto("/deliveries")

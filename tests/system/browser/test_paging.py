@@ -38,7 +38,7 @@ def walk(page: Page, link: str) -> bool:
     return True
 
 
-def test_no_row_comes_twice_and_none_is_missed(site: Site, page: Page) -> None:
+def test_paging_a_changing_dlq_neither_repeats_nor_skips_rows(site: Site, page: Page) -> None:
     records, chance = site.records, random.Random(9)
     sub = records.subscription("a thousand dead letters")
     records.dead(sub.id, 1_000)
@@ -60,7 +60,7 @@ def test_no_row_comes_twice_and_none_is_missed(site: Site, page: Page) -> None:
     assert len(replayed) == 50
     assert len(seen) == len(set(seen)), "a row came twice"
     assert before - replayed <= set(seen), "a row that stayed was missed"
-    assert set(seen) <= before, "what came later belongs above the first page"
+    assert set(seen) <= before, "newer rows belong before the first page"
     back = shown(page)
     while walk(page, "prev"):
         back = shown(page) + back
@@ -68,7 +68,7 @@ def test_no_row_comes_twice_and_none_is_missed(site: Site, page: Page) -> None:
     assert dead(records, sub.id) <= set(back) | set(shown(page))
 
 
-def test_the_last_page_is_one_step_away(site: Site, page: Page) -> None:
+def test_oldest_link_jumps_to_the_last_page(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("one step away")
     for _ in range(3):  # they enter the DLQ one after another

@@ -1,4 +1,4 @@
-"""A row opens beside its list, which holds still, and the filter bar's menus need no mouse."""
+"""The side panel that shows a delivery beside its list, and the filter bar's menus."""
 
 import pytest
 from playwright.sync_api import expect
@@ -24,7 +24,7 @@ def shows(page, delivery):
 
 
 @pytest.mark.check(13)
-def test_keys_walk_on_in_the_same_tab_and_escape_goes_back_to_the_row(page, ids):
+def test_j_and_k_keep_the_panels_tab_and_escape_refocuses_the_row(page, ids):
     page.keyboard.press("j")
     page.keyboard.press("Enter")
     shows(page, ids[0])
@@ -45,7 +45,7 @@ def test_keys_walk_on_in_the_same_tab_and_escape_goes_back_to_the_row(page, ids)
 
 
 @pytest.mark.check(8)
-def test_its_address_can_be_shared_and_is_the_full_page_without_scripts(page, ids, new_page):
+def test_panel_url_can_be_shared_and_opens_the_full_page_without_javascript(page, ids, new_page):
     page.locator(f"#row-{ids[1]} .outcome").click()
     shows(page, ids[1])
     other, plain = new_page("viewer"), new_page(java_script_enabled=False)
@@ -56,7 +56,7 @@ def test_its_address_can_be_shared_and_is_the_full_page_without_scripts(page, id
 
 
 @pytest.mark.check(2)
-def test_the_row_and_the_panel_follow_a_delivery(site, page):
+def test_row_and_panel_update_live(site, page):
     records = site.records
     sub = records.subscription("followed").id
     (delivery,) = records.deliveries(sub)
@@ -94,7 +94,7 @@ def test_a_picker_takes_the_best_match_and_gives_the_focus_back(site, page):
     expect(page.locator(".drop[open]")).to_have_count(0)
 
 
-def test_j_goes_on_from_a_shared_delivery_that_the_list_does_not_show(site, page, ids):
+def test_j_opens_the_first_row_when_the_open_delivery_is_not_listed(site, page, ids):
     (other,) = site.records.deliveries(site.records.subscription("not in the list").id)
     page.goto(f"{page.url}&open={other}")
     expect(page.locator("#panel #delivery-id")).to_have_text(str(other))
@@ -110,7 +110,7 @@ def test_dead_letters_are_replayed_with_clicks_alone(page):
     expect(page.get_by_test_id("replay-progress")).to_contain_text("The endpoint is back")
 
 
-def test_a_range_is_typed_after_one_click_and_a_refused_one_is_not_shown_as_applied(page):
+def test_typed_time_range_is_applied_only_if_valid(page):
     page.allow("422")
     page.goto("/dlq")
     menu = open_menu(page, "Any time")
@@ -126,7 +126,7 @@ def test_a_range_is_typed_after_one_click_and_a_refused_one_is_not_shown_as_appl
 
 
 @pytest.mark.check(14)
-def test_the_panel_and_the_menus_have_no_barrier(page, ids):
+def test_panel_and_menus_have_no_axe_violations(page, ids):
     page.locator(f"#row-{ids[0]} [data-main]").click()
     found = []
     for tab in ("timeline", "exchange", "trail"):

@@ -1,4 +1,4 @@
-"""Every page in both themes and two widths: nothing the policy blocks, nothing that overflows."""
+"""No page violates the content security policy (CSP) or overflows, in any theme or width."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.check(1)
 
 
 def look(page: Page, paths: Iterable[str]) -> None:
-    """Load each, and see that it stays within its window, however wide that is."""
+    """Load each path, and check its CSP and that it does not overflow at any width."""
     too_wide = []
     for path in paths:
         answer = page.goto(path)
@@ -38,24 +38,28 @@ def look(page: Page, paths: Iterable[str]) -> None:
     assert not too_wide
 
 
-def test_every_page_is_clean(new_page: Callable[..., Page], places: Tour) -> None:
+def test_dashboard_pages_obey_the_csp_and_do_not_overflow(
+    new_page: Callable[..., Page], places: Tour
+) -> None:
     page = new_page("admin")
     ours = [found for name, found in places.items() if name not in FOR_STRANGERS]
     look(page, chain.from_iterable(ours))
     expect(page.locator("#live-pill")).to_have_text("live")
 
 
-def test_a_page_of_strangers_is_clean(new_page: Callable[..., Page], places: Tour) -> None:
+def test_login_pages_obey_the_csp_and_do_not_overflow(
+    new_page: Callable[..., Page], places: Tour
+) -> None:
     look(new_page(None), chain.from_iterable(places[name] for name in FOR_STRANGERS))
 
 
-def test_the_portal_is_clean(portal_pages):
+def test_portal_pages_obey_the_csp_and_do_not_overflow(portal_pages):
     for _, page, path in portal_pages():
         look(page, [path])
 
 
-def test_what_is_inserted_by_force_is_blocked(new_page: Callable[..., Page]) -> None:
-    """The watch over the other tests works: it hears the policy."""
+def test_injected_inline_script_is_blocked_and_reported(new_page: Callable[..., Page]) -> None:
+    """Shows that the other tests would notice a CSP violation."""
     page = new_page()
     page.allow("Content Security Policy")  # type: ignore[attr-defined]
     page.allow("policy: ")  # type: ignore[attr-defined]

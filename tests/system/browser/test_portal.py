@@ -23,7 +23,7 @@ pytestmark = pytest.mark.check(13)
 
 @pytest.fixture(scope="session")
 def origin():
-    """The example application's. As ``localhost`` it is another site than the portal."""
+    """The example application's origin. ``localhost`` makes the portal cross-site."""
     return f"http://localhost:{free_port()}"
 
 
@@ -142,7 +142,9 @@ def end_sessions(records, tenant):
 
 
 @pytest.mark.parametrize(("width", "tenant"), [(1280, "acme"), (390, "globex")])
-def test_six_steps_in_a_frame_on_another_site(strict_page, sender, origin, width, tenant):
+def test_customer_adds_an_endpoint_and_replays_in_a_cross_site_frame(
+    strict_page, sender, origin, width, tenant
+):
     page, records = strict_page, sender.records
     records.conn.execute(
         "UPDATE webhook_subscriptions SET removed_at = now() WHERE removed_at IS NULL"
@@ -182,7 +184,7 @@ def test_two_tabs_keep_their_tenants_and_forms_when_sessions_end(strict_page, se
 
     frame = frames["globex"]
     end_sessions(records, "globex")
-    frame.get_by_role("link", name="Done").click()  # a link leads on to its page
+    frame.get_by_role("link", name="Done").click()  # a link survives the new login
     expect(frame.get_by_role("heading", name="globex.example.test")).to_be_visible()
     frame.wait_for_load_state()
     frame.get_by_role("link", name="Pause").click()
@@ -228,7 +230,7 @@ def test_the_frame_comes_back_after_a_click_during_an_outage(strict_page, sender
     expect(page.frame_locator("iframe").locator(".nav [aria-current]")).to_have_text("Event log")
 
 
-def test_the_look_comes_from_the_host_alone(strict_page, origin):
+def test_only_the_host_page_can_set_the_frames_theme(strict_page, origin):
     page = strict_page
     frame = embedded(page, f"{origin}/acme/webhooks")
     font = (resource_path("static") / "vendor/inter-5.3.2.woff2").read_bytes()
@@ -251,7 +253,7 @@ def test_the_look_comes_from_the_host_alone(strict_page, origin):
     expect(page.frame_locator("iframe").get_by_role("navigation", name="Main")).to_be_visible()
 
 
-def test_a_frame_on_an_unlisted_origin_uses_no_link_up(browser, sender):
+def test_frame_on_an_unlisted_origin_does_not_consume_the_link(browser, sender):
     link = sender.url + portal_link(sender.records, "initech")
     html = f'<iframe src="{link}"></iframe>'.encode()
     script = in_turn(Answer(headers={"Content-Type": "text/html"}, body=html))
@@ -265,7 +267,7 @@ def test_a_frame_on_an_unlisted_origin_uses_no_link_up(browser, sender):
         assert page.url.startswith(other.url)  # the link has left the history
 
 
-def test_six_steps_without_javascript_or_tls(new_page, sender):
+def test_customer_adds_an_endpoint_and_replays_without_javascript_or_tls(new_page, sender):
     base_url, records = sender.url.replace("127.0.0.1", ELSEWHERE), sender.records
     page = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
     page.goto(portal_link(records, "umbrella"))
@@ -276,7 +278,7 @@ def test_six_steps_without_javascript_or_tls(new_page, sender):
     expect(page.get_by_test_id("delivery-state")).to_contain_text("Delivered")
 
 
-def test_the_script_names_the_origin_that_is_not_listed(browser, sender):
+def test_embed_script_logs_an_unlisted_origin_to_the_console(browser, sender):
     link = sender.url + portal_link(sender.records, "initech")
     html = (
         f'<body><script src="{sender.url}/portal/embed.js"></script>'

@@ -1,4 +1,4 @@
-"""Regions that cannot be refreshed: what they show stays, and what is wrong is said."""
+"""A page region that fails to refresh keeps its content, and the page shows the error."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.records import PASSWORD
 
 
 @pytest.mark.parametrize("status", [500, 503, 404])
-def test_an_error_leaves_a_region_as_it_is(
+def test_failed_refresh_keeps_the_regions_content_and_shows_an_alert(
     site: Site, new_page: Callable[..., Page], status: int
 ) -> None:
     page, records = new_page(), site.records
@@ -37,7 +37,7 @@ def test_an_error_leaves_a_region_as_it_is(
     expect(page.locator("#alerts")).to_be_empty()
 
 
-def test_a_session_that_ended_is_renewed_and_the_page_is_there_again(
+def test_logging_in_after_an_ended_session_returns_to_the_page(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
     page, records = new_page(None), site.records
@@ -87,7 +87,7 @@ def test_a_regions_button_works_after_another_login(
     page.wait_for_url("**/incidents/**")
 
 
-def test_only_one_region_goes_to_the_login(new_page: Callable[..., Page]) -> None:
+def test_several_regions_getting_401_redirect_to_login_once(new_page: Callable[..., Page]) -> None:
     """A second redirect would abort the first, and the login page would load twice."""
     page = new_page()
     page.allow("401")  # type: ignore[attr-defined]

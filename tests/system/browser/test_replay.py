@@ -1,4 +1,4 @@
-"""From the DLQ to a running replay: the exact number, the question, and the way without a mouse."""
+"""Replaying from the DLQ page: the confirmation dialog, the keyboard, and no JavaScript."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def count(site: Site, where: str, *params: object) -> int:
 
 @pytest.mark.quick
 @pytest.mark.check(10)
-def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Page) -> None:
+def test_replaying_all_matches_requires_typing_the_exact_count(site: Site, page: Page) -> None:
     records = site.records
     sub, other = records.subscription("to replay"), records.subscription("to leave alone")
     records.dead(sub.id, 112)
@@ -57,7 +57,7 @@ def test_all_that_match_are_replayed_behind_an_exact_count(site: Site, page: Pag
 
 
 @pytest.mark.check(13)
-def test_escape_closes_the_question_and_changes_nothing(site: Site, page: Page) -> None:
+def test_escape_closes_the_replay_dialog_and_changes_nothing(site: Site, page: Page) -> None:
     records = site.records
     (dead,) = records.dead(records.subscription().id, 1)
     page.goto(f"/deliveries/{dead}")
@@ -72,7 +72,7 @@ def test_escape_closes_the_question_and_changes_nothing(site: Site, page: Page) 
 
 
 @pytest.mark.check(13)
-def test_one_is_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None:
+def test_single_delivery_is_replayed_with_the_keyboard_alone(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("by keyboard")
     records.dead(sub.id, 3)
@@ -130,7 +130,7 @@ def test_the_focus_is_never_under_the_header(site: Site, page: Page) -> None:
 
 @pytest.mark.check(11)
 @pytest.mark.parametrize("size", [3, 101])
-def test_everything_works_without_javascript(
+def test_bulk_replay_can_be_started_and_cancelled_without_javascript(
     site: Site, new_page: Callable[..., Page], size: int
 ) -> None:
     records = site.records
@@ -171,7 +171,7 @@ def test_copying_gives_the_exact_id(site: Site, new_page: Callable[..., Page]) -
 
 
 @pytest.mark.check(10)
-def test_a_second_click_does_not_abort_the_way_to_the_replay(site, page):
+def test_clicking_start_twice_navigates_to_the_replay_once(site, page):
     sub = site.records.subscription("clicked twice")
     site.records.dead(sub.id, 2)
     page.goto(f"/dlq?sub={sub.id}")

@@ -16,7 +16,9 @@ def rows(page: Page) -> list[str]:
 
 
 @pytest.mark.check(10)
-def test_all_that_match_are_selected_in_so_many_words(site: Site, page: Page) -> None:
+def test_selecting_all_matches_is_a_separate_step_from_selecting_the_page(
+    site: Site, page: Page
+) -> None:
     records = site.records
     sub = records.subscription("to select")
     records.dead(sub.id, 60)
@@ -75,7 +77,7 @@ def test_rows_are_selected_and_replayed_with_the_keyboard_alone(site: Site, page
 
 
 @pytest.mark.check(13)
-def test_what_is_to_be_done_is_at_hand_wherever_the_row_is(site: Site, page: Page) -> None:
+def test_selecting_a_row_shows_the_actions_without_moving_the_list(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("a long list")
     records.dead(sub.id, 50)
@@ -90,7 +92,7 @@ def test_what_is_to_be_done_is_at_hand_wherever_the_row_is(site: Site, page: Pag
 
 
 @pytest.mark.check(3)
-def test_what_comes_in_disturbs_neither_selection_nor_order(site: Site, page: Page) -> None:
+def test_new_dead_letters_change_neither_selection_nor_row_order(site: Site, page: Page) -> None:
     records = site.records
     sub, other = records.subscription("to watch"), records.subscription("to grow")
     records.dead(sub.id, 3)
@@ -114,9 +116,7 @@ def test_what_comes_in_disturbs_neither_selection_nor_order(site: Site, page: Pa
 
 
 @pytest.mark.check(10)
-def test_c116_what_comes_in_changes_neither_the_question_nor_whom_it_is_about(
-    site: Site, page: Page
-) -> None:
+def test_c116_new_dead_letters_do_not_change_an_open_replay_draft(site: Site, page: Page) -> None:
     records = site.records
     sub = records.subscription("asked about")
     records.dead(sub.id, 3)

@@ -21,7 +21,7 @@ def sso_site(make_site):
 
 
 @pytest.mark.parametrize("has_scripts", [True, False])
-def test_a_login_at_another_site_leads_to_the_page_asked_for(browser, sso_site, has_scripts):
+def test_sso_login_returns_to_the_requested_page(browser, sso_site, has_scripts):
     with browser.new_context(base_url=sso_site.url, java_script_enabled=has_scripts) as context:
         context.set_default_timeout(60_000)
         page = context.new_page()

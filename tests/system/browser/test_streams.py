@@ -1,4 +1,4 @@
-"""Streams beyond what a server has threads for: they are refused, and cost the pages nothing."""
+"""Live streams beyond the server's limit get a 503, and pages stay responsive."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.waiting import eventually
 pytestmark = pytest.mark.check(6)
 
 TURNED = "Object.defineProperty(document, 'hidden', {get: () => window.name !== 'in front'})"
-"""A script for pages that are looked at one by one: a browser without windows shows all of them."""
+"""Simulates background tabs, because a headless browser treats every page as visible."""
 TURN = """(name) => {
   window.name = name;
   document.dispatchEvent(new Event('visibilitychange'));
@@ -36,7 +36,7 @@ class Tabs:
         self.open: list[socket.socket] = []
 
     def ask(self) -> str:
-        """Ask for one more, and give the head of the answer; keep it when it is a stream."""
+        """Request another stream and return the response head. Keep it open after a 200."""
         host, port = self._address.hostname, self._address.port
         sock = socket.create_connection((host, port), timeout=10)
         sock.sendall(
@@ -56,7 +56,7 @@ class Tabs:
         return head.decode()
 
     def fill(self) -> None:
-        """Open as many as there may be."""
+        """Open streams up to the server's limit."""
         eventually(lambda: self.ask() and len(self.open) == MAX_STREAMS_PER_PROCESS)
 
     def close(self) -> None:
@@ -74,7 +74,7 @@ def tabs(live_site: LiveSite) -> Iterator[Tabs]:
     found.close()
 
 
-def test_the_others_are_refused_and_poll_and_pages_answer(
+def test_streams_over_the_limit_get_503_and_pages_fall_back_to_polling(
     live_site: LiveSite, tabs: Tabs, new_page: Callable[..., Page]
 ) -> None:
     tabs.fill()
@@ -85,7 +85,7 @@ def test_the_others_are_refused_and_poll_and_pages_answer(
     page = new_page(at=live_site.site)
     for known in NOISE:
         page.allow(known)  # type: ignore[attr-defined]
-    with page.expect_response(lambda answer: "/_f/overview" in answer.url):  # nobody told it to
+    with page.expect_response(lambda answer: "/_f/overview" in answer.url):  # by polling
         page.goto("/overview")
     expect(page.locator("#live-pill")).to_have_text("polling")
     cookie = live_site.site.records.user("in a hurry", "viewer")
@@ -101,7 +101,7 @@ def test_the_others_are_refused_and_poll_and_pages_answer(
     assert time.monotonic() - began < 35
 
 
-def test_a_server_with_open_streams_ends_at_once(live_site: LiveSite, tabs: Tabs) -> None:
+def test_server_with_open_streams_shuts_down_promptly(live_site: LiveSite, tabs: Tabs) -> None:
     tabs.fill()
     process = live_site.site.process
     began = time.monotonic()
@@ -112,7 +112,7 @@ def test_a_server_with_open_streams_ends_at_once(live_site: LiveSite, tabs: Tabs
     live_site.site.start_again()
 
 
-def test_c117_a_dozen_tabs_are_opened_and_looked_through(
+def test_c117_twelve_tabs_do_not_exhaust_the_browsers_connections(
     site: Site, new_page: Callable[..., Page]
 ) -> None:
     """Without HTTP/2 a browser has six connections to a server, and a stream keeps one."""
@@ -129,7 +129,7 @@ def test_c117_a_dozen_tabs_are_opened_and_looked_through(
 
 
 def seconds(url: str, headers: dict[str, str], body: bytes | None = None) -> float:
-    """Give how long an answer takes, whole."""
+    """Return the seconds that a request takes, including its response body."""
     request = urllib.request.Request(url, body, headers)  # noqa: S310  # ours
     began = time.monotonic()
     with urllib.request.urlopen(request, timeout=30) as answer:  # noqa: S310  # ours

@@ -45,7 +45,7 @@ def add_endpoint(frame, records, name):
     return records.value(query, f"{name}.example.test")
 
 
-def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
+def test_cross_site_frames_each_keep_their_own_tenant(browser, sender, product):
     (server, origin), records = product, sender.records
     terms = [("acme", False), ("globex", False), ("acme", True)]
     links = [sender.url + portal_link(records, name, read_only=only) for name, only in terms]
@@ -90,7 +90,7 @@ def test_frames_on_another_site_stay_their_tenants(browser, sender, product):
         assert download.value.path().read_bytes() == payload
 
 
-def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
+def test_tabs_without_javascript_or_tls_each_keep_their_own_tenant(new_page, sender):
     base_url, records = sender.url.replace("127.0.0.1", ELSEWHERE), sender.records
     first = new_page(None, at=sender, base_url=base_url, java_script_enabled=False)
     second, bookmark = first.context.new_page(), first.context.new_page()
@@ -111,7 +111,7 @@ def test_tabs_without_javascript_or_tls_stay_their_tenants(new_page, sender):
     expect(bookmark.locator(".who")).to_be_in_viewport(ratio=1)
 
 
-def test_a_dashboard_page_does_not_act_for_the_next_user(new_page, sender):
+def test_page_from_an_earlier_login_cannot_act_as_the_next_user(new_page, sender):
     sub, first = sender.records.subscription("shared").id, new_page("operator", at=sender)
     first.allow("403")
     first.goto(f"/subscriptions/{sub}/confirm/pause")

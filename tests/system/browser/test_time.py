@@ -1,4 +1,4 @@
-"""From and To in a browser, the running clock, and pages that stay still while scripts load."""
+"""The From and To filters, the clock, and layout shifts while scripts load."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_without_scripts_the_controls_that_need_them_are_hidden(
 
 
 @pytest.mark.parametrize(("width", "times"), [(1280, "local"), (375, "relative")])
-def test_nothing_jumps_when_scripts_have_loaded(
+def test_loading_scripts_causes_no_layout_shift(
     site: Site, places: Tour, new_page: Callable[..., Page], width: int, times: str
 ) -> None:
     page = new_page(timezone_id="America/St_Johns", viewport={"width": width, "height": 900})

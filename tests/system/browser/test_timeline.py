@@ -1,4 +1,4 @@
-"""A delivery's timeline as it is drawn, held against what the API tells of it."""
+"""A delivery's drawn timeline matches the segments that the API returns."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BARS = """(rows) => rows.map((row) => {
 
 
 def fenced_out(records: Records) -> UUID:
-    """A lease is lost, the late answer refused; then a 503, a minute's sleep, and a success."""
+    """Write a trail with an expired lease, a fenced write, a 503, a backoff and a success."""
     trail = taken_in().add(380, "LEASED", "worker-a1", 41).add(391, "ATTEMPTED", "worker-a1", 41)
     trail.add(30_380, "LEASE_EXPIRED", "worker-a1", 41)
     trail.add(30_380, "RETRIED", "worker-b2", 41, delay_ms=0)
@@ -45,7 +45,7 @@ def fenced_out(records: Records) -> UUID:
 
 
 def played(records: Records) -> UUID:
-    """The like, by the worker's own statements: all within a moment."""
+    """Produce a trail like ``fenced_out`` with the worker's real statements, without delays."""
     (found,) = records.deliveries(records.subscription("played").id)
     lease = records.claim(found)
     records.attempt(lease)
@@ -63,7 +63,7 @@ def bars(page: Page) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("width", [1280, 320])
 @pytest.mark.parametrize("story", [fenced_out, played])
-def test_every_bar_is_where_the_api_says(
+def test_bar_positions_and_widths_match_the_api(
     site: Site, new_page: Callable[..., Page], story: Callable[[Records], UUID], width: int
 ) -> None:
     delivery = story(site.records)
@@ -88,10 +88,10 @@ def test_every_bar_is_where_the_api_says(
         assert bar["bar"]["width"] == pytest.approx(
             track["width"] * bar["took"] / whole, abs=allowed
         )
-        assert bar["least"]["width"] > 2.99, "what is short is still seen"  # of 3 pixels
+        assert bar["least"]["width"] > 2.99, "a short bar must stay visible"  # of 3 pixels
 
 
-def test_sleeping_and_waiting_are_told_apart(site: Site, page: Page) -> None:
+def test_sleeping_and_waiting_bars_have_different_fills(site: Site, page: Page) -> None:
     page.goto(f"/deliveries/{fenced_out(site.records)}")
     rows = page.locator("#timeline tr[data-seg]")
     slept, waited = rows.and_(page.locator(".sleeping")), rows.and_(page.locator(".waiting"))
@@ -101,7 +101,7 @@ def test_sleeping_and_waiting_are_told_apart(site: Site, page: Page) -> None:
     assert len(set(fills)) == 2, "they differ by their fill, not by their colour alone"
 
 
-def test_the_lane_beside_an_attempt_names_who_was_fenced_out(site: Site, page: Page) -> None:
+def test_fenced_write_bar_names_its_worker_and_token(site: Site, page: Page) -> None:
     page.goto(f"/deliveries/{fenced_out(site.records)}")
     lane = page.locator("#timeline tbody.beside")
     expect(lane).to_contain_text("worker-a1")
@@ -112,7 +112,9 @@ def test_the_lane_beside_an_attempt_names_who_was_fenced_out(site: Site, page: P
     expect(bar.locator("td.took")).to_have_text("2.82 s")
 
 
-def test_what_is_cut_short_is_marked_and_the_rest_keeps_one_scale(site: Site, page: Page) -> None:
+def test_compressed_scale_marks_the_shortened_bar_and_keeps_others_to_scale(
+    site: Site, page: Page
+) -> None:
     delivery = played(site.records)
     page.goto(f"/deliveries/{delivery}")
     expect(page.locator("#timeline")).not_to_contain_text("Not to scale")

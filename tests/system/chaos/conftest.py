@@ -1,4 +1,4 @@
-"""Every trial here kills, stops or starves real processes."""
+"""Fixtures for tests that kill, freeze or starve real processes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def payments(receivers_url: str) -> Iterator[Payments]:
 def books(
     db: Connection[Any], payments: Payments, endpoint_keyring: Keyring, keyring: Keyring
 ) -> Books:
-    """Orders, receivers that pay for them, and the comparison of both."""
+    """Publishes orders, starts receivers that record payments, and compares the two."""
     # Only sealed events are leased directly. `make chaos` takes that path, and CI the other.
     producer = Producer(keyring=keyring) if "TEST_SEALED" in os.environ else None
     return Books(db, payments, endpoint_keyring, producer)

@@ -1,4 +1,4 @@
-"""``make chaos``: cause every fault of the catalogue, and print what came of each."""
+"""``make chaos``: inject every fault of the catalogue, and print each result."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ NEEDS_ROOT: Final = "system/hosts"
 
 @dataclass(frozen=True)
 class Run:
-    """What came of a test, over all its parameters."""
+    """A test's result, over all its parameters."""
 
     result: str
     seconds: float
 
 
 def run(tests: Iterable[Test], seed: int) -> Mapping[Test, Run]:
-    """Run them, each folder in a process of its own, on a server that syncs.
+    """Run the tests, each folder in its own process, with fsync on.
 
     Args:
-        tests: without repetition.
-        seed: of every test that chooses by chance.
+        tests: the tests to run, without duplicates.
+        seed: the seed for randomized tests.
     """
     runs: dict[Test, Run] = {}
     environ = os.environ | {"TEST_SEED": str(seed), "TEST_FSYNC": "on", "TEST_SEALED": "1"}
@@ -66,7 +66,7 @@ def _read(report: Path) -> Iterator[tuple[Test, Run]]:
 
 
 def table(runs: Mapping[Test, Run]) -> Iterator[str]:
-    """Give a line for each fault and each of its tests."""
+    """Yield a line for each fault and each of its tests."""
     not_run = Run("NOT RUN", 0)
     for subject, trials in FAULTS.items():
         yield f"\n{subject}"
@@ -80,7 +80,7 @@ def table(runs: Mapping[Test, Run]) -> Iterator[str]:
 
 
 def main() -> int:
-    """Run every test of the catalogue; give 1 when one failed."""
+    """Run every test of the catalogue. Return 1 if any failed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
     seed = parser.parse_args().seed

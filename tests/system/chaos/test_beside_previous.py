@@ -1,4 +1,4 @@
-"""Programs of the release before go on through the migration, and beside all that ours store."""
+"""The previous release's programs keep working after the migration, beside this release's."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class Installation:
 
 
 def store_what_is_new(site, new, admin, receiver):
-    """Have today's programs write one of each new thing. Return a customer's token."""
+    """Have this release write each kind of ``NEW_ROWS``. Return a customer's token."""
 
     def post(path, key, **fields):
         headers = {"Idempotency-Key": key}
@@ -152,7 +152,7 @@ def read_everything(site, old, records, admin):
 
 
 def check_rights(site, old_url, new_url, records, customer):
-    """Neither a customer's token nor a login at today's portal opens more on the old dashboard."""
+    """Check that new customer tokens and portal sessions gain no rights on the old dashboard."""
     visitor, link = Browser(new_url), portal_link(records, "acme", read_only=True)
     visitor.ask("/api/v1/deliveries", token=customer)
     form = {"csrf_token": form_token(visitor.ask(link).text)}
@@ -208,7 +208,7 @@ def run_bulk_actions(site, old, token):
         eventually(partial(site.has, done, id_))
 
 
-def test_the_release_before_goes_on_beside_all_that_is_new(
+def test_previous_release_keeps_working_with_the_new_schema_and_data(
     server, fresh_database, environ, endpoint_keyring, tmp_path
 ):
     with ExitStack() as running:

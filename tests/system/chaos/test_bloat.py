@@ -1,4 +1,4 @@
-"""What an old snapshot lets grow under load recovers by itself once that is closed."""
+"""Autovacuum clears the bloat that a long-lived snapshot causes, once the snapshot is closed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.receiver import Receiver
 from support.waiting import eventually
 
 DELIVERIES = int(os.environ.get("TEST_BLOAT", "1500"))
-"""In each of three parts: before the snapshot, and twice beside it."""
+"""Deliveries per round. One round runs before the snapshot, and two while it is open."""
 ROOM: LiteralString = """
     SELECT sum(n_live_tup)::int, sum(n_dead_tup)::int, sum(pg_table_size(relid))::int,
            sum(pg_indexes_size(relid))::int
@@ -30,7 +30,7 @@ ROOM: LiteralString = """
 
 
 class Room(NamedTuple):
-    """What outbox and deliveries take: rows, and bytes."""
+    """The row counts and sizes in bytes of the outbox and deliveries tables."""
 
     live: int
     dead: int
@@ -40,7 +40,7 @@ class Room(NamedTuple):
 
 @pytest.fixture
 def tidy(tmp_path: Path) -> Iterator[EmbeddedServer]:
-    """A server whose autovacuum looks each second, so that nobody waits a minute for it."""
+    """A server whose autovacuum runs every second, instead of every minute."""
     with EmbeddedServer(tmp_path / "tidy", configuration={"autovacuum_naptime": "1"}) as server:
         migrate(server.url())
         yield server
@@ -59,7 +59,7 @@ def measure(conn: Connection[Any]) -> Room:
     return Room(*conn.execute(ROOM).fetchall()[0])
 
 
-def test_dead_rows_go_and_indexes_stay_under_twice_their_size(
+def test_dead_rows_are_vacuumed_and_index_size_per_delivery_stays_bounded(
     tidy: EmbeddedServer,
     environ: Any,
     endpoint_keyring: Keyring,
@@ -79,7 +79,7 @@ def test_dead_rows_go_and_indexes_stay_under_twice_their_size(
             reader.execute("SELECT FROM webhook_deliveries")
             deliver(conn)
             deliver(conn)
-            # Of each event a row of the outbox, and of its delivery what it was before.
+            # Each event leaves a dead outbox row, and old versions of its delivery's row.
             eventually(lambda: measure(conn).dead > 4 * DELIVERIES)
             held = measure(conn)
         eventually(lambda: measure(conn).dead < DELIVERIES)

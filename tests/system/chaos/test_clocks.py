@@ -1,4 +1,4 @@
-"""Clocks that are wrong: those of workers have no say, that of the database has it alone."""
+"""Wrong and jumping clocks. Leases and signatures use only the database's clock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Start = Callable[..., Program]
 HOUR = 3600.0
 
 
-def test_workers_of_one_name_and_wrong_clocks_sign_and_lease_by_the_databases(
+def test_workers_with_the_same_name_and_wrong_clocks_use_the_database_clock(
     books: Books, start: Start
 ) -> None:
     """As on a machine that was cloned, whose clock was then set."""
@@ -39,7 +39,7 @@ def test_workers_of_one_name_and_wrong_clocks_sign_and_lease_by_the_databases(
 
 
 @pytest.mark.parametrize("shift", [HOUR, -HOUR], ids=["ahead", "back"])
-def test_the_databases_clock_may_jump(
+def test_deliveries_finish_after_the_database_clock_jumps(
     db: Connection[Any], books: Books, start: Start, shift: float
 ) -> None:
     with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
@@ -57,6 +57,6 @@ def test_the_databases_clock_may_jump(
             eventually(books.are_settled)
         a.send(signal.SIGTERM)
         assert a.wait() == 0
-        pass_time(db, 2 * HOUR)  # what was due at a moment that has not come again
+        pass_time(db, 2 * HOUR)  # reach the due times from before the clock went back
         eventually(books.are_settled)
     books.check()

@@ -1,4 +1,4 @@
-"""Workers that die or sleep at the worst moment: nothing is lost, every duplicate is told."""
+"""Workers are killed or frozen at each step. No event is lost, and trails explain duplicates."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Start = Callable[..., Program]
 
 
 def wait_for(db: Connection[Any], event_id: UUID, state: str) -> tuple[UUID, int, int, str | None]:
-    """Wait for the event's delivery to be in ``state``: id, attempts, token, reason of death."""
+    """Wait for the delivery to reach ``state``. Return its id, attempts, token and dead reason."""
 
     def found() -> tuple[UUID, int, int, str | None] | None:
         return db.execute(
@@ -41,7 +41,7 @@ def ended_or(program: Program, condition: Callable[[], bool]) -> bool:
     return not program.is_running or condition()
 
 
-def test_a_stopped_worker_is_fenced_out_and_its_delivery_stays_the_others(
+def test_frozen_worker_is_fenced_out_after_another_takes_over(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
@@ -65,7 +65,7 @@ def test_a_stopped_worker_is_fenced_out_and_its_delivery_stays_the_others(
         assert row[0].startswith("a-")
         assert row[1] == 1
         assert row[2] in ("DELIVERED", "heartbeat")
-        # A goes on with its work: it was told, not broken.
+        # Worker a keeps running after it is fenced out.
         second = books.order()
         wait_for(db, second, "DELIVERED")
         assert a.is_running
@@ -98,7 +98,7 @@ def test_a_stopped_worker_is_fenced_out_and_its_delivery_stays_the_others(
     books.check()
 
 
-def test_killed_after_attempted_the_attempt_is_given_back_and_the_duplicate_is_told(
+def test_kill_after_the_response_refunds_the_attempt_and_sends_a_duplicate(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(max_attempts=1) as receiver:
@@ -113,7 +113,7 @@ def test_killed_after_attempted_the_attempt_is_given_back_and_the_duplicate_is_t
     books.check()
 
 
-def test_killed_before_the_request_left_the_receiver_sees_one(
+def test_kill_just_before_sending_causes_no_duplicate(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:
@@ -127,7 +127,7 @@ def test_killed_before_the_request_left_the_receiver_sees_one(
     books.check()
 
 
-def test_killed_before_attempted_no_attempt_is_used(
+def test_kill_after_the_claim_uses_no_attempt(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:
@@ -145,7 +145,7 @@ def test_killed_before_attempted_no_attempt_is_used(
     books.check()
 
 
-def test_killed_after_the_outcome_nothing_more_is_sent(
+def test_kill_after_recording_the_outcome_causes_no_duplicate(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:
@@ -160,7 +160,7 @@ def test_killed_after_the_outcome_nothing_more_is_sent(
     books.check()
 
 
-def test_what_kills_its_worker_every_time_ends_as_a_crash_loop_and_its_neighbours_live(
+def test_poison_delivery_goes_to_the_dlq_as_crash_loop_and_others_arrive(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     kill_for_poison = (
@@ -210,7 +210,7 @@ def test_a_request_that_times_out_while_its_worker_is_frozen_uses_no_attempt(
     books.check()
 
 
-def test_a_drain_ends_with_0_and_a_second_signal_leaves_at_once(
+def test_drain_exits_with_0_and_a_second_signal_exits_immediately(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(in_turn(Answer(hold=True))) as receiver:
@@ -236,7 +236,7 @@ def test_a_drain_ends_with_0_and_a_second_signal_leaves_at_once(
     books.check()
 
 
-def test_a_slow_answer_outlives_its_lease_by_heartbeats(
+def test_heartbeats_keep_the_lease_during_a_slow_response(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(Answer(delay=6)) as receiver:
@@ -250,7 +250,7 @@ def test_a_slow_answer_outlives_its_lease_by_heartbeats(
     books.check()
 
 
-def test_a_worker_stopped_between_claim_and_request_sends_nothing_it_has_lost(
+def test_worker_frozen_after_its_claim_does_not_send_on_a_lost_lease(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:

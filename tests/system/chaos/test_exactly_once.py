@@ -38,7 +38,7 @@ GATES: Final = f"""
     CREATE CONSTRAINT TRIGGER at_the_commit AFTER INSERT ON payments DEFERRABLE INITIALLY DEFERRED
         FOR EACH ROW EXECUTE FUNCTION pass_gate({AT_THE_COMMIT});
 """
-"""Where the test can hold a receiver's transactions, without a change to the receiver."""
+"""Triggers that let the test block a receiver's transactions, without changing the receiver."""
 
 BATCH: Final = 12
 
@@ -63,7 +63,7 @@ def payments(own: Connection[Any]) -> list[tuple[Any, ...]]:
 def crash(
     receiver: ExampleReceiver, own: Connection[Any], gate: int, more: Callable[[], None]
 ) -> int:
-    """Kill the receiver while transactions are held at ``gate``; give how many effects it left."""
+    """Kill the receiver while transactions wait at ``gate``. Return how many payments it added."""
 
     def count(query: str, *values: object) -> int:
         row = own.execute(query.encode(), values).fetchone()
@@ -82,7 +82,7 @@ def crash(
     own.execute("SELECT pg_advisory_lock(%s)", (gate,))
     before = len(payments(own))
     more()
-    # A second one is there too: at the gate, or behind the first, with the same event.
+    # Wait for two blocked transactions. The second may be a duplicate that waits for the first.
     eventually(lambda: count(held, gate) and count(f"{others} AND wait_event_type = 'Lock'") > 1)
     receiver.kill()
     own.execute("SELECT pg_advisory_unlock(%s)", (gate,))
@@ -102,7 +102,7 @@ def wait_until_delivered(db: Connection[Any], count: int) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_what_was_paid_is_exactly_what_was_published(
+def test_each_event_is_processed_once_despite_crashes_and_replays(
     name: str, db: Connection[Any], own: Connection[Any], receivers_url: str,
     start: Start, endpoint_keyring: Keyring, tmp_path: Path,
 ) -> None:  # fmt: skip
@@ -116,7 +116,7 @@ def test_what_was_paid_is_exactly_what_was_published(
             )  # fmt: skip
             receiver.secrets.append(secret)
         receiver.start()
-        # A worker that dies between an answer and its outcome: the request comes again.
+        # The worker dies before it records the response, so the request is sent again.
         publish(db, range(BATCH))
         assert start("a", lease_seconds=2, moment="answered").wait() == -signal.SIGKILL
         start("b", lease_seconds=2)
@@ -130,7 +130,7 @@ def test_what_was_paid_is_exactly_what_was_published(
         wait_until_delivered(db, 2 * events)
         published = [(f"inv-{number}", number) for number in range(events)]
         assert payments(own) == published
-        # And all of it once more.
+        # Replay every delivery.
         for (id_,) in db.execute("SELECT id FROM webhook_deliveries").fetchall():
             with db.transaction():
                 replay_delivery(db, id_, actor="dana", reason="again")
@@ -149,7 +149,7 @@ def test_a_request_of_a_worker_that_was_fenced_out_changes_nothing(
     is_late = threading.Event()
 
     def carry(received: Received) -> Answer:
-        """Be a network that keeps the first request until the second was answered."""
+        """Forward requests, but delay the first until the second has been answered."""
         token = received.header("Fencepost-Token")
         if token == "1":
             assert is_late.wait(60)

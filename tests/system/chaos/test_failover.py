@@ -1,4 +1,4 @@
-"""The primary dies under load and its standby takes over; what is lost, and what never is."""
+"""The primary crashes under load, and a synchronous or lagging standby takes over."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_with_a_synchronous_standby_nothing_acknowledged_is_lost(
     assert {got.header("webhook-id") for got in receiver.requests} == delivered
 
 
-def test_a_token_that_was_lost_with_the_primary_opens_nothing_to_its_first_holder(
+def test_old_holder_is_fenced_out_when_failover_reissues_its_fencing_token(
     durable: EmbeddedServer,
     standby: Standby,
     environ: Any,
@@ -139,7 +139,7 @@ def test_a_token_that_was_lost_with_the_primary_opens_nothing_to_its_first_holde
     assert (first.header("fencepost-token"), again.header("fencepost-token")) == ("1", "1")
 
 
-def test_a_worker_that_gets_its_lost_token_again_delivers_and_goes_on(
+def test_worker_keeps_delivering_after_failover_loses_its_claim(
     durable: EmbeddedServer,
     standby: Standby,
     environ: Any,
@@ -162,7 +162,7 @@ def test_a_worker_that_gets_its_lost_token_again_delivers_and_goes_on(
         assert a.is_running
 
 
-def test_the_doctor_knows_a_standby_and_misses_one_that_commits_wait_for(
+def test_doctor_reports_being_on_a_standby_and_a_missing_synchronous_standby(
     durable: EmbeddedServer, standby: Standby
 ) -> None:
     with standby.superuser() as conn:

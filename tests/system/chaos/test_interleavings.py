@@ -1,4 +1,4 @@
-"""Workers that are stopped, killed, drained and slowed down while others, and people, go on."""
+"""Workers are frozen, killed, drained and slowed down while other workers continue."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ def in_state(db: Connection[Any], *states: str) -> int:
 
 
 def only(db: Connection[Any]) -> UUID:
-    """Give the only delivery there is."""
+    """Return the id of the only delivery."""
     (row,) = db.execute("SELECT id FROM webhook_deliveries").fetchall()
     return UUID(str(row[0]))
 
 
-def test_a_request_that_was_about_to_leave_stays_when_its_lease_is_over(
+def test_request_is_not_sent_if_its_lease_expired_just_before_sending(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:
         books.order()
-        # A stop takes effect a little later: it must find the thread still in this moment.
+        # SIGSTOP takes effect a little later, so keep the thread here until it does.
         stop = f"{STOP}; signal.sigtimedwait([], 0.2)"
         a = start("a", lease_seconds=1, moment="attempted", action=stop)
         eventually(lambda: in_state(db, "ATTEMPTED"))
@@ -58,10 +58,10 @@ def test_a_request_that_was_about_to_leave_stays_when_its_lease_is_over(
         books.check()
 
 
-def test_a_worker_that_slept_alone_keeps_what_it_holds(
+def test_sole_worker_keeps_its_leases_after_a_freeze(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
-    """Its reaper wakes beside its heartbeat: the one must not take what the other keeps."""
+    """The reaper wakes with the heartbeat, and must not reclaim its own worker's leases."""
     with books.receiver(Answer(hold=True)) as receiver:
         a = start("a", lease_seconds=1, deadline_seconds=60)
         books.order()
@@ -82,11 +82,11 @@ def test_a_worker_that_slept_alone_keeps_what_it_holds(
         books.check()
 
 
-def test_c04_leases_come_back_without_their_workers_row(
+def test_c04_leases_are_reclaimed_even_if_the_workers_row_is_deleted(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver(Answer(hold=True)) as receiver:
-        for n in range(4):  # of one that has not answered yet, no five would be sent at once
+        for n in range(4):  # a single new subscription would not get five concurrent requests
             books.subscribe(receiver, f"/{n}")
         a = start("a", lease_seconds=1)
         books.order()
@@ -142,7 +142,7 @@ def test_c17_a_draining_worker_keeps_its_leases_until_its_last_answer(
         books.check()
 
 
-def test_c19_a_worker_whose_heartbeats_are_too_slow_writes_nothing_it_has_lost(
+def test_c19_worker_with_slow_heartbeats_loses_its_lease_and_is_fenced_out(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     db.execute(
@@ -178,7 +178,7 @@ def test_c19_a_worker_whose_heartbeats_are_too_slow_writes_nothing_it_has_lost(
 
 
 @pytest.mark.parametrize("concurrency", [1, 4], ids=["c23", "c25"])
-def test_what_waits_for_a_slot_is_never_sent_twice(
+def test_deliveries_waiting_for_a_slot_are_not_sent_twice(
     db: Connection[Any], books: Books, start: Start, concurrency: int
 ) -> None:
     with books.receiver(Answer(delay=0.1)) as receiver:
@@ -191,7 +191,9 @@ def test_what_waits_for_a_slot_is_never_sent_twice(
         books.check()
 
 
-def test_c45_restarts_begin_no_new_budget(db: Connection[Any], books: Books, start: Start) -> None:
+def test_c45_worker_restarts_do_not_reset_the_attempt_budget(
+    db: Connection[Any], books: Books, start: Start
+) -> None:
     with books.receiver(500, max_attempts=4) as receiver:
         books.order()
         for n in range(4):

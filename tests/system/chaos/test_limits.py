@@ -1,4 +1,4 @@
-"""Limits of a subscription hold over all workers together, as its receiver counts.
+"""A subscription's rate and concurrency limits hold across workers, measured at the receiver.
 
 One rate and one number of workers is tried; with ``TEST_LIMITS=all``, every pair of them.
 """

@@ -1,4 +1,4 @@
-"""An ordered subscription while its workers die and sleep: one at a time, in order, to the end."""
+"""An ordered subscription keeps its order while workers are killed and frozen."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ TOO_EARLY = """
 
 
 class Script:
-    """Fails, refuses and keeps waiting as the trial has it; ``gates`` let go who waits."""
+    """Fails or blocks the requests for certain numbers. ``gates`` release the blocked ones."""
 
     def __init__(self) -> None:
         self.gates = {number: threading.Event() for number in (KILLS, STOPS, WAITS)}
@@ -67,12 +67,12 @@ def number_of(received: Received) -> int:
 
 
 def numbers(receiver: Receiver) -> list[int]:
-    """Give what the ordered subscription's receiver has seen, as it came."""
+    """Return the numbers that the ordered endpoint received, in order of arrival."""
     return [number_of(got) for got in list(receiver.requests) if got.target == "/ordered"]
 
 
 def publish_numbers(db: Connection[Any]) -> list[UUID]:
-    """Publish each in a transaction of its own, after the former's commit."""
+    """Publish the numbers in order, each in its own transaction."""
     ids = []
     for number in range(1, LAST + 1):
         row = db.execute("SELECT webhook_publish('o.x', %s)", (b'{"n":%d}' % number,)).fetchone()
@@ -82,7 +82,7 @@ def publish_numbers(db: Connection[Any]) -> list[UUID]:
 
 
 def delivery_of(db: Connection[Any], event_id: UUID) -> tuple[UUID, str, str]:
-    """Give the delivery of an event, its state and who holds it."""
+    """Return the id, state and worker of an event's delivery."""
     row = db.execute(
         "SELECT id, current_state, split_part(worker_id, '-', 1) FROM webhook_deliveries"
         " WHERE event_id = %s",
@@ -92,7 +92,7 @@ def delivery_of(db: Connection[Any], event_id: UUID) -> tuple[UUID, str, str]:
     return row[0], row[1], row[2]
 
 
-def test_each_number_arrives_only_when_the_former_has_ended(
+def test_ordered_delivery_is_sent_only_after_its_predecessor_finishes(
     db: Connection[Any],
     start: Callable[..., Program],
     endpoint_keyring: Keyring,
@@ -111,12 +111,12 @@ def test_each_number_arrives_only_when_the_former_has_ended(
         events = publish_numbers(db)
 
         def wait_for(number: int) -> Program:
-            """Wait until its request is there; give the worker that sent it."""
+            """Wait for the number's request, and return the worker that sent it."""
             eventually(lambda: numbers(receiver)[-1:] == [number])
             return programs[delivery_of(db, events[number - 1])[2]]
 
         holder = wait_for(KILLS)
-        # The head blocks its followers, and nobody else.
+        # The open request blocks only its own subscription.
         publish(db, "f.x", OTHERS)
         eventually(lambda: count_delivered(db, "f.x") == OTHERS)
         assert numbers(receiver)[-1] == KILLS

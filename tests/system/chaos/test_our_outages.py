@@ -60,7 +60,7 @@ def set_clock_ahead(db, seconds):
 
 
 @pytest.mark.parametrize("route", ["proxy", "resolver"])
-def test_a_failing_route_of_ours_is_blamed_on_no_customer(
+def test_failure_of_our_proxy_or_resolver_leaves_no_endpoint_incident(
     db, db_url, environ, endpoint_keyring, tmp_path, route
 ):
     broken = tmp_path / "broken"

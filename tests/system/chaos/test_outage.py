@@ -1,4 +1,4 @@
-"""The database goes away under load and comes back: nothing is lost, nobody restarts."""
+"""PostgreSQL stops under load and restarts. No event is lost, and workers keep running."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OUTAGE_SECONDS = float(os.environ.get("TEST_OUTAGE_SECONDS", "10"))
 
 
 @pytest.mark.parametrize("mode", [signal.SIGINT, signal.SIGQUIT], ids=["fast", "immediate"])
-def test_postgresql_stopped_under_load(
+def test_postgresql_restart_under_load_loses_no_acknowledged_event(
     durable: EmbeddedServer,
     environ: Any,
     endpoint_keyring: Keyring,
@@ -47,7 +47,7 @@ def test_postgresql_stopped_under_load(
         ):
             receiver.wait_for(200, timeout=60)
             halt(durable, mode)
-            threading.Event().wait(OUTAGE_SECONDS)  # what is tried: time without a database
+            threading.Event().wait(OUTAGE_SECONDS)  # the length of the outage
             durable.start()
             before = len(producer.acknowledged)
             eventually(lambda: len(producer.acknowledged) > before + 200, within=60)

@@ -1,4 +1,4 @@
-"""A receiver comes back to a backlog that is all due: it is ramped up to, and nobody else waits.
+"""Concurrency to a recovered receiver ramps up, and its backlog delays no other subscription.
 
 ``TEST_RAMP=100000`` makes the backlog a large one.
 """
@@ -33,7 +33,7 @@ MOST = 32
 """``FENCEPOST_MAX_IN_FLIGHT_PER_SUBSCRIPTION``, of each worker."""
 
 FAILURES = 20 * WORKERS
-"""After so many in a row no worker believes in the receiver any more."""
+"""Consecutive failures after which the workers have cut their concurrency to the receiver."""
 
 SAMPLES = 150
 """Events of the other subscription in its baseline; while the backlog drains, as many or more."""
@@ -46,7 +46,7 @@ TOLERANCE = 0.4
 
 
 class Returning:
-    """Answers 503 until it is ``back``; notes how its answers and its crowd grew from then on."""
+    """Answers 503 until ``is_back``, and then records how the concurrency grows."""
 
     def __init__(self) -> None:
         self.refused = self.accepted = self.open = 0
@@ -65,7 +65,7 @@ class Returning:
             self.open += 1
             self.growth.append((self.open, self.accepted))
         threading.Event().wait(SLOWNESS)
-        # Before the answer leaves: its worker may begin the next while this thread still ends.
+        # Count before responding, because the next request may arrive before this thread ends.
         with self._guard:
             self.open -= 1
             self.accepted += 1
@@ -73,7 +73,7 @@ class Returning:
 
 
 class Steady:
-    """Publishes for the other subscription, event after event, and knows when it did."""
+    """Publishes steadily for the other subscription, and records each event's time."""
 
     def __init__(self, url: str) -> None:
         self.published: dict[str, float] = {}
@@ -97,7 +97,7 @@ class Steady:
         self._thread.join(30)
 
     def waits(self, receiver: Receiver, since: float, until: float) -> list[float]:
-        """Give the seconds from publishing to arrival, in order of size."""
+        """Return the seconds from publishing to arrival, sorted."""
         arrived = {got.header("webhook-id"): got.at for got in list(receiver.requests)}
         return sorted(
             arrived[event_id] - at
@@ -106,7 +106,7 @@ class Steady:
         )
 
 
-def test_a_backlog_ramps_up_and_delays_nobody_else(
+def test_backlog_ramps_up_without_delaying_other_subscriptions(
     db: Connection[Any],
     db_url: str,
     start: Callable[..., Program],
@@ -137,7 +137,7 @@ def test_a_backlog_ramps_up_and_delays_nobody_else(
             publish(db, "back.x", BACKLOG)
             eventually(lambda: count(db, "event_type = 'back.x'") == BACKLOG, within=300)
             eventually(lambda: script.refused >= FAILURES)
-            # What was published behind the backlog has waited for its fan-out; that is over first.
+            # Events published after the backlog waited for its fan-out. Let them finish first.
             eventually(lambda: waiting_events(db) < FEW, within=60)
             back_at = time.time()
             script.is_back = True

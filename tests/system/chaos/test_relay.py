@@ -39,7 +39,7 @@ def ids_at(receiver):
     return [request.header("webhook-id") for request in receiver.requests]
 
 
-def test_a_frozen_source_delays_no_other_and_says_so(
+def test_frozen_source_delays_no_other_source_and_is_reconnected(
     new_app, fencepost, db, start, endpoint_keyring
 ):
     def state_of_frozen():
@@ -64,7 +64,7 @@ def test_a_frozen_source_delays_no_other_and_says_so(
         assert ids_at(receiver) == [str(prompt), str(late)]
 
 
-def test_kept_rows_bring_back_what_an_asynchronous_failover_has_lost(
+def test_kept_outbox_rows_restore_events_lost_in_an_asynchronous_failover(
     new_app, durable, standby, environ, endpoint_keyring, tmp_path
 ):
     app, url = new_app(), standby.url_of_both()
@@ -86,7 +86,7 @@ def test_kept_rows_bring_back_what_an_asynchronous_failover_has_lost(
             assert [id_ for (id_,) in events] == [safe, lost, later]
 
 
-def test_a_worker_that_freezes_under_load_hands_over_and_breaks_no_order(
+def test_another_worker_takes_over_a_frozen_workers_source_in_order(
     new_app, fencepost, db, start, endpoint_keyring
 ):
     def holder():

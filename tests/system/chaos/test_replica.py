@@ -1,4 +1,4 @@
-"""What takes long to read comes from a standby, and is never older than what was done before."""
+"""Exports and statistics are read from a replica, but never from a stale one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.waiting import eventually
 END_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'fencepost web'
 """
-"""They tell what they have read when they end."""
+"""Ends the dashboard's sessions, which flushes their scan statistics."""
 READ = """
 SELECT sum(seq_scan + idx_scan)::int FROM pg_stat_user_tables WHERE relname = 'webhook_deliveries'
 """
@@ -55,7 +55,7 @@ def visit(
                 engine.dispose()
 
 
-def test_exports_and_figures_come_from_it_while_it_has_everything(
+def test_exports_and_stats_use_the_replica_only_while_it_is_caught_up(
     visit: Callable[[], FlaskClient],
     records: Records,
     standby: Standby,
@@ -67,7 +67,7 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
     bearer = {"Authorization": f"Bearer {records.token()}"}
 
     def see_one_more(client: FlaskClient) -> tuple[int, int]:
-        """Let a delivery die, and count at once what the figures and an export have."""
+        """Add a dead letter, and return the DLQ's size in the statistics and in an export."""
         records.dead(subscription, 1)
         told: Any = client.get("/api/v1/stats", headers=bearer).json
         return told["states"]["DLQ"], len(client.get("/dlq/export.csv").text.splitlines()) - 1
@@ -82,11 +82,11 @@ def test_exports_and_figures_come_from_it_while_it_has_everything(
     assert "replica.rests" not in caplog.text
     fencepost = Commands(environ, durable.url())
     told = fencepost.run_quietly("doctor", status=1, replica_url=standby.url()).stdout
-    assert "ok       replica: exports are read from a standby" in told, "but no worker is there"
+    assert "ok       replica: exports are read from a standby" in told, "status 1: no worker"
     standby.fall_behind()
     assert [see_one_more(client) for _ in range(2)] == [(6, 6), (7, 7)]
     assert caplog.text.count("replica.rests") == 1
-    standby.promote()  # by mistake: it has a history of its own now
+    standby.promote()  # by mistake, so it diverges from the primary
     assert see_one_more(visit()) == (8, 8)
     standby.stop()
     assert see_one_more(visit()) == (9, 9)

@@ -35,7 +35,7 @@ PAUSE = "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'a b
 RESUME = "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"
 
 
-def test_after_a_restore_what_was_sent_since_then_comes_again_and_is_paid_once(
+def test_events_sent_after_the_backup_are_resent_and_processed_once(
     durable: EmbeddedServer,
     environ: Any,
     payments: Payments,
@@ -75,7 +75,7 @@ def test_after_a_restore_what_was_sent_since_then_comes_again_and_is_paid_once(
             durable.start()
             with connect() as restored:
                 restored.execute(RESUME)
-                # The receiver has seen a later token with the first, and paid.
+                # The receiver has already processed the first event, under a higher fencing token.
                 ended = [(tried, "DELIVERED", 200), (waiting, "DELIVERED", 200)]
                 eventually(lambda: restored.execute(DELIVERIES).fetchall() == ended, within=60)
             assert worker.is_running
@@ -90,7 +90,7 @@ def other(tmp_path: Path) -> Iterator[EmbeddedServer]:
 
 
 @pytest.mark.parametrize("has_higher_ids", [False, True])
-def test_a_dump_restored_in_another_cluster_is_finished_there(
+def test_bulk_actions_finish_after_a_restore_into_another_cluster(
     has_higher_ids: bool,  # noqa: FBT001
     server: EmbeddedServer,
     other: EmbeddedServer,
@@ -134,7 +134,7 @@ def test_a_dump_restored_in_another_cluster_is_finished_there(
                 eventually(lambda: _read_totals(db) == {"dead": 10, "replayed": 8, "discarded": 2})
             first = changes.poll_trail(db, None)
             assert not changes.poll_trail(db, first).has_changes, (
-                "a page is told of nothing for ever"
+                "restored rows must not count as changes on every poll"
             )
     there.run("verify")
 

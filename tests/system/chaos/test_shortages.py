@@ -1,4 +1,4 @@
-"""What a worker's machine, or its database, runs out of: it is no receiver's fault, and passes."""
+"""Programs survive running out of database connections, file descriptors or log space."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_worker_that_gets_too_few_connections_waits_for_them(
     books.check()
 
 
-def test_without_descriptors_no_attempt_is_used(
+def test_running_out_of_file_descriptors_uses_no_attempt(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     with books.receiver() as receiver:
@@ -75,7 +75,7 @@ def test_without_descriptors_no_attempt_is_used(
     books.check()
 
 
-def test_a_log_that_takes_nothing_more_stops_no_delivery(books: Books, start: Start) -> None:
+def test_worker_keeps_delivering_when_its_log_device_is_full(books: Books, start: Start) -> None:
     full = "os.dup2(os.open('/dev/full', os.O_WRONLY), 2)"
     with books.receiver() as receiver:
         a = start("a", moment="beat", action=full)
@@ -88,7 +88,9 @@ def test_a_log_that_takes_nothing_more_stops_no_delivery(books: Books, start: St
     books.check()
 
 
-def test_a_dashboard_whose_log_is_full_serves_and_ends_well(db_url: str, environ: Any) -> None:
+def test_dashboard_serves_and_exits_cleanly_when_its_log_device_is_full(
+    db_url: str, environ: Any
+) -> None:
     bind = f"127.0.0.1:{free_port()}"
     command = [sys.executable, "-P", "-m", "fencepost.dashboard"]
     with Path("/dev/full").open("ab") as full:

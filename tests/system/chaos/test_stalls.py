@@ -1,4 +1,4 @@
-"""Workers of which a part, or all, stands still: others do their work, and nobody sends blindly."""
+"""A worker's thread or whole process stalls, and other workers take over its deliveries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.waiting import eventually
 Start = Callable[..., Program]
 
 DIES = "sys.exit()"
-"""Of a thread: it ends without a word, and its process goes on."""
+"""Ends the calling thread silently, while its process keeps running."""
 HANGS = "signal.sigtimedwait([], 3600)"
 LETS_NOBODY_RUN = "__import__('ctypes').PyDLL(None).flock(os.open({!r}, os.O_RDONLY), 1)"
 """A call that keeps the interpreter's lock: every thread waits until a file is unlocked."""
@@ -38,7 +38,7 @@ def senders(db: Connection[Any]) -> Counter[str]:
 
 
 @pytest.mark.parametrize("end", [DIES, HANGS], ids=["dies", "hangs"])
-def test_a_worker_without_heartbeats_claims_nothing_more_and_loses_what_it_has(
+def test_worker_without_heartbeats_stops_claiming_and_loses_its_leases(
     db: Connection[Any], books: Books, start: Start, tmp_path: Path, end: str
 ) -> None:
     is_sent = tmp_path / "is sent"
@@ -58,10 +58,10 @@ def test_a_worker_without_heartbeats_claims_nothing_more_and_loses_what_it_has(
     books.check()
 
 
-def test_what_a_hanging_worker_has_claimed_is_not_kept_for_ever(
+def test_hung_workers_lease_expires_despite_its_heartbeats(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
-    """Its heartbeat goes on: it renews nothing beyond the time that a request can take."""
+    """The heartbeat still runs, but renews no lease beyond the request's deadline."""
     with books.receiver():
         books.order()
         hasty = {"deadline_seconds": 1, "connect_seconds": 1}
@@ -75,7 +75,7 @@ def test_what_a_hanging_worker_has_claimed_is_not_kept_for_ever(
     books.check()
 
 
-def test_a_process_that_lets_none_of_its_threads_run_is_fenced_out(
+def test_worker_stalled_while_holding_the_gil_is_fenced_out(
     db: Connection[Any], books: Books, start: Start, tmp_path: Path
 ) -> None:
     with books.receiver() as receiver, (tmp_path / "gate").open("w") as gate:
@@ -99,7 +99,7 @@ def test_a_process_that_lets_none_of_its_threads_run_is_fenced_out(
     books.check()
 
 
-def test_when_all_workers_slept_nothing_is_lost_and_limits_hold(
+def test_freezing_all_workers_loses_no_event_and_keeps_max_in_flight(
     db: Connection[Any], books: Books, start: Start
 ) -> None:
     numbers, have_slept = count(1), threading.Event()

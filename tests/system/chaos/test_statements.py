@@ -1,4 +1,4 @@
-"""A worker dies while a statement of its own is under way: it happens whole, or not at all."""
+"""A worker is killed in the middle of each of its statements, which must be atomic."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ STEPS: Final[Mapping[str, str]] = MappingProxyType(
             EXECUTE FUNCTION pass_gate()""",
     }
 )
-"""Where a step's statement has written its rows, and has not committed them."""
+"""Triggers that block each step after it has written its rows, and before it commits."""
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_killed_within_a_statement_it_happens_whole_or_not_at_all(
+def test_statement_is_atomic_when_its_worker_is_killed(
     db: Connection[Any],
     superuser_url: str,
     books: Books,
@@ -68,7 +68,7 @@ def test_killed_within_a_statement_it_happens_whole_or_not_at_all(
             dead = start("dead", lease_seconds=1, moment="claimed")
             books.order()
             dead.wait()
-        for ends_too in (True, False):  # its session: as with its machine, or with it alone
+        for ends_too in (True, False):  # whether the worker's database session is killed too
             with psycopg.connect(superuser_url, autocommit=True) as keeper:
                 keeper.execute("SELECT pg_advisory_lock(%s)", (GATE,))
                 for _ in range(ORDERS):

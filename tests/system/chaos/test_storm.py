@@ -1,6 +1,6 @@
-"""Everything at once: workers, people and a receiver in all its moods, at random moments.
+"""Worker faults, operator actions and receiver failures, combined at random.
 
-``TEST_SEED`` chooses the moments, ``TEST_STORM_SECONDS`` how long.
+``TEST_SEED`` sets the seed, and ``TEST_STORM_SECONDS`` the duration.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def value(db: Connection[Any], query: str) -> Any:
 
 
 class Storm:
-    """What people and machines do to a running system, at random moments."""
+    """Applies random faults and operator actions to a running installation."""
 
     def __init__(
         self, db: Connection[Any], url: str, books: Books, start: Start, chance: random.Random
@@ -135,7 +135,7 @@ class Storm:
 
 
 def mixed(chance: random.Random) -> Callable[[Received], Answer]:
-    """A receiver in all its moods."""
+    """Return a script that succeeds, stalls, fails or drops the connection at random."""
     moods = [
         *([Answer(200)] * 3), *([Answer(200, delay=1.5), Answer(200, delay=0.8)] * 3),
         Answer(503, delay=0.8), Answer(503), Answer(404), Answer(end="in_head"),
@@ -150,7 +150,7 @@ def mixed(chance: random.Random) -> Callable[[Received], Answer]:
     return answer
 
 
-def test_a_storm_breaks_no_rule(
+def test_invariants_hold_under_random_faults_and_operator_actions(
     db: Connection[Any], superuser_url: str, books: Books, start: Start
 ) -> None:
     seed = int(os.environ.get("TEST_SEED", "11"))
@@ -162,7 +162,7 @@ def test_a_storm_breaks_no_rule(
         pause = threading.Event()
         while time.monotonic() < until or value(db, "SELECT count(*) < 60 FROM orders"):
             storm.blow()
-            pause.wait(chance.uniform(0, 0.2))  # what is tried: any moment
+            pause.wait(chance.uniform(0, 0.2))  # vary the timing of the faults
         receiver.script = in_turn(200)
         storm.calm()
         eventually(books.are_settled, within=60)

@@ -1,4 +1,4 @@
-"""Workers of the release before go on during a migration. Older ones stop, and their data stays."""
+"""Upgrades keep all data. The previous release's workers may keep running; older ones may not."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def count(db: Connection[Any], state: str, worker: str) -> int:
 
 
 def has_more(db: Connection[Any], worker: str, than: int) -> bool:
-    """Tell whether a worker has delivered more."""
+    """Return whether a worker has made more deliveries than ``than``."""
     return count(db, "DELIVERED", worker) > than
 
 
@@ -81,7 +81,7 @@ class Script:
                 os.waitpid(program.pid, os.WUNTRACED)
 
 
-def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
+def test_previous_and_current_workers_take_over_each_others_leases(
     server: EmbeddedServer,
     fresh_database: Callable[[str], AbstractContextManager[str]],
     environ: Any,
@@ -140,7 +140,7 @@ def test_an_earlier_worker_goes_on_and_either_takes_over_from_the_other(
 
 
 @pytest.mark.parametrize("release", RELEASES[:-1])
-def test_an_older_worker_must_stop_first_and_its_producers_go_on(
+def test_older_workers_block_the_migration_but_older_producers_keep_working(
     release, server, fresh_database, environ, tmp_path
 ):
     def run_old(*args):
@@ -187,7 +187,7 @@ def test_an_older_worker_must_stop_first_and_its_producers_go_on(
 
 
 @pytest.mark.parametrize("release", ["0.2.0", "0.4.0", PREVIOUS])
-def test_a_database_that_a_release_filled_is_migrated_and_goes_on(  # noqa: PLR0915 - one story
+def test_old_releases_unfinished_work_completes_after_upgrade(  # noqa: PLR0915 - one story
     release, server, fresh_database, environ, tmp_path
 ):
     program = [sys.executable, "-P", "-m", "fencepost"]

@@ -1,4 +1,4 @@
-"""Every program reaches PostgreSQL over TLS, and none speaks to another server than its own."""
+"""Every program connects to PostgreSQL over TLS, and rejects an untrusted certificate."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from support.receiver import Receiver
 
 HOST: Final = "db.test"
 ADDRESS: Final = "127.54.32.1"
-"""Of this machine, and nobody's else: the port can be the usual one."""
+"""A loopback address that nothing else uses, so the default port is free."""
 PROGRAMS: Final = Path(os.environ.get("TEST_PG_BIN", "/usr/lib/postgresql/15/bin"))
 
 
@@ -65,7 +65,7 @@ def secure(authority: trustme.CA) -> Iterator[EmbeddedServer]:
 
 
 def url(sslmode: str, authority: trustme.CA, folder: Path) -> str:
-    """Give the database's URL as a program on another machine has it."""
+    """Return the database's URL as a program on another host would use it."""
     root = folder / f"{id(authority)}.pem"
     authority.cert_pem.write_to_path(root)
     return (
@@ -74,7 +74,7 @@ def url(sslmode: str, authority: trustme.CA, folder: Path) -> str:
     )
 
 
-def test_everything_goes_over_tls(
+def test_cli_worker_and_dashboard_connect_over_tls(
     secure: EmbeddedServer,
     authority: trustme.CA,
     environ: Any,
@@ -105,10 +105,10 @@ def test_everything_goes_over_tls(
     names = {name for name, _ in sessions}
     assert {is_encrypted for _, is_encrypted in sessions} == {True}
     assert "fencepost web" in names
-    assert len(names) > 1, "the worker's are there, too"
+    assert len(names) > 1, "the worker's sessions are missing"
 
 
-def test_another_authority_is_refused_in_words(
+def test_untrusted_certificate_is_rejected_with_a_clear_error(
     secure: EmbeddedServer, environ: Any, settings: Any, tmp_path: Path
 ) -> None:
     del secure
@@ -127,7 +127,7 @@ def test_another_authority_is_refused_in_words(
         ("verify-full", "ok       database: the connection to db.test is encrypted and verified"),
     ],
 )
-def test_the_doctor_says_how_safe_the_way_is(
+def test_doctor_reports_whether_the_connection_is_encrypted_and_verified(
     secure: EmbeddedServer,
     authority: trustme.CA,
     environ: Any,

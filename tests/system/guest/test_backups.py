@@ -38,7 +38,7 @@ def as_server(folder, name, *arguments):
 
 
 @pytest.mark.parametrize("flags", ["", "--jobs=2", "--single-transaction", "--clean --if-exists"])
-def test_a_restored_dump_works_as_it_is(guest, url, empty_url, restore, flags):
+def test_restored_dump_works_without_migrate(guest, url, empty_url, restore, flags):
     target = as_login(empty_url, "postgres")
     with guest.serving(url):
         if "--clean" in flags:
@@ -49,7 +49,9 @@ def test_a_restored_dump_works_as_it_is(guest, url, empty_url, restore, flags):
 
 
 @pytest.mark.parametrize("flags", ["--no-owner", "--no-acl", "--no-owner --no-acl --no-comments"])
-def test_one_without_rights_works_after_migrate(guest, url, empty_url, restore, flags):
+def test_dump_restored_without_owners_or_grants_works_after_migrate(
+    guest, url, empty_url, restore, flags
+):
     target = as_login(empty_url, "postgres")
     with guest.serving(url):
         restore(url, target, *flags.split())
@@ -59,7 +61,9 @@ def test_one_without_rights_works_after_migrate(guest, url, empty_url, restore, 
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
 
-def test_so_does_one_on_a_server_without_our_roles(guest, url, restore, start_server):
+def test_dump_restored_on_a_server_without_our_roles_works_after_migrate(
+    guest, url, restore, start_server
+):
     target = start_server("new").url()
     with guest.serving(url):
         restore(url, target, "--no-owner", "--no-acl")
@@ -68,9 +72,7 @@ def test_so_does_one_on_a_server_without_our_roles(guest, url, restore, start_se
         application.goes_on()
 
 
-def test_a_restore_to_an_earlier_time_sends_again_what_was_waiting_then(
-    guest, start_server, folder
-):
+def test_point_in_time_restore_resends_the_events_that_were_waiting(guest, start_server, folder):
     archive = servers_folder(folder / "archive")
     first = start_server("first", archive_mode="on", archive_command=f"cp %p {archive}/%f")
     admin = first.superuser_url()
@@ -107,7 +109,7 @@ def test_a_restore_to_an_earlier_time_sends_again_what_was_waiting_then(
     assert len(pairs) == len(set(guest.arrived()))
 
 
-def test_a_promoted_standby_needs_nobody(guest, start_server, folder):
+def test_delivery_continues_on_a_promoted_standby_without_intervention(guest, start_server, folder):
     primary = start_server("primary")
     guest.move_in(primary.url())
     with (
@@ -118,7 +120,7 @@ def test_a_promoted_standby_needs_nobody(guest, start_server, folder):
         standby.promote()
 
 
-def test_pg_upgrade_from_15_to_18(guest, start_server, folder):
+def test_delivery_continues_after_pg_upgrade_from_15_to_18(guest, start_server, folder):
     old = start_server("old", PG15_BIN)
     guest.move_in(old.url())
     with guest.serving(old.url()):

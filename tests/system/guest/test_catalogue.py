@@ -1,4 +1,4 @@
-"""What must hold for every object, read from the system catalogue so that a new one is checked."""
+"""Rules for every database object, read from the system catalogue so that new ones are covered."""
 
 import pytest
 
@@ -30,7 +30,7 @@ def test_every_table_can_be_replicated(conn):
     assert [name for name, has_identity in tables if not has_identity] == []
 
 
-def test_every_sequence_of_ids_follows_on_a_subscriber(conn):
+def test_every_id_sequence_has_a_trigger_to_advance_it_on_a_subscriber(conn):
     numbered = conn.execute(
         "SELECT attrelid::regclass::text FROM pg_attribute WHERE attidentity <> '' UNION"
         " SELECT adrelid::regclass::text FROM pg_attrdef"
@@ -43,7 +43,7 @@ def test_every_sequence_of_ids_follows_on_a_subscriber(conn):
     assert set(followed) == {*numbered, ("webhook_deliveries",)}
 
 
-def test_only_known_functions_are_open_to_public_and_none_has_our_rights(conn):
+def test_public_may_execute_only_listed_functions_and_no_security_definer(conn):
     functions = conn.execute(
         "SELECT proname, prosecdef FROM pg_proc WHERE proowner = 'fencepost_owner'::regrole"
         " AND has_function_privilege('public', oid, 'EXECUTE')"
@@ -58,7 +58,7 @@ def test_no_table_is_open_to_public(conn):
     ).fetchall()
 
 
-def test_the_declaration_names_only_what_exists(conn):
+def test_every_object_in_the_declared_grants_exists(conn):
     assert (
         grants.list_missing_schema_objects(list_installed_objects(conn, "public", head_revision()))
         == []

@@ -1,4 +1,4 @@
-"""A copy of the database sends nothing until somebody says what it is."""
+"""A copy of the database sends nothing until its environment is confirmed or detached."""
 
 from datetime import timedelta
 
@@ -34,7 +34,7 @@ def accepts(url, name):
 
 
 @pytest.mark.parametrize("has_own_keys", [False, True])
-def test_staging_is_held_and_then_reaches_only_its_own_receivers(
+def test_staging_copy_sends_only_after_detach_and_only_to_new_endpoints(
     guest, url, copy_of, caplog, has_own_keys
 ):
     guest.receiver.script = in_turn(503)
@@ -76,7 +76,7 @@ def test_staging_is_held_and_then_reaches_only_its_own_receivers(
     assert "FENCEPOST_KEYS" not in caplog.text
 
 
-def test_a_confirmed_name_sends_without_a_restart(guest, url):
+def test_worker_sends_without_a_restart_once_its_environment_is_confirmed(guest, url):
     pay(url)
     with guest.worker(url, "production-eu"):
         eventually(lambda: run(url, HELD, "production-eu"))
@@ -88,7 +88,7 @@ def test_a_confirmed_name_sends_without_a_restart(guest, url):
 
 
 @pytest.mark.quick
-def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(url, settings):
+def test_claims_return_nothing_for_an_environment_that_is_not_accepted(url, settings):
     asked = {
         "worker_id": "w",
         "lease": timedelta(seconds=30),
@@ -105,7 +105,7 @@ def test_the_statements_hold_back_before_a_running_worker_learns_of_a_restore(ur
             assert bool(mail.claim_message(conn, name)) == (name == "production")
 
 
-def test_the_original_is_not_detached(guest, url):
+def test_detach_is_rejected_on_the_original_database(guest, url):
     detach = ("environment", "detach", "--yes")
     assert "may be the original" in guest.command(url, *detach, status=1).stderr
     guest.command(url, *detach, environment="", status=2)
@@ -117,7 +117,7 @@ def test_the_original_is_not_detached(guest, url):
 
 
 @pytest.mark.quick
-def test_an_unnamed_installation_can_get_a_name_and_its_copy_cannot(db_url, copy_of):
+def test_unnamed_database_adopts_an_environment_name_but_its_copy_does_not(db_url, copy_of):
     assert accepts(db_url, "")
     with copy_of(db_url) as copy:
         assert not accepts(copy, "staging")
@@ -126,7 +126,9 @@ def test_an_unnamed_installation_can_get_a_name_and_its_copy_cannot(db_url, copy
     assert not accepts(db_url, "staging")
 
 
-def test_an_upgraded_installation_keeps_all_its_names(guest, empty_url, environ, tmp_path, copy_of):
+def test_upgraded_database_accepts_any_environment_until_confirm_only(
+    guest, empty_url, environ, tmp_path, copy_of
+):
     migrate_as(of_release("0.4.0", environ(empty_url)), tmp_path / "log")
     guest.command(empty_url, "migrate")
     assert all(accepts(empty_url, name) for name in ("eu", "", "us"))

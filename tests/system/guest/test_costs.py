@@ -1,4 +1,4 @@
-"""Producers do not queue for the doorbell, and an idle installation leaves the database alone."""
+"""Producers do not queue for NOTIFY's lock, and an idle installation causes little load."""
 
 import threading
 import time
@@ -25,7 +25,7 @@ CONNECTIONS = """
 
 
 def wait_until_quiet(thread):
-    """Wait until its claim has also had the one turn that it takes in any quiet."""
+    """Wait until the worker is idle, and has made the one claim that follows going idle."""
     running = thread.worker
     eventually(lambda: running._idle_detector.is_idle)  # noqa: SLF001
     claims = running._claim_loop  # noqa: SLF001
@@ -44,7 +44,7 @@ def _without_safety_nets(monkeypatch):
     monkeypatch.setattr(fan_out_step, "NOTIFY_TEST_INTERVAL_SECONDS", NEVER)
 
 
-def test_producers_wait_for_a_standby_together(guest, servers):
+def test_producers_commit_concurrently_while_waiting_for_a_standby(guest, servers):
     """A standby that never answers is the slowest flush there is."""
     node = servers.start("a")
     guest.move_in(node.url)
@@ -70,7 +70,7 @@ def test_producers_wait_for_a_standby_together(guest, servers):
 
 
 @pytest.mark.usefixtures("_without_safety_nets")
-def test_a_producer_that_stayed_silent_is_not_missed(guest, url):
+def test_event_is_delivered_even_if_its_producer_skipped_notify(guest, url):
     with guest.worker(url) as thread, psycopg.connect(url) as first, psycopg.connect(url) as second:
         wait_until_quiet(thread)
         for conn in (first, second):
@@ -83,7 +83,7 @@ def test_a_producer_that_stayed_silent_is_not_missed(guest, url):
 
 
 @pytest.mark.release
-def test_a_transaction_that_publishes_can_be_prepared(guest, start_server):
+def test_publishing_works_with_two_phase_commit(guest, start_server):
     url = start_server("two-phase", max_prepared_transactions="2").url()
     guest.move_in(url)
     with guest.worker(url), psycopg.connect(url) as conn:
@@ -97,7 +97,7 @@ def test_a_transaction_that_publishes_can_be_prepared(guest, start_server):
 
 
 @pytest.mark.usefixtures("_without_safety_nets")
-def test_events_due_times_and_edits_end_the_quiet(guest, url):
+def test_idle_worker_wakes_for_new_events_due_retries_and_replays(guest, url):
     guest.receiver.script = in_turn(Answer(503, headers={"Retry-After": "8"}), 400, 200)
     with guest.worker(url) as thread:
         wait_until_quiet(thread)
@@ -110,7 +110,7 @@ def test_events_due_times_and_edits_end_the_quiet(guest, url):
 
 
 @pytest.mark.usefixtures("_without_safety_nets")
-def test_another_workers_lease_is_taken_over_after_a_quiet(guest, url, records):
+def test_idle_worker_reclaims_another_workers_expired_lease(guest, url, records):
     with guest.worker(url) as thread:
         wait_until_quiet(thread)
         with records.conn.transaction():
@@ -121,7 +121,9 @@ def test_another_workers_lease_is_taken_over_after_a_quiet(guest, url, records):
         eventually(lambda: run(url, expired))
 
 
-def test_an_idle_worker_and_dashboard_are_quiet(guest, url, environ, tmp_path, server):
+def test_idle_worker_and_dashboard_use_few_transactions_and_connections(
+    guest, url, environ, tmp_path, server
+):
     name = psycopg.conninfo.conninfo_to_dict(url)["dbname"]
     ended = "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = %s"
 

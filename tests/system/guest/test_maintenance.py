@@ -1,4 +1,4 @@
-"""The administrator's maintenance and ours, while the application commits."""
+"""VACUUM, REINDEX, migrations and retention run while the application publishes."""
 
 import signal
 import uuid
@@ -30,7 +30,7 @@ def move_clock(url, hours):
         pass_time(conn, hours * HOUR)
 
 
-def test_vacuum_full_and_reindex(guest, url):
+def test_delivery_continues_through_vacuum_full_and_reindex(guest, url):
     with guest.serving(url) as application:
         tool("vacuumdb", "--full", "--analyze", "--schema=public", url)
         application.goes_on()
@@ -40,7 +40,7 @@ def test_vacuum_full_and_reindex(guest, url):
         tool("reindexdb", "--concurrently", *(f"--table=webhook_{name}" for name in tables), url)
 
 
-def test_the_fan_out_gives_way_to_a_reindex_that_waits_for_it(db_url):
+def test_fan_out_times_out_instead_of_deadlocking_with_a_reindex(db_url):
     with ThreadPoolExecutor() as pool, psycopg.connect(db_url) as conn:
         fanout.try_lock_fan_out(conn)
         conn.execute("SELECT FROM webhook_outbox WHERE id = 1")
@@ -52,7 +52,7 @@ def test_the_fan_out_gives_way_to_a_reindex_that_waits_for_it(db_url):
         reindex.result()
 
 
-def test_a_transaction_that_has_published_and_stays_open_for_hours(guest, url):
+def test_long_open_transaction_blocks_no_delivery_rollup_or_migrate(guest, url):
     counted = "SELECT max(starts_at) > now() + interval '4 hours' FROM webhook_rollups"
     with guest.serving(url), psycopg.connect(url) as long:
         long.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -63,7 +63,7 @@ def test_a_transaction_that_has_published_and_stays_open_for_hours(guest, url):
         eventually(lambda: run(url, counted) == [True])
 
 
-def test_an_upgrade_gives_way_and_retention_ends_the_daily_partitions(
+def test_upgrade_yields_to_open_transactions_and_drops_expired_partitions(
     guest, empty_url, environ, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(repairs, "MAX_TRAIL_ROWS_TO_COPY", 1)

@@ -36,7 +36,7 @@ def test_the_owner_restores_a_whole_dump_and_dumps_the_roles(guest, url, empty_u
         assert {each["level"] for each in guest.findings(empty_url, "rights")} == {"ok"}
 
 
-def test_a_trigger_publishes_each_row_and_refuses_one_over_the_limit(db_url, login):
+def test_trigger_recipe_publishes_each_row_and_rejects_oversized_rows(db_url, login):
     name, writer = login
     (recipe,) = re.findall(r"```sql\n(CREATE FUNCTION.*?)```", guide("publishing"), re.DOTALL)
     run(db_url, f"CREATE TABLE bills (invoice int, note text); GRANT INSERT ON bills TO {name}")

@@ -33,7 +33,9 @@ def bury_and_replay(guest, url):
     eventually(lambda: run(url, "SELECT bool_and(delivered = eligible) FROM webhook_replays")[0])
 
 
-def test_it_goes_on_for_weeks_and_the_subscriber_takes_over(guest, servers, restore, monkeypatch):
+def test_replication_survives_retention_and_the_subscriber_takes_over(
+    guest, servers, restore, monkeypatch
+):
     blue, green = servers.start("blue"), servers.start("green")
     maintenance = green.server.superuser_url("postgres")
     run(maintenance, "DROP DATABASE fencepost WITH (FORCE)")
@@ -82,7 +84,7 @@ def test_it_goes_on_for_weeks_and_the_subscriber_takes_over(guest, servers, rest
 
 
 @pytest.mark.release
-def test_it_installs_and_works_under_a_publication_of_all_tables(guest, start_server):
+def test_fencepost_installs_and_works_under_a_publication_of_all_tables(guest, start_server):
     server = start_server("watched")
     admin, url = server.superuser_url(), server.url()
     run(admin, "CREATE PUBLICATION dbz_publication FOR ALL TABLES")

@@ -1,4 +1,4 @@
-"""``migrate`` restores owners and grants, and ``doctor`` names who else has any."""
+"""``migrate`` restores owners and grants, and ``doctor`` reports other roles' privileges."""
 
 import psycopg
 import pytest
@@ -18,7 +18,9 @@ def trouble(guest, url):
     return [each for each in guest.findings(url, "rights") if each["level"] != "ok"]
 
 
-def test_a_restore_without_owners_and_grants_is_named_and_healed(guest, url, empty_url, restore):
+def test_doctor_reports_and_migrate_repairs_a_restore_without_grants(
+    guest, url, empty_url, restore
+):
     with Application(url):
         restore(url, empty_url, "--no-owner", "--no-acl")
     said = " ".join(each["message"] for each in trouble(guest, empty_url))
@@ -39,7 +41,7 @@ def test_a_restore_without_owners_and_grants_is_named_and_healed(guest, url, emp
 
 @pytest.mark.release
 @pytest.mark.parametrize("release", RELEASES)
-def test_so_is_that_of_an_earlier_release(
+def test_migrate_repairs_an_earlier_releases_restore_without_grants(
     guest, url, empty_url, restore, fresh_database, environ, tmp_path, release
 ):
     with fresh_database("template0") as old:
@@ -49,7 +51,7 @@ def test_so_is_that_of_an_earlier_release(
     assert rights(empty_url) == rights(url)
 
 
-def test_single_changes_are_undone(guest, db_url, superuser_url):
+def test_migrate_reverts_manual_changes_to_grants_and_owners(guest, db_url, superuser_url):
     before = rights(db_url)
     run(
         superuser_url,
@@ -74,7 +76,7 @@ def test_the_applications_objects_keep_their_owner(guest, superuser_url, login):
     assert rights(superuser_url) == before
 
 
-def test_a_broad_grant_is_named_with_the_statement_that_undoes_it(guest, url, superuser_url, login):
+def test_doctor_reports_a_broad_grant_with_the_sql_to_revoke_it(guest, url, superuser_url, login):
     name, theirs = login
     run(superuser_url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}")
     run(superuser_url, f"GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO {name}")
@@ -89,7 +91,9 @@ def test_a_broad_grant_is_named_with_the_statement_that_undoes_it(guest, url, su
         run(theirs, "SELECT FROM webhook_events")
 
 
-def test_a_backup_that_would_fail_is_named(guest, db_url, superuser_url, login):
+def test_doctor_reports_a_backup_role_that_cannot_read_our_tables(
+    guest, db_url, superuser_url, login
+):
     name, theirs = login
     run(db_url, f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO {name}")
     with pytest.raises(AssertionError, match="permission denied"):
@@ -100,7 +104,7 @@ def test_a_backup_that_would_fail_is_named(guest, db_url, superuser_url, login):
     assert trouble(guest, db_url) == []
 
 
-def test_a_taken_name_leads_to_a_schema_of_our_own(guest, empty_url):
+def test_migrate_suggests_a_separate_schema_when_table_names_collide(guest, empty_url):
     run(empty_url, "CREATE TABLE webhook_events (id int); CREATE VIEW webhook_mail AS SELECT 1")
     before = rights(empty_url)
     refusal = guest.command(empty_url, "migrate", status=1).stderr
@@ -124,7 +128,7 @@ def test_an_owner_who_cannot_create_roles_is_told_the_choices(guest, start_serve
 
 
 @pytest.mark.release
-def test_a_schema_of_our_own_is_checked_and_healed_too(guest, start_server):
+def test_grants_in_a_separate_schema_are_checked_and_repaired(guest, start_server):
     server = start_server("apart")
     admin, url = server.superuser_url(), server.url()
     guest.command(url, "migrate", schema="webhooks")

@@ -16,7 +16,9 @@ def filled(url):
     return sorted(run(url, " UNION ALL ".join(looks)))
 
 
-def test_it_takes_events_shows_them_and_can_be_migrated(guest, db_url, empty_url, restore):
+def test_database_from_a_schema_dump_accepts_events_and_can_be_migrated(
+    guest, db_url, empty_url, restore
+):
     restore(db_url, empty_url, *AS_RAILS_DOES)
     for _ in range(2):
         run(empty_url, PUBLISH)
@@ -38,7 +40,7 @@ def test_it_takes_events_shows_them_and_can_be_migrated(guest, db_url, empty_url
         application.goes_on()
 
 
-def test_migrate_restores_when_each_trigger_fires(guest, db_url):
+def test_migrate_restores_each_triggers_firing_mode(guest, db_url):
     modes = "SELECT concat(tgrelid::regclass, tgname, tgenabled) FROM pg_trigger ORDER BY 1"
     before = run(db_url, modes)
     run(db_url, ";".join(f"ALTER TABLE {name} ENABLE TRIGGER USER" for name in run(db_url, TABLES)))
@@ -49,7 +51,7 @@ def test_migrate_restores_when_each_trigger_fires(guest, db_url):
 
 @pytest.mark.release
 @pytest.mark.parametrize("release", ["0.4.0", PREVIOUS])
-def test_that_of_an_earlier_release_can_be_migrated(
+def test_schema_dump_of_an_earlier_release_can_be_migrated(
     release, guest, db_url, empty_url, restore, fresh_database, environ, tmp_path
 ):
     with fresh_database("template0") as old:

@@ -1,4 +1,4 @@
-"""``fencepost uninstall`` takes all of ours and nothing else."""
+"""``fencepost uninstall`` drops all of Fencepost's objects, and no others."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def dump(url):
     return tool("pg_dump", "--restrict-key=same", url)
 
 
-def test_it_leaves_the_database_as_it_found_it(guest, start_server):
+def test_uninstall_leaves_the_database_as_it_was_before_migrate(guest, start_server):
     url = start_server("shared").url()
     run(url, f"{INVOICES}; CREATE TABLE webhook_logs AS SELECT 7 AS id")
     without_us = dump(url)
@@ -27,14 +27,14 @@ def test_it_leaves_the_database_as_it_found_it(guest, start_server):
     assert run(url, ROLES) == []
 
 
-def test_it_shows_and_asks_first(guest, db_url):
+def test_uninstall_drops_nothing_in_a_dry_run_or_without_yes(guest, db_url):
     assert "public.webhook_events\n" in guest.command(db_url, "uninstall", "--dry-run").stdout
     assert "add --yes" in guest.command(db_url, "uninstall", status=2).stderr
     assert run(db_url, IS_THERE) == [True]
 
 
 @pytest.mark.parametrize("is_fanned_out", [False, True])
-def test_it_refuses_while_events_wait_unless_forced(guest, url, records, is_fanned_out):
+def test_uninstall_refuses_while_events_wait_unless_forced(guest, url, records, is_fanned_out):
     if is_fanned_out:
         records.deliveries(records.subscription().id)
     else:
@@ -53,13 +53,13 @@ def test_it_refuses_while_events_wait_unless_forced(guest, url, records, is_fann
         "TABLE report (id uuid DEFAULT fencepost_uuid7(now()))",
     ],
 )
-def test_it_never_takes_the_applications_objects_along(guest, db_url, theirs):
+def test_uninstall_refuses_when_application_objects_depend_on_ours(guest, db_url, theirs):
     run(db_url, f"CREATE {theirs}")
     assert "report" in guest.command(db_url, "uninstall", "--yes", "--force", status=1).stderr
     assert run(db_url, IS_THERE) == [True]
 
 
-def test_it_names_the_applications_functions_that_publish(guest, db_url):
+def test_uninstall_refuses_and_names_application_functions_that_publish(guest, db_url):
     body = "BEGIN PERFORM webhook_publish_json('a.b', to_jsonb(NEW)); RETURN NEW; END"
     run(db_url, f"CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS $${body}$$")
     assert "public.announce" in guest.command(db_url, "uninstall", "--yes", status=1).stderr

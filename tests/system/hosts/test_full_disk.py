@@ -1,4 +1,4 @@
-"""A disk fills up under PostgreSQL: nobody is told that an event is safe that is not."""
+"""PostgreSQL's disk fills up, and no acknowledged event is lost."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from support.receiver import Receiver
 from support.waiting import eventually
 
 WAL = {"min_wal_size": "32MB", "max_wal_size": "32MB"}
-"""The least that it can do with, so that it soon wants more of the disk."""
+"""The smallest WAL size, so that PostgreSQL soon needs more disk space."""
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(folder: Path) -> Path:
-    """Be somebody else who needs all of the disk."""
+    """Fill the disk with one file, and return its path."""
     greedy = folder / "greedy"
     with suppress(OSError), greedy.open("wb") as file:
         while True:
@@ -44,7 +44,7 @@ def fill(folder: Path) -> Path:
     return greedy
 
 
-def test_what_was_acknowledged_before_a_disk_was_full_arrives(
+def test_acknowledged_events_are_delivered_after_the_disk_was_full(
     small_disk: Path, environ: Any, endpoint_keyring: Keyring, tmp_path: Path
 ) -> None:
     with EmbeddedServer(small_disk / "home", configuration=WAL) as server, Receiver() as receiver:
@@ -63,7 +63,7 @@ def test_what_was_acknowledged_before_a_disk_was_full_arrives(
 
             def is_back() -> bool:
                 with suppress(DatabaseUnavailableError):
-                    server.start()  # where it did not come back by itself
+                    server.start()  # in case it did not restart by itself
                     return True
                 return False
 

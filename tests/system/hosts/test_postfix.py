@@ -105,7 +105,7 @@ def postfix():
         server.stop()
 
 
-def test_mail_that_it_would_not_relay_leaves_after_the_repair(
+def test_mail_rejected_by_postfix_is_sent_once_postfix_is_reconfigured(
     postfix, records, db_url, settings, environ
 ):
     db, fencepost = records.conn, Commands(environ, db_url)

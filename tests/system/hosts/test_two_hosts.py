@@ -1,4 +1,4 @@
-"""Workers on two hosts and one PostgreSQL: together they keep limits, and a cut one is fenced out.
+"""Workers on two hosts share limits, and one that is cut off from PostgreSQL is fenced out.
 
 ``TEST_CUT_SECONDS=20`` leaves the cable cut for longer than connections live.
 """
@@ -54,7 +54,7 @@ class Script:
 
 @dataclass(frozen=True)
 class TwoHosts:
-    """A worker on each, a receiver between them."""
+    """Two hosts with a worker each, and the database and receiver that they share."""
 
     db: Connection[Any]
     receiver: Receiver
@@ -69,7 +69,7 @@ class TwoHosts:
         return self.db.execute(query.encode(), params).fetchall()
 
     def senders(self, event_type: str) -> dict[str, int]:
-        """Give how many requests each worker has sent for events of a type."""
+        """Return how many requests each worker has sent for events of a type."""
         return dict(
             self.rows(
                 "SELECT split_part(a.worker_id, '-', 1), count(*)"
@@ -151,7 +151,7 @@ def count_windows(starts: list[float]) -> list[int]:
     ]
 
 
-def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
+def test_limits_hold_across_hosts_and_a_partitioned_worker_is_fenced_out(
     two: TwoHosts, capsys: pytest.CaptureFixture[str]
 ) -> None:
     publish(two.db, "open.x", 200)
@@ -174,9 +174,9 @@ def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
     eventually(lambda: two.senders("held.x") == dict.fromkeys(NAMES, FIRST_SHARE))
     eventually(lambda: len(two.seen("/held")) == FIRST_SHARE * len(NAMES))
     two.to_database["a"].cut()
-    two.script.gate.set()  # both are answered; only one of them can say so
+    two.script.gate.set()  # both workers get responses, but only b can record them
     eventually(two.is_done)
-    threading.Event().wait(CUT_SECONDS)  # what is tried: time without a database
+    threading.Event().wait(CUT_SECONDS)  # the length of the partition
     taken_over = two.rows(
         "SELECT delivery_id FROM webhook_delivery_attempts"
         " WHERE state = 'LEASE_EXPIRED' AND worker_id LIKE 'a-%%' ORDER BY 1"
@@ -198,7 +198,7 @@ def test_together_they_keep_limits_and_one_that_is_cut_off_is_fenced_out(
     eventually(two.is_done)
     assert max(got.crowd for got in two.seen("/open")) == MOST_OPEN
     assert all(worker.is_running for worker in two.workers.values())
-    assert len(two.seen("/held")) == 4 * FIRST_SHARE, "what was taken over came twice, no more"
+    assert len(two.seen("/held")) == 4 * FIRST_SHARE, "only reclaimed deliveries come twice"
     check(two.db, two.receiver.requests)
     with capsys.disabled():
         print(

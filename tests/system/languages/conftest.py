@@ -1,4 +1,4 @@
-"""Other languages' tools."""
+"""Fixtures that run the toolchains of other languages."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Clients that generators make of the OpenAPI document, at their defaults, do everyday work."""
+"""Clients generated from the OpenAPI document, with default options, work against the API."""
 
 import os
 
@@ -52,7 +52,7 @@ def url(environ, db_url, tmp_path):
 
 
 @pytest.mark.parametrize("generate", [typescript, go, java])
-def test_a_client_creates_changes_publishes_pages_and_replays(
+def test_generated_client_can_create_update_publish_paginate_and_replay(
     generate, run, copy_of, url, records, keyring
 ):
     folder, client = generate(run, copy_of, url)

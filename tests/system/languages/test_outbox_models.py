@@ -91,7 +91,7 @@ def check_relayed(url, db_url, keyring, endpoint_keyring):
     return check
 
 
-def test_django(url, run, tmp_path, check_relayed):
+def test_django_model_publishes_only_committed_events(url, run, tmp_path, check_relayed):
     migration, model = section("Django")
     files = {
         "shop/__init__.py": "",
@@ -112,7 +112,7 @@ def test_django(url, run, tmp_path, check_relayed):
 
 
 @pytest.mark.parametrize("tasks", [[], ["db:schema:load"]], ids=["migrated", "from schema.rb"])
-def test_rails(url, run, tmp_path, check_relayed, tasks):
+def test_rails_model_publishes_only_committed_events(url, run, tmp_path, check_relayed, tasks):
     migration, model = section("Rails")
     app = shutil.copytree(Path(__file__).with_name("rails"), tmp_path / "shop")
     files = {
@@ -127,7 +127,7 @@ def test_rails(url, run, tmp_path, check_relayed, tasks):
     check_relayed()
 
 
-def test_drizzle(url, run, copy_of, check_relayed):
+def test_drizzle_model_publishes_only_committed_events(url, run, copy_of, check_relayed):
     app = copy_of("examples/producers/node")
     write(app, {"outbox.js": section("Drizzle")[1], "pay.js": DRIZZLE_PROGRAM})
     with Application(url):

@@ -1,4 +1,4 @@
-"""The senders' own libraries accept our requests, given only the headers that they look for."""
+"""Other webhook senders' libraries verify our requests, given only the headers that they use."""
 
 import json
 import sys
@@ -32,7 +32,9 @@ def send(records, settings, db_url, endpoint_keyring):
 @pytest.mark.parametrize(
     ("scheme", "header"), [("github", "x-hub-signature-256"), ("shopify", "x-shopify-hmac-sha256")]
 )
-def test_those_of_github_and_shopify(send, run, copy_of, scheme, header, secret):
+def test_github_and_shopify_libraries_verify_our_signatures(
+    send, run, copy_of, scheme, header, secret
+):
     case = {
         "scheme": scheme,
         "secret": secret,
@@ -47,7 +49,7 @@ def test_those_of_github_and_shopify(send, run, copy_of, scheme, header, secret)
 
 
 @pytest.mark.parametrize("secret", ["whsec_c2hvcnQ=", "c2hvcnQ=", "whsec_" + "QUJD" * 25])
-def test_that_of_svix(send, secret):
+def test_svix_library_verifies_our_signatures(send, secret):
     headers = send("svix", secret, "svix-id", "svix-timestamp", "svix-signature")
     Webhook(secret).verify(BODY, headers)
     with pytest.raises(WebhookVerificationError):
@@ -76,9 +78,7 @@ print(json.dumps([
 
 
 @pytest.mark.parametrize(("generation", "version"), [(1, "1.99.1"), (2, "2.9.1")])
-def test_both_of_svix_s_sdks_read_the_server_that_the_import_is_tested_with(
-    run, tmp_path, generation, version
-):
+def test_svix_sdks_v1_and_v2_can_read_the_fake_svix_server(run, tmp_path, generation, version):
     run(
         sys.executable, "-m", "pip", "install", "-q", "--target=.", f"svix=={version}", cwd=tmp_path
     )
@@ -99,7 +99,7 @@ def test_both_of_svix_s_sdks_read_the_server_that_the_import_is_tested_with(
     ("product", "label", "parsed"),
     [("Gitea", "", "gitea.PushPayload"), ("GitLab", "Push Hook", "gitlab.PushEventPayload")],
 )
-def test_go_playgrounds_receivers(
+def test_go_playground_library_accepts_our_gitea_and_gitlab_formats(
     product, label, parsed, environ, settings, db_url, run, copy_of, tmp_path
 ):
     def parse(secret):

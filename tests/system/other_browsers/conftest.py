@@ -95,7 +95,7 @@ def shared_user(engine, proxy, tmp_path_factory):
 
 @pytest.fixture
 def user(shared_user, site):
-    """Somebody with one blank tab, who is not logged in."""
+    """A browser with one blank tab and no login."""
     driver = shared_user.driver
     first = driver.current_window_handle
     yield shared_user

@@ -1,4 +1,4 @@
-"""An operator's main jobs."""
+"""An operator's main tasks on the dashboard, in Firefox and WebKit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def live(site):
         yield LiveSite(site, receiver)
 
 
-def test_a_login_keeps_its_preferences_and_ends(user, url, scheme):
+def test_theme_cookie_persists_and_logout_deletes_the_session_cookie(user, url, scheme):
     log_in(user, f"{url}/settings")
     user.sees("html[data-own-zone='Asia/Tokyo']")
     user.click("[name=theme] [value=dark]")
@@ -97,7 +97,7 @@ def test_dead_letters_are_filtered_and_replayed(user, live, engine):
     assert user.evaluate("document.querySelector('dialog[open]')") is None
 
 
-def test_a_typed_time_waits_for_apply_and_half_of_one_blocks_nothing(user, live, engine):
+def test_typed_time_is_applied_and_a_partial_time_blocks_no_preset(user, live, engine):
     def type_from(keys):
         user.click(".range summary")
         user.evaluate("document.querySelector('[name=from_at]').focus()")

@@ -1,4 +1,4 @@
-"""Each engine is asked whether it knows what our style sheets and scripts use."""
+"""Firefox and WebKit support the CSS and JavaScript features that our pages use."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def unsupported(user, conditions):
     return user.evaluate("arguments[0].filter((each) => !CSS.supports(each))", sorted(conditions))
 
 
-def test_no_declaration_is_dropped(user, engine):
+def test_every_css_declaration_is_supported(user, engine):
     conditions = set()
     for block in blocks():
         for name in block.keys() - FOR_PHONES:
@@ -70,7 +70,7 @@ def test_no_declaration_is_dropped(user, engine):
     assert unsupported(user, conditions) == []
 
 
-def test_no_selector_is_dropped(user, engine):
+def test_every_css_selector_is_supported(user, engine):
     conditions = set()
     for prelude in preludes():
         is_selector = not re.match(r"@|\d+%|from\b|to\b", prelude)
@@ -94,7 +94,7 @@ def split_list(selectors):
             pending += ","
 
 
-def test_no_at_rule_is_dropped(user):
+def test_every_css_at_rule_is_supported(user):
     count_rules = """((sheet) => {
       sheet.replaceSync(`${arguments[0]} {}`);
       return sheet.cssRules.length;
@@ -108,7 +108,7 @@ def test_no_at_rule_is_dropped(user):
                 assert user.evaluate("matchMedia(arguments[0]).matches", query), feature
 
 
-def test_scripts_parse_and_call_only_what_exists(user, site):
+def test_scripts_parse_and_call_only_supported_apis(user, site):
     scripts = sources("*.js")
     for script in scripts:
         assert user.evaluate(f"typeof function () {{ {script} }}") == "function"

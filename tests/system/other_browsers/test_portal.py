@@ -1,4 +1,4 @@
-"""A customer's main jobs, in a tab and in a frame."""
+"""A customer's main tasks in the portal, in a tab and in a frame, in Firefox and WebKit."""
 
 from __future__ import annotations
 

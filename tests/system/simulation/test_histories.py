@@ -1,4 +1,4 @@
-"""Whatever people do over weeks, every count, mail and button agrees with the ledger.
+"""In random histories of several weeks, counts, mail and buttons match an independent ledger.
 
 ``make model`` plays many histories, other ones each time. Here the first few are played.
 """
@@ -36,7 +36,7 @@ def new_world(fresh_database, settings, endpoint_keyring, monkeypatch):
 
 
 @pytest.mark.slow
-def test_all_that_is_said_is_true(new_world):
+def test_counts_mail_and_buttons_match_the_ledger_in_random_histories(new_world):
     pairs = Counter()
     for played, seed in enumerate(range(FIRST_SEED, FIRST_SEED + HISTORIES), 1):
         history = histories.draw_history(seed)
@@ -52,7 +52,7 @@ def test_all_that_is_said_is_true(new_world):
 
 
 @pytest.mark.slow
-def test_a_long_outage_costs_only_the_events_that_waited_three_days(new_world):
+def test_long_outage_dead_letters_only_events_that_waited_three_days(new_world):
     """Few of the first histories leave an endpoint down for this long."""
     rng = random.Random(0)
     with new_world() as world:
@@ -74,7 +74,7 @@ def test_a_long_outage_costs_only_the_events_that_waited_three_days(new_world):
 
 
 @pytest.mark.parametrize("module", [ledger, judge])
-def test_the_judge_imports_nothing_of_the_product(module):
+def test_ledger_and_judge_import_no_product_code(module):
     imported = {
         getattr(node, "module", None) or node.names[0].name
         for node in ast.walk(ast.parse(Path(module.__file__).read_text()))
@@ -85,7 +85,7 @@ def test_the_judge_imports_nothing_of_the_product(module):
     }
 
 
-def test_a_failing_history_shrinks_to_what_matters(monkeypatch):
+def test_failing_history_shrinks_to_the_steps_that_cause_the_failure(monkeypatch):
     history = histories.draw_history(0)
     needed = [history[0], history[7], history[20]]
 

@@ -1,7 +1,7 @@
-"""Workers, people and faults follow each other in any order, as Hypothesis wants; every rule holds.
+"""Hypothesis interleaves worker steps, operator actions and faults. Every invariant must hold.
 
-``make model`` tells many stories, other ones each time, and cuts one that fails down to what it
-takes; here a few are told, always the same.
+``make model`` runs many random sequences, and shrinks one that fails.
+By default, a few fixed sequences run.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ IN_MANY = {
     *("dead: budget_spent", "dead: not_retryable"),
     *(Fact.RELEASED, "refused: ATTEMPTED", "refused: RETRIED", "refused: DLQ"),
 }
-"""What must have come of it: stories in which little happens prove little."""
+"""The cases that a long run must cover, so that it cannot pass by doing little."""
 
 
 class Story(RuleBasedStateMachine):
-    """Each rule is something that happens; what came of it is counted over all stories."""
+    """One sequence of steps. ``seen`` counts the cases covered by all sequences."""
 
     begin: ClassVar[Callable[[], AbstractContextManager[Simulation]]]
     seen: ClassVar[Counter[str]] = Counter()
@@ -120,7 +120,7 @@ class Story(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_every_rule_holds_whatever_follows_what(
+def test_invariants_hold_for_any_order_of_steps_faults_and_operator_actions(
     fresh_database: Callable[[], AbstractContextManager[str]],
     settings: MakeSettings,
     endpoint_keyring: Keyring,
@@ -128,7 +128,7 @@ def test_every_rule_holds_whatever_follows_what(
 ) -> None:
     monkeypatch.setattr(
         "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
-    )  # nobody else lays anything down
+    )  # no other thread queues outcomes, so do not wait for any
 
     @contextmanager
     def begin() -> Iterator[Simulation]:
@@ -157,10 +157,10 @@ def test_every_rule_holds_whatever_follows_what(
 
 
 @pytest.mark.slow
-def test_a_hold_stops_what_a_worker_has_just_claimed(
+def test_hold_stops_deliveries_that_a_worker_has_just_claimed(
     fresh_database, settings, endpoint_keyring, monkeypatch
 ):
-    """The few stories above seldom start a hold at this moment."""
+    """The default sequences seldom start a hold right after a claim."""
     monkeypatch.setattr("fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0)
     with (
         fresh_database() as url,

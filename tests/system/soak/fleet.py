@@ -1,6 +1,6 @@
 """Deliver tenants' events over three nodes under random faults: ``make soak-fleet``.
 
-Each node suffers the faults of ``soak.py``. Meanwhile an operator moves tenants, and adds, edits
+Each node suffers the faults of ``single.py``. Meanwhile an operator moves tenants, and adds, edits
 and removes endpoints, often while their node lags or has lost its slot. Losses, order and
 disobeyed edits are judged from what producers and the operator were told, and the receiver saw.
 """
@@ -127,7 +127,7 @@ class Run:
         return eventually(holds, within=PATIENCE)
 
     def despite_outages(self, action, *args):
-        """Repeat an action until no database is away, and return its result."""
+        """Retry an action until its databases are reachable, and return its result."""
 
         def attempt():
             with suppress(*OUTAGES):
@@ -250,7 +250,7 @@ class Operator:
         self._rng = rng
 
     def work(self):
-        """Do each of these at least once, and go on until the run is over."""
+        """Move tenants and edit endpoints until the run is over, and at least once."""
         self._run.is_over.wait(1)
         troubles = itertools.cycle((self._lagging, self._without_slot, nullcontext))
         for random_faults in troubles:

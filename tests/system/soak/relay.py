@@ -46,7 +46,7 @@ FIRST_FAULTS = {
     "shipping": (SWITCHOVER, CUT, ABSENCE),
 }
 WRITERS = 3
-"""Of each source. Each has its own tenants, whose rows thus commit one after another."""
+"""Writers per source. Each has its own tenants, whose rows thus commit one after another."""
 TENANTS = 240
 AHEAD = 10_000
 """How many rows the applications may be ahead of the receiver."""
@@ -236,7 +236,7 @@ def _play(run, writers, operator, count, arrivals):
 
 
 def _crash_all(run):
-    """End the random faults with a crash of all servers at once."""
+    """End the random faults with a simultaneous crash of all servers."""
     for random_faults in run.troubles.values():
         random_faults.end()
     with ThreadPoolExecutor(len(run.troubles)) as threads:

@@ -1,4 +1,4 @@
-"""The disk of a Debian with systemd, and with all that the tests would need a network for."""
+"""Builds a Debian disk image with systemd, and with every package that the tests need offline."""
 
 from __future__ import annotations
 

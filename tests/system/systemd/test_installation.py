@@ -154,7 +154,7 @@ def test_an_upgrade_restarts_cleanly(machine):
     before = show(machine, "worker@1", "MainPID")
     machine.run(f"cd ~/fencepost\n{upgrade}")
     assert show(machine, "worker@1", "MainPID") != before
-    publish(machine, "upgraded")  # at once: the restart returned, so the dashboard has loaded
+    publish(machine, "upgraded")  # no wait: the restart returns once the dashboard has loaded
     received(machine, "upgraded")
     machine.run("journalctl -u fencepost-worker@1 -g worker.stopped")
     assert show(machine, "dashboard", "StatusText") == "Serving on 127.0.0.1:8080"
@@ -195,7 +195,7 @@ def test_an_outage_shows_in_the_status_and_among_the_warnings(machine):
     assert "level=info" not in warnings
 
 
-def test_a_certificate_that_only_root_can_read_is_named(machine):
+def test_unreadable_ca_certificate_is_named_in_the_journal(machine):
     machine.run("chmod 600 /etc/fencepost/db-ca.pem")
     try:
         machine.run("if systemctl start fencepost-migrate; then false; fi")

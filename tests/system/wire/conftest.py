@@ -1,3 +1,5 @@
+"""Fixtures for real web servers, their certificates, and the clients that send to them."""
+
 from functools import partial
 
 import pytest

@@ -94,7 +94,7 @@ def test_a_receiver_that_answers_first_gets_the_whole_request(server, sender, na
 
 
 @SENDERS
-def test_a_success_without_reading_is_written_whole_or_says_that_it_was_not(server, sender, name):
+def test_after_an_early_200_the_body_is_fully_sent_or_reported_as_cut_off(server, sender, name):
     with SlowLink(server.port) as link, sender(name) as client:
         reply = client.post(server, "ignore", AT_THE_LIMIT, via=link).reply
     assert_early_status(name, reply, 200)
@@ -102,14 +102,14 @@ def test_a_success_without_reading_is_written_whole_or_says_that_it_was_not(serv
 
 
 @SENDERS
-def test_an_early_refusal_is_reported_by_its_status(server, sender, name):
+def test_early_413_is_reported_as_the_response_status(server, sender, name):
     with SlowLink(server.port) as link, sender(name) as client:
         reply = client.post(server, "refuse", AT_THE_LIMIT, via=link).reply
     assert_early_status(name, reply, 413)
 
 
 @pytest.mark.parametrize("kind", RELOADS)
-def test_a_reload_spares_the_request_under_way_and_the_next_one(web_server, sender, kind):
+def test_server_reload_fails_neither_the_current_nor_the_next_request(web_server, sender, kind):
     with web_server(kind, "TLSv1.3") as server:
         for name in NAMES:
             with SlowLink(server.port, meanwhile=server.reload) as link, sender(name) as client:
@@ -133,7 +133,7 @@ def test_a_restart_ends_connections_and_sessions_but_fails_no_request(web_server
 def test_a_receiver_that_echoes_while_it_reads_gets_the_whole_request(web_server, sender, name):
     with web_server("node", "") as server, sender(name) as client:
         assert client.post(server, "echo", AT_THE_LIMIT).arrived_whole()
-        largest = AT_THE_LIMIT * 256  # that a setting allows
+        largest = AT_THE_LIMIT * 256  # the largest payload that the settings allow
         if differs(name, "reads only after writing"):
             assert (
                 client.post(server, "echo", largest, deadline=1).reply.error is ErrorClass.TIMEOUT
@@ -145,7 +145,7 @@ def test_a_receiver_that_echoes_while_it_reads_gets_the_whole_request(web_server
 @pytest.mark.parametrize(
     "name", [each for each in NAMES if not differs(each, "keeps no connection")]
 )
-def test_haproxys_own_timeout_overrides_the_one_that_it_passes_on(web_server, sender, name):
+def test_pool_learns_haproxys_idle_timeout_despite_the_keep_alive_header(web_server, sender, name):
     closing_early = "timeout http-keep-alive 1s"
     with web_server("haproxy", "", extra=closing_early) as server, sender(name) as client:
         assert ("keep-alive", "timeout=5") in client.post(server).reply.headers
@@ -173,7 +173,7 @@ def test_a_server_with_one_old_cipher_is_reached(web_server, sender, name, ciphe
 
 
 @SENDERS
-def test_a_wildcard_covers_one_label_even_with_an_underscore(web_server, sender, name):
+def test_wildcard_certificate_covers_one_label_even_with_an_underscore(web_server, sender, name):
     hosts = ["my_app.hooks.test", "a.my_app.hooks.test", "my_app.other.test", "my_hooks.test"]
     with web_server("nginx", "TLSv1.3") as server, sender(name) as client:
         statuses = [client.post(server, host=host).reply.status for host in hosts]
@@ -181,7 +181,7 @@ def test_a_wildcard_covers_one_label_even_with_an_underscore(web_server, sender,
 
 
 @SENDERS
-def test_a_response_with_150_headers(web_server, sender, name):
+def test_response_with_150_headers_fails_with_advice_to_send_fewer(web_server, sender, name):
     with web_server("nginx", "", extra="add_header A b;" * 150) as server, sender(name) as client:
         reply = client.post(server).reply
     if differs(name, "takes 100 headers at most"):

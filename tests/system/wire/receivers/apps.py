@@ -1,4 +1,4 @@
-"""The receiver of node.js for gunicorn and uvicorn. Its argument chooses the server."""
+"""A Python version of ``node.js``, for gunicorn and uvicorn. Its argument chooses the server."""
 
 import hashlib
 import os
