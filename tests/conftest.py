@@ -1,7 +1,7 @@
-"""What all tests share: a real PostgreSQL for each process that runs tests, keys, settings.
+"""Shared fixtures: a real PostgreSQL for each test process, keys and settings.
 
-``TEST_PG_BIN`` chooses another PostgreSQL than the embedded one: the folder of its programs;
-``TEST_TRANSPORT`` what workers send with; ``TEST_FSYNC=on`` lets it wait for the disk.
+``TEST_PG_BIN`` is a folder of PostgreSQL binaries to use instead of the embedded ones.
+``TEST_TRANSPORT`` chooses the workers' HTTP transport. ``TEST_FSYNC=on`` turns fsync on.
 ``TEST_RANDOM=1`` gives property-based tests new examples in each run.
 ``TEST_CLUSTER`` is a stopped data folder with the template in it, to copy instead of making one.
 """
@@ -59,7 +59,7 @@ ENDPOINT_KEYS = Keyring.generate_key_setting()
 SECRET_KEY = "signs the cookies and cursors of tests"
 TEMPLATE = "fencepost_template"
 SLOW_FOLDERS = {"acceptance", "browser", "chaos", "fleet", "guest", "kms"}
-# Their slow tests, too, run again on other versions of PostgreSQL, Python and the libraries.
+# These files, slow tests included, also run on other versions of PostgreSQL, Python and libraries.
 DEPEND_ON_VERSIONS = (
     "dashboard/api/test_fast_path.py",
     "database_tls/*",
@@ -84,7 +84,7 @@ DEPEND_ON_VERSIONS = (
 )
 _OWN_FOLDER = pytest.StashKey[str]()
 
-# What a developer has set for a Fencepost of their own is no business of the tests.
+# A developer's own Fencepost settings must not affect the tests.
 for _name in [name for name in os.environ if name.startswith("FENCEPOST_")]:
     del os.environ[_name]
 
@@ -94,7 +94,7 @@ if sys.platform == "darwin":
     _, _max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(10_240, _max_files), _max_files))
 
-# How long an example takes says more of the machine than of the code.
+# Hypothesis gets no deadlines, because an example's duration depends on the machine's load.
 examples.register_profile(
     "calm",
     deadline=None,
@@ -208,19 +208,19 @@ def clock() -> Clock:
 
 @pytest.fixture
 def keyring() -> Keyring:
-    """The payloads' keys, also those of ``settings`` and ``environ``."""
+    """The keyring for payloads. ``settings`` and ``environ`` use the same keys."""
     return Keyring.parse(KEYS)
 
 
 @pytest.fixture
 def endpoint_keyring() -> Keyring:
-    """The endpoints' keys, also those of ``settings`` and ``environ``."""
+    """The keyring for endpoints. ``settings`` and ``environ`` use the same keys."""
     return Keyring.parse(ENDPOINT_KEYS)
 
 
 @pytest.fixture
 def environ(tmp_path: Path) -> Environ:
-    """Loopback and plain http allowed, keys set, home in the test's own folder."""
+    """Builds an environment with keys and a temporary home, which allows loopback and HTTP."""
 
     def make(database_url: str | None = None, **settings: object) -> dict[str, str]:
         chosen: dict[str, object] = {
@@ -268,7 +268,7 @@ def _memory_folder():
 
 @pytest.fixture(scope="session")
 def server() -> Iterator[EmbeddedServer]:
-    """One server for each process that runs tests; gone with it, however it ends.
+    """One server for each test process. It stops with that process, even after a crash.
 
     No fsync: tests kill processes, not the machine.
     """
@@ -286,7 +286,7 @@ def server() -> Iterator[EmbeddedServer]:
             "fsync": os.environ.get("TEST_FSYNC", "off"),
             "full_page_writes": "off",
             "shared_buffers": "128MB",
-            "jit": "off",  # as in every session of ours; a test's own may be the superuser's
+            "jit": "off",  # as in Fencepost's sessions, but also for a test's superuser
         },
     )
     with chosen:
@@ -296,7 +296,7 @@ def server() -> Iterator[EmbeddedServer]:
 
 @pytest.fixture(scope="session")
 def template(server: EmbeddedServer) -> str:
-    """A database with the schema of today, to be cloned."""
+    """A fully migrated database, to be cloned."""
     if "TEST_CLUSTER" not in os.environ:
         _create(server, TEMPLATE, "template0")
     migrate(_url(server, TEMPLATE))
@@ -314,7 +314,7 @@ def shared_database(server: EmbeddedServer, template: str) -> str:
 def fresh_database(
     server: EmbeddedServer, template: str
 ) -> Callable[..., AbstractContextManager[str]]:
-    """Databases such as ``db_url``, for tests that need one after the other.
+    """Creates databases like ``db_url``, for tests that need several.
 
     ``fresh_database("template0")`` has nothing in it.
     """
@@ -338,14 +338,14 @@ def db_url(fresh_database: Callable[..., AbstractContextManager[str]]) -> Iterat
 
 @pytest.fixture(scope="session")
 def receivers_database(server: EmbeddedServer) -> str:
-    """One database for all tests with a receiver that keeps something."""
+    """One database for all tests whose receiver stores data."""
     _create(server, "receiver", "template0")
     return "receiver"
 
 
 @pytest.fixture
 def receivers_url(server: EmbeddedServer, receivers_database: str) -> str:
-    """An empty database, such as a receiver has for itself."""
+    """The URL of an empty database for a receiver's own tables."""
     url = _url(server, receivers_database)
     with psycopg.connect(url) as connection:
         connection.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
@@ -385,7 +385,7 @@ def _url(server: EmbeddedServer, name: str) -> str:
 
 
 def _create(server: EmbeddedServer, name: str, template: str) -> None:
-    """Clone a database; copying its files is faster than logging them, and is done at once."""
+    """Clone a database by copying its files, which is faster than through the WAL."""
     statement = sql.SQL("CREATE DATABASE {} TEMPLATE {} OWNER fencepost STRATEGY FILE_COPY")
     _execute(server, statement.format(sql.Identifier(name), sql.Identifier(template)))
 
@@ -397,7 +397,7 @@ def _execute(server: EmbeddedServer, statement: sql.Composed) -> None:
 
 @pytest.fixture
 def records(superuser_url: str, endpoint_keyring: Keyring, keyring: Keyring) -> Iterator[Records]:
-    """Deliveries brought to any state, in a database of the test's own."""
+    """Creates deliveries in any state, in a database of the test's own."""
     found = Records(superuser_url, endpoint_keyring, keyring)
     yield found
     found.close()
@@ -405,14 +405,14 @@ def records(superuser_url: str, endpoint_keyring: Keyring, keyring: Keyring) -> 
 
 @pytest.fixture
 def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
-    """A superuser's transaction that is rolled back; who must commit has a ``db`` of their own."""
+    """A superuser's transaction that is rolled back. Modules that commit override it."""
     with superuser.transaction(force_rollback=True):
         yield superuser
 
 
 @pytest.fixture
 def dashboards_rights(db: Connection[Any]) -> Iterator[None]:
-    """Let the test's own ``db`` do what the dashboard may, and no more."""
+    """Run the test's ``db`` with the dashboard's database role."""
     with acting_as(db, "dashboard"):
         yield
 
@@ -426,7 +426,7 @@ def people(db_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def replay_step(db_url: str) -> Iterator[BulkReplayStep]:
-    """What a worker does for bulk replays: each call makes a batch."""
+    """A worker's bulk replay step. Each call runs one batch."""
     link = ReconnectingDbConnection(db_url, name="test replay")
     yield make_step(link)
     link.close()

@@ -1,4 +1,4 @@
-"""Getting in: by a password under a throttle, or by a link; and how long it lasts."""
+"""Logging in by password or link, throttling of failed logins, and session expiry."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def test_the_right_password_opens_a_session(db: Connection[Any]) -> None:
     ("name", "password"),
     [("dana", "wrong"), ("nobody", PASSWORD), ("", ""), ("dana", "x" * 2000), ("\0", "\ud800")],
 )
-def test_a_wrong_name_and_a_wrong_password_look_alike(
+def test_unknown_name_and_wrong_password_give_identical_results(
     db: Connection[Any], name: str, password: str
 ) -> None:
     add(db)
     assert log_in(db, name, password) == logins.LoginResult()
 
 
-def test_a_disabled_user_is_not_let_in(db: Connection[Any]) -> None:
+def test_a_disabled_user_cannot_log_in(db: Connection[Any]) -> None:
     add(db, "root")
     accounts.disable_user(db, add(db).id, actor=ACTOR)
     assert log_in(db, "dana").user is None
@@ -73,7 +73,7 @@ def test_no_connection_is_held_while_a_password_is_hashed(
     assert logins.log_in(transactions, "dana", "any").user is not None
 
 
-def test_a_password_that_changes_while_it_is_checked_is_wrong(
+def test_login_fails_if_the_password_changes_during_the_check(
     db: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = add(db)
@@ -86,12 +86,12 @@ def test_a_password_that_changes_while_it_is_checked_is_wrong(
     assert log_in(db, "dana") == logins.LoginResult()
 
 
-# the throttle
+# Throttling
 
 
 @pytest.fixture
 def clock(db: Connection[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time stands still, and a password is compared at once: neither is the point here."""
+    """Freeze the clock and skip password hashing, so that waits are exact."""
     wait(db, 0)
     monkeypatch.setattr(logins, "password_matches", lambda typed, kept: kept and typed == PASSWORD)
 
@@ -116,21 +116,23 @@ def test_failures_of_a_name_double_the_wait_from_any_address(db: Connection[Any]
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_name_that_does_not_exist_is_throttled_alike(db: Connection[Any]) -> None:
+def test_an_unknown_user_name_is_throttled_too(db: Connection[Any]) -> None:
     waits = [log_in(db, "ghost", "x", address=None).wait_seconds for _ in range(6)]
     assert waits == [0, 0, 0, 0, 0, 1]
 
 
 @pytest.mark.usefixtures("clock")
-def test_nobody_is_locked_out_by_others_who_guess(db: Connection[Any]) -> None:
+def test_a_remembered_device_can_log_in_while_its_user_name_is_throttled(
+    db: Connection[Any],
+) -> None:
     user, other = add(db), add(db, "eve")
     own = RememberedDevice(user.id, "the laptop at home")
     for _ in range(30):
         log_in(db, "dana", "guess")
     assert log_in(db, "dana").wait_seconds > 0
     assert log_in(db, "dana", device=own).user == user
-    assert log_in(db, "dana").wait_seconds > 0  # it has not opened the door to the others
-    # A browser counts for its own user alone, and is throttled as well.
+    assert log_in(db, "dana").wait_seconds > 0  # other devices are still throttled
+    # A remembered device exempts only its own user, and has a throttle of its own.
     assert log_in(db, "dana", device=RememberedDevice(other.id, "eve's")).wait_seconds > 0
     waits = [log_in(db, "dana", "guess", device=own).wait_seconds for _ in range(6)]
     assert waits == [0, 0, 0, 0, 0, 1]
@@ -151,7 +153,7 @@ def test_failures_of_a_network_count_together_over_all_names(db: Connection[Any]
 
 
 @pytest.mark.usefixtures("clock")
-def test_a_login_does_not_wash_its_network_clean(db: Connection[Any]) -> None:
+def test_a_successful_login_does_not_reset_its_networks_failure_count(db: Connection[Any]) -> None:
     add(db)
     for _ in range(3):
         log_in(db, "ghost", "x")
@@ -175,7 +177,7 @@ def test_failures_are_forgotten_after_an_hour(db: Connection[Any]) -> None:
 # sessions and links
 
 
-def test_a_session_ends_when_it_idles_and_after_half_a_day(db: Connection[Any]) -> None:
+def test_a_session_expires_after_30_idle_minutes_or_12_hours(db: Connection[Any]) -> None:
     user = add(db)
     session = logins.open_session(db, user.id)
     wait(db, 29 * 60)
@@ -193,7 +195,7 @@ def test_a_session_ends_when_it_idles_and_after_half_a_day(db: Connection[Any]) 
     assert logins.list_sessions(db, user.id) == []
 
 
-def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -> None:
+def test_a_user_can_list_and_end_their_own_sessions(db: Connection[Any]) -> None:
     user, other = add(db), add(db, "eve")
     here = logins.open_session(db, user.id, client=HttpClientInfo(HERE, "Firefox\0/" + "x" * 500))
     there = logins.open_session(db, user.id)
@@ -207,7 +209,7 @@ def test_a_user_sees_where_they_are_logged_in_and_ends_it(db: Connection[Any]) -
     for mistaken in (user.id, uuid4()):
         with pytest.raises(NotFoundError):
             logins.end_session(db, user.id, mistaken, actor=ACTOR)
-    with pytest.raises(NotFoundError):  # not of this user
+    with pytest.raises(NotFoundError):  # another user's session
         logins.end_session(db, other.id, second.id, actor=ACTOR)
     logins.end_session(db, user.id, second.id, actor=ACTOR)
     assert logins.read_session(db, there) is None
@@ -232,12 +234,14 @@ def test_logging_out_ends_one_session_and_is_logged_once(db: Connection[Any]) ->
 
 
 @pytest.mark.parametrize("token", ["", "garbage", "\0", "\ud800", "x" * 5000])
-def test_a_made_up_session_is_nobodys(db: Connection[Any], token: str) -> None:
+def test_an_invalid_token_is_rejected_as_a_session_and_as_a_login_link(
+    db: Connection[Any], token: str
+) -> None:
     assert logins.read_session(db, token) is None
     assert logins.redeem_login_link(db, token) == logins.LoginResult()
 
 
-def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None:
+def test_a_login_link_works_once_and_expires(db: Connection[Any]) -> None:
     user = add(db)
     older, link = (logins.make_login_link_token(db, user.id) for _ in range(2))
     assert logins.redeem_login_link(db, older).user is None
@@ -248,7 +252,7 @@ def test_a_login_link_is_good_once_and_not_for_long(db: Connection[Any]) -> None
     assert logins.redeem_login_link(db, late).user is None
 
 
-def test_what_has_expired_is_dropped_at_the_next_login(db: Connection[Any]) -> None:
+def test_a_login_deletes_expired_sessions_links_and_failure_counts(db: Connection[Any]) -> None:
     user = add(db)
     logins.open_session(db, user.id)
     logins.make_login_link_token(db, user.id)
@@ -263,6 +267,6 @@ def test_what_has_expired_is_dropped_at_the_next_login(db: Connection[Any]) -> N
     assert left == (1, 0, 0)
 
 
-def test_a_login_needs_transactions(db_url: str) -> None:
+def test_login_outside_a_transaction_is_rejected(db_url: str) -> None:
     with psycopg.connect(db_url, autocommit=True) as conn, pytest.raises(NotInTransactionError):
         log_in(conn, "dana")

@@ -1,4 +1,4 @@
-"""Passwords: kept as hashes, and never more of them at once than a server can bear."""
+"""Password hashing: its parameters, length limits, and the limit on concurrent hashes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.cheap_hashes import DEAR
 from support.factories import HASH, PASSWORD
 
 
-def test_a_password_is_kept_as_an_argon2id_hash_and_nothing_else() -> None:
+def test_an_argon2id_hash_matches_only_its_own_password() -> None:
     assert HASH.startswith("$argon2id$")
     assert accounts.password_matches(PASSWORD, HASH)
     assert not accounts.password_matches(PASSWORD + " ", HASH)
@@ -22,28 +22,28 @@ def test_a_password_is_kept_as_an_argon2id_hash_and_nothing_else() -> None:
     assert not accounts.password_matches(PASSWORD, "not a hash")
 
 
-def test_a_hash_costs_what_rfc_9106_asks_for_where_memory_is_scarce() -> None:
+def test_hash_parameters_are_the_low_memory_profile_of_rfc_9106() -> None:
     assert DEAR.type is Type.ID
     assert (DEAR.memory_cost, DEAR.time_cost, DEAR.parallelism) == (64 * 1024, 3, 4)
 
 
 @pytest.mark.parametrize("password", ["", "short", "x" * 1025, "é" * 513])
-def test_a_new_password_has_limits(password: str) -> None:
+def test_a_too_short_or_too_long_password_is_rejected(password: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
         accounts.hash_password(password)
     assert caught.value.field == "password"
 
 
-def test_a_huge_or_odd_password_is_merely_wrong() -> None:
+def test_a_huge_or_unencodable_password_fails_to_match_without_an_error() -> None:
     assert not accounts.password_matches("x" * 1_000_000, HASH)
     assert not accounts.password_matches("\ud800" * 20, HASH)
 
 
-def test_nobody_knows_the_password_of_an_account_entered_by_link() -> None:
+def test_random_password_hashes_differ_each_time() -> None:
     assert accounts.hash_random_password() != accounts.hash_random_password()
 
 
-def test_few_passwords_are_hashed_at_once_and_few_more_wait(
+def test_concurrent_hashing_is_limited_and_excess_checks_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     at_once, maximum = [0], [0]
@@ -60,7 +60,7 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
                 at_once[0] -= 1
             return True
 
-    assert accounts.password_matches(PASSWORD, HASH)  # the decoy is made by now
+    assert accounts.password_matches(PASSWORD, HASH)  # creates the decoy hash before the patch
     monkeypatch.setattr(accounts, "_PASSWORD_HASHER", Slow())
     refused: list[str] = []
 
@@ -75,11 +75,11 @@ def test_few_passwords_are_hashed_at_once_and_few_more_wait(
     threads = [threading.Thread(target=check) for _ in range(40)]
     for thread in threads:
         thread.start()
-    for _ in range(2 + 40 - 16):  # two are at work, and who found no place knows it at once
+    for _ in range(2 + 40 - 16):  # two are hashing, and all beyond 16 are rejected without waiting
         assert admitted.acquire(timeout=30)
     go_on.set()
     for thread in threads:
         thread.join(30)
     assert maximum == [2]
     assert len(refused) == 40 - 16
-    assert accounts.password_matches(PASSWORD, HASH)  # all places are free again
+    assert accounts.password_matches(PASSWORD, HASH)  # all slots are free again

@@ -1,4 +1,4 @@
-"""Tokens for programs."""
+"""API tokens: authentication, expiry, revocation and scopes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.factories import ACTOR, wait
 pytestmark = pytest.mark.usefixtures("dashboards_rights")
 
 
-def test_a_token_is_known_by_its_text_alone(db: Connection[Any]) -> None:
+def test_only_the_exact_token_text_authenticates_and_is_never_stored(db: Connection[Any]) -> None:
     made, text = accounts.create_token(db, "ci", role="operator", actor=ACTOR)
     assert len(text) == len("fp_") + 32 + 1 + 43
     found = accounts.authenticate_token(db, text)
@@ -33,7 +33,7 @@ def test_a_token_is_known_by_its_text_alone(db: Connection[Any]) -> None:
         assert accounts.authenticate_token(db, wrong) is None, wrong
 
 
-def test_a_token_expires_and_is_revoked(db: Connection[Any]) -> None:
+def test_an_expired_or_revoked_token_does_not_authenticate(db: Connection[Any]) -> None:
     made, text = accounts.create_token(db, "ci", role="viewer", life=timedelta(days=1), actor=ACTOR)
     assert made.expires_at is not None
     wait(db, 86_400 + 1)
@@ -47,7 +47,7 @@ def test_a_token_expires_and_is_revoked(db: Connection[Any]) -> None:
     assert [one.id for one in accounts.list_tokens(db)] == [forever.id, made.id]
 
 
-def test_its_use_is_written_once_a_minute(db: Connection[Any]) -> None:
+def test_last_used_at_is_updated_at_most_once_a_minute(db: Connection[Any]) -> None:
     _, text = accounts.create_token(db, "ci", role="viewer", actor=ACTOR)
 
     def used() -> object:
@@ -72,14 +72,16 @@ def test_its_use_is_written_once_a_minute(db: Connection[Any]) -> None:
         ("life", {"life": timedelta(days=4000)}),
     ],
 )
-def test_a_bad_token_is_refused(db: Connection[Any], field: str, fields: dict[str, Any]) -> None:
+def test_creating_a_token_with_an_invalid_field_is_rejected(
+    db: Connection[Any], field: str, fields: dict[str, Any]
+) -> None:
     wanted: dict[str, Any] = {"name": "ci", "role": "viewer", "actor": ACTOR, **fields}
     with pytest.raises(InvalidInputError) as caught:
         accounts.create_token(db, wanted.pop("name"), **wanted)
     assert caught.value.field == field
 
 
-def test_a_token_can_be_for_a_part_of_the_api(db: Connection[Any]) -> None:
+def test_token_scopes_are_deduplicated_stored_and_audited(db: Connection[Any]) -> None:
     wanted = ["metrics", "events", "events"]
     _, text = accounts.create_token(db, "shop", role="operator", scopes=wanted, actor=ACTOR)
     found = accounts.authenticate_token(db, text)

@@ -1,4 +1,4 @@
-"""Users: who may log in, and as what."""
+"""Adding users, changing their roles and passwords, and disabling them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NEW_PASSWORD = "a new one for today"
 
 
 @pytest.mark.bad_input(86)
-def test_a_user_is_added_once_whatever_the_letters_look_like(db: Connection[Any]) -> None:
+def test_user_names_are_unique_ignoring_case_spacing_and_unicode_form(db: Connection[Any]) -> None:
     found = add(db, " Dana  Scully ")
     assert found.name == "Dana Scully"
     for alike in ("dana scully", "DANA SCULLY", "\uff24\uff41na Scully"):
@@ -36,7 +36,9 @@ def test_a_user_is_added_once_whatever_the_letters_look_like(db: Connection[Any]
 
 
 @pytest.mark.parametrize("name", ["", " ", "a\0b", "x" * 65, "\ud800", "a\x1b[0m"])
-def test_a_name_is_one_short_line(db: Connection[Any], name: str) -> None:
+def test_a_blank_too_long_or_unprintable_user_name_is_rejected(
+    db: Connection[Any], name: str
+) -> None:
     with pytest.raises(InvalidInputError) as caught:
         add(db, name)
     assert caught.value.field == "name"
@@ -44,14 +46,14 @@ def test_a_name_is_one_short_line(db: Connection[Any], name: str) -> None:
         accounts.get_user_by_name(db, name)
 
 
-def test_a_role_is_one_of_three(db: Connection[Any]) -> None:
+def test_an_unknown_role_is_rejected(db: Connection[Any]) -> None:
     with pytest.raises(InvalidInputError) as caught:
         add(db, role="root")
     assert caught.value.field == "role"
 
 
 @pytest.mark.bad_input(84)
-def test_the_last_admin_stays_one(db: Connection[Any]) -> None:
+def test_the_last_admin_cannot_be_demoted_or_disabled(db: Connection[Any]) -> None:
     dana, eve = add(db, "dana").id, add(db, "eve", role="operator").id
     with pytest.raises(ConflictError, match="last admin"):
         accounts.set_role(db, dana, "viewer", actor=ACTOR)
@@ -69,7 +71,7 @@ def test_the_last_admin_stays_one(db: Connection[Any]) -> None:
     assert accounts.enable_user(db, eve, actor=ACTOR).disabled_at is None
 
 
-def test_two_admins_who_demote_each_other_leave_one(superuser_url: str) -> None:
+def test_two_admins_cannot_demote_each_other_concurrently(superuser_url: str) -> None:
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         dana, eve = add(one, "dana").id, add(one, "eve").id
         one.commit()
@@ -95,7 +97,9 @@ CHANGES: dict[str, Change] = {
 
 
 @pytest.mark.parametrize("action", CHANGES)
-def test_a_change_of_a_user_logs_them_out_and_is_logged(db: Connection[Any], action: str) -> None:
+def test_changing_a_user_ends_their_sessions_and_is_audited(
+    db: Connection[Any], action: str
+) -> None:
     other = add(db, "root")
     user = add(db)
     theirs, not_theirs = logins.open_session(db, user.id), logins.open_session(db, other.id)
@@ -117,14 +121,16 @@ def test_an_unknown_user_is_not_found(db: Connection[Any], action: str) -> None:
         CHANGES[action](db, nobody)
 
 
-def test_the_same_role_again_changes_nothing(db: Connection[Any]) -> None:
+def test_setting_an_unchanged_role_keeps_the_users_sessions(db: Connection[Any]) -> None:
     user = add(db)
     session = logins.open_session(db, user.id)
     assert accounts.set_role(db, user.id, "admin", actor=ACTOR) == user
     assert logins.read_session(db, session) == user
 
 
-def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
+def test_a_password_reset_invalidates_the_password_and_returns_a_login_link(
+    db: Connection[Any],
+) -> None:
     user = add(db)
     _, link = accounts.reset_password(db, user.id, hash_password(NEW_PASSWORD), actor=ACTOR)
     assert log_in(db, "dana").user is None
@@ -137,6 +143,6 @@ def test_a_reset_password_is_chosen_anew_by_a_link(db: Connection[Any]) -> None:
         accounts.reset_password(db, user.id, HASH, actor=ACTOR)
 
 
-def test_changes_need_a_transaction(db_url: str) -> None:
+def test_adding_a_user_outside_a_transaction_is_rejected(db_url: str) -> None:
     with psycopg.connect(db_url, autocommit=True) as conn, pytest.raises(NotInTransactionError):
         add(conn)

@@ -1,4 +1,4 @@
-"""The synthetic history of ``benchmarks/history.py`` is one that could really have happened."""
+"""The synthetic history of ``benchmarks/history.py`` is consistent with what workers write."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def db_url(filled, fresh_database, settings):
 
 
 def _fill(conn, settings) -> None:
-    # The hour at which a history ends changes all of it.
+    # The end time is fixed, because the whole history depends on it.
     until = int(datetime(2026, 10, 1, 22, 30, tzinfo=UTC).timestamp()) * 1_000_000
     plan = Plan(deliveries=4000, subscriptions=40, days=20, most_attempts=30, until=until)
     made = make_history([conn], plan, settings, show=lambda _: None)
@@ -57,22 +57,24 @@ def _fill(conn, settings) -> None:
 
 @pytest.fixture
 def history(db_url: str) -> Iterator[Connection[Any]]:
-    """Three weeks of a small installation; a connection that owns it."""
+    """An owner's connection to three weeks of a small installation's history."""
     with connect(db_url, role="owner", schema="public", name="test") as conn:
         yield conn
 
 
-def test_no_rule_is_broken(history: Connection[Any]) -> None:
+def test_synthetic_history_violates_no_invariant(history: Connection[Any]) -> None:
     invariants.check(history)
 
 
-def test_deliveries_are_in_all_states_that_last(history: Connection[Any]) -> None:
+def test_synthetic_history_has_waiting_retried_delivered_and_dead_deliveries(
+    history: Connection[Any],
+) -> None:
     rows = history.execute("SELECT DISTINCT current_state FROM webhook_deliveries").fetchall()
     lasting = {State.ENCRYPTED, State.RETRIED, State.DELIVERED, State.DLQ}
     assert lasting <= {State(row[0]) for row in rows}
 
 
-def test_every_timeline_can_be_told(history: Connection[Any]) -> None:
+def test_synthetic_deliveries_have_valid_timelines(history: Connection[Any]) -> None:
     ids = history.execute(
         "SELECT DISTINCT ON (current_state, seq, expiries, lane) id FROM webhook_deliveries"
     ).fetchall()
@@ -83,7 +85,9 @@ def test_every_timeline_can_be_told(history: Connection[Any]) -> None:
         assert story.timeline.segments[-1].outcome is None or story.delivery.dead_at is None
 
 
-def test_its_figures_are_those_that_a_worker_keeps(history: Connection[Any]) -> None:
+def test_synthetic_rollups_equal_rollups_recomputed_from_the_trail(
+    history: Connection[Any],
+) -> None:
     made_up = _sums(history)
     history.execute("DELETE FROM webhook_rollups")
     history.execute("UPDATE webhook_rollup_progress SET upto = 0")
@@ -94,7 +98,7 @@ def test_its_figures_are_those_that_a_worker_keeps(history: Connection[Any]) -> 
     assert _sums(history) == made_up
 
 
-def test_every_page_and_region_opens_on_it(
+def test_every_page_and_region_loads_with_synthetic_history(
     history: Connection[Any],
     db_url: str,
     settings: MakeSettings,
@@ -125,7 +129,7 @@ def test_every_page_and_region_opens_on_it(
             waiting += regions_of(app, address.rule, body, address.what)
 
 
-def test_its_replays_say_what_became_of_what_they_touched(history: Connection[Any]) -> None:
+def test_synthetic_replay_counters_match_the_replayed_deliveries(history: Connection[Any]) -> None:
     told = history.execute(
         "SELECT sum(requeued), sum(delivered) FROM webhook_replays WHERE requeued > 0"
     ).fetchone()
@@ -138,7 +142,9 @@ def test_its_replays_say_what_became_of_what_they_touched(history: Connection[An
     assert told[0] >= told[1] == found[0] > 0
 
 
-def test_guards_are_back(history: Connection[Any]) -> None:
+def test_trigger_and_indexes_are_restored_after_loading_the_history(
+    history: Connection[Any],
+) -> None:
     rows = history.execute(
         "SELECT tgname, tgenabled FROM pg_trigger WHERE tgrelid = 'webhook_deliveries'::regclass"
     ).fetchall()
@@ -160,7 +166,7 @@ def _close(app: Flask) -> None:
 
 
 def _sums(conn: Connection[Any]) -> Sums:
-    """Add the counters of each subscription's hours, and how many durations each measure has."""
+    """Sum the rollups' counters and histogram counts by subscription and hour."""
     counters = conn.execute(
         """
         SELECT r.subscription_id, date_bin('1 hour', r.starts_at, 'epoch'), sum(r.received),

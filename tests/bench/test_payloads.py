@@ -24,7 +24,7 @@ def test_generated_payloads_are_as_hard_to_compress_as_real_ones(size, share_at_
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_is_read_however_it_was_saved(tmp_path, pack, encoding):
+def test_a_payload_file_may_be_gzipped_and_in_utf8_or_utf16(tmp_path, pack, encoding):
     path = tmp_path / "events"
     path.write_bytes(pack(LINES.encode(encoding)))
     found = [json.loads(payload) for payload in read_payloads(path)]
@@ -43,7 +43,7 @@ BAD_FILES = {
 
 
 @pytest.mark.parametrize("says", BAD_FILES)
-def test_a_bad_file_is_refused_with_its_fault(tmp_path, says):
+def test_an_invalid_payload_file_is_rejected_with_the_reason(tmp_path, says):
     path = tmp_path / "events"
     path.write_bytes(BAD_FILES[says])
     with pytest.raises(PayloadFileError, match=says):

@@ -1,4 +1,4 @@
-"""The arithmetic of ``fencepost bench``: figures of a trail whose every moment is known."""
+"""Throughput and latency that ``fencepost bench`` computes from a trail with known times."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ TRAIL = """
                                        ELSE 1.0 + (n - 10) * 0.01 END)
            ) AS r(seq, state, seconds)
 """
-"""A hundred and one deliveries; the n-th has waited for n milliseconds."""
+"""Inserts 101 deliveries. The n-th waits n milliseconds for its lease."""
 
 
 @pytest.fixture
@@ -52,19 +52,19 @@ def since(superuser: Connection[Any], subscription: UUID) -> object:
     return row[0]
 
 
-def test_a_drain_counts_neither_its_start_nor_its_end(
+def test_drain_rate_excludes_the_first_and_last_tenth_of_deliveries(
     superuser: Connection[Any], since: object
 ) -> None:
     assert results.drain_deliveries_per_second(superuser, since) == pytest.approx(100)
 
 
-def test_an_arrival_counts_from_the_first_event_to_the_last_outcome(
+def test_end_to_end_rate_spans_the_first_event_to_the_last_outcome(
     superuser: Connection[Any], since: object
 ) -> None:
     assert results.end_to_end_events_per_second(superuser, since) == pytest.approx(101 / 4.8)
 
 
-def test_waits_begin_when_a_delivery_could_be_sent(
+def test_queue_latency_starts_where_ingest_latency_ends(
     superuser: Connection[Any], since: object, subscription: UUID
 ) -> None:
     found = results.queue_and_ingest_latency(superuser, since, [subscription])
@@ -74,7 +74,7 @@ def test_waits_begin_when_a_delivery_could_be_sent(
     assert ingest == pytest.approx({"p50": 5, "p95": 5, "p99": 5})
 
 
-def test_where_nothing_happened_there_is_no_figure(superuser: Connection[Any]) -> None:
+def test_rates_and_latencies_are_none_without_deliveries(superuser: Connection[Any]) -> None:
     subscription = make_subscription(superuser)
     assert results.drain_deliveries_per_second(superuser, "infinity") is None
     assert results.end_to_end_events_per_second(superuser, "infinity") is None

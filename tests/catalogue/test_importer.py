@@ -1,4 +1,4 @@
-"""Files of event types, as tools write them and as people save them."""
+"""Importing event types from OpenAPI, AsyncAPI, YAML and JSON files, valid or not."""
 
 import json
 import re
@@ -106,7 +106,7 @@ def test_openapi_schemas_become_self_contained():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_how_a_file_was_saved_does_not_matter(encoding):
+def test_encoding_line_endings_and_file_format_do_not_change_the_import(encoding):
     as_json = json.dumps(yaml.safe_load(OPENAPI), indent="\t")
     for text in (f"---{OPENAPI}---\n", as_json, OPENAPI.replace("webhooks", "x-webhooks")):
         assert parse_event_types_file(
@@ -115,7 +115,7 @@ def test_how_a_file_was_saved_does_not_matter(encoding):
 
 
 @pytest.mark.parametrize("text", [ASYNCAPI_2, ASYNCAPI_3], ids=["2", "3"])
-def test_asyncapi_gives_the_messages_that_are_sent(text):
+def test_asyncapi_import_takes_sent_messages_and_skips_received_messages(text):
     contents = parse_event_types_file((text + MESSAGES).encode())
     assert list(contents.types) == ["invoice.paid", "order.a", "order.b"]
     paid = contents.types["invoice.paid"]
@@ -126,7 +126,7 @@ def test_asyncapi_gives_the_messages_that_are_sent(text):
     assert "skipped" in received
 
 
-def test_yaml_means_what_json_would():
+def test_ambiguous_yaml_scalars_are_read_as_in_json():
     contents = parse_event_types_file(b"""
         shared: &shared {group: A, validation: off, deprecated: yes}
         event_types:
@@ -177,7 +177,7 @@ def test_yaml_means_what_json_would():
     ],
     ids=lambda text: ascii(text[:30]),
 )
-def test_an_error_says_what_and_where(text, message):
+def test_an_invalid_file_is_rejected_with_the_cause_and_location(text, message):
     with pytest.raises(InvalidInputError, match=re.escape(message)):
         parse_event_types_file(text.encode("latin-1"))
 
@@ -193,7 +193,7 @@ def damaged(value):
                 yield copy
 
 
-def test_a_wrong_value_anywhere_is_no_crash():
+def test_a_value_of_the_wrong_type_never_crashes_the_importer():
     refused = 0
     for text in (OPENAPI, ASYNCAPI_2 + MESSAGES, ASYNCAPI_3 + MESSAGES):
         for document in damaged(yaml.safe_load(text)):

@@ -1,4 +1,4 @@
-"""What a document hides from other tools' readers is private here, or named in a warning."""
+"""Markers such as ``x-internal`` make an imported event type private, or cause a warning."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def read(document, mark):
 
 
 @pytest.mark.parametrize("document", PLACES)
-def test_a_mark_counts_wherever_it_covers_the_type(document):
+def test_x_internal_on_an_operation_channel_or_tag_makes_the_type_internal(document):
     assert read(document, "x-internal: true")[0] == (True, None)
 
 
@@ -47,10 +47,10 @@ def test_a_mark_counts_wherever_it_covers_the_type(document):
         ("x-internal: true, x-fencepost: {internal: false, feature: null}", (False, None)),
     ],
 )
-def test_a_mark_sets_the_privacy(mark, privacy):
+def test_vendor_extensions_set_the_internal_and_feature_fields(mark, privacy):
     assert read(OPERATION, mark)[0] == privacy
 
 
-def test_a_marked_property_is_named():
+def test_x_internal_on_a_schema_property_causes_a_warning():
     document = "event_types: {a: {schema: {properties: {cost: {MARK}}}}}"
     assert "its schema has a part marked x-internal" in read(document, "x-internal: true")[1]

@@ -1,4 +1,4 @@
-"""The shapes that published OpenAPI and AsyncAPI files have."""
+"""Importing the constructs of real OpenAPI and AsyncAPI files, such as $ref and callbacks."""
 
 import json
 import re
@@ -49,7 +49,7 @@ def test_a_description_in_another_file_is_refused_with_its_cause():
         read({"webhooks": {"paid": sends({}, description={"$ref": "./paid.md"})}})
 
 
-def test_references_count_from_the_file_that_has_them(read_files):
+def test_a_ref_is_resolved_relative_to_the_file_that_contains_it(read_files):
     order = {"properties": {"id": {"$ref": "#/$defs/id"}, "by": {"$ref": "../main.json#/user"}}}
     contents = read_files(
         {
@@ -79,7 +79,7 @@ def test_references_count_from_the_file_that_has_them(read_files):
         ("a\0b", "webhooks > a > post: $ref"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_named(read_files, tmp_path, address, message):
+def test_an_unusable_file_ref_is_rejected_with_the_reason(read_files, tmp_path, address, message):
     (tmp_path / "api").mkdir()
     (tmp_path / "api/broken.json").write_text("{")
     (tmp_path / "private.json").write_text("{}")
@@ -88,12 +88,12 @@ def test_a_file_that_cannot_be_used_is_named(read_files, tmp_path, address, mess
         read_files({"main.json": {"webhooks": {"a": {"post": {"$ref": address}}}}})
 
 
-def test_an_upload_reads_no_file_and_says_how_to_go_on():
+def test_a_file_ref_in_an_upload_is_rejected_with_the_command_to_use():
     with pytest.raises(InvalidInputError, match="fencepost event-type import FILE"):
         read({"webhooks": {"a": {"post": {"$ref": "pyproject.toml"}}}})
 
 
-def test_callbacks_and_webhooks_in_their_shape_are_read():
+def test_callbacks_and_callback_shaped_webhooks_are_imported():
     shared = {"callbacks": {"order.paid": {"$ref": "#/components/callbacks/paid"}}}
     other = {"callbacks": {"order.paid": {"{$url}": sends({"type": "array"})}}}
     contents = read(
@@ -113,7 +113,7 @@ def test_callbacks_and_webhooks_in_their_shape_are_read():
     assert "described already" in repeated
 
 
-def test_a_type_without_a_schema_or_a_name_is_pointed_out():
+def test_a_missing_schema_warns_and_a_missing_name_is_rejected():
     assert "gets no schema" in read({"webhooks": {"a": {"post": {}}}}).warnings[0]
     with pytest.raises(InvalidInputError, match="give it an operationId"):
         read({"webhooks": {"Order paid": sends({})}})
@@ -171,7 +171,7 @@ def test_names_can_come_from_the_payloads():
         ),
     ],
 )
-def test_a_valid_schema_is_stored_so_that_it_compiles_and_means_the_same(schema, good, bad):
+def test_a_repaired_schema_compiles_and_keeps_its_meaning(schema, good, bad):
     typed_in = compile_schema(check_event_type_fields({"schema": schema})["schema"]).is_valid
     imported = validator({"items": schema})
     for value in (*good, *bad):
@@ -229,7 +229,7 @@ def test_a_parent_s_discriminator_applies_the_child_s_rules():
 
 
 @pytest.mark.parametrize(("required", "has_example"), [("id", True), ("other", False)])
-def test_an_example_is_made_of_the_properties_if_it_is_valid(required, has_example):
+def test_property_examples_are_combined_only_if_the_result_is_valid(required, has_example):
     properties = {
         "id": {"examples": [7]},
         "tags": {"items": {"example": "a"}},

@@ -70,7 +70,7 @@ def fan_out(db, keyring):
 @pytest.mark.parametrize(
     "schema", ["{}", [], None, {"type": "text"}, {"pattern": "("}, {"$ref": "#/no"}, {"const": {1}}]
 )
-def test_what_is_no_schema_is_refused(schema):
+def test_an_invalid_schema_is_rejected(schema):
     with pytest.raises(InvalidInputError) as refused:
         compile_schema(schema)
     assert refused.value.field == "schema"
@@ -107,7 +107,7 @@ def test_a_reference_reads_neither_files_nor_urls(tmp_path):
         (False, "4111", "$"),
     ],
 )
-def test_a_finding_has_the_path_and_nothing_of_the_payload(schema, payload, path):
+def test_a_violation_message_has_the_path_but_no_payload_values(schema, payload, path):
     found = find_schema_violation(compile_schema(schema), payload.encode())
     assert found.startswith(f"{path}: ")
     assert "4111" not in found
@@ -115,7 +115,7 @@ def test_a_finding_has_the_path_and_nothing_of_the_payload(schema, payload, path
     assert found.isprintable()
 
 
-def test_every_library_refuses_and_its_transaction_goes_on(db_url, keyring):
+def test_a_mismatch_raises_in_every_library_and_leaves_the_transaction_usable(db_url, keyring):
     with psycopg.connect(db_url, autocommit=True) as conn:
         describe(conn, schema=SCHEMA, validation="refuse")
         accepted = set()
@@ -163,7 +163,7 @@ def test_an_event_loop_does_not_wait_for_a_checker(db_url, producer, monkeypatch
 
 
 @pytest.mark.slow
-def test_a_shared_commit_leaves_a_costly_check_to_its_own_request(db, producer):
+def test_a_shared_commit_skips_events_whose_schema_check_is_costly(db, producer):
     describe(db, schema=ORDER_SCHEMA, validation="refuse")
     events = [NewEvent(TYPE, json.dumps(each).encode()) for each in ({"count": "x"}, GOOD_ORDER)]
     costly, good = validate_and_seal_events(
@@ -251,7 +251,7 @@ def test_the_content_type_neither_evades_nor_fails_the_check(db, producer):
             publish(db, TYPE, payload, content_type="text/plain", producer=producer)
 
 
-def test_a_stricter_schema_applies_in_five_seconds_and_a_looser_one_at_once(db, producer):
+def test_a_stricter_schema_applies_in_five_seconds_and_a_looser_immediately(db, producer):
     publish(db, TYPE, BAD, producer=producer)
     for schema, payload in ((SCHEMA, BAD), (False, GOOD)):
         describe(db, schema=schema, validation="refuse")
@@ -275,7 +275,7 @@ def test_a_check_needs_no_round_trip(db, producer, keyring, monkeypatch):
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_a_repeat_gets_its_first_answer_under_a_stricter_schema(db, keyring, tenant):
+def test_an_idempotent_repeat_returns_the_first_id_despite_a_stricter_schema(db, keyring, tenant):
     def send(payload, tenant):
         return publish(
             db, TYPE, payload, idempotency_key="k", tenant=tenant, producer=Producer(keyring)
@@ -291,7 +291,7 @@ def test_a_repeat_gets_its_first_answer_under_a_stricter_schema(db, keyring, ten
 
 
 @pytest.mark.slow
-def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, producer, keyring):
+def test_note_mode_fans_out_mismatches_and_decrypts_only_checked_types(db, producer, keyring):
     make_subscription(db)
     describe(db, schema=SCHEMA, validation="note")
     describe(db, "other", schema=SCHEMA)
@@ -308,7 +308,7 @@ def test_a_noted_event_is_delivered_and_only_checked_types_are_decrypted(db, pro
 
 
 @pytest.mark.slow
-def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
+def test_mismatches_that_a_producer_missed_are_recorded_until_events_expire(
     db, producer, keyring, monkeypatch, caplog
 ):
     describe(db, schema=SCHEMA | {"title": uuid4().hex}, validation="refuse")  # never compiled
@@ -328,7 +328,7 @@ def test_what_a_producer_cannot_refuse_is_noted_until_it_expires(
 
 
 @pytest.mark.parametrize("lacking", ["key", "schema", "time"])
-def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
+def test_a_check_that_cannot_run_is_recorded_and_does_not_block_fan_out(
     db, producer, keyring, monkeypatch, lacking
 ):
     backtracking = {"items": {"not": {"pattern": BACKTRACKING}}}
@@ -343,7 +343,9 @@ def test_a_check_that_cannot_run_says_so_and_holds_nothing_up(
 
 
 @pytest.mark.slow
-def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, caplog):
+def test_a_slow_check_is_postponed_until_after_quick_checks(
+    db, producer, keyring, monkeypatch, caplog
+):
     describe(
         db, schema={"type": "array", "items": {"not": {"pattern": BACKTRACKING}}}, validation="note"
     )
@@ -354,10 +356,10 @@ def test_a_slow_check_goes_after_the_others(db, producer, keyring, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_a_running_worker_checks_what_it_fans_out(db_url, settings, producer):
+def test_a_running_worker_checks_the_payloads_of_new_events(db_url, settings, producer):
     with psycopg.connect(db_url, autocommit=True) as conn, WorkerThread(Worker(settings(db_url))):
         describe(conn, schema=SCHEMA, validation="note")
-        for _ in range(2):  # the second finds the step asleep
+        for _ in range(2):  # the second event must wake the idle step
             with conn.transaction():
                 event_id = publish(conn, TYPE, BAD, producer=producer)
             assert eventually(partial(read_payload_check_failure, conn, event_id)) == FINDING
@@ -386,7 +388,7 @@ def test_published_types_include_history_and_late_events(db, producer, monkeypat
 
 
 @pytest.mark.slow
-def test_a_test_of_a_type_sends_its_example_and_says_that_it_is_a_test(
+def test_a_test_event_sends_the_types_example_with_the_test_header(
     db_url, settings, producer, endpoint_keyring
 ):
     example = {"total": 7, "currency": "€"}

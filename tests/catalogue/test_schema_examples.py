@@ -1,4 +1,4 @@
-"""An example that is made from a schema matches it."""
+"""Generating an example payload from a JSON Schema."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ NODE = {"type": "object", "properties": {"next": {"$ref": "#"}, "n": {"type": "i
         {"$ref": "#/$defs/a~1b"},
     ],
 )
-def test_it_is_valid(field):
+def test_a_generated_example_matches_its_schema(field):
     schema = {"properties": {"x": field}, "required": ["x"], "$defs": {"a/b": {"const": 7}}}
     example = make_example_payload(schema)
     assert "x" in example
     jsonschema_rs.validate(schema, example, validate_formats=True)
 
 
-def test_it_has_optional_fields_and_the_authors_values():
+def test_a_generated_example_has_optional_fields_and_the_schemas_examples():
     fields = {"id": {"type": "string", "examples": ["in_7"]}, "paid": {"type": "boolean"}}
     assert make_example_payload({"properties": fields}) == {"id": "in_7", "paid": True}
     assert "next" in make_example_payload(NODE)
@@ -52,5 +52,5 @@ def test_it_has_optional_fields_and_the_authors_values():
         {"type": "string", "pattern": "^(a{999}){999}$"},
     ],
 )
-def test_there_is_none_if_the_schema_is_impossible_or_huge(schema):
+def test_no_example_is_generated_for_an_impossible_or_huge_schema(schema):
     assert make_example_payload(schema) is None

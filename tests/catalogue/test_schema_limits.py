@@ -96,7 +96,7 @@ def test_a_costly_check_ends_within_the_limits(schema, payload, expected):
         "sys.executable = '/usr/bin/uwsgi'",
     ],
 )
-def test_the_limits_hold_in_any_application(host):
+def test_limits_hold_despite_the_applications_signal_and_socket_settings(host):
     assert run_capped(f"{host}\nprint(check())", doubling_schema(40), "x").strip() == TOO_COSTLY
 
 
@@ -161,7 +161,7 @@ def test_an_imported_example_does_not_repeat_a_large_part_without_limit():
         doubling_schema(6, "allOf", unevaluatedProperties=False),
     ],
 )
-def test_what_has_no_low_bound_is_not_even_compiled_in_process(schema):
+def test_a_potentially_costly_schema_is_not_rated_cheap_to_compile(schema):
     assert not SchemaCost(json.dumps(schema)).is_cheap_to_compile
 
 
@@ -182,7 +182,7 @@ def test_an_ordinary_schema_needs_no_child_process():
 
 
 @pytest.mark.usefixtures("no_checker")
-def test_a_checker_that_does_not_run_is_not_blamed_on_the_input():
+def test_a_checker_that_cannot_start_raises_checker_unavailable():
     with pytest.raises(json_schemas.CheckerUnavailableError):
         compile_schema(expression_schema())
 

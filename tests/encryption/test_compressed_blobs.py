@@ -1,4 +1,4 @@
-"""The sealed form of compressed data."""
+"""Compressing payloads before they are sealed, and unpacking them within a size limit."""
 
 import base64
 import tracemalloc
@@ -34,7 +34,7 @@ def with_version(blob, version):
     return head + zlib.crc32(head + blob[5 : 6 + blob[5]]).to_bytes(4) + blob[5:]
 
 
-def test_a_stored_blob_opens():
+def test_a_golden_compressed_blob_can_still_be_unsealed():
     assert RING.unseal_payload(base64.b64decode(GOLDEN), **EVENT) == b"ab" * 2500
 
 
@@ -49,13 +49,13 @@ def test_a_stored_blob_opens():
         pytest.param(NOISE + bytes(2000) + NOISE, 1, id="a misleading sample"),
     ],
 )
-def test_data_is_compressed_where_that_pays(data, version):
+def test_only_large_compressible_data_is_compressed(data, version):
     blob = seal(data)
     assert (blob[0], RING.unseal_payload(blob, **EVENT)) == (version, data)
 
 
 @pytest.mark.parametrize("encode", [bytes, base64.b64encode])
-def test_only_a_sample_of_noise_is_tried(encode):
+def test_incompressible_data_is_detected_from_a_small_sample(encode):
     with patch.object(zlib, "compress", wraps=zlib.compress) as compress:
         assert deflate.pack(encode(NOISE)) is None
     assert sum(len(call.args[0]) for call in compress.call_args_list) <= 1024

@@ -1,4 +1,4 @@
-"""Keyrings refuse bad keys with a clear line and never show one."""
+"""Keyrings: parsing without revealing keys, choosing the key to use, and MACs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(32, 64))).decode()
 
 
-def test_the_first_key_seals_and_all_open() -> None:
+def test_the_first_key_seals_and_every_key_unseals() -> None:
     old, both = Keyring.parse(f"old:{KEY}"), Keyring.parse(f"new:{OTHER_KEY}, old:{KEY}\n")
     assert both.key_ids == ("new", "old")
     assert (
@@ -25,7 +25,7 @@ def test_the_first_key_seals_and_all_open() -> None:
         old.unseal_with_context(both.seal_with_context(b"x", context=("a",)), context=("a",))
 
 
-def test_two_keys_of_one_id_open_what_either_sealed() -> None:
+def test_two_keys_that_share_an_id_both_unseal_and_verify() -> None:
     one, other = Keyring.parse(f"key1:{KEY}"), Keyring.parse(f"key1:{OTHER_KEY}")
     both = Keyring.parse(f"key1:{OTHER_KEY},key1:{KEY}")
     for ring in (one, other):
@@ -41,10 +41,10 @@ def test_two_keys_of_one_id_open_what_either_sealed() -> None:
         one.unseal_with_context(anew, context=("a",))
 
 
-def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
+def test_a_blob_without_a_check_value_unseals_when_two_keys_share_its_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They left no check value of the key in the nonce."""
+    """Earlier releases did not put the key's check value in the nonce."""
     one = Keyring.parse(f"key1:{KEY}")
     with monkeypatch.context() as earlier:
         earlier.setattr(sealing, "key_check_value", lambda _: bytes.fromhex("00112233"))
@@ -54,7 +54,7 @@ def test_what_earlier_releases_sealed_opens_with_either_key_of_one_id(
     assert both.unseal_with_context(sealed, context=("a",)) == b"x"
 
 
-def test_a_generated_keyring_parses_and_is_another_each_time() -> None:
+def test_generated_key_settings_are_valid_and_unique() -> None:
     first, second = Keyring.generate_key_setting(), Keyring.generate_key_setting()
     assert first != second
     assert len(Keyring.parse(f"{first},{second}").key_ids) == 2
@@ -98,18 +98,18 @@ def test_a_bad_keyring_is_refused_without_quoting_keys(text: str, fault: str) ->
         assert encoded not in str(caught.value)
 
 
-def test_all_faults_are_reported_at_once() -> None:
+def test_all_invalid_entries_are_reported_in_one_error() -> None:
     with pytest.raises(SettingsError) as caught:
         Keyring.parse(f"a:short,?:{KEY},b:{KEY},b:{KEY}")
     assert len(str(caught.value).splitlines()) == 3
 
 
-def test_a_keyring_shows_ids_alone() -> None:
+def test_a_keyrings_repr_shows_only_key_ids() -> None:
     keyring = Keyring.parse(f"new:{OTHER_KEY},old:{KEY}")
     assert repr(keyring) == str(keyring) == "Keyring(new, old)"
 
 
-def test_a_fingerprint_verifies_after_rotation() -> None:
+def test_a_mac_verifies_after_rotation() -> None:
     mac = Keyring.parse(f"old:{KEY}").compute_mac("invoice.paid", b"{}")
     both = Keyring.parse(f"new:{OTHER_KEY},old:{KEY}")
     assert both.verify_mac(mac, "invoice.paid", b"{}")
@@ -118,19 +118,19 @@ def test_a_fingerprint_verifies_after_rotation() -> None:
     assert not both.verify_mac(mac, "invoice.paid{", b"}")
 
 
-def test_a_fingerprint_of_a_missing_key_is_not_judged() -> None:
+def test_verifying_a_mac_of_a_missing_key_raises_key_unavailable() -> None:
     mac = Keyring.parse(f"old:{KEY}").compute_mac("x")
     with pytest.raises(KeyUnavailableError, match="old"):
         Keyring.parse(f"new:{OTHER_KEY}").verify_mac(mac, "x")
 
 
 @pytest.mark.parametrize("mac", [b"", b"\x00", b"\xff", b"\x03o d", b"\x02\xff\xfe" + bytes(32)])
-def test_what_is_no_fingerprint_is_refused(mac: bytes) -> None:
+def test_a_malformed_mac_is_rejected(mac: bytes) -> None:
     with pytest.raises(UndecryptableError):
         Keyring.parse(f"old:{KEY}").verify_mac(mac, "x")
 
 
-def test_a_cut_fingerprint_does_not_verify() -> None:
+def test_a_truncated_mac_does_not_verify() -> None:
     keyring = Keyring.parse(f"old:{KEY}")
     mac = keyring.compute_mac("x")
     for end in range(4, len(mac)):
@@ -138,7 +138,7 @@ def test_a_cut_fingerprint_does_not_verify() -> None:
 
 
 @pytest.mark.parametrize("lengths", [(1, 32), (32, 1), (32, 32)])
-def test_the_head_alone_is_enough_to_wrap_anew(lengths: tuple[int, int]) -> None:
+def test_rewrapping_needs_only_the_blob_header(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
     sealed = Keyring.parse(f"{old}:{KEY}").seal_with_context(b"x" * 100, context=("a",))
     assert sealing.MAX_BLOB_HEADER_BYTES == 98, "as in keys.sql"

@@ -1,4 +1,4 @@
-"""What AWS KMS refuses becomes a line that says what to do."""
+"""The KMS client's requests, and how it turns AWS errors into messages with advice."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def answers(client: Any) -> Iterator[Stubber]:
         stubber.assert_no_pending_responses()
 
 
-def test_it_asks_for_the_named_key_and_purpose_alone(client: Any, answers: Stubber) -> None:
+def test_requests_carry_the_key_id_and_the_encryption_context(
+    client: Any, answers: Stubber
+) -> None:
     made = {"Plaintext": bytes(32), "KeyId": ARN}
     asked = {"KeyId": ALIAS, "EncryptionContext": CONTEXT}
     answers.add_response(
@@ -51,7 +53,7 @@ def test_it_asks_for_the_named_key_and_purpose_alone(client: Any, answers: Stubb
     assert "\\x00" not in repr(found)
 
 
-def test_an_arn_brings_its_region(client: Any, answers: Stubber) -> None:
+def test_the_region_is_taken_from_a_key_arn(client: Any, answers: Stubber) -> None:
     regions = []
 
     def make_client(region: str | None) -> Any:
@@ -77,7 +79,7 @@ def test_an_arn_brings_its_region(client: Any, answers: Stubber) -> None:
         ("NotFoundException", "no such key in this account and region"),
     ],
 )
-def test_what_it_refuses_of_a_key_says_what_to_do(
+def test_a_key_error_raises_kms_refused_with_advice(
     client: Any, answers: Stubber, code: str, mend: str
 ) -> None:
     answers.add_client_error("decrypt", code, "User arn:aws:iam::1:user/x may not")
@@ -96,7 +98,7 @@ def test_what_it_refuses_of_a_key_says_what_to_do(
         ("UnrecognizedClientException", "correct the credentials"),
     ],
 )
-def test_what_is_no_fault_of_a_key_is_waited_for(
+def test_a_service_or_credentials_error_raises_kms_unavailable(
     client: Any, answers: Stubber, code: str, mend: str
 ) -> None:
     answers.add_client_error("generate_data_key", code)
@@ -105,7 +107,7 @@ def test_what_is_no_fault_of_a_key_is_waited_for(
 
 
 @pytest.mark.parametrize("fault", [ConnectTimeoutError, ReadTimeoutError])
-def test_a_timeout_is_waited_for(client: Any, fault: type[Exception]) -> None:
+def test_a_timeout_raises_kms_unavailable(client: Any, fault: type[Exception]) -> None:
     def fail(**_: object) -> None:
         raise fault(endpoint_url="https://kms")  # type: ignore[call-arg]  # botocore's
 
@@ -114,7 +116,7 @@ def test_a_timeout_is_waited_for(client: Any, fault: type[Exception]) -> None:
         KmsClient(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 
-def test_a_missing_region_is_told_as_a_setting() -> None:
+def test_the_error_for_a_missing_region_names_the_variable_to_set() -> None:
     def make_client(_: str | None) -> Any:
         raise NoRegionError
 
@@ -138,10 +140,10 @@ def silent_aws(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("silent_aws")
-def test_credentials_that_do_not_come_hold_nobody_up(
+def test_a_hanging_credentials_request_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As in Kubernetes on AWS, where AWS STS gives them for a token."""
+    """In Kubernetes on AWS, credentials come from AWS STS in exchange for a token."""
     (tmp_path / "token").write_text("token", encoding="utf-8")
     monkeypatch.setenv("AWS_WEB_IDENTITY_TOKEN_FILE", f"{tmp_path}/token")
     monkeypatch.setenv("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/fencepost")
@@ -150,7 +152,9 @@ def test_credentials_that_do_not_come_hold_nobody_up(
 
 
 @pytest.mark.usefixtures("silent_aws")
-def test_a_token_with_a_line_end_is_not_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_session_token_with_a_newline_does_not_leak_into_the_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "s3cret")
     monkeypatch.setenv("AWS_SESSION_TOKEN", "s3cret\ntoken")

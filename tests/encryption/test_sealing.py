@@ -1,4 +1,4 @@
-"""What is sealed opens where it was sealed, and nowhere and in no form else."""
+"""The sealed blob format: a blob unseals only unchanged, and only in its own context."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def open_(
 
 
 @given(data=st.binary(max_size=2000))
-def test_every_payload_opens_to_the_same_bytes(data: bytes) -> None:
+def test_sealing_and_unsealing_round_trips_any_payload(data: bytes) -> None:
     keyring = Keyring.parse(OLD)
     assert open_(keyring, seal(keyring, data)) == data
 
 
-def test_the_same_payload_is_never_sealed_alike(keyring: Keyring) -> None:
+def test_sealing_a_payload_twice_uses_different_nonces(keyring: Keyring) -> None:
     first, second = seal(keyring), seal(keyring)
     head = 6 + len(keyring.key_ids[0])
     assert first[:head] == second[:head]
@@ -58,7 +58,7 @@ def test_the_same_payload_is_never_sealed_alike(keyring: Keyring) -> None:
     assert first[head + 60 : head + 72] != second[head + 60 : head + 72]
 
 
-def test_no_flipped_bit_opens_or_waits_for_a_key(keyring: Keyring) -> None:
+def test_any_flipped_bit_makes_a_blob_undecryptable(keyring: Keyring) -> None:
     blob = seal(keyring)
     for bit in range(len(blob) * 8):
         changed = bytearray(blob)
@@ -67,7 +67,7 @@ def test_no_flipped_bit_opens_or_waits_for_a_key(keyring: Keyring) -> None:
             open_(keyring, bytes(changed))
 
 
-def test_nothing_cut_or_lengthened_opens(keyring: Keyring) -> None:
+def test_a_truncated_or_extended_blob_is_undecryptable(keyring: Keyring) -> None:
     blob = seal(keyring)
     for length in range(len(blob)):
         with pytest.raises(UndecryptableError):
@@ -76,7 +76,7 @@ def test_nothing_cut_or_lengthened_opens(keyring: Keyring) -> None:
         open_(keyring, blob + b"\0")
 
 
-def test_a_payload_opens_for_its_own_event_alone(keyring: Keyring) -> None:
+def test_a_payload_is_bound_to_its_event_id_content_type_and_event_type(keyring: Keyring) -> None:
     blob = seal(keyring)
     with pytest.raises(UndecryptableError):
         open_(keyring, blob, event_id=OTHER_EVENT)
@@ -92,27 +92,27 @@ def test_the_border_between_content_type_and_event_type_cannot_move(keyring: Key
         keyring.unseal_payload(blob, event_id=EVENT, content_type="a/b", event_type="cd")
 
 
-def test_a_wrapped_key_opens_for_its_own_event_alone(keyring: Keyring) -> None:
+def test_rewrapping_with_another_event_id_fails(keyring: Keyring) -> None:
     blob = seal(keyring)
     with pytest.raises(UndecryptableError):
         keyring.rewrap_payload(blob, event_id=OTHER_EVENT)
 
 
-def test_a_missing_key_is_waited_for(keyring: Keyring) -> None:
+def test_a_missing_key_raises_key_unavailable(keyring: Keyring) -> None:
     blob = seal(Keyring.parse(NEW))
     with pytest.raises(KeyUnavailableError, match=NEW.partition(":")[0]):
         open_(keyring, blob)
     assert open_(Keyring.parse(f"{OLD},{NEW}"), blob) == b'{"a":1}'
 
 
-def test_another_key_with_the_same_id_is_waited_for() -> None:
+def test_a_different_key_under_the_blobs_key_id_raises_key_unavailable() -> None:
     key_id = OLD.partition(":")[0]
     namesake = Keyring.parse(f"{key_id}:{NEW.partition(':')[2]}")
     with pytest.raises(KeyUnavailableError, match="another key"):
         open_(namesake, seal(Keyring.parse(OLD)))
 
 
-def test_a_newer_form_waits_for_a_worker_that_reads_it(keyring: Keyring) -> None:
+def test_a_newer_blob_version_raises_key_unavailable(keyring: Keyring) -> None:
     blob = seal(keyring)
     end = 6 + blob[5]
     newer = b"\x03" + zlib.crc32(b"\x03" + blob[5:end]).to_bytes(4, "big") + blob[5:]
@@ -131,7 +131,7 @@ def test_rewrapping_leaves_nonce_and_data_as_they_are() -> None:
     assert open_(Keyring.parse(NEW), rewrapped) == b'{"a":1}'
 
 
-def test_a_secret_opens_in_its_own_context_alone(keyring: Keyring) -> None:
+def test_a_secret_unseals_only_in_its_own_context(keyring: Keyring) -> None:
     blob = keyring.seal_with_context(b"https://example.com/t0ken", context=("endpoint", "1"))
     assert (
         keyring.unseal_with_context(blob, context=("endpoint", "1")) == b"https://example.com/t0ken"
@@ -141,7 +141,7 @@ def test_a_secret_opens_in_its_own_context_alone(keyring: Keyring) -> None:
             keyring.unseal_with_context(blob, context=context)
 
 
-def test_a_secret_is_no_payload(keyring: Keyring) -> None:
+def test_a_sealed_secret_cannot_be_unsealed_as_a_payload(keyring: Keyring) -> None:
     with pytest.raises(UndecryptableError):
         open_(
             keyring,
@@ -151,8 +151,8 @@ def test_a_secret_is_no_payload(keyring: Keyring) -> None:
         )
 
 
-def test_the_form_is_the_documented_one() -> None:
-    """Opens by hand, from the module's docstring, what ``seal`` made."""
+def test_the_blob_layout_matches_its_documentation() -> None:
+    """Decrypts a blob step by step, following the docstring of ``sealing``."""
     key = bytes(range(32))
     place, aad = sealing.join_length_prefixed("place"), sealing.join_length_prefixed("aad")
     blob = sealing.seal_blob(b"data", key=key, key_id="k1", place=place, aad=aad)
@@ -170,7 +170,9 @@ def test_the_form_is_the_documented_one() -> None:
 
 
 @given(left=st.lists(st.binary(max_size=9)), right=st.lists(st.binary(max_size=9)))
-def test_different_parts_never_bind_alike(left: list[bytes], right: list[bytes]) -> None:
+def test_length_prefixed_joins_of_different_parts_never_collide(
+    left: list[bytes], right: list[bytes]
+) -> None:
     assert (sealing.join_length_prefixed(*left) == sealing.join_length_prefixed(*right)) == (
         left == right
     )

@@ -1,4 +1,4 @@
-"""Typing what an error says makes the error go away."""
+"""Following the advice in an error about settings fixes that error."""
 
 import re
 import shlex
@@ -27,7 +27,7 @@ def exported(message):
 @pytest.mark.parametrize(
     "origin", ["http://localhost", "https://shop.localhost", "https://[::1]", "http://10.1.2.3"]
 )
-def test_a_private_endpoint_is_allowed_in_one_step_and_others_stay_allowed(origin, tenant):
+def test_advised_export_allows_a_private_endpoint_and_keeps_other_networks(origin, tenant):
     environ = {
         "FENCEPOST_ALLOW_HTTP": "0",
         "FENCEPOST_ALLOW_NETWORKS": "192.168.0.0/24",
@@ -45,7 +45,7 @@ def test_a_private_endpoint_is_allowed_in_one_step_and_others_stay_allowed(origi
     check_url("https://192.168.0.9/", rules)
 
 
-def test_nobody_is_advised_to_open_the_dashboard_to_endpoints():
+def test_no_export_is_advised_for_a_url_on_the_dashboards_own_port():
     rules = Settings.load({"FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8"}).endpoint_url_rules
     assert "export" not in refusal_of(check_url, "http://127.0.0.1:8080/", rules)
 
@@ -67,7 +67,9 @@ def find_database(environ):
 
 
 @pytest.mark.parametrize("find", [find_keys, find_database])
-def test_a_program_in_another_directory_is_led_to_that_of_up(find, project, monkeypatch):
+def test_advised_export_finds_the_embedded_installation_from_another_directory(
+    find, project, monkeypatch
+):
     for directory in (project / "src/shop", project.parent):
         monkeypatch.chdir(directory)
         message = refusal_of(find, {})
@@ -76,7 +78,7 @@ def test_a_program_in_another_directory_is_led_to_that_of_up(find, project, monk
         find(exported(message.replace("DIRECTORY", shlex.quote(str(project)))))
 
 
-def test_a_producer_that_was_given_the_embedded_url_is_led_to_the_keys(project, monkeypatch):
+def test_a_producer_with_a_url_but_no_keys_is_advised_to_unset_the_url(project, monkeypatch):
     monkeypatch.chdir(project)
     message = refusal_of(find_keys, {"FENCEPOST_DATABASE_URL": "postgresql:///fencepost"})
     assert "unset FENCEPOST_DATABASE_URL" in message

@@ -1,4 +1,4 @@
-"""Where the library departs from CEL's specification, an expression is right or says why not.
+"""Where the CEL library departs from the specification, results are corrected or rejected.
 
 ``scripts/cel_conformance.py`` runs the specification's own cases.
 """
@@ -71,11 +71,11 @@ def run(sandbox):
         ("type(payload.wei) == int && payload.name > 'A' && payload.coupon == null", True),
     ],
 )  # fmt: skip
-def test_a_value_is_right(run, text, value):
+def test_an_expression_evaluates_to_the_expected_value(run, text, value):
     assert repr(json.loads(run("transform", f"[{text}]").data)) == repr([value])
 
 
-def test_a_whole_payload_keeps_its_integers(run):
+def test_transforming_a_whole_payload_preserves_big_integers(run):
     assert json.loads(run("transform", "payload").data) == PAYLOAD
 
 
@@ -115,14 +115,14 @@ def test_a_whole_payload_keeps_its_integers(run):
         ("sum(payload.amounts)", "sum() cannot take"),
     ],
 )  # fmt: skip
-def test_what_has_no_right_value_fails_with_advice(run, text, message):
+def test_an_evaluation_error_gives_advice_and_no_payload_values(run, text, message):
     result = run("transform", f"[{text}]")
     assert isinstance(result, EvaluationFailed)
     assert message in result.message
     assert not any(value in result.message for value in ("SECRET", "4111", str(WEI)))
 
 
-def test_the_advice_for_null_works(run):
+def test_the_advised_null_check_avoids_the_error(run):
     text = "!(has(payload.coupon) && payload.coupon != null && payload.coupon.code == 'X')"
     assert run("filter", text) == FilterMatched()
 
@@ -168,14 +168,14 @@ def test_the_advice_for_null_works(run):
         (".payload.a", "not supported"),
     ],
 )
-def test_what_can_never_work_is_refused_on_saving(text, message):
+def test_a_filter_that_can_never_work_is_rejected_on_saving(text, message):
     with pytest.raises(InvalidInputError) as refused:
         parse_expression("filter", text)
     assert message in str(refused.value)
 
 
 @pytest.mark.parametrize("text", ["{1: payload.a}", "[payload.a, 1.0 / 0.0]", "size(payload)"])
-def test_a_body_that_can_never_be_made_is_refused_on_saving(text):
+def test_a_transform_that_can_never_give_a_body_is_rejected_on_saving(text):
     with pytest.raises(InvalidInputError):
         parse_expression("transform", text)
 

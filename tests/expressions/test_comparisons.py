@@ -70,7 +70,7 @@ def test_every_comparison_agrees_with_the_evaluator(sandbox):
 
 @settings(max_examples=50)
 @given(st.lists(conditions, min_size=1, max_size=3), st.lists(payloads, min_size=10, max_size=20))
-def test_conditions_together_agree_with_the_evaluator(sandbox, parts, bodies):
+def test_conjunctions_agree_with_the_evaluator(sandbox, parts, bodies):
     jobs = [job(" && ".join(parts), json.dumps(body).encode()) for body in bodies]
     assert disagreements(sandbox, jobs) == []
 
@@ -97,12 +97,12 @@ def test_the_first_false_condition_is_named_as_it_was_written():
         "[" * 5,
     ],
 )
-def test_anything_else_is_left_to_the_evaluator(text):
+def test_a_filter_that_is_no_simple_comparison_is_left_to_the_evaluator(text):
     assert evaluate_simple_filter(job(text, b'{"a": 1}')) is None
 
 
 @pytest.mark.parametrize(
     "payload", [b"", b"\xff", b'{"a": 1', b'{"a": %s1%s}' % (b"[" * 4000, b"]" * 4000)], ids=len
 )
-def test_a_payload_that_is_hard_to_read_is_left_to_the_evaluator(payload):
+def test_a_malformed_or_deeply_nested_payload_is_left_to_the_evaluator(payload):
     assert evaluate_simple_filter(job("payload.a == 2", payload)) is None

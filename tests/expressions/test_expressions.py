@@ -140,7 +140,7 @@ def test_a_transformation_gives_json_or_text(run, text, content_type, data):
         ("transform", "lists.range(200000).map(n, payload.card).join()", ""),
     ],
 )
-def test_a_failure_names_the_fix_and_nothing_of_the_payload(run, purpose, text, message):
+def test_an_error_message_has_the_cause_but_no_payload_values(run, purpose, text, message):
     result = run(purpose, text)
     assert isinstance(result, EvaluationFailed)
     assert message in result.message
@@ -175,7 +175,7 @@ def test_a_wrong_expression_is_refused_when_saved(purpose, text, message):
     assert message in str(caught.value)
 
 
-def test_saving_tidies_what_forms_and_editors_add():
+def test_saving_normalises_whitespace_line_endings_and_template_names():
     assert parse_expression("filter", " true &&\r\n\ttrue\r\n") == "true &&\n\ttrue"
     assert parse_expression("filter", " ") is None
     assert parse_expression("transform", "Slack") == "slack"
@@ -183,7 +183,7 @@ def test_saving_tidies_what_forms_and_editors_add():
 
 
 @pytest.mark.linux  # elsewhere, nothing limits its ten gigabytes
-def test_an_expression_that_takes_too_much_fails_alone(sandbox):
+def test_an_expression_over_a_limit_does_not_fail_the_rest_of_its_batch(sandbox):
     huge = "payload.s.replace('x', payload.s) == ''"  # ten gigabytes
     wide = "payload.s.replace('x', '12345678901')"
     event = subject(NUMBERS | {"s": "x" * 100_000})
@@ -237,7 +237,7 @@ def test_large_payloads_go_in_several_messages(sandbox):
 
 
 @pytest.mark.slow
-def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatch):
+def test_the_evaluator_process_inherits_no_keys_and_is_replaced_when_killed(monkeypatch):
     monkeypatch.setenv("FENCEPOST_KEYS", "key1:SECRET")
     job = EvaluationJob("filter", "true", subject())
     with closing(Sandbox()) as sandbox:
@@ -252,7 +252,7 @@ def test_a_process_that_was_killed_is_replaced_and_never_had_our_keys(monkeypatc
 
 
 @pytest.mark.slow
-def test_a_fork_that_is_killed_from_outside_fails_no_expression():
+def test_a_job_is_postponed_when_its_fork_is_killed_from_outside():
     job = EvaluationJob("filter", SLOW, subject(NUMBERS))
     with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:
         sandbox.run_jobs([job._replace(text="true")])
@@ -265,7 +265,7 @@ def test_a_fork_that_is_killed_from_outside_fails_no_expression():
         assert sandbox.run_jobs([job._replace(text="true")]) == [FilterMatched()]
 
 
-def test_without_its_process_nothing_fails_for_good(monkeypatch):
+def test_jobs_are_postponed_when_the_evaluator_cannot_start(monkeypatch):
     monkeypatch.setattr(child_processes, "_find_python", lambda: shutil.which("false"))
     with closing(Sandbox()) as sandbox:
         assert {

@@ -1,4 +1,4 @@
-"""Whose expression is evaluated next, with processor times that the test decides."""
+"""Scheduling expressions fairly in the quick and slow lanes, with simulated CPU times."""
 
 import threading
 from collections import Counter
@@ -74,7 +74,7 @@ def drain(lanes, *, is_slow):
 
 
 @pytest.mark.parametrize("seconds", [LIGHT, MEDIUM, HEAVY, ENDLESS])
-def test_a_light_expression_waits_for_no_backlog(lanes, meters, seconds):
+def test_a_light_expression_does_not_wait_behind_other_owners_backlogs(lanes, meters, seconds):
     lanes.submit(QueuedJob(job(f"t{n}", seconds)) for n in range(12) for _ in range(2000))
     for _ in range(30):
         lanes.run_next_time_slice(is_slow=False)
@@ -86,7 +86,7 @@ def test_a_light_expression_waits_for_no_backlog(lanes, meters, seconds):
         assert meters[False].spent - before < 2 * QUICK_JOB_MAX_SECONDS
 
 
-def test_an_owner_s_new_expressions_are_stopped_in_the_quick_lane_only_once(lanes, meters):
+def test_one_overrun_moves_an_owners_new_expressions_to_the_slow_lane(lanes, meters):
     tasks = [QueuedJob(job("a", HEAVY, n)) for n in range(100)]
     lanes.submit(tasks)
     drain(lanes, is_slow=False)
@@ -132,7 +132,7 @@ def test_the_slow_lane_is_shared_by_processor_time(lanes):
 
 
 @pytest.mark.parametrize("seconds", [MEDIUM, HEAVY, ENDLESS])
-def test_the_fan_out_spends_little_on_heavy_filters_and_still_gets_the_light(
+def test_fan_out_limits_time_on_heavy_filters_and_evaluates_all_light_filters(
     lanes, meters, seconds
 ):
     jobs = [job(f"t{n}", seconds) for n in range(12) for _ in range(50)] + [job("b", LIGHT)] * 500
@@ -148,7 +148,7 @@ def test_the_fan_out_spends_little_on_heavy_filters_and_still_gets_the_light(
     assert meters[True].spent == 0
 
 
-def test_a_request_of_the_dashboard_does_not_wait_for_another_s_slow_expression(lanes, meters):
+def test_a_caller_does_not_wait_for_another_owners_slow_expression(lanes, meters):
     meters[True].is_open.clear()
     results = []
     threads = [

@@ -120,7 +120,7 @@ def replay(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tenant", "owner"), [(None, None), ("acme", "acme"), ("acme", "*")])
-def test_a_filter_decides_who_gets_a_delivery(db, add, send, work, tenant, owner):
+def test_a_filter_decides_which_events_get_a_delivery(db, add, send, work, tenant, owner):
     filtered, plain = add(name="large", filter=LARGE, tenant=owner), add(tenant=owner)
     add(tenant="globex", filter="false")
     large = send({"total": 101}, tenant=tenant)
@@ -160,7 +160,7 @@ def test_payloads_are_opened_only_where_a_filter_reads_them(add, send, worker, m
 
     monkeypatch.setattr(Keyring, "unseal_payload", open_payload)
     worker.steps["fanout"]()
-    assert opened == [events[2], events[0]], "for its filters, and to be sent"
+    assert opened == [events[2], events[0]], "unsealed once for filters, and once for sending"
 
 
 def test_without_expressions_no_process_is_started(add, send, work, monkeypatch):
@@ -207,9 +207,7 @@ def test_a_delivery_that_the_fan_out_did_not_filter_is_discarded_unsent(db, add,
     check(db)
 
 
-def test_a_filter_holds_back_neither_a_retry_nor_an_event_for_this_subscription(
-    db, add, send, work
-):
+def test_a_filter_does_not_apply_to_retries_or_directly_addressed_events(db, add, send, work):
     id_ = add()
     send({})
     work(503)
@@ -243,8 +241,8 @@ def states(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("field", ["filter", "transform"])
-def test_others_are_served_while_no_slow_expression_ever_ends(db, add, send, work, worker, field):
-    """The slow lane gets no step until the others have their requests."""
+def test_slow_expressions_do_not_delay_other_tenants_deliveries(db, add, send, work, worker, field):
+    """The slow lane does not run until the other tenants' requests have been sent."""
     for n in range(12):
         add(tenant=f"slow{n}", **{field: ENDLESS})
         send(list(range(1000)), tenant=f"slow{n}")
@@ -281,7 +279,9 @@ def test_a_delivery_that_waits_for_its_expression_is_released(db, add, send, wor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["transform", "removal", "none"])
-def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, worker, clock, change):
+def test_a_subscription_change_applies_to_a_delivery_awaiting_its_transform(
+    db, add, send, work, worker, clock, change
+):
     add(transform="[1]"), send({})
     take(worker, "fanout", "claim")
     clock.now += 2
@@ -299,7 +299,7 @@ def test_what_changed_while_a_delivery_waited_is_obeyed(db, add, send, work, wor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("later", ["[payload.id]", None])
-def test_retries_send_the_same_bytes_and_a_replay_starts_afresh(
+def test_a_retry_reuses_the_transformed_body_and_a_replay_rebuilds_it(
     db, add, send, work, keyring, later
 ):
     add(transform='"Paid: " + payload.id')
@@ -329,7 +329,7 @@ def test_a_transformation_that_is_added_leaves_retries_as_they_were(db, add, sen
 
 
 @pytest.mark.slow
-def test_what_a_filter_leaves_out_of_a_backfill_is_no_failure(db, add, send, work):
+def test_events_filtered_out_of_a_backfill_do_not_count_as_failures(db, add, send, work):
     for number in range(100):
         send({"total": 1 if number % 10 else 500})
     work()
@@ -395,7 +395,7 @@ def test_a_body_is_sealed_rotated_and_erased_with_its_payload(
     assert bodies.read_transformed_body(db, keyring, request.lease.delivery_id) is None
 
 
-def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db, send, keyring):
+def test_a_trial_run_samples_only_events_of_the_given_tenant_and_types(db, send, keyring):
     for payload in ({"total": 1}, {}, {"total": 500}, {"total": 500, "id": "in_1"}):
         send(payload, tenant="acme")
     send({}, tenant="globex"), send({}), send({}, "order.placed", tenant="acme")
@@ -414,19 +414,19 @@ def test_expressions_are_tried_on_the_events_that_the_subscription_would_get(db,
     ]  # fmt: skip
 
 
-def test_a_trial_ends_when_its_time_is_spent(db, send, keyring, monkeypatch):
+def test_a_trial_run_stops_at_its_timeout(db, send, keyring, monkeypatch):
     monkeypatch.setattr(bodies, "TRIAL_RUN_TIMEOUT_SECONDS", 0)
     send({}), send({})
     trials = try_expressions(db, keyring, "true", None)
     assert [trial.outcome for trial in trials] == ["sent", "not_tried"]
 
 
-def test_a_subscription_that_was_transformed_keeps_its_bodies(superuser):
+def test_keeps_bodies_stays_set_after_the_transform_is_removed(superuser):
     make_subscription(superuser, transform="slack")
     edit(superuser, transform=None)
     assert superuser.execute("SELECT keeps_bodies FROM webhook_subscriptions").fetchone() == (True,)
 
 
-def test_other_subscriptions_still_need_a_positive_limit(superuser):
+def test_max_in_flight_of_zero_violates_a_check_constraint(superuser):
     with pytest.raises(psycopg.errors.CheckViolation):
         make_subscription(superuser, max_in_flight=0)

@@ -1,1 +1,1 @@
-"""Faults put into a copy of the code, one at a time: a test must notice each."""
+"""Mutation testing: each mutant is one bug in a copy of the code, which a test must catch."""

@@ -1,4 +1,4 @@
-"""Guards left out: of statements, of the table of moves, and of the database itself."""
+"""Mutants that each remove an SQL guard, a state transition, a CHECK or a trigger."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _RELAY: Final = (
     "tests/relay/test_finished_rows.py",
     "tests/relay/test_shared_ids.py",
 )
-_NOTICE: Final = {
+_TESTS_BY_SQL_FILE: Final = {
     "deferrals.sql": ("tests/worker/outages/test_held_deliveries.py",),
     "leases.sql": (
         LEASES,
@@ -71,12 +71,12 @@ def of_statements(root: Path) -> Iterator[Mutant]:
                     why if seen[why] == 1 else f"{why} ({seen[why]})",
                     str(path.relative_to(root)),
                     "".join(lines[:number] + lines[number + 1 :]),
-                    _NOTICE[path.name],
+                    _TESTS_BY_SQL_FILE[path.name],
                 )
 
 
 def of_moves(root: Path) -> Iterator[Mutant]:
-    """Take each move out of the table."""
+    """Remove each transition from the table of delivery states."""
     file = "fencepost/deliveries/states.py"
     text = (root / file).read_text(encoding="utf-8")
     for found in _MOVE.finditer(text):
@@ -89,8 +89,8 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
     """Drop each CHECK and each trigger, or each of its clauses, also those in its function.
 
     Args:
-        conn: of a migrated database.
-        head: its revision, which one more follows.
+        conn: a connection to a migrated database.
+        head: its revision. Each mutant is a migration that follows it.
     """
     checks = conn.execute(
         "SELECT conrelid::regclass::text, conname, pg_get_expr(conbin, conrelid) FROM pg_constraint"
@@ -101,7 +101,9 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
         for clause, rest in without_each(condition):
             statement = drop + (f", ADD CONSTRAINT {name} CHECK ({rest}) NOT VALID" if rest else "")
             what = f"{table}, {name}: without {clause}"
-            yield _migration(conn, what, statement, head, _CHECKS, _USES.get(table, PATHS))
+            yield _migration(
+                conn, what, statement, head, _CHECKS, _TESTS_BY_TABLE.get(table, PATHS)
+            )
     triggers = conn.execute(
         "SELECT tgrelid::regclass::text, tgname, pg_get_triggerdef(oid) FROM pg_trigger"
         " WHERE NOT tgisinternal ORDER BY 1, 2"
@@ -117,7 +119,7 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
                     f" ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}"
                 )
             what = f"{table}, {name}: without {clause or 'it'}"
-            yield _migration(conn, what, statement, head, *_WATCHES.get(name, _GUARDS))
+            yield _migration(conn, what, statement, head, *_TESTS_BY_TRIGGER.get(name, _GUARDS))
     functions = conn.execute(
         "SELECT proname, pg_get_functiondef(oid) FROM pg_proc"
         " WHERE proname ~ '^webhook_is_illegal_' ORDER BY 1"
@@ -131,12 +133,12 @@ def of_database(conn: Connection[Any], head: str) -> Iterator[Mutant]:
 
 
 _CHECKS: Final = "tests/migrations/test_constraints.py"
-_USES: Final = {
+_TESTS_BY_TABLE: Final = {
     "webhook_discards": "tests/deliveries/bulk/test_discards.py",
     "webhook_replays": "tests/deliveries/bulk/test_replay_step.py",
     "webhook_users": "tests/dashboard/access/test_single_sign_on.py",
 }
-"""Who notices when what is legal is refused: a CHECK that lacks one of its alternatives."""
+"""Tests that write valid rows, and so fail when a CHECK loses one of its alternatives."""
 _GUARDS: Final = ("tests/migrations/test_guards.py",)
 _TENANTS: Final = (
     "tests/dashboard/access/test_bound_access.py",
@@ -146,7 +148,7 @@ _TENANTS: Final = (
     "tests/dashboard/access/test_foreign_ids.py",
 )
 _CONDITIONS: Final = ("tests/migrations/test_trigger_conditions.py",)
-_WATCHES: Final = {
+_TESTS_BY_TRIGGER: Final = {
     "webhook_discards_rule": _CONDITIONS,
     "webhook_incidents_end": _CONDITIONS,
     "webhook_subscriptions_cause": _CONDITIONS,
@@ -186,7 +188,7 @@ _WATCHES: Final = {
 
 
 def without_each(condition: str) -> Iterator[tuple[str, str]]:
-    """Give each clause of a condition, and what is left of it without that one; '' for nothing."""
+    """Yield each clause of a condition with the rest of the condition, which may be empty."""
     inner = _unwrapped(" ".join(condition.split()))
     for word in (" OR ", " AND "):
         clauses = _split(inner, word)
@@ -198,7 +200,7 @@ def without_each(condition: str) -> Iterator[tuple[str, str]]:
 
 
 def _unwrapped(text: str) -> str:
-    """Take off the parentheses around all of it."""
+    """Strip parentheses that enclose the whole text."""
     while text.startswith("(") and _end(text) == len(text) - 1:
         text = text[1:-1]
     return text
@@ -215,7 +217,7 @@ def _end(text: str) -> int:
 
 
 def _split(text: str, word: str) -> list[str]:
-    """Divide at a word that stands in no parentheses; no name or string of ours has any."""
+    """Split at ``word`` outside parentheses. Assumes that no name or string has parentheses."""
     parts, depth, start = [], 0, 0
     for place, letter in enumerate(text):
         depth += (letter == "(") - (letter == ")")
@@ -227,7 +229,7 @@ def _split(text: str, word: str) -> list[str]:
 
 def _migration(conn: Connection[Any], name: str, statement: str, head: str, *tests: str) -> Mutant:
     with conn.transaction(force_rollback=True):
-        conn.execute(statement.encode())  # one that cannot be applied would count as killed
+        conn.execute(statement.encode())  # a mutant that cannot be applied would count as killed
     text = (
         f"from alembic import op\n\nrevision = '9999'\ndown_revision = {head!r}\n\n\n"
         "def upgrade() -> None:\n"

@@ -1,4 +1,4 @@
-"""What a mutant is."""
+"""The ``Mutant`` record, and the test files that many mutants name."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class Mutant:
     """One file with one fault in it.
 
     Attributes:
-        name: what is wrong in it; unique, and the same as long as the fault is.
-        file: from the top of the tree.
-        text: all of the file; it may be a new one.
-        tests: those that should notice, the first of them first.
+        name: describes the fault. It is unique, and stable between runs.
+        file: the path from the repository's root.
+        text: the whole mutated file, which may be a new file.
+        tests: the test files that should catch the fault, likeliest first.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""A copy of the code in which mutants live: nothing that is worked on is ever touched."""
+"""Runs mutants in a copy of the repository, so that the working tree is never changed."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from typing import Final
 
 from mutants.mutant import Mutant
 
-_LONGEST: Final = 600.0
-"""Seconds for the tests of a mutant: one that hangs is as good as noticed."""
+_TIMEOUT_SECONDS: Final = 600.0
+"""The timeout of a test run, in seconds. A mutant that makes its tests hang counts as killed."""
 
 _SCHEMA_SOURCES: Final = (
     "migrations/",
@@ -30,16 +30,16 @@ _SCHEMA_SOURCES: Final = (
 _PLUGINS: Final = ("-pno:cacheprovider", "-pxdist", "-phypothesispytest", "-pmutants.order")
 
 FAILED: Final = re.compile(r"^(?:FAILED|ERROR) (\S+?(?:\[.*?\])?)(?= - |$)", re.MULTILINE)
-"""What stands in brackets may have spaces in it."""
+"""Matches a failed test's id, whose parameters may contain spaces."""
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
-    """What tests said of a mutant.
+class MutantResult:
+    """The result of running a mutant's tests.
 
     Attributes:
-        killer: the test that failed; None: none did.
-        seconds: how long it took.
+        killer: the test that failed, or None if the mutant survived.
+        seconds: how long the tests ran.
     """
 
     killer: str | None
@@ -47,11 +47,11 @@ class Told:
 
 
 class Tree:
-    """A copy of all that Git would commit, with an environment whose Fencepost it is.
+    """A copy of the files that Git does not ignore, with a virtual environment that imports it.
 
     Args:
-        root: what to copy.
-        folder: where to; what is there goes.
+        root: the repository to copy.
+        folder: the destination, which is deleted first.
         cluster: a data folder with the unmutated schema, which each run copies.
     """
 
@@ -69,13 +69,13 @@ class Tree:
         place = folder / ".venv"
         venv.create(place, symlinks=True)
         packages = Path(sysconfig.get_path("purelib", vars={"base": str(place)}))
-        # The copy comes first; what else is installed is that of the environment we run in.
+        # The copy is first on the path. Other packages come from the current environment.
         others = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})"
         (packages / "copy.pth").write_text(f"{folder}\n{others}\n", encoding="utf-8")
         self._python = place / "bin/python"
         self._cluster = cluster
 
-    def try_out(self, mutant: Mutant, hint: str) -> Told:
+    def try_out(self, mutant: Mutant, hint: str) -> MutantResult:
         """Run the mutant's test files until one fails, first the tests that resemble ``hint``."""
         began = time.monotonic()
         path = self.folder / mutant.file
@@ -89,13 +89,13 @@ class Tree:
                     break
         finally:
             self._write(path, was)
-        return Told(killer, time.monotonic() - began)
+        return MutantResult(killer, time.monotonic() - began)
 
     def run(self, tests: str, *more: str, is_fresh: bool = False) -> str | None:
         """Return the first test that fails. ``is_fresh`` builds the database from nothing."""
         environ = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": "tests"}
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
-        # A pytest that starts closes the usual root to the PostgreSQL of any other.
+        # pytest makes its temporary root private, which would lock out other runs' PostgreSQL.
         environ["PYTEST_DEBUG_TEMPROOT"] = tempfile.mkdtemp(dir=self._cluster.parent)
         if not is_fresh:
             environ["TEST_CLUSTER"] = str(self._cluster)
@@ -105,7 +105,7 @@ class Tree:
             env=environ, start_new_session=True,
         )  # fmt: skip
         try:
-            output, _ = process.communicate(timeout=_LONGEST)
+            output, _ = process.communicate(timeout=_TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
@@ -121,6 +121,6 @@ class Tree:
             path.unlink()
         else:
             path.write_bytes(text)
-        # Python knows compiled files by size and second, which two mutants can share.
+        # Python validates a .pyc by size and mtime in seconds, which two mutants can share.
         for compiled in (path.parent / "__pycache__").glob(f"{path.stem}.*.pyc"):
             compiled.unlink()

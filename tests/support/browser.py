@@ -1,4 +1,4 @@
-"""A real Chromium, and what must not go wrong in its pages."""
+"""Chromium fixtures, and checks of pages for console errors and accessibility violations."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ TELL_VIOLATIONS = (
     "addEventListener('securitypolicyviolation',"
     " (e) => console.error(`policy: ${e.violatedDirective} ${e.blockedURI}`))"
 )
-"""A script for every page: what the policy blocks is said on the console, whatever it is."""
+"""A script for every page, which logs Content Security Policy violations to the console."""
 ELSEWHERE = "fencepost.test"
-"""A name of this machine that is no loopback address to the browser: it trusts those alone."""
+"""A host name mapped to loopback. Unlike localhost, it is not a secure context to the browser."""
 _FIND_CHROMIUM = ROOT / "scripts/chromium.sh"
 SHELL = "chromium-headless-shell"
 """The same engine without a browser's windows and settings. It takes half the processor time."""
@@ -32,7 +32,7 @@ SHELL = "chromium-headless-shell"
 
 @dataclass
 class Watched:
-    """What went wrong in pages while a test used them."""
+    """Collects the errors in pages while a test uses them."""
 
     faults: list[str] = field(default_factory=list)
     allowed: list[str] = field(default_factory=list)
@@ -42,7 +42,7 @@ class Watched:
             self.faults.append(fault)
 
     def watch(self, page: Page, *own: str) -> None:
-        """Note whatever its console says, every error, and every request that is not to ``own``."""
+        """Record console messages, errors, and requests to origins other than ``own``."""
         page.on("pageerror", lambda error: self.note(f"error: {error}"))
         page.on("console", lambda message: self.note(f"{message.type}: {message.text}"))
         page.on("response", self._note_status)
@@ -90,7 +90,7 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
 BETWEEN_REFRESHES = (
     'while (document.querySelector(".htmx-request")) await new Promise((go) => setTimeout(go));'
 )
-"""A script's line before it logs out, which aborts refreshes under way: htmx would log that."""
+"""Waits for refreshes to finish. Logging out would abort them, and htmx would log an error."""
 
 
 def open_menu(page, name):
@@ -103,7 +103,7 @@ def open_menu(page, name):
 
 
 def choose(page, name, value):
-    """Set a filter of the bar."""
+    """Choose a value in a menu of the filter bar."""
     menu = open_menu(page, name)
     if (search := menu.get_by_role("searchbox")).count():
         with page.expect_response(lambda answer: quote_plus(value) in answer.url):
@@ -117,13 +117,13 @@ def log_out(frame) -> None:
         button.evaluate(f"async (button) => {{ {BETWEEN_REFRESHES} button.click(); }}")
 
 
-# axe-core, which finds what people who see, hear or move otherwise would stumble over.
+# Accessibility checks with axe-core
 
 _ALL_RULES: Final = """axe.getRules()
     .filter((rule) => !rule.tags.includes("deprecated"))
     .map((rule) => rule.ruleId)
     .filter((id) => id !== "color-contrast-enhanced")"""
-"""Also those that are off by default, except the contrast of level AAA."""
+"""Includes the rules that are off by default, except contrast at level AAA."""
 
 _CACHE_COLOURS: Final = """() => {
   const { Color } = axe.commons.color;
@@ -160,7 +160,7 @@ _PASSWORDS_WITHOUT_USER: Final = """[...document.querySelectorAll(
 
 
 def violations(page: Page, *, only_colours: bool = False) -> list[str]:
-    """Judge a page as it is now; the policy does not concern what a debugger runs."""
+    """Return a page's accessibility violations. The CSP does not block evaluated scripts."""
     if page.evaluate("typeof axe") == "undefined":
         page.evaluate((files("axe_playwright_python") / "axe.min.js").read_text("utf-8"))
         page.evaluate(_CACHE_COLOURS)
@@ -173,20 +173,20 @@ def violations(page: Page, *, only_colours: bool = False) -> list[str]:
 
 CHECKS: Final = MappingProxyType(
     {
-        1: "no page holds what the policy blocks, asks elsewhere, or says anything on the console",
-        2: "what happens is on the screen within two seconds, without a reload",
-        3: "a refresh moves nothing that somebody is using",
-        4: "a pause stops every request, and its end shows what is true",
-        5: "a server that goes away and comes back loses the page nothing",
+        1: "no page violates the CSP, requests another origin, or logs to the console",
+        2: "a change is on the screen within two seconds, without a reload",
+        3: "a refresh moves nothing that the user is working with",
+        4: "pausing live updates stops all requests, and resuming shows current data",
+        5: "a page misses no update when the server restarts",
         6: "open streams cannot starve the pages",
-        7: "a timeline draws to scale what the API tells",
-        8: "an address is a whole view: for somebody else, for Back and for a reload",
+        7: "a timeline draws the API's durations to scale",
+        8: "a URL restores the whole view: when shared, on Back and on reload",
         9: "paging shows every row once while rows come and go",
-        10: "a replay is of exactly what was counted",
-        11: "nothing gets around the question before a replay",
-        12: "a replay goes on without its page, and ends when it is told to",
-        13: "everything goes with the keyboard alone, and no key surprises",
-        14: "axe-core finds nothing on any page, and nobody is told more than they asked",
-        15: "what is copied is exact, and text is never more than text",
+        10: "a replay covers exactly the deliveries that were counted",
+        11: "the confirmation before a replay cannot be bypassed",
+        12: "a replay continues after its page is closed, and can be cancelled",
+        13: "everything works by keyboard, and no key has an unexpected effect",
+        14: "axe-core finds no violation, and screen readers get no needless announcements",
+        15: "copied values are exact, and text is never interpreted as markup",
     }
 )

@@ -1,4 +1,4 @@
-"""A dashboard in processes of its own, as it is shipped."""
+"""Runs the dashboard as a real server, and has clients for its API, portal and pages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.waiting import eventually
 
 @dataclass
 class Site:
-    """A dashboard that answers, and the database behind it."""
+    """A dashboard that is running, and the database behind it."""
 
     url: str
     records: Records
@@ -73,7 +73,7 @@ def answers(url: str) -> bool:
         return False
 
 
-# A program that uses the API, and insists that no answer is a 500.
+# An API client
 
 Role = Literal["viewer", "operator", "admin"]
 BASE = "/api/v1"
@@ -81,7 +81,7 @@ BASE = "/api/v1"
 
 @dataclass(frozen=True, slots=True)
 class Api:
-    """A client with a token of each role; answers are JSON, and never a 500."""
+    """An API client with a token for each role. Any 5xx other than 503 fails the test."""
 
     client: FlaskClient
     tokens: Mapping[Role, str]
@@ -96,7 +96,7 @@ class Api:
         headers: Mapping[str, str] | None = None,
         **options: Any,
     ) -> TestResponse:
-        """Send a request; with ``status``, insist on it."""
+        """Send a request, and assert the response's ``status`` if one is given."""
         given = dict(headers or {})
         if role is not None:
             given.setdefault("Authorization", f"Bearer {self.tokens[role]}")
@@ -109,24 +109,24 @@ class Api:
         return response
 
     def get(self, path: str, **options: Any) -> Any:
-        """Read; give the document."""
+        """Send a GET and return the JSON response."""
         return self.call("GET", path, **{"status": 200, **options}).json
 
     def post(self, path: str, **options: Any) -> Any:
-        """Act; give the document."""
+        """Send a POST and return the JSON response."""
         return self.call("POST", path, **{"status": 200, **options}).json
 
     def patch(self, path: str, **options: Any) -> Any:
-        """Change; give the document."""
+        """Send a PATCH and return the JSON response."""
         return self.call("PATCH", path, **{"status": 200, **options}).json
 
     def publish(self, event_type: str, body: bytes, **options: Any) -> Any:
-        """Publish one event; give the answer's document."""
+        """Publish one event and return the JSON response."""
         options = {"status": 202, "content_type": "application/json", **options}
         return self.post(f"/events/{event_type}", data=body, **options)
 
     def subscribe(self, **fields: Any) -> Any:
-        """Add a subscription to an endpoint that nobody listens at; give the document."""
+        """Add a subscription whose URL has no receiver, and return the JSON response."""
         fields = {"name": "orders", "url": "http://127.0.0.1:9009/hook", **fields}
         return self.post("/subscriptions", json=fields, status=201)
 
@@ -160,7 +160,7 @@ def portal_client(app: Flask, records: Records, tenant: str = "acme", **terms: A
 
 
 def assert_nothing_internal(page: str, *hidden: str) -> None:
-    """No operators' word is read out or shown outside code, and ``hidden`` is not in the source."""
+    """Assert that no operators' term appears outside code blocks, and no ``hidden`` text."""
     prose = re.sub(r"<pre\b.*?</pre>", " ", page, flags=re.DOTALL)
     labels = re.findall(r'\b(?:title|aria-label|placeholder|alt|data-label)="([^"]*)"', prose)
     text = " ".join([*re.sub(r"<[^>]*>", " ", prose).split(), *labels])
@@ -169,7 +169,7 @@ def assert_nothing_internal(page: str, *hidden: str) -> None:
     assert not found, found
 
 
-# Pages of figures, read for what they say.
+# Reading figures from pages
 
 _TILE = re.compile(
     r'data-testid="tile-([a-z-]+)">.*?<a (?:class="value" )?href="([^"]*)">(.*?)</a>', re.DOTALL
@@ -177,7 +177,7 @@ _TILE = re.compile(
 
 
 def tiles(page: str) -> dict[str, tuple[str, str]]:
-    """Each tile's value and where it leads to."""
+    """Return each tile's value and link, by name."""
     return {
         name: (re.sub(r"<[^>]*>", "", value).split()[0], html.unescape(url))
         for name, url, value in _TILE.findall(page)
@@ -192,7 +192,7 @@ def rows_of(page: str, id_: str) -> list[list[str]]:
 
 
 def matches(client: FlaskClient, url: str) -> str:
-    """How many a list says that it has."""
+    """Return the number of matches that a list page shows."""
     found = re.search(r"([\d,]+) match", client.get(url).text)
     assert found is not None, url
     return found[1]

@@ -1,4 +1,4 @@
-"""Sends events with the settings of ``docs/reference/formats.md``, as a company that switches."""
+"""Imports an endpoint and sends events with the settings of ``docs/reference/formats.md``."""
 
 import re
 import shlex

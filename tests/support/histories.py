@@ -1,4 +1,4 @@
-"""Seeded histories of what people do, played in a ``World``. One that fails is shrunk and told."""
+"""Seeded random histories of user actions, run in a ``World``. A failing history is shrunk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SLOTS = range(len(TENANT_OF_SLOT))
 
 
 class Step(NamedTuple):
-    """An action on the endpoint in a slot. The next follows a hasty one before any job has run."""
+    """An action on the endpoint in a slot. If ``is_hasty``, no job runs before the next step."""
 
     action: str
     slot: int
@@ -34,7 +34,7 @@ class Outcome:
 
     @property
     def pairs(self):
-        """The pairs of actions that have met, in their order, at one endpoint or tenant."""
+        """The ordered pairs of actions that were applied to the same endpoint or tenant."""
         return Counter(
             {
                 (first.action, second.action)
@@ -50,7 +50,7 @@ class Outcome:
 
 
 def draw_history(seed):
-    """Most of a history is about one endpoint, and it leaves some actions out, so others meet."""
+    """Draw steps, mostly for one endpoint. Omitting some actions makes rare pairs likelier."""
     rng = random.Random(seed)
     slots = rng.sample(_SLOTS, rng.choice([1, 2, 3]))
     weights = {
@@ -72,7 +72,7 @@ def play(history, new_world):
             _play(history, world, outcome)
         except UntrueError as error:
             outcome.rule, outcome.error = error.rule, str(error)
-        except Exception as error:  # noqa: BLE001 - part of the story
+        except Exception as error:  # noqa: BLE001 - reported in the outcome
             outcome.rule, outcome.error = type(error).__name__, traceback.format_exc()
     return outcome
 

@@ -208,5 +208,5 @@ class Books:
             "SELECT event_id FROM webhook_deliveries WHERE current_state = 'DLQ'"
         )
         assert [event_id for event_id, count in paid.items() if count > 1] == []
-        assert paid.keys() - ordered == set(), "nobody ordered these"
+        assert paid.keys() - ordered == set(), "these events were paid without a committed order"
         assert ordered - paid.keys() <= {row[0] for row in dead}, "these were never paid"

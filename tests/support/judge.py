@@ -1,4 +1,4 @@
-"""Holds what the product says against the ledger: counts, health, stages, headlines and mail.
+"""Checks what the product reports against the ledger: counts, health, stages, headlines and mail.
 
 Like the ledger, it imports nothing of the product. It reads the API and the pages as people do.
 Where the manual leaves a choice, such as whether one failure is an incident, both answers pass.
@@ -81,7 +81,7 @@ class Judge:
         return min([then, *starts])
 
     def missing(self, endpoint):
-        """All that the endpoint lacks, and can still be sent."""
+        """Return the events that the endpoint lacks and that can still be sent."""
         ledger = self._ledger
         passed = ledger.to_fetch(endpoint, self.trouble_since(endpoint))
         return [*ledger.at(endpoint, "waiting", "held", "dead"), *passed]
@@ -260,7 +260,7 @@ class Judge:
         require(len(cured) <= account["arrived"], "arrived", details)
 
     def _check_rows(self, endpoint, name, url, count, person):
-        """A figure opens exactly its rows."""
+        """Check that a count links to a list of exactly the rows that it counts."""
         require(url, "a figure opens its rows", f"{name} has no link")
         page = person.open(url)
         _, _, path, query, _ = urlsplit(url)
@@ -309,7 +309,7 @@ class Judge:
     # Other pages
 
     def check_banner(self, person, page):
-        """Operators read who holds sending and why, while the hold stands. Customers never do."""
+        """Check that operators see each active hold's author and reason, and customers do not."""
         banners = re.findall(r'data-testid="hold-banner">(.*?)</p>', page, re.DOTALL)
         if person.role == "customer":
             is_told = banners or any(hold.reason in page for hold in self._ledger.holds)
@@ -321,7 +321,7 @@ class Judge:
             require(hold.reason in banner and hold.by in banner, "pages show each hold", banner)
 
     def check_pages(self, endpoint):
-        """The operator's lists open, and the portal's list says what the ledger does."""
+        """Check the operator's lists and the portal's list against the ledger."""
         ledger = self._ledger
         operator = self._screens.person(None)
         self.check_banner(operator, operator.read("/events"))

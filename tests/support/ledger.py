@@ -1,6 +1,6 @@
-"""What was published, what people asked for, and what receivers got.
+"""The simulation's reference model: published events, user actions and received requests.
 
-The simulation holds everything that the product says against this ledger. So it imports nothing of
+The simulation checks all that the product reports against this ledger. So it imports nothing of
 the product and reads none of its tables: its few rules are the manual's promises.
 """
 
@@ -283,7 +283,7 @@ class Ledger:
         return bool(self.holds_on(owed.event)) or (is_untried and self.is_probed(endpoint))
 
     def late(self, endpoint):
-        """The waiting events that are not simply on their first way."""
+        """Return the waiting events that have failed, or were replayed, deferred or delayed."""
         return [
             owed
             for owed in self.at(endpoint, "waiting")
@@ -538,7 +538,7 @@ class Ledger:
         self.stop(endpoint, "paused", "failing")
 
     def check_that_nothing_is_held_up(self):
-        """Workers have done all that they can."""
+        """Check that no due event is left unsent once the workers are idle."""
         for endpoint in self.endpoints:
             due = [] if endpoint.tenant in self.paused_tenants else [*endpoint.tests.values()]
             if self.is_probed(endpoint):

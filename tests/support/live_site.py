@@ -1,4 +1,4 @@
-"""A site on which things really happen: a worker beside it, and a receiver that it sends to."""
+"""A dashboard with a running worker and receiver, for browser tests of live updates."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from support.receiver import Receiver
 from support.waiting import eventually
 
 NOISE = ("ERR_", "Failed to load", "Failed to fetch", "status 50", "warning")
-"""What a browser says of a server that is not there."""
+"""Console messages that a browser logs while the server is down."""
 
 
 @dataclass(frozen=True)
 class LiveSite:
-    """The dashboard, its worker's receiver, and how to make something happen."""
+    """A dashboard and its worker's receiver, with helpers to publish and wait for deliveries."""
 
     site: Site
     receiver: Receiver
@@ -30,14 +30,14 @@ class LiveSite:
         )
 
     def publish(self, name: str, count: int) -> None:
-        """Publish so many events, each in a transaction of its own."""
+        """Publish ``count`` events, each in a transaction of its own."""
         for _ in range(count):
             self.site.records.conn.execute(
                 "SELECT webhook_publish(%s, '{}'::text::bytea)", (f"{name}.happened",)
             )
 
     def wait(self, sub: UUID, state: str, count: int) -> None:
-        """Wait until the worker has brought so many deliveries into that state."""
+        """Wait until ``count`` of the subscription's deliveries are in ``state``."""
         eventually(
             lambda: (
                 self.site.records.value(
@@ -51,7 +51,7 @@ class LiveSite:
         )
 
     def wait_for(self, delivery: UUID, state: str) -> None:
-        """Wait until the worker has brought one delivery into that state."""
+        """Wait until the delivery is in ``state``."""
         query = "SELECT current_state FROM webhook_deliveries WHERE id = %s"
         eventually(lambda: self.site.records.value(query, delivery) == state)
 
@@ -74,5 +74,5 @@ def watch(page: Page, path: str, region: str = "/_f/") -> None:
 
 
 def is_calm(page: Page) -> None:
-    """Wait until nothing is being asked for."""
+    """Wait until no htmx request is in flight."""
     eventually(lambda: page.evaluate("!document.querySelector('.htmx-request')"))

@@ -1,4 +1,4 @@
-"""``fencepost up`` and its like as real programs."""
+"""Runs long-lived commands such as ``fencepost up`` as subprocesses."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Command:
 
 
 def processes_of(home: Path) -> dict[int, str]:
-    """Find whatever runs with this home, and the servers in it."""
+    """Return the command lines of the processes that use this home folder, by pid."""
     found = {}
     for folder in Path("/proc").glob("[0-9]*"):
         try:

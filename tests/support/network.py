@@ -136,7 +136,7 @@ class Line:
         self._then_cut = False
         self._phrases: list[bytes] = []
         self.severed: list[bytes] = []
-        """The phrases whose answers were lost."""
+        """The phrases of the statements whose results were dropped."""
         threading.Thread(target=self._accept, daemon=True).start()
 
     def lose_the_answer_to(self, phrase: str, *, then_cut: bool = False) -> None:

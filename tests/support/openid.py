@@ -29,7 +29,7 @@ _LOGIN_PAGE = '<title>Provider</title><form method="post"><input name="sub"></fo
 
 
 class Provider:
-    """It is at ``localhost``, which browsers take for another site than ``127.0.0.1``."""
+    """The provider's state. It is at ``localhost``, which is cross-site to ``127.0.0.1``."""
 
     def __init__(self):
         self.url = None

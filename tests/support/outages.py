@@ -1,4 +1,4 @@
-"""Receivers around a ``Simulation`` whose answers a test changes, and what they got."""
+"""Receivers for a ``Simulation``, which record requests and respond as the test chooses."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """What operators, customers, the application and receivers do in a ``World``.
 
-Each action takes the slot of an endpoint and a random generator. It does its thing as a person
+Each action takes the slot of an endpoint and a random generator. It uses the product as a person
 would, writes into the ledger what was asked for, and returns a sentence for the story, or None if
-there was nothing to do. A button's number is held against the ledger before it is pressed.
+there was nothing to do. A button's number is checked against the ledger before it is pressed.
 """
 
 from __future__ import annotations
@@ -555,7 +555,7 @@ class People:
         return [] if incident.settled_at else self.world.judge.missing(endpoint)
 
     def _fresh(self, endpoint):
-        """Count the events that are simply on their first way, which a button need not count."""
+        """Count the waiting events that are not late, which a button's number may leave out."""
         return lambda: len(self.ledger.at(endpoint, "waiting")) - len(self.ledger.late(endpoint))
 
     def _check_that_something_is_offered(self, endpoint, incident, page):
@@ -620,7 +620,7 @@ class People:
 
 
 class _Press:
-    """The press of a button with a number on it, which must ask again rather than do more.
+    """Presses a button that shows a count. If more is affected by then, it must ask again.
 
     Args:
         number_in: reads the number from a page.
@@ -672,7 +672,7 @@ def _number(label):
 
 
 def _check_label(label, endpoint, events, count=None):
-    """A number that a filter may make smaller says so."""
+    """Check a label's count, which must say "up to" if a filter can reduce it."""
     if count is None:
         require(_number(label) == len(events), "a button's number", f"“{label}”, {len(events)}")
     is_exact = not any(endpoint.filters_out(event) for event in events)

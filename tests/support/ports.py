@@ -1,4 +1,4 @@
-"""Ports for servers that must be told theirs before they start."""
+"""Finds free ports for servers that need their port number before they start."""
 
 import itertools
 import os
@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from fencepost.subscriptions.urls import _FORBIDDEN_PORTS
 
-# The system hands out only higher ones, so no other socket gets one before its server starts.
+# Ephemeral ports are above this range, so no other socket takes a port before its server starts.
 # Subscriptions and browsers refuse the ports of well-known services.
 _PORTS = [port for port in range(10_000, 32_000) if port not in _FORBIDDEN_PORTS]
 _numbers = itertools.count(os.getpid() * 997)

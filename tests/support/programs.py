@@ -1,4 +1,4 @@
-"""Real programs: started, spoken to, stopped, killed, and told where to fall."""
+"""Runs workers, receivers and earlier releases as subprocesses, with optional fault injection."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support import receiver
 from support.receiver import Received
 from support.waiting import eventually
 
-# A worker that does something to itself whenever it reaches a named moment.
+# A worker that runs ``action`` each time it reaches the hook ``moment``.
 _WITH_FAULT = """
 import os, signal, sys
 from fencepost.worker import hooks
@@ -41,7 +41,7 @@ STOP = "signal.raise_signal(signal.SIGSTOP)"  # with os.kill, this thread could 
 
 
 def wait_for_workers(db: Connection[Any], count: int) -> None:
-    """Wait until so many have said that they run."""
+    """Wait until exactly ``count`` workers are registered as running."""
 
     def are_there() -> bool:
         row = db.execute("SELECT count(*) FROM webhook_workers WHERE state = 'running'").fetchone()
@@ -51,7 +51,7 @@ def wait_for_workers(db: Connection[Any], count: int) -> None:
 
 
 def is_alive(pid: int) -> bool:
-    """Tell whether a process runs; one that only waits to be reaped does not."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -59,7 +59,7 @@ def is_alive(pid: int) -> bool:
 
 
 class Running:
-    """One process; killed at the end when it is still there, its log shown when a test failed."""
+    """A subprocess that is killed on exit from ``with``. Its log is printed if the test failed."""
 
     def __init__(self, command: Sequence[str], environ: Mapping[str, str], log: Path) -> None:
         self.log = log
@@ -95,7 +95,7 @@ class Running:
 
 
 class Program(Running):
-    """A worker; ``action`` is what it does to itself at ``moment``."""
+    """A worker process. If ``moment`` names a hook, the worker runs ``action`` there."""
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class Program(Running):
         action: str = KILL,
     ) -> None:
         arguments = ["--name", name]
-        if moment is None:  # by the name of its folder, which earlier releases have too
+        if moment is None:  # earlier releases also have the module name "worker"
             command = [sys.executable, "-P", "-m", "worker", *arguments]
         else:
             script = _WITH_FAULT.format(moment=moment, action=action, arguments=arguments)
@@ -125,11 +125,11 @@ class ReceiverProgram(Running):
         self.url = eventually(lambda: self.log.read_text().strip())
 
     def answer(self, script: str) -> None:
-        """Answer in another way from now on."""
+        """Replace the receiver's script of responses."""
         self._tell("script", script.encode())
 
     def release(self) -> None:
-        """Let every held request have its answer."""
+        """Respond to all held requests."""
         self._tell("release")
 
     def _tell(self, what: str, data: bytes = b"") -> None:
@@ -139,7 +139,7 @@ class ReceiverProgram(Running):
 
     @property
     def requests(self) -> list[Received]:
-        """Every request so far, as the receiver wrote it down."""
+        """Every request so far, from the receiver's log."""
         lines = map(json.loads, self._requests.read_bytes().splitlines())
         return [
             Received(
@@ -153,7 +153,7 @@ class ReceiverProgram(Running):
         ]
 
 
-# Programs of earlier releases, as ``tests/releases`` keeps them: a clone may lack the history.
+# Earlier releases, from the archives in ``tests/releases``, since a clone may lack the history.
 
 RELEASES: Final = tuple(
     path.name.removesuffix(".tar.gz")
@@ -169,14 +169,14 @@ def unpacked(release: str) -> Path:
     folder = tempfile.mkdtemp(prefix="fencepost-release-")
     atexit.register(shutil.rmtree, folder)
     with tarfile.open(Path(__file__).parents[1] / "releases" / f"{release}.tar.gz") as archive:
-        # Named to the method it would be refused by the first patch releases of Python 3.11.
+        # Early patch releases of Python 3.11 reject the ``filter`` argument of ``extractall``.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)  # noqa: S202 - it is our own
     return Path(folder)
 
 
 def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
-    """Turn the environment of a program of today into one that runs an earlier release."""
+    """Adapt a program's environment so that it runs an earlier release."""
     known = dict(environ)
     if release < "0.3":  # these refuse to start with a setting that they do not know
         known = {name: value for name, value in known.items() if "_TENANT_" not in name}
@@ -186,18 +186,18 @@ def of_release(release: str, environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def migrate_as(environ: Mapping[str, str], log: Path) -> None:
-    """Let the release that ``environ`` is of make its schema."""
+    """Run ``fencepost migrate`` of the release that ``environ`` selects."""
     command_as(environ, log, "migrate")
 
 
 def command_as(environ: Mapping[str, str], log: Path, *arguments: str) -> None:
-    """Run a command of the release that ``environ`` is of."""
+    """Run a command of the release that ``environ`` selects."""
     with Running([sys.executable, "-P", "-m", "fencepost", *arguments], environ, log) as program:
         assert program.wait() == 0
 
 
 def as_if_upgraded(url: str) -> None:
-    """Undo that a new database compresses, so that the release before may run on it."""
+    """Reset compression as in an upgraded database, so that the previous release can run."""
     with connect(url, role="owner") as conn:
         conn.execute("UPDATE webhook_publish_settings SET compress = NULL")
         conn.execute("UPDATE fencepost_schema_version SET serves_from = DEFAULT")

@@ -106,7 +106,7 @@ class RandomFaults:
                 names = list(self._faults)
                 weights = [weight for weight, _ in self._faults.values()]
                 self.inject(*self._chance.choices(names, weights))
-        except BaseException as error:  # noqa: BLE001 - told by ``end``
+        except BaseException as error:  # noqa: BLE001 - raised by ``end``
             self._failure = error
 
     def inject(self, name: str) -> None:

@@ -177,7 +177,7 @@ class Relaying:
             pass
 
     def tidy(self, relay):
-        """Drain with all that is due only every few seconds."""
+        """Advance the clock and drain, so that the relay's periodic tasks run too."""
         for _ in range(2):
             self.clock.skipped += 31
             self.drain(relay)

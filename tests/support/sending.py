@@ -1,4 +1,4 @@
-"""Subscriptions made as users make them, and a real worker that trusts the test's authority."""
+"""Creates validated subscriptions, and runs a real worker that trusts the test's CA."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A simulation on its own clock: workers taken step by step, receivers, and what goes wrong.
+"""Simulates stepped workers, receivers and faults on a clock that the test controls.
 
-Database, statements and steps are the real ones. What a receiver must never see is looked at as
-each request leaves, everything else by ``Simulation.check``. ``people`` adds operators and
+The database, statements and steps are real. ``Witness`` checks each request as it is sent, and
+``Simulation.check`` checks the other invariants. ``people`` adds operators and
 customers who use the dashboard, and ``judge`` checks what it tells them.
 """
 
@@ -45,8 +45,8 @@ from support.workers import SteppedWorker
 
 Fault = Literal["away", "lost", "crash"]
 FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
-"""What becomes of a step's statement: it does not arrive; its answer is lost; its worker dies right
-after it has committed."""
+"""How a statement fails: it never reaches the database, its result is lost, or its worker dies
+right after the commit."""
 
 STATEMENTS: Final = {
     "heartbeat": "fencepost.worker.heartbeat.renew_leases",
@@ -56,7 +56,7 @@ STATEMENTS: Final = {
     "attempt": "fencepost.worker.start.record_attempt_starts",
     "settle": "fencepost.worker.settle.record_lease_outcomes",
 }
-"""The statements of the steps, where these find them; an attempt is part of the claim's step."""
+"""The function to patch for each statement. ``attempt`` runs within the claim step."""
 
 _DUE_WORK: Final = """
 SELECT 'outbox', count(*) FROM webhook_outboxes HAVING count(*) > 0
@@ -80,7 +80,7 @@ PAYLOAD_SIZES: Final = 30, 5000, 30, 20_000
 
 LEASE: Final = 30.0
 DEADLINES: Final = 15.0, 90.0
-"""Of every other worker: heartbeats carry requests that may take longer than a lease."""
+"""Request deadlines, alternating by worker. The second exceeds a lease, so it needs heartbeats."""
 
 
 class MakeSettings(Protocol):
@@ -88,17 +88,17 @@ class MakeSettings(Protocol):
 
 
 class CrashError(BaseException):
-    """The process is gone: nothing of it handles this."""
+    """Simulates a worker's death. It is a BaseException so that the worker cannot handle it."""
 
 
 class Simulation:
-    """Everything is committed at once, to a database of its own.
+    """Two stepped workers on a database of their own. Every action commits immediately.
 
     Args:
-        url: of the database, empty.
-        settings: makes those of workers.
-        endpoint_keyring: theirs.
-        subscriptions: the options of each that exists from the start.
+        url: the URL of a migrated, empty database.
+        settings: builds the workers' settings.
+        endpoint_keyring: the workers' keyring for endpoints.
+        subscriptions: the options of each initial subscription.
         make_worker: called like ``SteppedWorker``.
     """
 
@@ -116,7 +116,7 @@ class Simulation:
         self._rng = random.Random(2026)
         self.root = connect(url, role="owner")
         self.people = connect(url, role="dashboard")
-        # Later than any start of a server: a reaper waits for one lease after that.
+        # Start in the future, because the reaper waits for one lease after PostgreSQL starts.
         midnight = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
         self._start = midnight + timedelta(days=2)
         self._seconds = 0.0
@@ -139,7 +139,7 @@ class Simulation:
         self.workers = [self._worker(), self._worker()]
 
     def close(self) -> None:
-        """Give all connections back, and end the workers' evaluators."""
+        """Close all connections, and stop the workers' evaluators."""
         for worker in self.workers:
             worker.close()
         for link in self._links:
@@ -186,7 +186,7 @@ class Simulation:
             self.witness.payloads[row[0]] = payload
 
     def answer(self, which: int, reply: AttemptResult) -> bool:
-        """Answer one of the requests that are open; False: there is none."""
+        """Respond to one open request. Return False if there is none."""
         there = [(worker.desk, lease) for worker in self.workers for lease in worker.desk.open]
         if there:
             desk, lease = there[which % len(there)]
@@ -219,14 +219,14 @@ class Simulation:
         return worker
 
     def work(self, worker: SteppedWorker) -> None:
-        """Let each of a worker's loops turn once. Of its upkeep, only a hold needs a job."""
+        """Run each of a worker's sending steps once. After a hold, review the deferrals too."""
         if self.has_had_hold:
             ReviewDeferralsStep(worker.link, on_due=lambda: None, clock=lambda: self._seconds)()
         for name in ("heartbeat", "reaper", "fanout", "background", "claim", "settle"):
             worker.steps[name]()
 
     def beat(self) -> None:
-        """Let both workers say that they live, and end the leases of those that do not."""
+        """Run both workers' heartbeats, then reclaim expired leases."""
         for worker in self.workers:
             worker.steps["heartbeat"]()
         self._next_worker().steps["reaper"]()
@@ -243,7 +243,7 @@ class Simulation:
         return worker
 
     def send_all_that_is_due(self, reply: Callable[[OutgoingRequest], AttemptResult]) -> bool:
-        """Let the workers take turns until nothing more leaves. Return whether anything moved."""
+        """Run the workers in turn until nothing more is sent. Return whether any did work."""
         has_moved = False
         idle_turns = 0
         while idle_turns < 3 and (work := self._due_work()):
@@ -296,10 +296,10 @@ class Simulation:
         return self.workers[self._turns[name] % 2]
 
     def fail(self, who: int, name: str, fault: Fault) -> bool:
-        """Let a worker's loops turn, one of whose statements meets with a fault.
+        """Run a worker's steps once, and inject ``fault`` into the statement ``name``.
 
         Returns:
-            False: there was no such statement to execute.
+            Whether the worker reached that statement.
         """
         self._give_work(who, name)
 
@@ -314,10 +314,10 @@ class Simulation:
         return self._meet(who, name, meet)
 
     def stall(self, who: int, name: str, meanwhile: Callable[[], object]) -> bool:
-        """Let a worker's loops turn, and other things happen right after one of its statements.
+        """Run a worker's steps once, and call ``meanwhile`` right after the statement ``name``.
 
         Returns:
-            False: there was no such statement to execute.
+            Whether the worker reached that statement.
         """
         self._give_work(who, name)
 
@@ -360,16 +360,16 @@ class Simulation:
         return not pending
 
     def crash(self, worker: SteppedWorker) -> None:
-        """End a process at once, and start another in its place; done twice it is done once."""
+        """Kill a worker and start a replacement, unless it has been replaced already."""
         worker.link.close()
         worker.close()
         if worker in self.workers:
             self.workers[self.workers.index(worker)] = self._worker()
 
     def drain(self, worker: SteppedWorker) -> None:
-        """Stop a process in good order, its receivers answering, and start another in its place.
+        """Shut a worker down gracefully, with a 200 for each open request, and replace it.
 
-        As in a real one, a step that has begun ends first.
+        As in a real worker, a step that has begun finishes first.
         """
         if worker is self._stalled:
             worker.stop_claiming()
@@ -383,16 +383,16 @@ class Simulation:
         worker.say_goodbye()
         self.crash(worker)
 
-    # everything
+    # checks
 
     def check(self) -> None:
-        """Fail when something does not hold at this moment."""
+        """Fail if an invariant is violated."""
         self.witness.check_holds()
         assert self.witness.wrong == []
         check(self.root, self.witness.requests)
 
     def told(self) -> Counter[str]:
-        """Count what the trails tell, refused writes, and what dead letters died of."""
+        """Count trail rows by state, fenced writes by kind, and dead letters by reason."""
         rows = self.root.execute(
             "SELECT state, count(*) FROM webhook_delivery_attempts GROUP BY 1"
             " UNION ALL SELECT 'refused: ' || would_write, count(*) FROM webhook_fenced_writes"
@@ -402,15 +402,15 @@ class Simulation:
         return Counter(dict(rows))
 
     def calm_down(self) -> None:
-        """Let receivers answer and workers work until nothing is left to do.
+        """Respond with 200 and run the workers until every delivery is finished.
 
-        Fails when something is left that nobody will ever do.
+        Fails if a delivery or an event in the outbox is stuck.
         """
         while self.witness.holds:
             do(self, release, 0)
         left: list[Any] = []
         for _ in range(30):
-            # Each time: an answer that was not written yet may pause one.
+            # Resume in every round: a 410 that is recorded late pauses its subscription.
             self.root.execute(
                 "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"
             )
@@ -431,13 +431,13 @@ class Simulation:
         raise AssertionError(f"these are left for ever: {left}")
 
 
-# What people do in a ``Simulation``, each to one of the deliveries or subscriptions there are.
+# Operators' actions in a ``Simulation``. ``which`` selects the delivery or subscription.
 
 Act = Callable[[Simulation, int], object]
 
 
 def do(simulation: Simulation, act: Act, which: int) -> bool:
-    """Let somebody act; False: it is refused as things stand, or there is nothing to do it to."""
+    """Run an action. Return False if it conflicts with the current state or has no target."""
     with suppress(ConflictError, ZeroDivisionError), simulation.people.transaction():
         act(simulation, which)
         return True
@@ -510,7 +510,7 @@ def revoke(simulation: Simulation, which: int) -> None:
 
 
 def change_keys(simulation: Simulation, which: int) -> None:
-    """Seal with the other key from now on, and wrap anew what the first has sealed."""
+    """Make the other key the sealing key, and rewrap the payloads with it."""
     del which
     simulation.keys.reverse()
     ring = Keyring.parse(",".join(simulation.keys))
@@ -550,21 +550,21 @@ def _one_of(simulation: Simulation, which: int, query: str) -> UUID:
     return UUID(str(found[which % len(found)][0]))
 
 
-# A receiver that knows what it may see: it compares each request with the database.
+# Checking requests
 
 
 class Witness:
-    """Sees the requests of all workers, and remembers what was wrong with them.
+    """Compares every request with the database, and records violations in ``wrong``.
 
     Args:
-        conn: in autocommit, and no worker's: what it sees is committed.
+        conn: an autocommit connection that no worker uses, so it sees only committed rows.
         now: the database's time.
     """
 
     def __init__(self, conn: Connection[Any], now: Callable[[], datetime]) -> None:
         self._conn, self._now = conn, now
         self.secrets: defaultdict[UUID, list[str]] = defaultdict(list)
-        """Of each subscription, all that ever signed."""
+        """Every signing secret that each subscription has had."""
         self.payloads: dict[UUID, bytes] = {}
         """What was published, by event."""
         self.requests: list[Received] = []
@@ -590,12 +590,12 @@ class Witness:
         ).rowcount
 
     def see(self, worker_id: str, request: OutgoingRequest) -> None:
-        """Look at a request that a worker lets leave at this moment."""
+        """Record and check a request as a worker sends it."""
         now = self._now().timestamp()
         self.requests.append(Received(now, "POST", request.url, request.headers, request.body))
         try:
             self._judge(worker_id, request, now)
-        except Exception as error:  # noqa: BLE001 - a worker would take it for a fault of its own
+        except Exception as error:  # noqa: BLE001 - if raised, the worker would catch it
             self.wrong.append(f"{error!r}: {request}")
 
     def _judge(self, worker_id: str, request: OutgoingRequest, now: float) -> None:

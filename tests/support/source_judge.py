@@ -1,4 +1,4 @@
-"""Holds what is said of a source, and what became of its rows, against the world's own record."""
+"""Checks a source's reported state and relayed rows against the ``SourceWorld``'s record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A source beside a ``Simulation``, on the same clock, and the record of the rows put into it."""
+"""Adds a source database to a ``Simulation``, on the same clock, and records inserted rows."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ CREATE TRIGGER flush AFTER INSERT OR UPDATE OR DELETE ON fencepost_outbox EXECUT
 
 
 class SteppedThread:
-    """Stands in for a relay's thread. While it is stuck, it neither turns nor ends."""
+    """Stands in for a relay's thread. While it is stuck, it neither steps nor ends."""
 
     def __init__(self, step):
         self.step = step
@@ -59,7 +59,7 @@ class SteppedThread:
         return not (self.is_running or self.is_stuck)
 
     def turn(self):
-        """Take a few steps, so that a fault can meet a burst halfway."""
+        """Run only a few steps, so that a fault can interrupt a burst of rows."""
         with suppress(DatabaseUnavailableError):
             for _ in range(4):
                 if not self.is_running or self.is_stuck or self.step():
@@ -67,7 +67,7 @@ class SteppedThread:
 
 
 class RelayingWorker(SteppedWorker):
-    """Its relays reach our database by a login of their own, which a story can shut out."""
+    """A worker whose relays have their own database login, so that a test can lock them out."""
 
     def __init__(self, add_login, settings, link, **options):
         self.login = add_login()
@@ -118,7 +118,7 @@ class SourceWorld:
     Attributes:
         rows: those that were committed, by payload.
         frozen: the workers whose lease step and relays stand still.
-        rivals: what else is called at each tick.
+        rivals: other functions to call at each tick.
     """
 
     def __init__(self, url, settings, endpoint_keyring, *, our_server, source_server):

@@ -1,4 +1,4 @@
-"""A server with the reading routes of Svix's API. ``languages`` has Svix's SDKs read it."""
+"""A fake of the GET routes of Svix's API. The ``languages`` tests read it with Svix's SDKs."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Every page there is, with something on it: a page without an example fails the tests."""
+"""Example data and URLs for every page. A page without an example fails the tests."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ NO_PAGES: Final = frozenset(
         "incidents.latest",
     }
 )  # fmt: skip
-"""Endpoints that answer with something else: files, figures, streams, redirects."""
+"""Flask endpoints that return files, metrics, streams or redirects instead of pages."""
 FOR_STRANGERS: Final = frozenset({"session.login_form", "session.login_link_page"})
-"""Endpoints whose pages show themselves to those who are not logged in."""
+"""Flask endpoints whose pages need no login."""
 INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
 FAILING_SOURCE: Final = "the-longest-name-".ljust(40, "w")
 
 
 def tour(records: Records) -> Tour:
-    """Play what the pages show, and give their addresses, each page in every form that it has."""
+    """Create example data, and return the paths of every variant of every page."""
     sub = records.subscription("a subscription with a long name → " + "x" * 60)
     waiting, sent, fenced, given_up = records.deliveries(sub.id, 4)
     records.beat()
@@ -262,7 +262,7 @@ def portal_tour(records: Records) -> Tour:
 
 
 def play_incidents(records: Records, tenant: str, worker: str = "worker-a") -> tuple[UUID, UUID]:
-    """Return an incident that goes on, and one that was paused, resumed and settled."""
+    """Return an open incident, and one that was paused, resumed and settled."""
     down, mended = (records.subscription(name, tenant=tenant).id for name in ("down", "mended"))
     going_on, settled = make_failing(records, down), make_failing(records, mended)
     waiting = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s"
@@ -288,7 +288,7 @@ def _describe(records: Records) -> None:
 
 
 def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
-    """Give the routes of all pages there are, as the application knows them."""
+    """Return the application's routes that render pages."""
     return [
         rule
         for rule in app.url_map.iter_rules()
@@ -300,7 +300,7 @@ def pages(app: Flask, *, in_portal: bool = False) -> list[Rule]:
 
 
 def beginnings(app: Flask) -> list[str]:
-    """Give the pages that are there before there is anything to show."""
+    """Return the paths of the pages behind the login that exist on an empty database."""
     found = pages(app)
     return sorted(
         rule.rule for rule in found if not rule.arguments and rule.endpoint not in FOR_STRANGERS
@@ -308,7 +308,7 @@ def beginnings(app: Flask) -> list[str]:
 
 
 def faults() -> dict[str, int]:
-    """Give addresses of pages that say what is wrong, with their status."""
+    """Return paths that give error pages, each with its status."""
     return {
         "/nowhere": 404, f"/deliveries/{uuid4()}": 404, f"/replays/{uuid4()}": 404,
         "/deliveries?code=1e3": 422, "/dlq?limit=7": 422,
@@ -325,7 +325,7 @@ _DISCARDS: Final = ("DRAFT", "RUNNING", "CANCELLED")
 
 
 def _discard(records: Records, sub: UUID, state: str) -> UUID:
-    """Order a discard, and bring it so far."""
+    """Draft a bulk discard, and advance it to ``state``."""
     with records.conn.transaction():
         scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
         found = bulk.draft_discard(records.conn, scope, reason="obsolete", actor="test")

@@ -1,4 +1,4 @@
-"""Sending and waiting, for trials that run against every transport named here."""
+"""A blocking client for each HTTP transport, and raw socket servers to test it against."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from fencepost.worker.transport.resolver import DnsResolver
 
 RULES = EndpointEgressRules(allow_http=True, allow_networks=(ip_network("127.0.0.0/8"),))
 PATIENCE = 20.0
-"""Seconds after which an answer that should have come long ago fails its test."""
+"""How many seconds to wait for a request's result before the test fails."""
 
 Names = Mapping[str, Sequence[str] | Callable[[], Sequence[str]]]
 
@@ -36,7 +36,7 @@ TRANSPORTS: Mapping[str, Callable[..., Transport]] = {
 
 
 class Sent:
-    """A request on its way, and its reply when it is there."""
+    """A request in flight, and its result once it has finished."""
 
     def __init__(self, outgoing: OutgoingRequest) -> None:
         self.outgoing = outgoing
@@ -96,9 +96,9 @@ class Client:
 
 
 class MakeClient(Protocol):
-    """Makes a client; what is left out allows loopback and plain http.
+    """Makes a client, which allows loopback and plain HTTP by default.
 
-    ``trust`` is a file with the certificate of the authority to trust instead of the world's.
+    ``trust`` is a file with a CA certificate to trust instead of the default CAs.
     """
 
     def __call__(
@@ -142,7 +142,7 @@ def server_context(certificate: trustme.LeafCert) -> ssl.SSLContext:
     return context
 
 
-# Raw servers that do to a client whatever a test says, byte by byte.
+# Raw socket servers, whose every byte the test scripts
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -205,14 +205,14 @@ class Peer:
         self._socket.sendall(data)
 
     def drip(self, data: bytes, *, every: float = 0.02) -> None:
-        """Send one byte after the other until the client has had enough."""
+        """Send one byte at a time, until the client disconnects or the test ends."""
         for byte in data:
             self.send(bytes([byte]))
             if self.pause(every):
                 return
 
     def pause(self, seconds: float = 30) -> bool:
-        """Wait; true when the test is over."""
+        """Wait, and return whether the test has ended."""
         return self._server.is_over.wait(seconds)
 
     def reset(self) -> None:
@@ -226,7 +226,7 @@ class Peer:
 
 
 class PeerServer:
-    """Listens on loopback and plays ``play`` on every connection, each in its own thread."""
+    """Listens on loopback and calls ``play`` on every connection, each in its own thread."""
 
     def __init__(
         self,
@@ -333,7 +333,7 @@ def swallowing(port: int, address: str) -> Iterator[socket.socket]:
 
 
 def answering(answer: bytes) -> Callable[[Peer], None]:
-    """Give every request the same answer, and keep the connection."""
+    """Send this response to every request, and keep the connection open."""
 
     def play(peer: Peer) -> None:
         while peer.read_request():
@@ -343,7 +343,7 @@ def answering(answer: bytes) -> Callable[[Peer], None]:
 
 
 def answering_once(answer: bytes) -> Callable[[Peer], None]:
-    """Give one answer, then close."""
+    """Send one response, then close the connection."""
 
     def play(peer: Peer) -> None:
         peer.read_request()

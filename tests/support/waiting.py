@@ -1,4 +1,4 @@
-"""Waiting for something that another process or thread does: one way, one time limit."""
+"""Polling for a condition with a timeout, and a fake clock."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import TypeVar
 T = TypeVar("T")
 
 LIMIT = 60.0
-"""Seconds; far more than anything takes on a busy machine."""
+"""The default timeout in seconds, which is ample even on a busy machine."""
 
 
 def eventually(condition: Callable[[], T], *, within: float = LIMIT) -> T:
-    """Call ``condition`` until what it returns is true, and give that back."""
+    """Poll ``condition`` until it returns a true value, and return that value."""
     began = time.monotonic()
     while not (found := condition()):
         waited = time.monotonic() - began
@@ -23,11 +23,8 @@ def eventually(condition: Callable[[], T], *, within: float = LIMIT) -> T:
     return found
 
 
-# A clock in a test's hands.
-
-
 class Clock:
-    """Seconds that rise when told to."""
+    """A clock that advances only when the test sets ``now``."""
 
     def __init__(self) -> None:
         self.now = 1_000.0

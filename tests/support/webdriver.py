@@ -50,7 +50,7 @@ return [...document.querySelectorAll(selector)].find(matches);"""
 
 
 class User:
-    """Somebody at a browser. Each action waits for a visible element that has the text."""
+    """Drives a browser. Each action waits for a visible element that has the text."""
 
     def __init__(self, driver):
         self.driver = driver

@@ -1,4 +1,4 @@
-"""A whole worker in a thread of the test's own process."""
+"""Runs a whole worker in the test's process, either in a thread or step by step."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fencepost.worker.worker import Worker
 
 
 class WorkerThread:
-    """Runs from ``with`` on; what it was asked to do is over when it is left."""
+    """Runs a worker inside a ``with`` block, and waits for it to drain on exit."""
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
@@ -33,11 +33,11 @@ class WorkerThread:
     def _run(self) -> None:
         try:
             self.status = self.worker.run(self.stop)
-        except Exception as error:  # noqa: BLE001 - told to the test
+        except Exception as error:  # noqa: BLE001 - raised by ``end``
             self.error = error
 
     def end(self) -> int | None:
-        """Stop it, and give its exit status."""
+        """Stop the worker and return its exit status."""
         self.stop.set()
         self._thread.join(60)
         assert not self._thread.is_alive()
@@ -56,15 +56,14 @@ class WorkerThread:
 # A whole worker without its threads: a test calls its steps one by one, on the test's own clock.
 #
 # ``SteppedWorker(settings, link, …).steps["claim"]()`` does what the claim's loop would do next.
-# What
-# is sent lies on its desk until the test answers.
+# Its requests stay in ``desk.open`` until the test responds to them.
 
 
 class Desk:
-    """A transport whose receivers are the test.
+    """A fake transport, whose requests stay open until the test calls ``answer``.
 
     Args:
-        on_request: sees each request as it leaves.
+        on_request: called with each request as it is sent.
     """
 
     capacity = 1000
@@ -92,13 +91,13 @@ class Desk:
 
 
 class SteppedWorker(Worker):
-    """A worker as ``fencepost.worker.worker`` makes it, but for what it is given here.
+    """A real worker whose steps the test calls, with a fake transport and clock.
 
     Args:
         settings: with a database URL.
-        link: of all its steps.
-        clock: seconds that only rise.
-        rng: its jitter and its turns.
+        link: the database connection that all steps share.
+        clock: returns monotonic seconds.
+        rng: the source of retry jitter and claim order.
         on_request: as for ``Desk``.
     """
 
@@ -145,12 +144,12 @@ class SteppedWorker(Worker):
         self._is_stopping.set()
 
     def begin_to_drain(self) -> None:
-        """Claim nothing more, and give back what has not left."""
+        """Stop claiming, and release the deliveries that have not been sent."""
         self.stop_claiming()
         self._claim_step.drain_for_shutdown()
 
     def say_goodbye(self) -> None:
-        """Tell the registry that it holds nothing any more."""
+        """Record a last heartbeat, with the state ``stopped``."""
         self._state = "stopped"
         with self.link.borrow() as conn:
             record_heartbeat(conn, self._build_heartbeat_report())

@@ -1,6 +1,6 @@
 """A whole installation around a ``Simulation``: its dashboard, receivers, pager and mailboxes.
 
-The world passes the time, and writes into the ledger what receivers and mailboxes get.
+The world advances the clock, and writes into the ledger what receivers and mailboxes get.
 """
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ class World:
         simulation.run_jobs("mail")
 
     def _run_upkeep(self):
-        """Run the jobs, and send what they let go. Return whether they now have more to learn."""
+        """Run the upkeep jobs and send what became due. Return whether they must run again."""
         ledger = self.ledger
         self.judge.take_snapshots()
         were_active = {each for each in ledger.endpoints if each.state == "active"}

@@ -1,4 +1,4 @@
-"""Every test here has an AWS KMS that is on, and programs find it."""
+"""Gives each test a running local AWS KMS, and points the AWS environment variables at it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _kms() -> Iterator[AwsKms]:
 
 @pytest.fixture(autouse=True)
 def kms(_kms: AwsKms, monkeypatch: pytest.MonkeyPatch) -> Iterator[AwsKms]:
-    """Has ``alias/one`` and ``alias/two``, and was not asked for anything yet."""
+    """A KMS with the keys ``alias/one`` and ``alias/two``, and its call counts reset."""
     for name, value in _kms.environ.items():
         monkeypatch.setenv(name, value)
     _kms.mend()

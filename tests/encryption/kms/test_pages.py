@@ -67,7 +67,7 @@ def test_the_first_key_and_a_rotated_one_are_fetched_outside_transactions(site):
     assert site.held == [0]
 
 
-def test_after_a_failure_nothing_waits_long_and_the_key_is_fetched_again(site, kms, monkeypatch):
+def test_after_a_kms_failure_requests_do_not_block_and_the_fetch_is_retried(site, kms, monkeypatch):
     monkeypatch.setattr(wrapping, "_FAILURE_BACKOFF_SECONDS", 0)
     site.api.get("/deliveries")
     path = site.add_under_new_key()
@@ -85,7 +85,7 @@ def test_after_a_failure_nothing_waits_long_and_the_key_is_fetched_again(site, k
     assert site.api.post(f"{path}/reveal-secret")["secret"]
 
 
-def test_a_refused_key_is_asked_for_again_only_if_something_needs_it(site, kms, monkeypatch):
+def test_a_refused_key_is_fetched_again_only_after_a_request_needs_it(site, kms, monkeypatch):
     monkeypatch.setattr(wrapping, "_FAILURE_BACKOFF_SECONDS", 0)
     monkeypatch.setattr(wrapping, "_PREFETCH_RETRY_TIMEOUT_SECONDS", 30)
     site.api.get("/deliveries")

@@ -1,4 +1,4 @@
-"""Real programs whose keys AWS KMS wraps: at work, while keys are rotated, and without KMS."""
+"""Real workers and a dashboard with KMS-wrapped keys, through a rotation and a KMS outage."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.waiting import eventually
 KEYS: dict[str, Any] = {"keys": "aws-kms:alias/one", "endpoint_keys": "aws-kms:alias/two"}
 
 
-def test_they_need_kms_to_start_and_not_to_go_on(
+def test_running_processes_survive_a_kms_outage_and_a_new_worker_waits(
     kms: AwsKms, db: Connection[Any], db_url: str, environ: Any, tmp_path: Path
 ) -> None:
     commands, environ_ = Commands(environ, db_url), environ(db_url, lease_seconds=3, **KEYS)
@@ -44,7 +44,7 @@ def test_they_need_kms_to_start_and_not_to_go_on(
         for _ in range(5):
             publish()
         arrive()
-        assert kms.asked.total() == asked, "KMS is not asked for an event"
+        assert kms.asked.total() == asked, "publishing and sending must not call KMS"
 
         with ThreadPoolExecutor(1) as pool:
             rotation = pool.submit(commands.run_quietly, "keys", "rotate", **KEYS)
@@ -56,7 +56,7 @@ def test_they_need_kms_to_start_and_not_to_go_on(
         eventually(fencepost.is_settled)
         assert not fencepost.rows(
             "SELECT FROM webhook_delivery_attempts WHERE state IN ('RELEASED', 'FAILED', 'DLQ')"
-        ), "nothing has waited for a key"
+        ), "no delivery may wait for a key during the rotation"
 
         kms.stop()
         publish()

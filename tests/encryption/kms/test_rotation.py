@@ -72,7 +72,7 @@ def rotate(fencepost: Commands, keys: dict[str, Any]) -> dict[str, int]:
     return done
 
 
-def test_each_rotation_puts_everything_under_a_new_key(
+def test_each_rotation_rewraps_all_payloads_with_a_new_key(
     fencepost: Commands, db: Connection[Any], start: Open
 ) -> None:
     running, _ = start(ONE)
@@ -81,7 +81,7 @@ def test_each_rotation_puts_everything_under_a_new_key(
     present = seen
     for _ in range(2):
         assert rotate(fencepost, ONE)["payloads"] == 3
-        present = open_payloads(db, running)  # it finds the new key by itself
+        present = open_payloads(db, running)  # a running process loads the new key
         assert len(present) == 1
         assert not present & seen
         seen |= present
@@ -89,7 +89,7 @@ def test_each_rotation_puts_everything_under_a_new_key(
     assert open_payloads(db, start(ONE)[0]) == present
 
 
-def test_a_rotation_that_was_killed_goes_on_with_its_key(
+def test_an_interrupted_rotation_resumes_without_making_another_key(
     fencepost: Commands, db: Connection[Any], start: Open
 ) -> None:
     ring, _ = start(ONE)
@@ -99,13 +99,13 @@ def test_a_rotation_that_was_killed_goes_on_with_its_key(
     new = ring.wrapped.rotate_sealing_key()
     assert (
         next(rewrap_in_batches(db, ring, REWRAPPABLE_DATA_KINDS[0], batch=2)).done == 2
-    )  # and there it was killed
+    )  # the rotation is interrupted after one batch
     assert open_payloads(db, start(ONE)[0]) == {old, new}
     assert rotate(fencepost, ONE)["payloads"] == 3
     assert open_payloads(db, start(ONE)[0]) == {new}
 
 
-def test_one_kind_of_key_takes_the_place_of_another_and_back(
+def test_rotation_switches_from_local_keys_to_kms_and_back(
     fencepost: Commands, db: Connection[Any], start: Open
 ) -> None:
     store_payloads(db, start(LOCAL)[0], 2)
@@ -114,7 +114,7 @@ def test_one_kind_of_key_takes_the_place_of_another_and_back(
         both = {name: f"{after[name]},{before[name]}" for name in after}
         done = rotate(fencepost, both)
         assert (done["payloads"], done["endpoint URLs"], done["signing secrets"]) == (2, 1, 1)
-        keyring, endpoint_keyring = start(after)  # the old one is taken away
+        keyring, endpoint_keyring = start(after)  # without the old key
         assert open_payloads(db, keyring) == {keyring.sealing_key_id}
         row = db.execute("SELECT endpoint_sealed FROM webhook_subscriptions").fetchone()
         assert row is not None
@@ -124,7 +124,7 @@ def test_one_kind_of_key_takes_the_place_of_another_and_back(
         )
 
 
-def test_the_list_tells_what_kms_does_not_give(
+def test_keys_list_shows_a_key_as_missing_when_kms_denies_access(
     fencepost: Commands, db: Connection[Any], start: Open, kms: AwsKms
 ) -> None:
     ring, endpoint_ring = start(ONE)

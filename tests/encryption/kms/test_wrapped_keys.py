@@ -46,7 +46,7 @@ def program(db_url: str, settings: Any, clock: Clock) -> Callable[..., KmsKeyCac
     return start
 
 
-def test_programs_that_start_together_come_to_one_key(
+def test_processes_that_start_concurrently_share_one_sealing_key(
     program: Callable[..., KmsKeyCache], kms: AwsKms, db: Connection[Any]
 ) -> None:
     roles = ["worker", "dashboard", "worker", "dashboard"]
@@ -63,10 +63,10 @@ def test_programs_that_start_together_come_to_one_key(
     for one in programs * 100:
         one.sealing_key_id()
         one.get_key(id_)
-    assert kms.asked.total() == asked, "KMS is not asked for what is here"
+    assert kms.asked.total() == asked, "a cached key must not cause a KMS call"
 
 
-def test_a_key_opens_for_its_own_purpose_alone(
+def test_a_key_cannot_be_unwrapped_for_another_purpose(
     program: Callable[..., KmsKeyCache], db: Connection[Any]
 ) -> None:
     id_ = program("alias/one").sealing_key_id()
@@ -75,7 +75,7 @@ def test_a_key_opens_for_its_own_purpose_alone(
         program("alias/one", purpose="endpoints").get_key(id_)
 
 
-def test_what_is_here_serves_while_kms_is_away(
+def test_cached_keys_keep_working_during_a_kms_outage(
     program: Callable[..., KmsKeyCache], kms: AwsKms, clock: Clock
 ) -> None:
     early = program("alias/one")
@@ -86,11 +86,11 @@ def test_what_is_here_serves_while_kms_is_away(
     with pytest.raises(KeyUnavailableError, match="AWS KMS is unavailable"):
         late.sealing_key_id()
     assert early.sealing_key_id() == id_
-    assert early.load_error is None, "nothing new was to be unwrapped"
+    assert early.load_error is None, "there was no new key to unwrap"
 
     kms.start()
     with pytest.raises(KeyUnavailableError):
-        late.sealing_key_id()  # not every page and every batch waits for KMS
+        late.sealing_key_id()  # backs off, so that not every request waits for KMS
     clock.now += 11
     assert late.sealing_key_id() == id_
     assert late.load_error is None
@@ -99,7 +99,7 @@ def test_what_is_here_serves_while_kms_is_away(
 def test_a_key_that_the_database_has_lost_is_put_back(
     program: Callable[..., KmsKeyCache], clock: Clock, db: Connection[Any]
 ) -> None:
-    """A standby that took over may lack the last moments, and this key sealed since."""
+    """A failover to a standby can lose the row of a key that is still sealing payloads."""
     sealing = program("alias/one")
     id_ = sealing.sealing_key_id()
     db.execute("DELETE FROM webhook_wrapped_keys")
@@ -109,7 +109,7 @@ def test_a_key_that_the_database_has_lost_is_put_back(
     assert program("alias/one").get_key(other) == sealing.get_key(other)
 
 
-def test_a_new_key_is_found_by_those_who_open_and_those_who_seal(
+def test_other_processes_load_a_rotated_key_for_unsealing_and_sealing(
     program: Callable[..., KmsKeyCache], clock: Clock
 ) -> None:
     rotates, opens, seals = (program("alias/one") for _ in range(3))
@@ -125,7 +125,7 @@ def test_a_new_key_is_found_by_those_who_open_and_those_who_seal(
     assert program("alias/one").get_key(old) == rotates.get_key(old)
 
 
-def test_another_kms_key_makes_keys_of_its_own_and_both_open(
+def test_the_first_listed_kms_key_seals_and_every_listed_key_unwraps(
     program: Callable[..., KmsKeyCache],
 ) -> None:
     before = program("alias/one")
@@ -137,7 +137,7 @@ def test_another_kms_key_makes_keys_of_its_own_and_both_open(
     assert new != old
     assert after.get_key(old) == before.get_key(old)
     assert between.get_key(new) == after.get_key(new)
-    assert between.sealing_key_id() == old, "the first of its own setting seals"
+    assert between.sealing_key_id() == old, "the first key in its own setting must seal"
     with pytest.raises(KeyUnavailableError, match="kms:Decrypt on it"):
         before.get_key(new)
 
@@ -145,7 +145,7 @@ def test_another_kms_key_makes_keys_of_its_own_and_both_open(
 def test_a_key_that_kms_refuses_to_open_is_not_replaced(
     program: Callable[..., KmsKeyCache], db: Connection[Any]
 ) -> None:
-    """A second one would seal, and hide that the first is lost."""
+    """Sealing with a new key would hide that the first key is lost."""
     program("alias/one").sealing_key_id()
     db.execute("UPDATE webhook_wrapped_keys SET id = 'another'")
     with pytest.raises(KeyUnavailableError, match="InvalidCiphertextException"):
@@ -171,7 +171,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
         producer = Producer.of(chosen)
         event = publish(conn, "a.b", b"{}", producer=producer)
         publish(conn, "a.b", b"{}", producer=producer)
-        assert kms.asked == {"Decrypt": 1}, "its own key, once"
+        assert kms.asked == {"Decrypt": 1}, "only the payload key is unwrapped, and only once"
         conn.execute("RESET ROLE")
         sealed = conn.execute(
             "SELECT key_id, sealed FROM webhook_payloads WHERE event_id = %s", (event,)
@@ -183,7 +183,7 @@ def test_a_producer_reads_its_keys_on_the_callers_connection(
     assert ring.unseal_payload(sealed[1], **about) == b"{}"
 
 
-def test_an_asynchronous_producer_does_likewise(
+def test_an_async_producer_publishes_with_a_kms_wrapped_key(
     program: Callable[..., KmsKeyCache], db_url: str, settings: Any
 ) -> None:
     program("alias/one").sealing_key_id()
@@ -196,7 +196,7 @@ def test_an_asynchronous_producer_does_likewise(
     assert asyncio.run(main())
 
 
-def test_a_producer_is_given_no_key_of_endpoints(
+def test_the_producer_role_cannot_read_endpoint_keys(
     program: Callable[..., KmsKeyCache], db_url: str
 ) -> None:
     program("alias/one", purpose="endpoints").sealing_key_id()
