@@ -1,4 +1,4 @@
-"""Alerts: what lasts opens one, what passes does not, and what they send is nothing to warn of."""
+"""Alerts open for lasting problems, but not for brief ones or for their own failed deliveries."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ RandomFaults = Generator[None]
 
 
 class Watch:
-    """A database on the test's own time, and a worker's step that looks at it."""
+    """A database with a controlled clock, and the worker step that evaluates its alerts."""
 
     def __init__(self, conn: Connection[Any], url: str, keyring: Keyring) -> None:
         self.conn = conn
@@ -53,7 +53,7 @@ class Watch:
         self._keyring = keyring
 
     def look(self, minutes: int, faults: RandomFaults | None = None) -> list[dict[str, Any]]:
-        """Look once a minute; give what the events say that were published meanwhile."""
+        """Evaluate once a minute, and return the payloads of the alert events published."""
         for _ in range(minutes):
             if faults is not None:
                 next(faults)
@@ -96,7 +96,7 @@ def watch(superuser_url: str, db_url: str, keyring: Keyring) -> Iterator[Watch]:
 
 
 def report(conn: Connection[Any], *, ahead: float = 0) -> None:
-    """Let a worker say that it is alive, and what time it has."""
+    """Record a heartbeat of a worker whose clock is ``ahead`` seconds fast."""
     row = conn.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
     assert row is not None
     record_heartbeat(
@@ -105,7 +105,7 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
     )
 
 
-# What goes wrong, minute by minute; closed, it is well again.
+# Fault generators: each next() continues the fault for a minute, and close() repairs it.
 
 
 def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
@@ -251,7 +251,7 @@ TROUBLES: dict[AlertKind, Callable[[Connection[Any], UUID, str], RandomFaults]] 
 }
 
 
-def test_counts_and_times_are_followed_together(watch):
+def test_integer_and_float_breaches_can_be_stored_in_one_batch(watch):
     wrong = [
         ThresholdBreach(kind, None, value)
         for kind, value in zip(RULE_BY_ALERT_KIND, cycle([1, 0.5]))
@@ -269,14 +269,14 @@ def test_counts_and_times_are_followed_together(watch):
         - {AlertKind.WORKERS_GONE, AlertKind.SUBSCRIPTION_OFF}
     ),
 )
-def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
+def test_lasting_problem_opens_one_alert_that_closes_on_recovery(
     watch: Watch, db_url: str, kind: AlertKind, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def of_kind(told: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
         return [one for one in told if one["kind"] == kind]
 
     sub = make_subscription(watch.conn)
-    if kind is AlertKind.TRANSACTION_OLD:  # its age is real, and the test will not wait for it
+    if kind is AlertKind.TRANSACTION_OLD:  # real time, so lower the threshold instead of waiting
         monkeypatch.setattr(
             alerts,
             "RULE_BY_ALERT_KIND",
@@ -307,19 +307,19 @@ def test_what_lasts_opens_one_alert_that_closes_when_it_is_well(
 
 
 @pytest.mark.slow
-def test_what_passes_soon_opens_none(watch: Watch) -> None:
+def test_brief_problem_opens_no_alert(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
     for _ in range(3):
         faults = waits(watch.conn, sub, "invoice.paid")
         assert watch.look(5, faults) == []
         faults.close()
         assert watch.look(1) == []
-    next(failures(watch.conn, sub, "invoice.paid"))  # at one moment, however many
+    next(failures(watch.conn, sub, "invoice.paid"))  # many failures, all at one moment
     assert watch.look(15) == []
 
 
 @pytest.mark.slow
-def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Watch) -> None:
+def test_problem_that_returns_quickly_continues_the_open_alert(watch: Watch) -> None:
     sub = make_subscription(watch.conn)
     faults = waits(watch.conn, sub, "invoice.paid")
     assert [one["state"] for one in watch.look(8, faults)] == ["open"]
@@ -330,8 +330,8 @@ def test_what_comes_back_before_it_was_well_for_long_is_the_same_alert(watch: Wa
 
 
 @pytest.mark.slow
-def test_what_alerts_send_never_opens_one(watch: Watch) -> None:
-    """The endpoint that is to hear of alerts refuses them, in every way that there is."""
+def test_failed_deliveries_of_alert_events_open_no_alert(watch: Watch) -> None:
+    """The endpoint that subscribes to alerts fails in each way that would otherwise alert."""
     wants = {"event_types": ["fencepost.*"], "event_type_patterns": ["fencepost.%"]}
     for begin in (deaths, failures, waits, paused):
         faults = begin(watch.conn, make_subscription(watch.conn, **wants), OURS)
@@ -339,7 +339,7 @@ def test_what_alerts_send_never_opens_one(watch: Watch) -> None:
         faults.close()
 
 
-def test_who_wants_everything_is_not_told_and_who_asks_is(watch: Watch) -> None:
+def test_alert_events_go_only_to_explicit_fencepost_patterns(watch: Watch) -> None:
     wishes = ("%", "invoice.%", "fencepost%", "fencepost.%", "fencepost.subscription.%", OURS)
     for pattern in wishes:
         make_subscription(watch.conn, name=pattern, event_type_patterns=[pattern])
@@ -357,7 +357,7 @@ def test_who_wants_everything_is_not_told_and_who_asks_is(watch: Watch) -> None:
     ]
 
 
-def test_of_workers_that_look_at_once_one_tells(
+def test_concurrent_workers_publish_each_alert_once(
     watch: Watch, db_url: str, keyring: Keyring
 ) -> None:
     links = [ReconnectingDbConnection(db_url, name="another") for _ in range(4)]
@@ -377,11 +377,11 @@ def test_of_workers_that_look_at_once_one_tells(
         link.close()
 
 
-def test_the_next_worker_says_how_long_none_was_there(watch: Watch) -> None:
-    assert watch.look(1) == []  # nobody was missed before the first
+def test_next_worker_reports_how_long_no_worker_was_running(watch: Watch) -> None:
+    assert watch.look(1) == []  # no alert before the first worker has run
     report(watch.conn)
     watch.wait(600)
-    report(watch.conn)  # it did not look, but it was there
+    report(watch.conn)  # a heartbeat counts, even without an evaluation
     assert watch.look(1) == []
     watch.wait(1200)
     (told,) = watch.look(1)
@@ -392,7 +392,7 @@ def test_the_next_worker_says_how_long_none_was_there(watch: Watch) -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_delivers_it(
+def test_worker_delivers_an_alert_event(
     watch: Watch, db_url: str, settings: MakeSettings, endpoint_keyring: Keyring
 ) -> None:
     wants = {"event_types": ["fencepost.*"], "event_type_patterns": ["fencepost.%"]}
@@ -406,7 +406,7 @@ def test_a_worker_delivers_it(
 
 
 @pytest.mark.slow
-def test_c52_one_that_pauses_itself_is_told_once_to_who_asked(
+def test_c52_pause_after_a_410_sends_one_alert_event(
     watch: Watch,
     db_url: str,
     settings: MakeSettings,
@@ -442,7 +442,7 @@ def breached(conn):
     return {each.kind for each in alerts.read_threshold_breaches(conn)}
 
 
-def test_a_local_error_explains_only_its_own_subscriptions_queue(watch):
+def test_local_error_suppresses_queue_alert_only_for_its_subscription(watch):
     blocked = make_subscription(watch.conn)
     make_deliveries(watch.conn, blocked)
     watch.wait(120)
@@ -454,7 +454,7 @@ def test_a_local_error_explains_only_its_own_subscriptions_queue(watch):
     assert breached(watch.conn) == {"deliveries.blocked", "queue.old"}
 
 
-def test_a_wide_outage_explains_the_rest_only_while_no_request_leaves(watch):
+def test_wide_outage_suppresses_other_alerts_only_while_nothing_is_sent(watch):
     late, retried, *blocked = (make_subscription(watch.conn) for _ in range(7))
     next(failures(watch.conn, retried, "a.b"))
     make_deliveries(watch.conn, late, due="fencepost_now() - interval '2 minutes'")
@@ -465,7 +465,7 @@ def test_a_wide_outage_explains_the_rest_only_while_no_request_leaves(watch):
     assert breached(watch.conn) == {"deliveries.blocked"}
 
 
-def test_our_outage_does_not_resolve_an_old_queue(watch):
+def test_local_outage_does_not_resolve_an_open_queue_alert(watch):
     subs = [make_subscription(watch.conn) for _ in range(5)]
     make_deliveries(watch.conn, subs[0])
     watch.look(7)

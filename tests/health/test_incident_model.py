@@ -1,6 +1,6 @@
 """Random outcomes over weeks, with several workers that crash: incidents agree with the trail.
 
-``TEST_MODEL`` sets the number of stories.
+``TEST_MODEL`` sets the number of seeds.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class World:
         left = "current_state <> 'DELIVERED' AND discarded_at IS NULL ORDER BY created_at, seq"
         return self.db.execute(f"{query} AND {left}", (sub,)).fetchall()
 
-    # What can happen
+    # Random actions
 
     def begin_attempt(self, id_):
         lease = self.records.claim(id_, self.chance.choice("abc"))
@@ -174,10 +174,10 @@ class World:
         teller()
         tracker()
 
-    # What must hold
+    # Invariants
 
     def told(self):
-        """Count the operator's copies of the notices, by incident and the resume before."""
+        """Count the operator's failing notices, by incident and number of earlier resumes."""
         rows = self.db.execute(
             "SELECT e.id, e.event_type, p.sealed, e.created_at FROM webhook_events e"
             " JOIN webhook_payloads p ON p.event_id = e.id"
@@ -216,7 +216,7 @@ class World:
         ):
             assert last.is_open, "lasting failures are an incident"
         if len(failed_at) < 2 and not is_paused and not resumed_at:
-            assert not found, "a single failure is none"
+            assert not found, "a single failure opens no incident"
         is_proven = trail and not streak and trail[-1][0] >= (resumed_at or trail[-1][0])
         if (
             last
@@ -224,7 +224,7 @@ class World:
             and not is_paused
             and self.now - failed_at[-1] >= RECOVERED_AFTER_NO_FAILURE_FOR
         ):
-            assert not last.is_open, "a success ends it, whichever worker had it"
+            assert not last.is_open, "a success on any worker ends the incident"
 
         if is_paused and reason.startswith("failing"):
             assert streak[-1] - streak[0] >= AUTO_PAUSE_AFTER
@@ -232,9 +232,9 @@ class World:
         if not is_paused and last and last.is_open and streak:
             since_resume = [at for at in streak if at >= (resumed_at or at)]
             began = max(min(since_resume, default=self.now), last.opened_at)
-            assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures pause it"
+            assert streak[-1] - began < AUTO_PAUSE_AFTER, "five days of failures cause a pause"
             if since_resume and self.now - last.began_at >= NOTIFY_AFTER_FAILING_FOR:
-                assert last.told_at, "it is told after ten minutes"
+                assert last.told_at, "a notice is sent after ten minutes"
 
     def check_account(self, incident):
         end = incident.recovered_at or self.now

@@ -19,7 +19,7 @@ def kept_after(records, days):
     return {id_ for (id_,) in records.conn.execute("SELECT id FROM webhook_incidents")}
 
 
-def test_an_incident_stays_while_it_goes_on_or_an_event_is_missing(records):
+def test_incident_is_kept_while_open_or_while_an_event_is_missing(records):
     down, missing, settled = (records.subscription(name).id for name in ("a", "b", "c"))
     incidents = [make_failing(records, sub) for sub in (down, missing, settled)]
     waiting = "SELECT id FROM webhook_deliveries WHERE subscription_id = %s"
@@ -30,7 +30,7 @@ def test_an_incident_stays_while_it_goes_on_or_an_event_is_missing(records):
     assert records.value("SELECT count(DISTINCT incident_id) FROM webhook_incident_steps") == 2
 
 
-def test_a_removed_tenants_incidents_go_with_it(records):
+def test_removed_tenants_incidents_are_deleted(records):
     subs = [records.subscription(tenant=tenant).id for tenant in ("acme", "globex")]
     _, other = (make_failing(records, sub) for sub in subs)
     with records.conn.transaction():

@@ -1,4 +1,4 @@
-"""When trouble is an incident, and when an incident is over."""
+"""The rules for when an incident opens, pauses its endpoint and ends."""
 
 from __future__ import annotations
 
@@ -58,12 +58,12 @@ def incidents(outcomes, now):
         (failures(*range(0, 60, 2)) + successes(*range(1, 58, 2), count=2), "degraded", False),
     ],
 )
-def test_what_counts(outcomes, health, is_incident):
+def test_failure_count_duration_and_rate_decide_health_and_incident(outcomes, health, is_incident):
     record = play(outcomes, 60)[-1]
     assert (record.health, record.is_open) == (health, is_incident)
 
 
-def test_failures_that_retries_cure_leave_no_record():
+def test_failure_followed_by_a_success_opens_no_incident():
     (record,) = play(failures(0) + successes(5), 10 * MINUTE)
     assert (record.opened_at, record.closed_at) == (None, at(10 * MINUTE))
 
@@ -81,7 +81,7 @@ def test_flapping_is_one_incident_with_a_bounded_history():
     assert len(incident.steps) <= 2 * MAX_RELAPSES_IN_HISTORY + 1
 
 
-def test_trouble_after_a_quarter_of_an_hour_is_another_incident():
+def test_failures_15_minutes_after_recovery_open_a_new_incident():
     first, second = incidents(failures(0, 70, 1001, 1100) + successes(100), 1100)
     assert (first.closed_at, second.began_at) == (at(1000), at(1001))
 
@@ -92,7 +92,7 @@ def test_only_a_failure_after_five_days_without_a_success_pauses():
 
     assert is_due(failures(0, 60, 5 * DAY + 60))
     assert not is_due(failures(0, 60, 5 * DAY + 59))
-    assert not is_due(failures(0, 6 * DAY))  # nobody has been told yet
+    assert not is_due(failures(0, 6 * DAY))  # no notice has been sent yet
     assert not is_due(failures(0, 60, 6 * DAY) + successes(DAY))
 
 
@@ -111,7 +111,7 @@ def test_a_resume_needs_a_success_to_recover_and_five_more_days_to_pause():
     ("since", "health"),
     [(successes(52, count=10), "recovering"), (successes(52, count=9), "failing")],
 )
-def test_many_successes_in_a_row_show_before_the_incident_ends(since, health):
+def test_ten_successes_in_a_row_show_an_open_incident_as_recovering(since, health):
     (incident,) = incidents(failures(*range(50)) + since, 53)
     assert (incident.health, incident.is_open) == (health, True)
 
@@ -130,7 +130,7 @@ def test_turning_off_ends_an_incident_without_settling_it():
     assert (incident.stage, incident.ended_by, incident.settled_at) == ("paused", "off", None)
 
 
-def test_one_503_does_not_pause_an_endpoint_that_was_edited_and_has_not_failed_for_days():
+def test_edit_restarts_the_five_days_before_an_automatic_pause():
     (incident,) = play(
         failures(0, 60, 6 * DAY), 6 * DAY, SubscriptionSnapshot(SUB, edited_at=at(99))
     )

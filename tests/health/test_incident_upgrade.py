@@ -1,4 +1,4 @@
-"""Trouble that goes on during the upgrade is neither lost nor told twice."""
+"""An upgrade keeps ongoing incidents, and does not repeat their notices."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def empty_db_url(fresh_database):
 
 
 @pytest.mark.parametrize("schema", ["0.4.0", "0.5.0"])
-def test_what_0_4_0_has_begun_goes_on(
+def test_failures_under_0_4_0_become_incidents_without_repeated_notices(
     schema, empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
 ):
     allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
@@ -113,7 +113,7 @@ def test_what_0_4_0_has_begun_goes_on(
 
 
 @pytest.mark.parametrize("is_migrated_first", [False, True])
-def test_what_a_410_has_stopped_under_0_5_0_is_kept_and_told_once(
+def test_stop_by_a_410_under_0_5_0_is_kept_and_notified_once(
     is_migrated_first, empty_db_url, server, environ, keyring, endpoint_keyring, tmp_path
 ):
     allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
@@ -159,7 +159,7 @@ def old_db(empty_db_url, server, environ, tmp_path):
         yield db
 
 
-def test_an_incident_that_0_4_0_told_of_beside_0_5_0_is_not_told_again(
+def test_notice_sent_by_0_4_0_for_a_0_5_0_incident_is_not_repeated(
     old_db, empty_db_url, environ, keyring, endpoint_keyring, tmp_path
 ):
     allowed = environ(empty_db_url, tenant_allow_networks="127.0.0.0/8")
@@ -181,7 +181,7 @@ def test_an_incident_that_0_4_0_told_of_beside_0_5_0_is_not_told_again(
 
 
 @pytest.mark.parametrize("has_mail_server", [True, False])
-def test_what_0_4_0_has_not_mailed_yet_is_queued(
+def test_notices_not_yet_mailed_by_0_4_0_are_queued(
     has_mail_server, old_db, empty_db_url, endpoint_keyring
 ):
     for name, reason, mailed in (

@@ -178,7 +178,7 @@ def pause(db, name="erp"):
     return sub
 
 
-def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
+def test_failure_and_recovery_are_each_mailed_once(db, at, inbox):
     sub = make_subscription(db, tenant="acme", name="<b>erp", endpoint_masked="https://a/path")
     for seconds in (0, 7200):
         pass_time(db, seconds)
@@ -202,7 +202,7 @@ def test_a_failure_and_its_end_are_each_told_once(db, at, inbox):
     assert [at(9700), at(10_000), at(DAY)] == [[], [recovery], []]
 
 
-def test_each_incident_is_told_although_its_reason_is_the_same(db, at):
+def test_second_incident_with_the_same_reason_is_mailed_too(db, at):
     sub = pause(db)
     assert at(0) == ["Your webhook endpoint erp was paused"]
     with db.transaction():
@@ -228,7 +228,7 @@ def test_a_reminder_comes_a_day_before_the_pause(db, at):
     assert told[96] == ["Your webhook endpoint erp will be paused"]
 
 
-def test_a_message_names_its_account(db, at, inbox):
+def test_message_names_its_tenant(db, at, inbox):
     with db.transaction():
         tenants.create_tenant(db, "acme-sandbox", {"contacts": ["ops@acme.test"]}, actor="test")
     pause(db)
@@ -242,7 +242,7 @@ def test_a_message_names_its_account(db, at, inbox):
         assert f"Shöp account {tenant}." in message.get_body(["plain"]).get_content()
 
 
-def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
+def test_message_has_the_hint_for_its_specific_error(db, at, inbox):
     sub = make_subscription(db, tenant="acme")
     how = {"status": None, "error": ErrorClass.TLS, "message": PORT_WITHOUT_TLS_MESSAGE}
     for seconds in (0, 7200):
@@ -254,7 +254,7 @@ def test_a_message_has_the_hint_for_its_very_failure(db, at, inbox):
     assert "answers in plain HTTP" in inbox.messages[0].get_body(["plain"]).get_content()
 
 
-def test_there_is_no_flood(db, at):
+def test_mail_to_a_tenant_is_batched_and_rate_limited(db, at):
     for n in range(30):
         pause(db, f"e{n:02}")
     assert at(0) == ["Your webhook endpoint e00 was paused (and 29 more)"]
@@ -266,7 +266,7 @@ def test_there_is_no_flood(db, at):
     assert at(DAY + MINUTE) == ["Your webhook endpoint erp was paused (and 8 more)"]
 
 
-def test_what_is_over_before_it_is_told_is_not_told(db, at):
+def test_pause_that_ends_before_its_mail_is_due_is_not_mailed(db, at):
     pause(db)
     assert at(0)
     brief = pause(db, "brief")
@@ -276,7 +276,7 @@ def test_what_is_over_before_it_is_told_is_not_told(db, at):
     assert at(20 * MINUTE) == []
 
 
-def test_a_certificate_is_told_at_each_stage(db, at):
+def test_certificate_expiry_is_mailed_at_each_stage(db, at):
     ends = db.execute("SELECT fencepost_now()").fetchone()[0] + timedelta(days=20)
     make_subscription(
         db, tenant="acme", certificate_expires_at=ends, certificate_subject="CN=a",
@@ -287,7 +287,7 @@ def test_a_certificate_is_told_at_each_stage(db, at):
 
 
 @pytest.mark.parametrize("fault", ["down", "password", "busy", "certificate"])
-def test_a_message_waits_for_the_server(db, at, inbox, serve, fault):
+def test_message_is_retried_after_a_mail_server_failure(db, at, inbox, serve, fault):
     impostor = serve(name="other.test")
     inbox.refusal = "451 try later" if fault == "busy" else None
     url = {
@@ -339,7 +339,7 @@ def test_a_refused_address_is_given_up_and_a_former_contact_gets_nothing(db, at,
         ("DATA", "554 5.6.0 content refused", False),
     ],
 )
-def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
+def test_only_an_invalid_recipient_is_a_permanent_smtp_failure(inbox, step, reply, is_final):
     inbox.step, inbox.refusal = step, reply
     refusal = send_to(inbox.url)
     assert refusal.error.endswith(f"the mail server answered {reply}")
@@ -356,12 +356,14 @@ def test_a_refusal_is_judged_by_its_meaning(inbox, step, reply, is_final):
         ("127.0.1.1", "shop.test"),
     ],
 )
-def test_it_greets_with_a_qualified_name(monkeypatch, host, name):
+def test_ehlo_uses_a_fully_qualified_host_name(monkeypatch, host, name):
     monkeypatch.setattr(socket, "getfqdn", lambda: host)
     assert smtp.ehlo_host_name("shop.test") == name
 
 
-def test_a_test_message_says_what_the_server_said_and_hastens_the_others(db, at, inbox, configured):
+def test_test_message_reports_smtp_errors_and_on_success_flushes_the_queue(
+    db, at, inbox, configured
+):
     assert list(check_mail_tried_recently(db, configured()))
     inbox.refusal = "554 5.7.1 Relay access denied"
     pause(db)
@@ -392,7 +394,7 @@ def test_line_breaks_reach_no_header(db, at, inbox, settings):
             settings("postgresql://", **wrong)
 
 
-def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
+def test_operator_alerts_are_batched_and_link_to_the_incident(db, db_url, keyring, at, inbox):
     emails = {"alert_emails": "oncall@shop.test"}
     subjects = []
     with closing(ReconnectingDbConnection(db_url, name="test alerts")) as link:
@@ -420,7 +422,7 @@ def test_an_operators_alerts_are_gathered(db, db_url, keyring, at, inbox):
 
 
 @pytest.mark.slow
-def test_a_worker_sends_it_over_implicit_tls(db, serve, configured):
+def test_worker_sends_mail_over_implicit_tls(db, serve, configured):
     inbox = serve(scheme="smtps")
     pause(db)
     with WorkerThread(Worker(configured(smtp_url=inbox.url))):
@@ -428,7 +430,9 @@ def test_a_worker_sends_it_over_implicit_tls(db, serve, configured):
 
 
 @pytest.mark.slow
-def test_the_manuals_recipe_for_pagerduty(records, db_url, settings, keyring):
+def test_documented_pagerduty_recipe_triggers_and_resolves_alerts(
+    records, db_url, settings, keyring
+):
     manual = (ROOT / "docs/guides/monitoring.md").read_text()
     recipe = re.search(r"fencepost subscription add pagerduty.*?(?=```)", manual, re.DOTALL)[0]
     words, db = shlex.split(recipe.replace("\\\n", "")), records.conn
@@ -469,7 +473,7 @@ def test_a_resume_is_mailed_after_a_pause_and_a_brief_off(db, at):
     assert "was resumed" in str(at(700)[0])
 
 
-def test_new_trouble_does_not_wait_behind_a_message_that_said_all_was_well(db, at):
+def test_recovery_mail_does_not_delay_mail_about_a_new_problem(db, at):
     sub = pause(db)
     assert at(0)
     with db.transaction():
@@ -518,7 +522,7 @@ def test_a_refusal_concerns_the_server_the_recipient_or_the_message(inbox):
 
 
 @pytest.mark.parametrize("reply", ["421 shutting down", "454 4.7.0 quota exceeded"])
-def test_while_the_server_is_down_news_gathers_behind_the_first_message(db, at, inbox, reply):
+def test_notices_are_batched_while_the_mail_server_is_down(db, at, inbox, reply):
     inbox.step, inbox.refusal = "DATA", reply
     for n, title in enumerate(("a", "b", "c")):
         queue(db, title)
@@ -527,7 +531,7 @@ def test_while_the_server_is_down_news_gathers_behind_the_first_message(db, at, 
     assert at(DAY) == ["a", "b (and 1 more)"]
 
 
-def test_a_refused_recipient_delays_no_other_and_authorities_load_once(db, at, inbox, monkeypatch):
+def test_refused_recipient_delays_no_others_and_tls_context_loads_once(db, at, inbox, monkeypatch):
     monkeypatch.setattr(smtp, "default_tls_context", Mock(wraps=smtp.default_tls_context))
     set_contacts(db, "a@acme.test", "b@acme.test")
     inbox.refusal = "452 4.2.2 mailbox full"
@@ -537,7 +541,7 @@ def test_a_refused_recipient_delays_no_other_and_authorities_load_once(db, at, i
     assert smtp.default_tls_context.call_count == 1
 
 
-def test_operators_go_first(db):
+def test_test_and_operator_mail_is_claimed_before_tenant_mail(db):
     queue(db, "erp fails")
     assert mail.claim_message(db, only_operators=True) is None
     mail.queue_mail_for_operators(db, ["oncall@shop.test"], [item("proxy fails")])
@@ -546,7 +550,7 @@ def test_operators_go_first(db):
     assert order == ["me@shop.test", "oncall@shop.test", "ops@acme.test"]
 
 
-def test_a_long_message_keeps_what_is_most_urgent(db, at, inbox):
+def test_truncated_message_keeps_the_most_urgent_item(db, at, inbox):
     others = [item(f"e{n}", kind="alert", incident_id="1", is_good=n > 60) for n in range(1100)]
     mail.queue_mail_for_operators(db, ["oncall@shop.test"], [item("proxy fails"), *others])
     assert at(0, alert_emails="oncall@shop.test")[0].startswith("proxy fails")
@@ -554,7 +558,7 @@ def test_a_long_message_keeps_what_is_most_urgent(db, at, inbox):
 
 
 @pytest.mark.parametrize("statistics", ["stale", "fresh"])
-def test_a_message_reads_few_rows_however_many_wait(db, statistics):
+def test_sending_a_message_reads_few_rows_of_a_long_queue(db, statistics):
     def send_one():
         mail.record_send_outcome(db, mail.claim_message(db), None, is_final=True)
 
@@ -582,7 +586,7 @@ def test_a_message_reads_few_rows_however_many_wait(db, statistics):
         assert 0 < rows_read() - before < 20
 
 
-def test_a_slow_confirmation_is_awaited_under_the_lease(db, at, inbox, monkeypatch):
+def test_lease_is_renewed_while_the_mail_server_is_slow_to_confirm(db, at, inbox, monkeypatch):
     monkeypatch.setattr(mail, "LEASE_RENEWAL_SECONDS", 0.01)
     timeouts = []
 
@@ -605,9 +609,7 @@ def test_a_slow_confirmation_is_awaited_under_the_lease(db, at, inbox, monkeypat
 
 
 @pytest.mark.slow
-def test_an_alert_leaves_while_the_server_is_slow_over_a_tenants_message(
-    db, inbox, configured, monkeypatch
-):
+def test_slow_tenant_message_does_not_block_an_operator_alert(db, inbox, configured, monkeypatch):
     monkeypatch.setattr("fencepost.worker.mail.IDLE_POLL_SECONDS", 0.05)
     inbox.before_confirming = lambda: eventually(lambda: inbox.messages[1:])
     queue(db, "erp fails")
@@ -617,7 +619,7 @@ def test_an_alert_leaves_while_the_server_is_slow_over_a_tenants_message(
         eventually(lambda: not mail.list_unsent_messages(db, 9))
 
 
-def test_a_hang_up_after_the_text_is_not_called_no_connection(inbox):
+def test_disconnect_after_data_is_reported_as_possibly_delivered(inbox):
     async def hang_up(server, _session, _envelope):
         server.transport.abort()
 

@@ -1,4 +1,4 @@
-"""Customers are told once when an endpoint was paused or keeps failing."""
+"""Customers get one notice when an endpoint is paused or keeps failing."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def fail_at(db, sub, seconds, event_type="invoice.paid"):
 
 
 @pytest.mark.slow
-def test_a_worker_tells_the_other_endpoint_and_the_hook(
+def test_pause_notice_reaches_the_tenants_other_endpoint_and_the_operator(
     db, sub, db_url, settings, endpoint_keyring
 ):
     with Receiver() as other, Receiver() as hook:
@@ -77,7 +77,7 @@ def test_a_worker_tells_the_other_endpoint_and_the_hook(
     }
 
 
-def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyring):
+def test_concurrent_workers_send_one_notice_only_to_the_affected_tenant(db, sub, db_url, keyring):
     other = make_subscription(db, tenant="acme")
     make_subscription(db, tenant="acme", ordered=True, event_type_patterns=["a"])
     for tenant in (None, "*", "globex"):
@@ -91,7 +91,7 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(step, range(4)))
-    step(None)  # all four may have given way to each other
+    step(None)  # all four may have skipped their turn because of a lock
     rows = fanout.read_outbox(db, 100)
     assert len(rows) == 2
     fanout.fan_out(db, [(row, None) for row in rows], worker_id="a")
@@ -99,7 +99,7 @@ def test_concurrent_workers_tell_it_once_and_nobody_else(db, sub, db_url, keyrin
     assert sent == [(other, "acme")]
 
 
-def test_each_pause_is_told_once_unless_it_is_the_customers_own(db, sub):
+def test_each_pause_causes_one_notice_unless_the_customer_paused(db, sub):
     pause_after_410_gone(db, [sub], worker_id="a")
     assert [due(db), due(db)] == [[("paused", "gone")], []]
     act(db, resume_subscription, sub)
@@ -117,7 +117,7 @@ def test_a_quiet_endpoint_is_reported_once_while_it_keeps_failing(db, sub):
     for seconds in (0, 2 * HOUR):
         fail_at(db, sub, seconds, "fencepost.endpoint.paused")
         follow_alerts(db, seconds)
-        assert due(db) == []  # a notice that fails causes no other
+        assert due(db) == []  # a failed notice causes no further notice
     for start in (0, 10 * HOUR):
         for hours, expected in ((3, [("failing", "failing")]), (6, [])):
             fail_at(db, sub, start + (hours - 1) * HOUR)
@@ -130,14 +130,14 @@ def test_a_quiet_endpoint_is_reported_once_while_it_keeps_failing(db, sub):
         assert due(db) == []
 
 
-def test_a_batch_that_dies_at_once_is_told_within_ten_minutes(db, sub):
+def test_burst_of_dead_letters_causes_a_notice_after_ten_minutes(db, sub):
     bury(db, make_deliveries(db, sub, 50), status=401)
     for seconds, expected in ((0, []), (590, []), (601, [("failing", "failing")]), (700, [])):
         pass_time(db, seconds)
         assert due(db) == expected
 
 
-def test_of_many_endpoints_the_healthy_are_told(db, sub):
+def test_healthy_endpoints_are_preferred_as_notice_recipients(db, sub):
     others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENT_ENDPOINTS + 2)]
     for failing in others[:2]:
         bury(db, make_deliveries(db, failing, 2))

@@ -36,14 +36,16 @@ def test_the_first_failure_after_five_days_pauses_once(records, sub):
     assert records.value("SELECT pause_cause FROM webhook_incidents") == "failing"
 
 
-def test_a_success_on_any_worker_begins_the_days_again(records, sub):
+def test_success_on_any_worker_restarts_the_five_days(records, sub):
     pass_time(records.conn, 4 * DAY)
     records.send(records.deliveries(sub)[0], 200, "worker-b")
     assert fail_at(records, sub, 6 * DAY) is None
 
 
 @pytest.mark.parametrize("acts", [[pause_subscription], [pause_subscription, resume_subscription]])
-def test_what_an_operator_does_at_the_last_moment_holds(records, sub, monkeypatch, acts):
+def test_concurrent_operator_pause_or_resume_overrides_the_automatic_pause(
+    records, sub, monkeypatch, acts
+):
     follow, left = incidents.apply_attempt_outcomes, list(acts)
 
     def after_the_operator(*args, **options):

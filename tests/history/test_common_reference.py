@@ -1,4 +1,4 @@
-"""The search box, where few references are shared by many events, just after an upgrade."""
+"""The cost of searching for a reference that many events share, just after an upgrade."""
 
 import psycopg
 import pytest

@@ -1,3 +1,5 @@
+"""Reading deliveries from the store: pagination, list filters, counts and trails."""
+
 from __future__ import annotations
 
 import json
@@ -27,7 +29,7 @@ from support.moves import attempt, bury, deliver, fail, lease
 
 @pytest.fixture
 def all_states(db: Connection[Any]) -> dict[State, UUID]:
-    """One delivery in each state that lasts."""
+    """One delivery in each state that is visible after a commit."""
     sub = make_subscription(db)
     found: dict[State, UUID] = {}
     moves: dict[State, Callable[..., object]] = {
@@ -86,7 +88,7 @@ def test_the_last_page_is_found_from_the_end(db: Connection[Any]) -> None:
     assert (len(few.rows), few.next, few.prev) == (5, None, None)
 
 
-def test_a_list_is_newest_first_and_has_ends(db: Connection[Any]) -> None:
+def test_list_is_newest_first_and_pages_in_both_directions(db: Connection[Any]) -> None:
     made = make_deliveries(db, make_subscription(db), 7)
     newest = sorted(made, reverse=True)
     first = list_deliveries(db, DeliveryFilter(), limit=3)
@@ -132,7 +134,7 @@ def test_rows_that_arrive_meanwhile_do_not_shift_a_page(db: Connection[Any]) -> 
     assert [row.id for row in second.rows] == made[3:]
 
 
-def test_dead_letters_are_listed_by_the_moment_of_entry(db: Connection[Any]) -> None:
+def test_dead_letters_are_sorted_and_filtered_by_dead_at(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     (early,) = make_deliveries(db, sub)
     fail(db, [early], delay=0)
@@ -150,7 +152,7 @@ def test_dead_letters_are_listed_by_the_moment_of_entry(db: Connection[Any]) -> 
     assert ids(db, read(state="dlq", to=moment.isoformat())) == {early}
 
 
-def test_each_state_is_found_by_its_name(
+def test_state_filter_finds_deliveries_in_each_state(
     db: Connection[Any], all_states: dict[State, UUID]
 ) -> None:
     for state, delivery in all_states.items():
@@ -162,7 +164,7 @@ def test_each_state_is_found_by_its_name(
     }
 
 
-def test_every_other_condition_narrows_the_list(
+def test_each_filter_parameter_narrows_the_list(
     db: Connection[Any], all_states: dict[State, UUID]
 ) -> None:
     dead, delivered = all_states[State.DLQ], all_states[State.DELIVERED]
@@ -199,11 +201,11 @@ def test_every_other_condition_narrows_the_list(
     assert ids(db, read(state="dlq", code="503")) == set()
 
 
-def test_the_slow_ones_are_those_that_took_so_long_to_end(db: Connection[Any]) -> None:
+def test_min_ms_filter_matches_finished_deliveries_by_total_duration(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     deliver(db, quick := make_deliveries(db, sub))
     slow = make_deliveries(db, sub)
-    assert ids(db, read(min_ms="0")) == set(quick), "the other one has not ended"
+    assert ids(db, read(min_ms="0")) == set(quick), "the slow delivery has not finished"
     pass_time(db, 61)
     assert ids(db, read(min_ms="60000")) == set()
     deliver(db, slow)
@@ -213,7 +215,7 @@ def test_the_slow_ones_are_those_that_took_so_long_to_end(db: Connection[Any]) -
     assert ids(db, read(min_ms="0")) == {*quick, *slow, *dead}
 
 
-def test_q_finds_ids_by_their_beginning_and_keys_as_a_whole(
+def test_search_matches_ids_by_prefix_and_has_no_wildcards(
     db: Connection[Any], all_states: dict[State, UUID]
 ) -> None:
     delivery = get_delivery(db, all_states[State.DLQ])
@@ -227,7 +229,7 @@ def test_q_finds_ids_by_their_beginning_and_keys_as_a_whole(
 def test_a_range_is_half_open_and_exact_to_the_microsecond(db: Connection[Any]) -> None:
     stop_time(
         db, read_database_time(db)
-    )  # the factory reads it twice: for the id and for created_at
+    )  # the factory reads the clock twice: for the id and for created_at
     (made,) = make_deliveries(db, make_subscription(db))
     at = get_delivery(db, made).created_at
     tick = timedelta(microseconds=1)
@@ -263,7 +265,7 @@ def test_counts_are_exact_by_state_and_capped_by_filter(
     assert count_deliveries_up_to_cap(db, read(state="encrypted"), cap=4) == 4
 
 
-def test_a_trail_is_read_in_order_with_what_each_row_knows(db: Connection[Any]) -> None:
+def test_trail_is_read_in_order_with_attempt_details(db: Connection[Any]) -> None:
     made = make_deliveries(db, make_subscription(db))
     fail(db, made, delay=15)
     rows = deliveries.read_trail(db, made[0])
@@ -281,7 +283,7 @@ def test_a_trail_is_read_in_order_with_what_each_row_knows(db: Connection[Any]) 
     assert deliveries.read_trail(db, uuid4()) == []
 
 
-def test_refused_late_writes_are_read_beside_the_trail(db: Connection[Any]) -> None:
+def test_fenced_writes_of_a_delivery_can_be_read(db: Connection[Any]) -> None:
     (made,) = make_deliveries(db, make_subscription(db))
     db.execute(
         "INSERT INTO webhook_fenced_writes (delivery_id, worker_id, fencing_token, would_write)"
@@ -292,7 +294,7 @@ def test_refused_late_writes_are_read_beside_the_trail(db: Connection[Any]) -> N
     assert (write.worker_id, write.fencing_token, write.would_write) == ("a-1", 41, "DELIVERED")
 
 
-def test_a_kept_answer_is_opened_for_its_own_attempt_only(
+def test_stored_response_is_returned_only_for_its_own_attempt(
     db: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     (made,) = make_deliveries(db, make_subscription(db))
@@ -308,7 +310,7 @@ def test_a_kept_answer_is_opened_for_its_own_attempt_only(
     assert deliveries.read_decrypted_response(db, endpoint_keyring, made, 2) is None
 
 
-def test_there_is_no_delivery_with_an_unknown_id(db: Connection[Any]) -> None:
+def test_unknown_delivery_id_raises_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
         get_delivery(db, uuid4())
 

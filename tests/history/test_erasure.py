@@ -1,4 +1,4 @@
-"""An erased payload is gone, and its story stays."""
+"""Erasing an event deletes its payload and responses, and keeps its trails."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def event(db: Connection[Any]) -> UUID:
-    """One that a subscription has met."""
+    """An event that has been fanned out to one subscription."""
     make_subscription(db)
     (made,) = publish(db, "a.b")
     fan_out(db)
@@ -52,7 +52,9 @@ def count(db: Connection[Any], table: str) -> int:
     return int(row[0])
 
 
-def test_payload_and_answers_go_and_the_trail_stays(db: Connection[Any], event: UUID) -> None:
+def test_erasure_deletes_payload_and_responses_and_keeps_the_trail(
+    db: Connection[Any], event: UUID
+) -> None:
     delivery = delivery_of(db, event)
     bury(db, [delivery])
     db.execute(
@@ -67,27 +69,29 @@ def test_payload_and_answers_go_and_the_trail_stays(db: Connection[Any], event: 
     with pytest.raises(ConflictError, match="erased"):
         deliveries.replay_delivery(db, delivery, actor="user dana")
     erase(db, event)
-    assert get_event(db, event) == erased, "nothing more is changed"
+    assert get_event(db, event) == erased, "a second erasure changes nothing"
     (logged,) = list_actions(db, AuditLogFilter(action="event.erase")).rows
     assert (logged.actor, logged.target) == ("user dana", str(event))
     assert logged.params == {"reason": "asked to", "bytes": 2, "answers": 1}
 
 
-def test_nothing_is_erased_while_it_is_being_sent(db: Connection[Any], event: UUID) -> None:
+def test_event_cannot_be_erased_while_a_request_is_in_flight(
+    db: Connection[Any], event: UUID
+) -> None:
     attempt(db, [delivery_of(db, event)])
     with pytest.raises(ConflictError, match="being sent"):
         erase(db, event)
     assert count(db, "payloads") == 1
 
 
-def test_nothing_is_erased_that_has_not_met_its_subscriptions(db: Connection[Any]) -> None:
+def test_event_cannot_be_erased_before_fan_out(db: Connection[Any]) -> None:
     (event,) = publish(db, "a.b")
     with pytest.raises(ConflictError, match="not been fanned out"):
         erase(db, event)
     assert count(db, "outbox") == 1
 
 
-def test_what_is_not_there_cannot_be_erased(db: Connection[Any]) -> None:
+def test_erasing_an_unknown_event_raises_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
         erase(db, UUID(int=1))
 

@@ -91,14 +91,16 @@ def thin_out_trail(db):
 
 
 @pytest.mark.versions
-def test_an_index_with_few_survivors_is_rebuilt(db, rebuilds):
+def test_bloated_index_is_rebuilt(db, rebuilds):
     thin_out_trail(db)
     assert pages(db)[TRAIL_KEY] > 8
     rebuild_all(db, rebuilds)
     assert pages(db)[TRAIL_KEY] == 2
 
 
-def test_a_rebuild_gives_way_to_a_migration_and_its_remains_go(db, rebuilds, superuser_url):
+def test_rebuild_yields_to_a_migration_and_its_unfinished_index_is_dropped(
+    db, rebuilds, superuser_url
+):
     builder = "FROM pg_stat_activity WHERE datname = current_database() AND query ^@ 'REINDEX'"
     thin_out_trail(db)
     with psycopg.connect(superuser_url) as migration:
@@ -115,7 +117,9 @@ def test_a_rebuild_gives_way_to_a_migration_and_its_remains_go(db, rebuilds, sup
     assert not bloat.has_unfinished_index(db)
 
 
-def test_a_copy_on_a_busy_table_is_reported_and_stops_no_other_rebuild(db, rebuilds, superuser_url):
+def test_unfinished_index_on_a_busy_table_is_reported_and_blocks_no_rebuild(
+    db, rebuilds, superuser_url
+):
     thin_out_trail(db)
     db.execute(
         "INSERT INTO webhook_idempotency_keys"
@@ -142,7 +146,7 @@ def test_no_rebuild_begins_during_a_dump(db, rebuilds, superuser_url):
 
 
 @pytest.mark.release
-def test_sixty_days_with_one_dead_letter_in_a_hundred(db, link, rebuilds, keyring):
+def test_storage_grows_only_with_kept_dead_letters_over_sixty_days(db, link, rebuilds, keyring):
     db.execute("INSERT INTO webhook_tenants (id) VALUES ('acme')")
     make_subscription(db, tenant="acme")
     expire = retention.DeleteOldDeliveriesStep(link, keep=KEEP, clock=lambda: 0.0)

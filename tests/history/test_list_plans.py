@@ -1,7 +1,7 @@
-"""What people look at is found by index, whatever they filter by, at any depth.
+"""Lists and counts of deliveries use indexes, with any filter and on any page.
 
 The plans are those of the real calls, as auto_explain reports them, over 300,000 deliveries
-of 101 subscriptions with their trails: mostly delivered, some dead, some waiting, few held.
+of 101 subscriptions with their trails: mostly delivered, some dead, some waiting, few leased.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def test_a_page_is_found_by_index_at_any_depth(explained: Explained, name: str) 
 
 
 @pytest.mark.parametrize("name", [name for name in SCOPES if "nobody" in name])
-def test_what_nobody_answered_is_missed_without_reading_the_table(
+def test_filter_by_an_absent_status_or_error_reads_few_blocks(
     explained: Explained, name: str
 ) -> None:
     params = dict(SCOPES[name])
@@ -177,7 +177,7 @@ JUDGED: dict[str, dict[str, str | list[str]]] = {
 
 
 @pytest.mark.parametrize("name", JUDGED)
-def test_what_nobody_matches_is_looked_for_no_further_than_said(
+def test_unindexed_filter_without_matches_stops_at_the_scan_limit(
     explained: Explained, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 2_000)
@@ -195,7 +195,7 @@ def test_what_nobody_matches_is_looked_for_no_further_than_said(
         {key: list(value) if isinstance(value, list) else [value] for key, value in params.items()}
     )
     assert not deliveries.count_within_scan_limit(explained.conn, scope).is_whole
-    explained.conn.execute("SELECT 1")  # a plan is told with the statement after
+    explained.conn.execute("SELECT 1")  # a plan arrives with the next statement
     assert explained.whole_tables() == []
     assert explained.blocks() / 8 < 3_000
 
@@ -209,7 +209,7 @@ def test_the_trail_of_one_delivery_is_read_by_index(explained: Explained) -> Non
     assert explained.blocks() < 10
 
 
-def test_the_trails_of_some_are_read_by_index(
+def test_timelines_of_several_deliveries_are_read_by_index(
     explained: Explained,
 ) -> None:
     conn = explained.conn
@@ -217,16 +217,16 @@ def test_the_trails_of_some_are_read_by_index(
     explained.plans.clear()
     assert len(read_timelines(conn, found, read_database_time(conn))) == 3
     assert backlog.read_dead_letter_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
-    conn.execute("SELECT 1")  # a plan is told with the statement after
+    conn.execute("SELECT 1")  # a plan arrives with the next statement
     assert explained.whole_tables() == []
 
 
 @pytest.mark.parametrize("sub", [None, 0, 7])
-def test_what_stands_open_is_counted_by_index(explained: Explained, sub: int | None) -> None:
+def test_backlog_is_counted_by_index(explained: Explained, sub: int | None) -> None:
     conn, of = explained.conn, None if sub is None else explained.subs[sub]
     stop_time(conn, read_database_time(conn))
     found = backlog.read_backlog(conn, of)
-    conn.execute("SELECT 1")  # a plan is told with the statement after
+    conn.execute("SELECT 1")  # a plan arrives with the next statement
     assert explained.whole_tables() == []
     condition = "TRUE" if of is None else "subscription_id = %(of)s"
     row = conn.execute(
@@ -248,7 +248,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
         " count(*) FILTER (WHERE worker_id IS NULL AND next_attempt_at > fencepost_now()),"
         " count(*) FILTER (WHERE dead_at IS NOT NULL) FROM webhook_deliveries GROUP BY 1"
     ).fetchall()
-    conn.execute("SELECT 1")  # a plan is told with the statement after
+    conn.execute("SELECT 1")  # a plan arrives with the next statement
     explained.plans.clear()
     found = backlog.read_subscription_backlogs(conn, explained.subs[:50])
     failures = backlog.read_last_failures(conn, explained.subs[:50])
@@ -269,15 +269,15 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     assert explained.whole_tables() == []
 
 
-def test_c127_a_scrape_reads_neither_a_table_nor_all_that_is_dead(
+def test_c127_metrics_scrape_scans_neither_a_table_nor_the_whole_dlq(
     explained: Explained, db_url: str, settings: MakeSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conn = explained.conn
-    backlog.recount_dead_letters(conn)  # as a worker does by itself
+    backlog.recount_dead_letters(conn)  # as a worker does periodically
     monkeypatch.setattr(probes, "current_request_connection", lambda: conn)
 
     def scrape():
-        conn.execute("SELECT 1")  # a plan is told with the statement after
+        conn.execute("SELECT 1")  # a plan arrives with the next statement
         explained.plans.clear()
         with create_app(settings(db_url)).test_request_context():
             g.now = read_database_time(conn)
@@ -303,7 +303,7 @@ def test_a_capped_count_stops_at_its_cap(explained: Explained) -> None:
 
 
 @pytest.mark.parametrize("sub", [None, 0, 7])
-def test_batches_of_a_replay_do_not_grow_with_what_is_done(
+def test_replay_batches_do_not_get_more_expensive_as_the_replay_advances(
     explained: Explained, sub: int | None
 ) -> None:
     conn, of = explained.conn, {} if sub is None else {"sub": [str(explained.subs[sub])]}

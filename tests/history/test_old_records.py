@@ -1,4 +1,4 @@
-"""Each table has a limit or a reason, and the audit log's limit spares what is still read."""
+"""Retention of audit entries, bulk actions and tokens, which spares the records still in use."""
 
 import random
 import re
@@ -55,7 +55,7 @@ def audit(records, action, target):
         )
 
 
-def test_the_manual_gives_each_table_one_limit_or_reason(superuser):
+def test_manual_documents_the_retention_of_every_table(superuser):
     rows = [line.split("|") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
     named = [name for row in rows if row[2].strip() for name in re.findall(r"`(\w+)`", row[3])]
     tables = superuser.execute(
@@ -65,7 +65,7 @@ def test_the_manual_gives_each_table_one_limit_or_reason(superuser):
     assert sorted(named) == sorted(name for (name,) in tables)
 
 
-def test_old_entries_go_but_not_who_paused_an_endpoint(records, prune):
+def test_old_audit_entries_are_deleted_except_a_subscription_pause(records, prune):
     audit(records, "subscription.pause", str(records.subscription().id))
     for _ in range(3):
         audit(records, "delivery.replay", "no uuid")
@@ -78,7 +78,7 @@ def test_old_entries_go_but_not_who_paused_an_endpoint(records, prune):
         prune(days=29)
 
 
-def test_a_tenant_sees_its_own_actions_for_as_long_as_their_deliveries(records, prune):
+def test_tenants_actions_are_kept_as_long_as_their_deliveries(records, prune):
     sub = records.subscription(tenant="acme")
     ids = records.deliveries(sub.id, 3)
     for id_ in ids:
@@ -106,7 +106,7 @@ def test_a_tenant_sees_its_own_actions_for_as_long_as_their_deliveries(records, 
         assert column(records, "id", table) == []
 
 
-def test_unfinished_replays_and_those_of_several_nodes_stay(records, prune):
+def test_unfinished_and_multi_node_replays_are_kept(records, prune):
     records.dead(records.subscription().id, 1)
     with records.conn.transaction():
         running, spread = (
@@ -119,7 +119,7 @@ def test_unfinished_replays_and_those_of_several_nodes_stay(records, prune):
     assert column(records, "state", "replays") == ["DRAFT", "RUNNING"]
 
 
-def test_an_ended_token_goes_unless_it_has_a_child(records, prune):
+def test_revoked_token_is_deleted_unless_it_has_a_child(records, prune):
     for _ in range(3):
         records.token(tenant="acme")
     _, parent, child = column(records, "id", "tenant_tokens")
@@ -142,7 +142,7 @@ def test_an_ended_token_goes_unless_it_has_a_child(records, prune):
         ({"audit_retention_days": 30, "retention_days": 90}, 1),
     ],
 )
-def test_a_worker_deletes_entries_only_when_told(records, db_url, settings, limits, left):
+def test_worker_deletes_audit_entries_only_when_configured(records, db_url, settings, limits, left):
     audit(records, "tenant.portal_link", "acme")
     pass_time(records.conn, 60 * DAY)
     with closing(ReconnectingDbConnection(db_url, name="test")) as link:

@@ -1,4 +1,4 @@
-"""What deliveries are doing now: found by the filter, told row by row, and the same both times."""
+"""Delivery phases: the list filter and ``delivery_phase`` agree."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from support.records import Records
 
 @pytest.fixture
 def doing(records: Records) -> dict[str, UUID]:
-    """One delivery for everything that one can be doing."""
+    """Deliveries in every phase, by name."""
     sub = records.subscription().id
     (waiting, sleeping, leased, sent, delivered), (given_up, dead) = (
         records.deliveries(sub, 5),
@@ -46,7 +46,7 @@ def doing(records: Records) -> dict[str, UUID]:
         (Phase.PARKED, {"dead", "given up"}),
     ],
 )
-def test_a_phase_is_found(
+def test_phase_filter_agrees_with_delivery_phase(
     records: Records, doing: dict[str, UUID], phase: Phase, names: set[str]
 ) -> None:
     found = list_deliveries(records.conn, DeliveryFilter(phase=phase)).rows
@@ -69,7 +69,7 @@ def test_sleep_ends_when_the_next_attempt_is_due(records: Records, doing: dict[s
     assert {row.id for row in waiting} == {doing["waiting"], doing["sleeping"]}
 
 
-def test_what_was_fenced_out_is_found(records: Records) -> None:
+def test_fenced_filter_finds_deliveries_with_a_fenced_write(records: Records) -> None:
     fenced, other = records.deliveries(records.subscription().id, 2)
     lease = records.claim(fenced)
     records.attempt(lease)
@@ -80,7 +80,7 @@ def test_what_was_fenced_out_is_found(records: Records) -> None:
     assert ([row.id for row in with_one], [row.id for row in without]) == ([fenced], [other])
 
 
-def test_rows_are_refreshed_in_their_order_whatever_became_of_them(
+def test_reload_keeps_row_order_and_flags_which_rows_still_match(
     records: Records, doing: dict[str, UUID]
 ) -> None:
     shown = [doing[name] for name in ("dead", "waiting", "sleeping")]

@@ -172,7 +172,7 @@ def test_the_hashes_of_0_5_0_are_kept(fresh_database, environ, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_release_before_finds_what_a_worker_has_merged(
+def test_previous_release_finds_references_in_merged_buckets(
     records, db_url, environ, keyring, tmp_path
 ):
     as_if_upgraded(db_url)

@@ -1,4 +1,4 @@
-"""What is finished and old goes, whole; what is not done yet stays, whole."""
+"""Retention deletes old, finished events with all their rows, and keeps unfinished events whole."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def deliveries_of(db: Connection[Any], event: UUID) -> list[UUID]:
 
 
 def left(db: Connection[Any]) -> dict[str, int]:
-    """Count the rows of every table that a payload or its story lies in."""
+    """Count the rows of each table that holds events or their deliveries."""
     tables = ("events", "payloads", "idempotency_keys", "deliveries", "delivery_attempts")
     return {
         table: db.execute(f"SELECT count(*) FROM webhook_{table}").fetchone()[0]  # type: ignore[index]
@@ -88,7 +88,7 @@ def replay(db: Connection[Any], delivery: UUID) -> None:
         deliveries.replay_delivery(db, delivery, actor="user dana")
 
 
-def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connection[Any]) -> None:
+def test_old_finished_event_is_deleted_with_all_its_rows(db: Connection[Any]) -> None:
     make_subscription(db)
     event = make_event(db, key="invoice-1")
     deliver(db, deliveries_of(db, event))
@@ -97,10 +97,12 @@ def test_what_is_finished_and_old_goes_with_all_that_belongs_to_it(db: Connectio
     pass_time(db, 31 * DAYS)
     assert expire(db) == DeletedRowCounts(1, 1, is_over=True)
     assert set(left(db).values()) == {0}
-    assert make_event(db, key="invoice-1") != event  # the key held for as long as its event
+    assert make_event(db, key="invoice-1") != event  # the key expired with its event
 
 
-def test_one_dead_letter_keeps_the_whole_story_until_it_is_given_up(db: Connection[Any]) -> None:
+def test_dead_letter_keeps_its_event_and_sibling_deliveries_until_discarded(
+    db: Connection[Any],
+) -> None:
     for _ in range(2):
         make_subscription(db)
     event = make_event(db)
@@ -117,7 +119,7 @@ def test_one_dead_letter_keeps_the_whole_story_until_it_is_given_up(db: Connecti
     assert expire(db) == DeletedRowCounts(1, 2, is_over=True)
 
 
-def test_what_was_never_sent_stays(db: Connection[Any]) -> None:
+def test_unsent_events_are_kept(db: Connection[Any]) -> None:
     make_subscription(db)
     event = make_event(db)
     publish(db, "a.b")  # not fanned out
@@ -127,9 +129,7 @@ def test_what_was_never_sent_stays(db: Connection[Any]) -> None:
     assert left(db)["events"] == 2
 
 
-def test_somebody_who_replays_one_meanwhile_keeps_it(
-    db: Connection[Any], superuser_url: str
-) -> None:
+def test_concurrent_replay_prevents_deletion(db: Connection[Any], superuser_url: str) -> None:
     make_subscription(db)
     event = make_event(db)
     (delivery,) = deliveries_of(db, event)
@@ -143,7 +143,7 @@ def test_somebody_who_replays_one_meanwhile_keeps_it(
     assert left(db)["payloads"] == 1
 
 
-def test_a_dead_letter_keeps_its_trail_while_the_others_go(db: Connection[Any]) -> None:
+def test_dead_letter_keeps_its_trail_while_other_trails_are_deleted(db: Connection[Any]) -> None:
     make_subscription(db)
     for _ in range(8):
         publish(db, "a.b")
@@ -170,7 +170,9 @@ def test_a_dead_letter_keeps_its_trail_while_the_others_go(db: Connection[Any]) 
     check(db)
 
 
-def test_the_trail_goes_in_batches_beside_writers(db: Connection[Any], superuser_url: str) -> None:
+def test_orphaned_trails_are_deleted_in_batches_despite_concurrent_writers(
+    db: Connection[Any], superuser_url: str
+) -> None:
     add_orphans(db, 1000)
     pass_time(db, 31 * DAYS)
     add_orphans(db, 1)
@@ -189,13 +191,15 @@ def test_one_worker_at_a_time_expires_the_trail(db: Connection[Any], superuser_u
     assert expire_trails(db)
 
 
-def test_less_than_a_day_is_refused(db: Connection[Any]) -> None:
+def test_retention_shorter_than_a_day_is_rejected(db: Connection[Any]) -> None:
     for expiring in (delete_expired_events, delete_expired_trails):
         with pytest.raises(psycopg.errors.InvalidParameterValue, match="at least a day"):
             expiring(db, keep=timedelta(hours=23))
 
 
-def test_the_step_goes_on_until_nothing_is_left(db: Connection[Any], db_url: str) -> None:
+def test_retention_step_repeats_until_all_expired_rows_are_deleted(
+    db: Connection[Any], db_url: str
+) -> None:
     make_subscription(db)
     deliver(db, deliveries_of(db, make_event(db)))
     add_orphans(db, 1)

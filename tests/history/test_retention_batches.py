@@ -1,4 +1,4 @@
-"""Retention's batches are bounded by their work, and nothing holds up the rest."""
+"""Retention's batches are bounded, and a locked or undeletable row does not block other rows."""
 
 import itertools
 from datetime import timedelta
@@ -41,7 +41,7 @@ def step(db_url):
 
 @pytest.fixture
 def other(superuser_url, monkeypatch):
-    """Another session, for whose locks retention hardly waits."""
+    """A second session. Retention's lock timeout is cut to 20 ms."""
     short = "set_config('lock_timeout', '20ms', true)"
     monkeypatch.setattr(connections, "SHORT_LOCK_TIMEOUT_SQL", short)
     with psycopg.connect(superuser_url) as conn:
@@ -89,14 +89,16 @@ def entries_read(db, action):
 
 
 @pytest.mark.parametrize(("endpoints", "payload_bytes"), [(12, 0), (1, 140_000)])
-def test_a_batch_takes_fewer_events_if_they_are_much_work(db, endpoints, payload_bytes):
+def test_batch_takes_fewer_events_with_many_deliveries_or_large_payloads(
+    db, endpoints, payload_bytes
+):
     make_events(db, 5, endpoints=endpoints)
     db.execute("UPDATE webhook_events SET payload_bytes = %s", (payload_bytes,))
     assert expire(db, 10) == retention.DeletedRowCounts(3, 3 * endpoints, is_over=False)
     assert count(db, "delivery_attempts") == 2 * endpoints * 5
 
 
-def test_an_event_too_large_for_a_batch_goes_in_several(db, step):
+def test_event_too_large_for_one_batch_is_deleted_in_several(db, step):
     make_events(db, 1, endpoints=12)
     db.execute(
         "INSERT INTO webhook_bodies (delivery_id, event_id, content_type, sealed)"
@@ -115,7 +117,7 @@ def test_an_event_too_large_for_a_batch_goes_in_several(db, step):
     assert (count(db, "delivery_attempts"), count(db, "responses")) == (0, 0)
 
 
-def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step, caplog):
+def test_batch_shrinks_after_a_timeout_and_trails_are_still_deleted(db, step, caplog):
     make_events(db, 20, endpoints=0)
     db.execute(ADD_ORPHAN)
     db.execute(
@@ -131,7 +133,7 @@ def test_a_batch_shrinks_after_a_timeout_and_trails_go_meanwhile(db, step, caplo
     assert count(db, "events") == 0
 
 
-def test_an_event_that_cannot_be_deleted_keeps_no_other(db, step):
+def test_undeletable_event_is_reported_and_does_not_block_other_events(db, step):
     kept = make_events(db, 5)[2]
     db.execute("CREATE TABLE invoices (event_id uuid REFERENCES webhook_events)")
     db.execute("INSERT INTO invoices VALUES (%s)", (kept,))
@@ -154,7 +156,7 @@ def test_a_locked_row_keeps_only_its_event_until_the_next_pass(db, step, other, 
     assert count(db, "events") == 0
 
 
-def test_a_locked_orphan_keeps_no_other(db, step, other):
+def test_locked_orphan_trail_does_not_block_other_trails(db, step, other):
     db.execute(f"{ADD_ORPHAN}; {ADD_ORPHAN}")
     overdue(db, hours=1)
     other.execute("SELECT FROM webhook_delivery_attempts LIMIT 1 FOR SHARE")
@@ -162,7 +164,7 @@ def test_a_locked_orphan_keeps_no_other(db, step, other):
     assert count(db, "delivery_attempts") == 1
 
 
-def test_no_event_is_blamed_for_a_backfill_or_a_locked_table(db, other):
+def test_backfill_or_table_lock_marks_no_event_as_refused(db, other):
     make_events(db, 1)
     other.execute("SELECT FROM webhook_retention FOR SHARE")
     assert expire(db, 1) == retention.DeletedRowCounts(0, 0, is_over=False)
@@ -196,7 +198,7 @@ def test_many_kept_dead_letters_are_reread_only_daily(db, step):
     assert entries_read(db, both_passes) > 30 * 7
 
 
-def test_rests_shrink_and_doctor_warns_only_when_far_behind(db, step):
+def test_retention_speeds_up_and_doctor_warns_only_when_far_behind(db, step):
     def warnings():
         with db.transaction(), acting_as(db, "dashboard"):
             return [each.subject for each in check_retention(db, 30)]

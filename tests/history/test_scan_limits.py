@@ -1,4 +1,4 @@
-"""Where no index tells which deliveries match, a page looks so far, and the next one further."""
+"""With an unindexed filter, a page stops at the scan limit and the next page continues there."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def walk(db: Connection[Any], scope: DeliveryFilter, *, back: bool) -> list[Page
 
 @pytest.mark.parametrize("several", [0, 1, 2])
 @pytest.mark.parametrize("params", JUDGED + TOLD)
-def test_short_pages_lead_through_the_whole_list(
+def test_pages_cut_short_by_the_scan_limit_still_cover_the_whole_list(
     db: Connection[Any],
     subs: list[UUID],
     params: Mapping[str, list[str]],
@@ -91,14 +91,14 @@ def test_short_pages_lead_through_the_whole_list(
         assert any(len(page.rows) < 2 and page.next for page in forth)
 
 
-def test_a_count_says_whether_it_is_whole(
+def test_count_reports_whether_the_scan_limit_cut_it_short(
     db: Connection[Any], subs: list[UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = make_deliveries(db, subs[0], 4)
     scope = DeliveryFilter.from_params({"max_attempts": ["0"]})
     monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 3)
     assert count_within_scan_limit(db, scope) == CappedCount(3, is_whole=False)
-    # What is more than the limit is known to be.
+    # A count that exceeds its cap needs no further scan, so it is complete.
     assert count_within_scan_limit(db, scope, cap=2) == CappedCount(3, is_whole=True)
     assert count_within_scan_limit(db, DeliveryFilter(id=tuple(made))) == CappedCount(
         4, is_whole=True
@@ -107,7 +107,7 @@ def test_a_count_says_whether_it_is_whole(
     assert count_within_scan_limit(db, DeliveryFilter()) == CappedCount(everything, is_whole=True)
 
 
-def test_groups_say_how_many_were_looked_at(
+def test_dead_letter_groups_report_how_many_rows_were_scanned(
     db: Connection[Any], subs: list[UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scope = DeliveryFilter.from_params({"type": ["rare.*"]})

@@ -1,4 +1,4 @@
-"""Removing a tenant erases all that is its own, and nothing else."""
+"""Removing a tenant erases all of its data, and no other tenant's."""
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -54,7 +54,7 @@ def erase(records, *, hours=0):
     return tenants.get_tenant(records.conn, "acme")
 
 
-def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
+def test_removal_erases_payloads_and_secrets_and_keeps_metadata(records, keyring, endpoint_keyring):
     sub = records.subscription(tenant="acme", url="https://acme.test/in", headers={"X-Key": "hush"})
     other = records.subscription(tenant="globex")
     events = [publish(records, key) for key in "abcd"]
@@ -91,7 +91,7 @@ def test_only_the_skeleton_stays(records, keyring, endpoint_keyring):
     check(records.conn)
 
 
-def test_requests_in_flight_and_deliveries_to_all_finish_first(records):
+def test_erasure_waits_for_requests_in_flight_and_all_tenant_subscriptions(records):
     own = records.subscription(tenant="acme")
     sending = publish(records, "a")
     lease = records.claim(delivery(records, sending, own))
@@ -115,7 +115,7 @@ def test_requests_in_flight_and_deliveries_to_all_finish_first(records):
     assert records.value("SELECT count(*) FROM webhook_responses") == 0
 
 
-def test_a_late_commit_is_erased_but_nothing_after_creating_it_again(records):
+def test_late_commit_is_erased_but_events_of_the_recreated_tenant_are_kept(records):
     first = publish(records, "a")
     with psycopg.connect(records.url) as producer:
         ((late,),) = producer.execute(PUBLISH, ("late", "acme"))
@@ -153,11 +153,11 @@ def test_a_worker_continues_where_a_batch_ended(records, db_url):
     assert tenants.get_tenant(records.conn, "acme").state == "removed"
 
 
-def test_a_subscription_cannot_slip_past_a_removal(records):
+def test_adding_a_subscription_during_a_removal_is_a_conflict(records):
     records.subscription(tenant="acme")
     blockers, pid = "SELECT pg_blocking_pids(%s)", records.conn.info.backend_pid
     with ThreadPoolExecutor(1) as pool, psycopg.connect(records.url) as remover:
-        remover.execute("SELECT FROM webhook_tenants FOR NO KEY UPDATE")  # its first step
+        remover.execute("SELECT FROM webhook_tenants FOR NO KEY UPDATE")  # a removal's first step
         adding = pool.submit(records.subscription, tenant="acme")
         eventually(lambda: remover.execute(blockers, (pid,)).fetchone()[0])
         tenants.remove_tenant(remover, "acme", actor="test")

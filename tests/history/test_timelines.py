@@ -1,4 +1,4 @@
-"""A story read from the database: whole, in parts, and with what stands around it."""
+"""``read_detailed_delivery``: a delivery's timeline, its pages, and what the delivery waits for."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.factories import make_deliveries, make_subscription
 from support.moves import deliver, fail
 
 
-def test_a_story_holds_the_whole_trail_and_explains_it(db: Connection[Any]) -> None:
+def test_detailed_delivery_has_the_whole_trail_and_an_explanation(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db, name="shop"))
     fail(db, ids, delay=0)
     deliver(db, ids)
@@ -29,7 +29,7 @@ def test_a_story_holds_the_whole_trail_and_explains_it(db: Connection[Any]) -> N
         read_detailed_delivery(db, uuid4())
 
 
-def test_parts_follow_each_other_from_the_newest_back(db: Connection[Any]) -> None:
+def test_trail_pages_run_from_newest_to_oldest_and_cover_the_timeline(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     for _ in range(3):
         fail(db, ids, delay=0)
@@ -51,7 +51,9 @@ def test_parts_follow_each_other_from_the_newest_back(db: Connection[Any]) -> No
     )
 
 
-def test_a_part_beyond_the_trail_is_its_end_or_nothing(db: Connection[Any]) -> None:
+def test_out_of_range_trail_cursor_gives_an_empty_page_or_the_first_row(
+    db: Connection[Any],
+) -> None:
     ids = make_deliveries(db, make_subscription(db))
     beyond = read_detailed_delivery(db, ids[0], before=10**6, limit=5)
     assert beyond.timeline.rows == ()
@@ -60,7 +62,7 @@ def test_a_part_beyond_the_trail_is_its_end_or_nothing(db: Connection[Any]) -> N
     assert [row.seq for row in first.timeline.rows] == [1]
 
 
-def test_workers_count_while_they_report_themselves(db: Connection[Any]) -> None:
+def test_only_running_workers_with_a_recent_heartbeat_are_counted(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     assert read_detailed_delivery(db, ids[0]).about.last_beat is None
     for name, age, state in (("a", 1, "running"), ("b", 40, "running"), ("c", 1, "stopped")):
@@ -75,7 +77,7 @@ def test_workers_count_while_they_report_themselves(db: Connection[Any]) -> None
     assert about.last_beat is not None
 
 
-def test_an_ordered_delivery_knows_which_one_it_waits_for(db: Connection[Any]) -> None:
+def test_ordered_delivery_names_the_delivery_that_it_waits_for(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     (first,), (second,) = (
         make_deliveries(db, sub),

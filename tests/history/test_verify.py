@@ -1,4 +1,4 @@
-"""The rules find nothing on what workers wrote, and each finds what is broken on purpose."""
+"""The rules of ``verify`` pass on a valid history, and each detects deliberate corruption."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ LEASE = timedelta(seconds=30)
 
 @dataclass(frozen=True)
 class History:
-    """Deliveries to one subscription, and all that its receiver has seen.
+    """Deliveries to one subscription, and the requests that its receiver got.
 
-    ``well`` failed once, was forgotten by its worker once, and was delivered; ``dead`` died, was
-    replayed, failed and was given up; ``held`` and ``other`` are in a worker's hands; ``waiting``
-    waits, and one event is still in the outbox.
+    ``well`` failed once, lost its lease once, and was delivered. ``dead`` entered the DLQ, was
+    replayed, failed and was discarded. ``held`` and ``other`` are in flight, ``waiting`` is
+    unclaimed, and one event is still in the outbox.
     """
 
     sub: UUID
@@ -49,7 +49,7 @@ class History:
 
 @pytest.fixture
 def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
-    """What refuses broken rows is off."""
+    """A connection with the triggers that reject invalid rows disabled."""
     with superuser.transaction(force_rollback=True):
         for table in ("webhook_deliveries", "webhook_delivery_attempts"):
             superuser.execute(f"ALTER TABLE {table} DISABLE TRIGGER USER")
@@ -57,7 +57,7 @@ def db(superuser: Connection[Any]) -> Iterator[Connection[Any]]:
 
 
 def attempt(db: Connection[Any]) -> tuple[list[Any], list[Received]]:
-    """Claim what is due and let its requests leave."""
+    """Claim the due deliveries and start their attempts. Return the leases and the requests."""
     room = FreeWorkerCapacity(slots=10, share=10)
     leases = [
         one.lease for one in claim_due_deliveries(db, worker_id="a", lease=LEASE, room=room).claimed
@@ -90,7 +90,7 @@ def received(db: Connection[Any], id_: UUID, attempt: int, token: int) -> Receiv
 
 
 def meet(db: Connection[Any], count: int = 1) -> list[UUID]:
-    """Publish events and fan them out; give their deliveries."""
+    """Publish events, fan them out, and return their deliveries."""
     events = publish(db, "invoice.paid", count)
     fan_out(db)
     rows = db.execute(
@@ -124,7 +124,7 @@ def names(found: dict[str, Any]) -> set[str]:
     return {name.partition(":")[0] for name in found}
 
 
-def test_what_was_written_by_the_rules_breaks_none(db: Connection[Any], history: History) -> None:
+def test_valid_history_violates_no_rule(db: Connection[Any], history: History) -> None:
     check(db, history.seen)
 
 
@@ -265,14 +265,16 @@ HARMS = [
 
 
 @pytest.mark.parametrize(("rule", "harm"), HARMS)
-def test_each_rule_finds_what_is_broken(
+def test_each_rule_detects_its_corruption(
     db: Connection[Any], history: History, rule: str, harm: str
 ) -> None:
     db.execute(harm.format(**vars(history)))
     assert rule in names(broken(db, history.seen))
 
 
-def test_the_wire_is_compared_with_the_trail(db: Connection[Any], history: History) -> None:
+def test_received_requests_that_contradict_the_trail_are_detected(
+    db: Connection[Any], history: History
+) -> None:
     well, dead, seen = history.well, history.dead, history.seen
     lies = {
         "intent": [*seen, received(db, well, 4, 4)],
@@ -289,5 +291,5 @@ def test_the_wire_is_compared_with_the_trail(db: Connection[Any], history: Histo
     assert lies.keys() == names(dict.fromkeys(RULES_OF_THE_WIRE))
 
 
-def test_no_rule_is_without_its_harm() -> None:
+def test_every_rule_has_a_corruption_case() -> None:
     assert {rule for rule, _ in HARMS} == INVARIANT_RULES.keys()

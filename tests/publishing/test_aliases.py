@@ -1,4 +1,4 @@
-"""A body keeps its fields' names, and one warning says how to send the aliases."""
+"""Models with aliases: the payload keeps the field names, and a warning says how to use aliases."""
 
 import json
 from dataclasses import dataclass
@@ -73,7 +73,7 @@ def test_aliases_are_found_at_any_depth(caplog):
     assert not caplog.records
 
 
-def test_a_struct_is_sent_as_its_schema_says():
+def test_msgspec_struct_is_sent_with_its_renamed_fields():
     class Invoice(msgspec.Struct, rename="camel"):
         invoice_id: int
 
@@ -89,6 +89,6 @@ def test_a_model_that_cannot_dump_aliases_is_still_sent():
 
 
 @pytest.mark.filterwarnings("error")
-def test_the_advice_is_logged_where_warnings_are_errors(caplog):
+def test_alias_warning_is_logged_when_warnings_are_errors(caplog):
     assert sent(model()) == {"invoice_id": 7}
     assert "serialize_by_alias" in caplog.text

@@ -59,7 +59,7 @@ def test_a_bad_setting_changes_nothing_and_no_key_is_quoted(bad):
 
 
 @pytest.mark.slow
-def test_on_a_development_database_tests_get_advice_that_works(app):
+def test_key_error_on_a_development_database_gives_advice_that_works(app):
     make_healthy(app)
     checks = Keyring.parse(KEYS).key_check_values("payloads")
     app.execute("UPDATE webhook_workers SET key_checks = %s, state = 'stopped'", (checks,))
@@ -89,7 +89,7 @@ def test_an_event_whose_payload_is_gone_is_not_listed(app):
     assert testing.published(app) == []
 
 
-def test_a_refusal_says_how_to_send_aliases(app, db_url, environ, tmp_path):
+def test_schema_mismatch_error_explains_how_to_send_aliases(app, db_url, environ, tmp_path):
     class Mail(BaseModel):
         sender: str = Field(alias="from")
 
@@ -111,7 +111,7 @@ def test_a_refusal_says_how_to_send_aliases(app, db_url, environ, tmp_path):
     publish(app, "a.b", mail.model_dump(mode="json", by_alias=True))
 
 
-def test_a_blank_reference_is_absent(app):
+def test_blank_references_are_dropped(app):
     kept = dict.fromkeys("abcdefghij", "0")
     blank = {"none": None, "empty": "", "space": " \t\n\xa0"}
     publish(app, "a.b", 1, refs=kept | blank | {"a": 0})

@@ -1,4 +1,4 @@
-"""What people pass to ``publish`` and its SQL function works, or they are told what to do."""
+"""The argument types that ``publish`` and the SQL functions accept, convert or reject."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def test_json_as_a_str_warns_and_other_text_does_not(send):
 
 
 @pytest.mark.parametrize("base", [pydantic.BaseModel, v1.BaseModel])
-def test_a_model_becomes_an_object(send, base):
+def test_pydantic_model_is_sent_as_a_json_object(send, base):
     model = type("Invoice", (base,), {"__annotations__": {"id": UUID, "due": date}})
     invoice, expected = model(id=ID, due="2026-01-31"), {"id": str(ID), "due": "2026-01-31"}
     assert send(invoice)[1].payload == expected
     assert send({"all": [invoice]})[1].payload == {"all": [expected]}
 
 
-def test_an_id_counts_as_its_text(send):
+def test_tenant_key_and_reference_ids_are_converted_to_text(send):
     members = [
         (Enum("Kind", {"ONE": value}, type=base).ONE, str(value))
         for value, base in (("a", None), (1, None), ("b", str), (2, int))
@@ -74,7 +74,7 @@ def test_a_lazy_string_is_text_in_a_payload(send):
 @pytest.mark.parametrize(
     ("function", "payload"), [("webhook_publish", "bytea"), ("webhook_publish_json", "jsonb")]
 )
-def test_in_sql_an_id_counts_as_its_text(conn, function, payload):
+def test_sql_functions_convert_tenant_and_key_ids_to_text(conn, function, payload):
     ids = {
         "NULL": None,
         "'a'": "a",
@@ -112,12 +112,12 @@ def test_in_sql_an_id_counts_as_its_text(conn, function, payload):
         b"acme",
     ],
 )
-def test_what_is_no_id_is_no_tenant(send, tenant):
+def test_invalid_tenant_value_is_rejected(send, tenant):
     with pytest.raises(InvalidInputError, match="tenant"):
         send({}, tenant=tenant)
 
 
-def test_a_type_that_ends_in_json_is_json(send, conn):
+def test_content_type_with_a_json_suffix_is_treated_as_json(send, conn):
     kind = "application/cloudevents+JSON; charset=utf-8"
     assert send({"a": 1}, content_type=kind)[1].payload == b'{"a":1}'
     with pytest.raises(InvalidInputError, match="not JSON"):
@@ -126,7 +126,7 @@ def test_a_type_that_ends_in_json_is_json(send, conn):
         conn.execute("SELECT webhook_publish('a.b', '{', %s)", (kind,))
 
 
-def test_sql_takes_every_mix_of_types(conn, keyring):
+def test_sql_json_function_accepts_mixed_types_or_asks_for_a_cast(conn, keyring):
     conn.execute("SET LOCAL ROLE fencepost_producer")
     rests = {
         "": None, ", NULL": None, ", NULL::text": None, ", tenant => NULL": None,

@@ -34,7 +34,7 @@ def publish_by_sql(site, payload):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", [True, False, None])
-def test_every_way_in_follows_the_choice(site, db_url, choice):
+def test_sql_drivers_and_batches_follow_the_compression_setting(site, db_url, choice):
     compression.save_choice(site.db, compress=choice)
     published = {}
     for door in ("sql", "psycopg", "psycopg2", "asyncpg"):
@@ -55,7 +55,7 @@ def test_every_way_in_follows_the_choice(site, db_url, choice):
     assert {is_compressed(site.db, id_) for id_ in published} == {bool(choice)}
 
 
-def test_a_producer_asks_once_a_minute_and_repeats_match_in_either_form(superuser, keyring):
+def test_setting_is_cached_for_a_minute_and_does_not_affect_idempotency(superuser, keyring):
     seconds = [1_800_000_000]
     producer = Producer(keyring, clock=lambda: seconds[0] * 10**9)
 
@@ -77,14 +77,14 @@ def test_a_producer_asks_once_a_minute_and_repeats_match_in_either_form(superuse
 @pytest.mark.parametrize(
     ("share", "message"), [(1, "has 300000 bytes, the limit"), (0.5, "must unpack to the size")]
 )
-def test_the_limit_counts_the_bytes_as_published(conn, keyring, share, message):
+def test_payload_limit_counts_uncompressed_bytes(conn, keyring, share, message):
     event = Producer(keyring, compress=True).seal(NewEvent("a.b", invoice(300_000)))
     query = "SELECT webhook_publish_sealed(%s, 'a.b', 'text/plain', NULL, %s, %s, %s, NULL, 'n')"
     with pytest.raises(psycopg.errors.InvalidParameterValue, match=message):
         conn.execute(query, (event.id, int(300_000 * share), event.key_id, event.sealed))
 
 
-def test_a_claims_byte_budget_counts_the_bytes_as_published(site):
+def test_claim_byte_budget_counts_uncompressed_bytes(site):
     for _ in range(2):
         publish_by_sql(site, invoice().ljust(260_000))
     site.worker.fan_out_without_room()
@@ -99,7 +99,7 @@ def test_the_fan_out_compresses_small_payloads_only_while_it_keeps_up(site):
         assert is_compressed(site.db, ids[0]) == expected
 
 
-def test_postgresql_compresses_the_clear_copy(superuser):
+def test_postgresql_compresses_the_plaintext_payload_in_the_outbox(superuser):
     for tenant in (None, "acme"):
         superuser.execute("SELECT webhook_publish('a.b', %s, tenant => %s)", (invoice(), tenant))
     best = "SELECT min(m) FROM pg_settings, unnest(enumvals) m WHERE name ~ 'toast_compression'"
@@ -114,7 +114,7 @@ def test_a_filter_reads_a_compressed_payload(site):
     assert is_compressed(site.db, id_)
 
 
-def test_a_transformed_body_follows_the_choice(site, keyring):
+def test_transformed_body_follows_the_compression_setting(site, keyring):
     publish_by_sql(site, b"{}")
     site.worker.fan_out_without_room()
     room = FreeWorkerCapacity(slots=1, share=1)

@@ -1,4 +1,4 @@
-"""What is particular to psycopg2 and asyncpg. ``test_publish_doors.py`` has what all share."""
+"""Driver-specific publishing. ``test_publish_libraries.py`` tests what all drivers share."""
 
 import asyncio
 import subprocess
@@ -74,7 +74,7 @@ def url(db_url):
 
 
 @pytest.mark.parametrize("driver", [psycopg, psycopg2], ids=lambda driver: driver.__name__)
-def test_cursors_and_proxies_stand_for_their_connections(url, producer, driver):
+def test_cursors_and_connection_proxies_are_accepted_as_connections(url, producer, driver):
     with closing(driver.connect(url)) as conn, conn.cursor() as cursor:
         use_everything(cursor, producer)
     with ExitStack() as stack:
@@ -87,7 +87,7 @@ def test_cursors_and_proxies_stand_for_their_connections(url, producer, driver):
         use_everything(cursor, producer)
 
 
-def test_the_rows_of_the_callers_cursor_are_left_alone(url, producer):
+def test_publish_keeps_the_pending_results_of_the_callers_cursor(url, producer):
     with closing(psycopg2.connect(url)) as conn, conn.cursor(cursor_factory=RealDictCursor) as cur:
         cur.execute("SELECT 7 AS invoice")
         publish(cur, "a.b", {}, producer=producer)
@@ -105,7 +105,7 @@ def test_psycopg2_in_autocommit_has_a_transaction_only_inside_with(url, producer
     assert committed(url) == 1
 
 
-def test_sqlalchemy_on_asyncpg_begins_before_an_event_that_is_its_first_statement(url, producer):
+def test_publish_as_first_statement_begins_the_sqlalchemy_asyncpg_transaction(url, producer):
     async def attempt():
         engine = create_async_engine(doors.engine_url(url, "asyncpg"))
         session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
@@ -126,7 +126,7 @@ class ByName(asyncpg.Record):
         return iter(self.keys())
 
 
-def test_a_pool_of_asyncpg_may_have_codecs_and_records_of_its_own(url, producer):
+def test_asyncpg_connection_with_custom_codecs_and_record_class_works(url, producer):
     async def set_codecs(conn):
         unusable = Mock(side_effect=AssertionError)
         for name in ("uuid", "json", "jsonb", "interval"):
@@ -156,7 +156,7 @@ def test_a_pool_of_asyncpg_may_have_codecs_and_records_of_its_own(url, producer)
     asyncio.run(attempt())
 
 
-def test_every_library_names_the_node_that_a_tenant_lives_on(url, producer):
+def test_every_library_raises_wrong_node_error_with_the_tenants_node(url, producer):
     with psycopg.connect(url) as conn:
         conn.execute("""
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
@@ -168,7 +168,7 @@ def test_every_library_names_the_node_that_a_tenant_lives_on(url, producer):
         assert (raised.value.node, str(raised.value)) == ("b", "elsewhere")
 
 
-def test_an_async_view_of_django_is_told_what_to_call(url, producer):
+def test_apublish_on_a_django_connection_suggests_sync_to_async(url, producer):
     with doors.django_at(url), pytest.raises(TypeError, match="sync_to_async"):
         asyncio.run(apublish(django_connection, "a.b", {}, producer=producer))
 

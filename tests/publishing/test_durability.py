@@ -1,4 +1,4 @@
-"""What was acknowledged is on disk, even where ``synchronous_commit`` is off."""
+"""Acknowledged writes are on disk, even where ``synchronous_commit`` is off."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def off(records):
 
 
 @pytest.mark.usefixtures("off")
-def test_every_connection_of_ours_turns_it_on(db_url):
+def test_fencepost_connections_turn_synchronous_commit_on(db_url):
     for role in ("owner", "worker", "dashboard", "producer"):
         with connect(db_url, role=role) as conn:
             assert setting(conn) == "on", role
@@ -76,9 +76,7 @@ def test_the_api_and_the_command_line_commit_durably(records, db_url, settings, 
 
 
 @pytest.mark.parametrize(("given", "used"), [("off", "on"), ("local", "local")])
-def test_a_producers_transaction_is_durable_and_its_session_is_left_alone(
-    given, used, conn, keyring
-):
+def test_publish_turns_synchronous_commit_on_only_for_its_transaction(given, used, conn, keyring):
     conn.execute(f"SET synchronous_commit = {given}")
     conn.commit()
     for write in (
@@ -94,7 +92,7 @@ def test_a_producers_transaction_is_durable_and_its_session_is_left_alone(
 
 
 def test_a_session_that_cannot_be_configured_still_commits_durably(conn):
-    """As behind a pooler, or after the server was reloaded with the setting off."""
+    """This happens behind a pooler, or after the server is reloaded with the setting off."""
     for statement in (
         "UPDATE webhook_deliveries SET attempt_count = 1 WHERE false",
         "UPDATE webhook_deliveries SET last_status = 200 WHERE false",
@@ -109,7 +107,7 @@ def test_a_session_that_cannot_be_configured_still_commits_durably(conn):
 
 @pytest.mark.programs
 @pytest.mark.usefixtures("off")
-def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(records, db_url, keyring):
+def test_publishing_through_a_pooler_is_durable_and_leaks_no_setting(records, db_url, keyring):
     commits = note_commits(records.conn, "webhook_events")
     with pooling(db_url, connections=1) as pooler, psycopg.connect(pooler.url("fencepost")) as conn:
         publish(conn, "a.b", {}, producer=Producer(keyring))
@@ -119,7 +117,7 @@ def test_publishing_through_a_pooler_is_durable_and_leaves_nothing_behind(record
 
 
 @pytest.mark.slow
-def test_a_node_has_its_copies_on_disk_and_its_events_after_a_crash(servers):
+def test_node_replicates_durably_and_keeps_its_events_after_a_crash(servers):
     servers.start("b", synchronous_commit="off", wal_writer_delay="10s")
     servers.join("b")
     assert servers.b.rows("SELECT subsynccommit FROM pg_subscription") == [("on",)]

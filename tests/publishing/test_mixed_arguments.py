@@ -1,4 +1,4 @@
-"""Drivers, literals and columns give each argument of a call another type, or none."""
+"""Overload resolution of the SQL publish functions, with typed and untyped arguments."""
 
 import json
 from itertools import product
@@ -60,7 +60,7 @@ def test_no_mix_of_named_arguments_is_ambiguous(db, function, cast):
         assert published(db, call) == expected, call
 
 
-def test_a_number_keeps_the_meaning_of_its_place(db):
+def test_integer_argument_is_key_or_tenant_according_to_its_position(db):
     for event_type in EVENT_TYPES:
         start = f"webhook_publish_json({event_type}, '[]'"
         assert published(db, f"{start}, 7)") == ("a.b", [], "7", None)
@@ -75,7 +75,7 @@ def test_an_untyped_payload_parameter_is_jsonb(db):
     assert types.fetchall() == [("{jsonb}",)]
 
 
-def test_a_blank_reference_is_absent(db):
+def test_sql_function_drops_blank_references(db):
     def stored(refs):
         call = f"webhook_publish_json('a.b', '[]', refs => '{json.dumps(refs)}')"
         return published(db, call, "refs")

@@ -1,4 +1,4 @@
-"""The NDJSON reader: payload bytes are sliced, never made again, and it agrees with ``json``."""
+"""The NDJSON parser keeps payload bytes unchanged, and accepts the same texts as ``json``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fencepost.ndjson import (
     parse_object_members,
 )
 
-# Machines differ; what is proved does not.
+# No time limits, so that the tests also pass on a slow machine.
 unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 SPACE = st.text(alphabet=" \t\r", max_size=3)
@@ -43,7 +43,7 @@ def string_sources(draw: Any) -> str:
 
 
 def containers(children: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
-    """Text of an array or object of these, white space and doubled keys included."""
+    """Text of an array or object of ``children``, with whitespace and duplicate keys."""
     item = st.tuples(SPACE, children, SPACE).map("".join)
     member = st.tuples(SPACE, string_sources(), SPACE, st.just(":"), item).map("".join)
     return st.one_of(
@@ -62,7 +62,7 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @unhurried
 @given(value=VALUES, spaces=st.tuples(SPACE, SPACE, SPACE, SPACE, SPACE), first=st.booleans())
-def test_the_payload_is_the_source_of_its_value(
+def test_payload_keeps_its_exact_bytes_from_the_line(
     *, value: str, spaces: tuple[str, ...], first: bool
 ) -> None:
     a, b, c, d, e = spaces
@@ -81,7 +81,7 @@ def test_the_scanner_accepts_what_json_accepts_and_nothing_else(text: str) -> No
         return Pairs(items)
 
     class Pairs(list[tuple[str, Any]]):
-        """A parsed object, its doubled keys still there."""
+        """A parsed object that keeps its duplicate keys."""
 
     try:
         expected = json.loads(
@@ -109,7 +109,7 @@ def test_the_scanner_accepts_what_json_accepts_and_nothing_else(text: str) -> No
             json.loads(text[member.start : member.end], parse_int=lambda _: 0)
 
 
-def test_lines_may_end_in_any_of_the_usual_ways() -> None:
+def test_crlf_blank_lines_and_a_missing_final_newline_are_accepted() -> None:
     body = (
         b'{"event_type":"a","payload":1}\r\n'
         b"\n"
@@ -124,7 +124,7 @@ def test_lines_may_end_in_any_of_the_usual_ways() -> None:
     ]
 
 
-def test_a_name_may_be_spelt_with_escapes() -> None:
+def test_field_name_may_contain_json_escapes() -> None:
     (entry,) = parse_event_lines(rb'{"event_typ\u0065":"a","pay\u006coad":{"payload":2}}')
     assert (entry.event_type, entry.payload) == ("a", b'{"payload":2}')
 
@@ -193,7 +193,7 @@ def test_a_bad_field_is_named_with_its_line(line: str, name: str, says: str) -> 
         b'{"event_type":"a","payload":' + b"[" * 100_000,
     ],
 )
-def test_a_line_that_is_no_json_object_is_said_not_to_parse(line: bytes) -> None:
+def test_line_that_is_not_a_json_object_is_a_parse_error(line: bytes) -> None:
     with pytest.raises(InvalidLineError) as caught:
         parse_event_lines(b'{"event_type":"a","payload":1}\n' + line)
     assert (caught.value.line, caught.value.parses) == (2, False)
@@ -206,7 +206,7 @@ def test_a_thousand_lines_are_read_and_one_more_is_refused() -> None:
         parse_event_lines(line * (MAX_LINES_PER_BATCH + 1))
 
 
-def test_nothing_is_nothing() -> None:
+def test_empty_or_blank_body_has_no_events() -> None:
     assert parse_event_lines(b"") == []
     assert parse_event_lines(b"\n \r\n\t") == []
 
@@ -220,6 +220,6 @@ def test_a_batch_saved_on_windows_is_read():
     ("body", "named"),
     [(b"[{}]", "JSON array"), (b"\xef\xbb\xbf[\r\n{}]", "JSON array"), (b"{\n}", "on one line")],
 )
-def test_json_that_is_not_in_lines_is_named(body, named):
+def test_error_explains_a_json_array_or_multiline_object(body, named):
     with pytest.raises(InvalidLineError, match=named):
         parse_event_lines(body)

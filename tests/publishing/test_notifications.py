@@ -1,4 +1,7 @@
-"""The doorbell rings for who sleeps, and for nobody else; nothing depends on it."""
+"""LISTEN/NOTIFY wakes an idle fan-out, and no event is missed without it.
+
+Producers notify only while a worker's notify request is set (``is_marked``).
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def db(connect: Connect) -> Connection[Any]:
 
 @pytest.fixture
 def ear(connect: Connect) -> Connection[Any]:
-    """It listens all the time, as the bell's connection does."""
+    """A connection that listens for notifications throughout the test."""
     conn = connect()
     fanout.listen_for_notifications(conn)
     return conn
@@ -77,7 +80,7 @@ def links(db_url: str) -> Iterator[Callable[[str], ReconnectingDbConnection]]:
 
 
 class Sleeper:
-    """A worker's fan-out, reduced to how it looks and sleeps."""
+    """A worker's fan-out, reduced to polling the outbox and deciding how long to wait."""
 
     def __init__(self, conn: Connection[Any]) -> None:
         self._conn = conn
@@ -87,7 +90,7 @@ class Sleeper:
         )
 
     def look(self) -> float | None:
-        """Look once: None, something was there, or the seconds until the next look."""
+        """Poll once. Return None if events wait, otherwise the seconds until the next poll."""
         seen = fanout.poll_outbox(self._conn)
         if not seen.is_waiting:
             return self._idle_wait.wait_seconds_when_idle(self._conn, seen)
@@ -116,11 +119,13 @@ def empty(db: Connection[Any]) -> None:
     db.execute("DELETE FROM webhook_outbox")
 
 
-# who rings
+# When producers notify
 
 
 @pytest.mark.slow
-def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connection[Any]) -> None:
+def test_producer_notifies_only_on_commit_and_when_requested(
+    db: Connection[Any], ear: Connection[Any]
+) -> None:
     publish(db)
     assert rings(ear) == 0
     fanout.ask_producers_to_notify(db, seconds=60)
@@ -134,21 +139,23 @@ def test_it_rings_only_while_somebody_sleeps(db: Connection[Any], ear: Connectio
     assert rings(ear) == 0
 
 
-def test_a_tenants_event_rings_on_the_same_channel(db, ear):
+def test_tenant_event_notifies_on_the_shared_channel(db, ear):
     fanout.ask_producers_to_notify(db, seconds=60)
     db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     assert list(ear.notifies(timeout=30, stop_after=1))
     assert fanout.poll_outbox(db).is_waiting
 
 
-def test_nobody_rings_for_a_worker_that_has_died(db: Connection[Any], ear: Connection[Any]) -> None:
+def test_expired_notify_request_causes_no_notification(
+    db: Connection[Any], ear: Connection[Any]
+) -> None:
     fanout.ask_producers_to_notify(db, seconds=-1)
     publish(db)
     assert rings(ear) == 0
 
 
 @pytest.mark.slow
-def test_the_longest_name_of_a_schema_has_a_bell(
+def test_schema_with_the_longest_name_has_its_own_channel(
     db_url: str, connect: Connect, db: Connection[Any]
 ) -> None:
     schema = "s" * 63
@@ -159,27 +166,27 @@ def test_the_longest_name_of_a_schema_has_a_bell(
     fanout.ask_producers_to_notify(producer, seconds=60)
     publish(producer)
     assert rings(ear) == 1
-    publish(db)  # the schema beside it has a bell of its own
+    publish(db)  # the default schema has another channel
     assert rings(ear) == 0
 
 
-# nothing is missed: each way in which a commit and falling asleep can cross
+# Races between a producer's commit and a worker's notify request
 
 
-def test_an_insert_before_the_mark_is_seen_when_it_commits(
+def test_insert_before_the_notify_request_is_found_by_polling(
     sleeper: Sleeper, connect: Connect, ear: Connection[Any]
 ) -> None:
     producer = connect()
     with producer.transaction():
-        publish(producer)  # nobody sleeps yet: it will not ring
-        assert sleeper.look() == 0  # the mark
+        publish(producer)  # no notify request yet, so this sends no notification
+        assert sleeper.look() == 0  # sets the notify request
         pauses = [sleeper.look() for _ in range(4)]
         assert pauses == pytest.approx([0.002, 0.004, 0.008, 0.016])
     assert rings(ear) == 0
     assert sleeper.look() is None
 
 
-def test_an_insert_before_the_mark_that_is_rolled_back_ends_the_watch(
+def test_fast_polling_ends_when_the_earlier_insert_rolls_back(
     sleeper: Sleeper, connect: Connect
 ) -> None:
     producer = connect()
@@ -190,10 +197,10 @@ def test_an_insert_before_the_mark_that_is_rolled_back_ends_the_watch(
     assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS
 
 
-def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
+def test_fast_polling_covers_transactions_newer_than_the_snapshot(
     sleeper: Sleeper, connect: Connect
 ) -> None:
-    """A snapshot says nothing of ids beyond the last completed one: the id of the mark does."""
+    """A snapshot omits ids above the last completed one, so the request's own id is the bound."""
     first, second = connect(), connect()
     with first.transaction():
         publish(first)
@@ -205,58 +212,60 @@ def test_a_transaction_with_a_higher_id_than_anything_completed_is_waited_for(
 
 
 @pytest.mark.parametrize("level", [IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE])
-def test_an_old_snapshot_does_not_hide_the_mark(
+def test_producer_with_an_old_snapshot_sees_the_notify_request(
     level: IsolationLevel, sleeper: Sleeper, connect: Connect, ear: Connection[Any]
 ) -> None:
     producer = connect()
     producer.isolation_level = level
     with producer.transaction():
-        producer.execute("SELECT count(*) FROM webhook_events")  # the snapshot, and no id yet
+        producer.execute("SELECT count(*) FROM webhook_events")  # takes a snapshot, but no xid
         sleeper.fall_asleep()
         publish(producer)
     assert rings(ear) == 1
     assert sleeper.look() is None
 
 
-def test_an_insert_after_the_mark_rings_however_late_it_commits(
+def test_insert_after_the_notify_request_notifies_on_a_late_commit(
     sleeper: Sleeper, connect: Connect, ear: Connection[Any]
 ) -> None:
     producer = connect()
     assert sleeper.look() == 0
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # it need not be waited for
+        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # no fast polling is needed
     assert rings(ear) == 1
     assert sleeper.look() is None
 
 
 @pytest.mark.slow
-def test_an_insert_while_another_worker_is_awake_is_that_workers(
+def test_worker_that_cleared_the_notify_request_finds_the_next_insert(
     sleeper: Sleeper, db: Connection[Any], connect: Connect, ear: Connection[Any]
 ) -> None:
     other, producer = Sleeper(connect()), connect()
     sleeper.fall_asleep()
     other.fall_asleep()
     publish(db)
-    assert other.look() is None  # takes the mark away
+    assert other.look() is None  # clears the notify request
     empty(db)
     with producer.transaction():
         publish(producer)
-        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # sleeps on
+        assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # stays idle
         assert other.look() == 0
         assert other.look() != POLL_WHILE_LISTENING_SECONDS
     assert rings(ear) == 1  # for the first event, none for the second
     assert other.look() is None
 
 
-def test_readers_keep_nobody_awake(sleeper: Sleeper, connect: Connect) -> None:
+def test_open_read_only_transaction_causes_no_fast_polling(
+    sleeper: Sleeper, connect: Connect
+) -> None:
     reader = connect()
     with reader.transaction():
         reader.execute("SELECT count(*) FROM webhook_events")
         sleeper.fall_asleep()
 
 
-def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
+def test_polling_backs_off_during_a_long_transaction(
     sleeper: Sleeper, db: Connection[Any], connect: Connect, ear: Connection[Any]
 ) -> None:
     long = connect()
@@ -266,15 +275,15 @@ def test_a_transaction_open_for_hours_costs_no_more_than_sleep(
         assert [sleeper.look() for _ in range(100)][-1] == POLL_WHILE_LISTENING_SECONDS
         db.execute("SELECT setval('webhook_asleep_until', 0)")
         sleeper.now += POLL_WHILE_LISTENING_SECONDS
-        sleeper.look()  # renews the mark
+        sleeper.look()  # renews the notify request
         publish(db)
         assert rings(ear) == 1
 
 
-# the fan-out and the bell
+# FanOutStep and NotifyListener
 
 
-def test_the_fan_out_falls_asleep_where_the_bell_works(
+def test_fan_out_requests_notifications_only_when_listening_and_not_busy(
     db: Connection[Any], links: Callable[[str], ReconnectingDbConnection], keyring: Keyring
 ) -> None:
     hears, now = [False], [100]
@@ -304,14 +313,14 @@ def test_the_fan_out_falls_asleep_where_the_bell_works(
     assert not fanout.poll_outbox(db).is_waiting
     assert step() == 0
     assert step() == POLL_WHILE_LISTENING_SECONDS
-    # A server that crashed has lost the mark, and the connection.
+    # A server crash loses the notify request and the connection.
     fanout.ask_producers_not_to_notify(db)
     link.close()
     assert step() == 0
     assert fanout.poll_outbox(db).is_marked
 
 
-def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
+def test_worker_without_the_fan_out_lock_keeps_the_notify_request(
     db: Connection[Any],
     connect: Connect,
     links: Callable[[str], ReconnectingDbConnection],
@@ -333,7 +342,7 @@ def test_who_cannot_fan_out_leaves_the_mark_to_who_does(
         assert fanout.poll_outbox(db).is_marked
 
 
-def test_the_bell_is_trusted_while_its_own_ring_is_heard(
+def test_notify_counts_as_working_while_test_notifications_arrive(
     db: Connection[Any], links: Callable[[str], ReconnectingDbConnection]
 ) -> None:
     now, rung = [0.0], []
@@ -343,7 +352,7 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     assert not bell.is_notify_working
     assert (
         bell.wait_for_notification(3600) == 0
-    )  # from now on it listens: one look for what came before
+    )  # starts listening, and polls once for earlier events
     eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
     assert rung == []
     now[0] = 3 * NOTIFY_TEST_INTERVAL_SECONDS
@@ -355,7 +364,7 @@ def test_the_bell_is_trusted_while_its_own_ring_is_heard(
     )
 
 
-def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
+def test_notification_received_during_a_query_ends_the_next_wait(db, links):
     link, rung = links("fanout"), []
     bell = NotifyListener(link, links("ringer"), on_notify=lambda: rung.append(1), clock=lambda: 0)
     eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
@@ -367,10 +376,10 @@ def test_a_ring_that_arrives_with_a_result_ends_the_next_wait(db, links):
     assert bell.wait_for_notification(7, is_wanted=False) == 7
     with link.borrow() as conn:
         assert conn.execute("SELECT pg_listening_channels()").fetchall() == []
-    assert bell.wait_for_notification(3600) == 0  # it may have missed one
+    assert bell.wait_for_notification(3600) == 0  # it may have missed a notification
 
 
-def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
+def test_losing_the_fan_out_lock_pauses_notifications_temporarily(db):
     now = [0.0]
     idle_wait = OutboxPollScheduler(is_listening=lambda: True, clock=lambda: now[0])
     idle_wait.defer_to_lock_holder()
@@ -383,7 +392,7 @@ def test_a_worker_that_lost_the_lock_stands_by_for_a_while_or_until_it_wins(db):
 
 
 @pytest.mark.parametrize(("published", "is_notified"), [(1, True), (10, False)])
-def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified):
+def test_event_rate_includes_events_fanned_out_by_other_workers(db, published, is_notified):
     now, seen = [0.0], fanout.poll_outbox(db)
     idle_wait = OutboxPollScheduler(is_listening=lambda: True, clock=lambda: now[0])
     for n in range(1, 100):
@@ -392,7 +401,7 @@ def test_the_rate_includes_what_other_workers_fan_out(db, published, is_notified
     assert idle_wait.wants_notifications == is_notified
 
 
-def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
+def test_listener_polls_and_reconnects_after_losing_its_connection(
     db: Connection[Any], links: Callable[[str], ReconnectingDbConnection]
 ) -> None:
     link = links("bell")
@@ -407,12 +416,12 @@ def test_a_bell_that_breaks_is_not_trusted_and_nobody_sleeps_on(
     eventually(lambda: bell.wait_for_notification(0) == 0 and bell.is_notify_working)
 
 
-def test_a_bell_that_is_not_heard_is_not_trusted(
+def test_notify_counts_as_broken_when_no_test_notification_arrives(
     links: Callable[[str], ReconnectingDbConnection], conn: Connection[Any]
 ) -> None:
     elsewhere = ReconnectingDbConnection(
         conn.info.dsn, name="ringer"
-    )  # in another database nobody hears it
+    )  # another database, so its notifications never arrive
     bell = NotifyListener(links("bell"), elsewhere, on_notify=lambda: None, clock=lambda: 0.0)
     bell.wait_for_notification(0)
     bell.wait_for_notification(0.3)
@@ -421,7 +430,7 @@ def test_a_bell_that_is_not_heard_is_not_trusted(
 
 
 @pytest.mark.slow
-def test_without_a_doorbell_nobody_listens_and_nobody_is_asked_to_ring(
+def test_worker_with_doorbell_off_delivers_without_listen_or_notify(
     db: Connection[Any],
     db_url: str,
     settings: MakeSettings,

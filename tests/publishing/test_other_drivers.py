@@ -1,4 +1,4 @@
-"""A connection whose transaction ``publish`` cannot join is refused with the way out."""
+"""``publish`` rejects a connection of an unsupported driver, and suggests the SQL function."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 
 
-def test_a_connection_of_another_driver_is_told_of_the_sql_function(keyring: Keyring) -> None:
+def test_unsupported_driver_error_suggests_the_sql_function(keyring: Keyring) -> None:
     refusal = r"sqlite3\.Connection.*SELECT webhook_publish\("
     with closing(sqlite3.connect(":memory:")) as other:
         with pytest.raises(TypeError, match=refusal):

@@ -1,4 +1,4 @@
-"""Payloads are judged as RFC 8259 says and never rewritten."""
+"""Validation and encoding of payloads, event types, content types and idempotency keys."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def check(payload: bytes, content_type: str = "application/json") -> None:
         b'"' + b"[" * 1000 + b'"',
     ],
 )
-def test_json_passes(payload: bytes) -> None:
+def test_valid_json_is_accepted(payload: bytes) -> None:
     check(payload)
     check(payload, 'Application/JSON ; charset="UTF-8"')
 
@@ -88,7 +88,7 @@ def test_json_passes(payload: bytes) -> None:
         (b'["\\\\",' + b"[" * 64 + b"]" * 65, "64 deep"),
     ],
 )
-def test_what_is_no_json_is_refused(payload: bytes, reason: str) -> None:
+def test_invalid_json_is_rejected_with_the_reason(payload: bytes, reason: str) -> None:
     with pytest.raises(InvalidJsonError, match=reason) as caught:
         check(payload)
     assert caught.value.field == "payload"
@@ -98,11 +98,11 @@ def test_what_is_no_json_is_refused(payload: bytes, reason: str) -> None:
 @pytest.mark.parametrize(
     "payload", [b'\\"' * 130_000, b'"' * 262_144, b'"\\' * 131_072, b"[]" * 131_072, b"{" * 262_144]
 )
-def test_hostile_payloads_are_judged_in_no_time(payload: bytes) -> None:
+def test_pathological_payloads_are_rejected_quickly(payload: bytes) -> None:
     began = perf_counter()
     with pytest.raises(InvalidJsonError):
         check(payload)
-    assert perf_counter() - began < 5  # scanning again and again would take minutes
+    assert perf_counter() - began < 5  # a quadratic scan would take minutes
 
 
 @pytest.mark.slow
@@ -112,14 +112,14 @@ def test_hostile_payloads_are_judged_in_no_time(payload: bytes) -> None:
         lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
     )
 )
-def test_whatever_is_encoded_passes_and_means_the_same(value: object) -> None:
+def test_encoded_value_is_valid_json_and_round_trips(value: object) -> None:
     encoded = events.encode_payload(value, "application/json")
     check(encoded)
     assert json.loads(encoded) == value
 
 
 @given(st.binary(max_size=200))
-def test_whatever_passes_parses(payload: bytes) -> None:
+def test_every_accepted_payload_parses_with_json_loads(payload: bytes) -> None:
     try:
         check(payload)
     except InvalidJsonError:
@@ -127,13 +127,13 @@ def test_whatever_passes_parses(payload: bytes) -> None:
     json.loads(payload.decode("utf-8"))
 
 
-def test_opaque_payloads_may_be_anything() -> None:
+def test_non_json_content_types_accept_any_bytes() -> None:
     for content_type in ("text/plain", "application/json-seq", "application/octet-stream"):
         check(bytes(range(256)), content_type)
         check(b"", content_type)
 
 
-def test_the_limit_is_exact() -> None:
+def test_payload_size_limit_is_exact() -> None:
     events.check_payload(b"x" * 10, "text/plain", max_bytes=10)
     with pytest.raises(PayloadTooLargeError, match="11 bytes, the limit is 10"):
         events.check_payload(b"x" * 11, "text/plain", max_bytes=10)
@@ -153,13 +153,13 @@ def test_half_a_surrogate_pair_stays_an_escape() -> None:
     assert events.encode_payload(value, "application/json") == b'{"\\ud800":"\\udfff"}'
 
 
-def test_bytes_stay_as_they_are() -> None:
+def test_bytes_payload_is_not_reencoded() -> None:
     for payload in (b"\x00\xff", bytearray(b"\x00\xff"), memoryview(b"\x00\xff")):
         assert events.encode_payload(payload, "application/octet-stream") == b"\x00\xff"
 
 
 @pytest.mark.slow
-def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
+def test_unserializable_payload_is_rejected_without_being_quoted() -> None:
     endless: list[object] = ["secret"]
     endless.append(endless)
     deep: list[object] = []
@@ -177,7 +177,7 @@ def test_what_cannot_be_written_is_refused_without_quoting_it() -> None:
 @pytest.mark.parametrize(
     "event_type", ["a", "invoice.paid", "A_1.b.C", "_", "x" * 128, "fencepost"]
 )
-def test_event_types_pass(event_type: str) -> None:
+def test_valid_event_types_are_accepted(event_type: str) -> None:
     events.check_event_type(event_type)
 
 
@@ -200,7 +200,7 @@ def test_event_types_pass(event_type: str) -> None:
         "٣",
     ],
 )
-def test_other_event_types_are_refused(event_type: str) -> None:
+def test_invalid_event_types_are_rejected(event_type: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
         events.check_event_type(event_type)
     assert caught.value.field == "event_type"
@@ -216,7 +216,7 @@ def test_other_event_types_are_refused(event_type: str) -> None:
         "application/vnd.api+json",
     ],
 )
-def test_content_types_pass(content_type: str) -> None:
+def test_valid_content_types_are_accepted(content_type: str) -> None:
     events.check_content_type(content_type)
 
 
@@ -238,7 +238,7 @@ def test_content_types_pass(content_type: str) -> None:
         'application/json; charset="latin-1"',
     ],
 )
-def test_other_content_types_are_refused(content_type: str) -> None:
+def test_invalid_content_types_are_rejected(content_type: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
         events.check_content_type(content_type)
     assert caught.value.field == "content_type"
@@ -253,7 +253,7 @@ def test_idempotency_keys_are_visible_ascii() -> None:
         assert caught.value.field == "idempotency_key"
 
 
-def test_a_fingerprint_tells_events_apart() -> None:
+def test_idempotency_fingerprint_covers_type_content_type_and_payload() -> None:
     text = Keyring.generate_key_setting()
     keyring = Keyring.parse(text)
     event = {"event_type": "a.b", "content_type": "text/plain", "payload": b"c"}

@@ -1,4 +1,4 @@
-"""Publishing by SQL takes shortcuts, and must still answer and store what release 0.5.0 did."""
+"""The SQL publish functions, with their fast paths, return and store the same as in 0.5.0."""
 
 import json
 from itertools import combinations
@@ -81,7 +81,9 @@ def answer(conn, call, arguments):
         return diag.sqlstate, diag.message_primary, diag.message_hint, diag.constraint_name
 
 
-def test_every_answer_is_that_of_the_release(fresh_database, db_url, environ, tmp_path):
+def test_sql_results_errors_and_stored_rows_match_release_0_5_0(
+    fresh_database, db_url, environ, tmp_path
+):
     with fresh_database("template0") as url:
         migrate_as(of_release("0.5.0", environ(url)), tmp_path / "migrate.log")
         with psycopg.connect(url) as old, psycopg.connect(db_url) as new:

@@ -1,4 +1,4 @@
-"""Whatever library a producer works with, its event exists exactly when its transaction commits."""
+"""With every supported library, an event exists exactly when its transaction commits."""
 
 from __future__ import annotations
 
@@ -98,7 +98,9 @@ def payload_of(url: str, keyring: Keyring, event_id: UUID) -> bytes:
     return payload
 
 
-def test_commit_and_the_event_is_there(url: str, door: doors.Door, keyring: Keyring) -> None:
+def test_event_becomes_visible_when_its_transaction_commits(
+    url: str, door: doors.Door, keyring: Keyring
+) -> None:
     with door(url) as transaction:
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
         event_id = transaction.publish("order.paid", b'{"order":1}')
@@ -113,7 +115,7 @@ SEALING_DOORS = sorted(doors.DOORS.keys() - {"sql"})
 
 
 @pytest.mark.parametrize("door", SEALING_DOORS, indirect=True)
-def test_what_no_worker_could_open_is_refused_and_the_transaction_goes_on(
+def test_key_unknown_to_workers_raises_without_aborting_the_transaction(
     url: str, door: doors.Door, keyring: Keyring
 ) -> None:
     namesake = f"{keyring.sealing_key_id}:{Keyring.generate_key_setting().partition(':')[2]}"
@@ -127,7 +129,7 @@ def test_what_no_worker_could_open_is_refused_and_the_transaction_goes_on(
     assert rows(url, "SELECT id FROM orders") == [("order-1",)]
 
 
-def test_a_key_that_workers_do_not_have_yet_does_not_seal(
+def test_new_key_is_not_used_until_workers_have_it(
     url: str, door: doors.Door, keyring: Keyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new key is set everywhere at the same time, and the workers start last."""
@@ -142,7 +144,7 @@ def test_a_key_that_workers_do_not_have_yet_does_not_seal(
 
 
 @pytest.mark.bad_input(32)
-def test_roll_back_and_it_never_was(url: str, door: doors.Door) -> None:
+def test_rollback_leaves_no_event_payload_or_idempotency_key(url: str, door: doors.Door) -> None:
     def change_your_mind() -> None:
         with door(url) as transaction:
             transaction.execute("INSERT INTO orders VALUES ('order-1')")
@@ -177,7 +179,7 @@ def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: s
         assert conn.execute("SELECT FROM orders").fetchall() == []
 
 
-def test_every_byte_stays_as_it_is(url: str, door: doors.Door, keyring: Keyring) -> None:
+def test_payload_bytes_are_stored_unchanged(url: str, door: doors.Door, keyring: Keyring) -> None:
     with door(url) as transaction:
         ids = [
             transaction.publish("order.paid", payload, content_type=content_type)
@@ -186,7 +188,7 @@ def test_every_byte_stays_as_it_is(url: str, door: doors.Door, keyring: Keyring)
     assert [payload_of(url, keyring, id_) for id_ in ids] == [payload for payload, _ in HOSTILE]
 
 
-def test_the_same_again_under_its_key_gives_the_first_id(url: str, door: doors.Door) -> None:
+def test_repeated_idempotency_key_returns_the_first_event_id(url: str, door: doors.Door) -> None:
     with door(url) as transaction:
         first = transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-1") == first
@@ -197,7 +199,7 @@ def test_the_same_again_under_its_key_gives_the_first_id(url: str, door: doors.D
 
 
 @pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
-def test_what_was_sealed_is_nowhere_in_clear(url: str, name: str) -> None:
+def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> None:
     with doors.DOORS[name](url) as transaction:
         transaction.publish("order.paid", {"marker": "c1ear-text"}, idempotency_key="k")
     for table in ("events", "payloads", "outbox", "idempotency_keys"):
@@ -208,7 +210,7 @@ def test_what_was_sealed_is_nowhere_in_clear(url: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
-def test_a_key_of_another_event_is_refused_and_the_transaction_goes_on(url: str, name: str) -> None:
+def test_idempotency_conflict_raises_without_aborting_the_transaction(url: str, name: str) -> None:
     with doors.DOORS[name](url) as transaction:
         transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         for event_type, payload, content_type in (
@@ -225,7 +227,7 @@ def test_a_key_of_another_event_is_refused_and_the_transaction_goes_on(url: str,
     assert len(rows(url, "SELECT FROM orders")) == 1
 
 
-def test_psycopg_in_autocommit_has_no_transaction(url: str) -> None:
+def test_psycopg_in_autocommit_is_rejected_outside_a_transaction(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as conn:
         with pytest.raises(NotInTransactionError, match="autocommit"):
             publish(conn, "order.paid", {})
@@ -236,7 +238,7 @@ def test_psycopg_in_autocommit_has_no_transaction(url: str) -> None:
     assert len(rows(url, "SELECT FROM webhook_events")) == 1
 
 
-def test_async_psycopg_in_autocommit_has_no_transaction(url: str) -> None:
+def test_async_psycopg_in_autocommit_is_rejected_outside_a_transaction(url: str) -> None:
     async def attempt() -> None:
         async with await psycopg.AsyncConnection.connect(url, autocommit=True) as conn:
             with pytest.raises(NotInTransactionError, match="autocommit"):
@@ -251,7 +253,7 @@ def test_async_psycopg_in_autocommit_has_no_transaction(url: str) -> None:
 @pytest.mark.parametrize(
     ("driver", "async_driver"), [("psycopg", "psycopg"), ("psycopg2", "asyncpg")]
 )
-def test_sqlalchemy_in_autocommit_has_no_transaction(url, driver, async_driver):
+def test_sqlalchemy_in_autocommit_is_rejected(url, driver, async_driver):
     engine = sqlalchemy.create_engine(doors.engine_url(url, driver))
     autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
     for bound in (autocommit.connect(), Session(autocommit)):
@@ -278,7 +280,7 @@ def test_sqlalchemy_in_autocommit_has_no_transaction(url, driver, async_driver):
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_django_outside_atomic_has_no_transaction(url, driver):
+def test_django_in_autocommit_is_rejected_outside_atomic(url, driver):
     with doors.django_at(url, driver):
         with pytest.raises(NotInTransactionError, match="atomic"):
             publish(django_connection, "order.paid", {})
@@ -294,7 +296,9 @@ def test_values_become_compact_json(url: str, keyring: Keyring) -> None:
     assert payload_of(url, keyring, event_id) == '{"b":1,"a":["é",null]}'.encode()
 
 
-def test_the_connections_own_settings_do_not_matter(url: str, keyring: Keyring) -> None:
+def test_publish_works_with_custom_factories_and_session_settings(
+    url: str, keyring: Keyring
+) -> None:
     with psycopg.connect(url, row_factory=dict_row, cursor_factory=psycopg.RawCursor) as conn:
         conn.execute("SET search_path = pg_catalog")
         conn.execute("SET standard_conforming_strings = off")
@@ -303,7 +307,7 @@ def test_the_connections_own_settings_do_not_matter(url: str, keyring: Keyring) 
     assert payload_of(url, keyring, event_id) == b"[]"
 
 
-def test_what_is_refused_leaves_the_transaction_alone(url: str) -> None:
+def test_invalid_input_does_not_abort_the_transaction(url: str) -> None:
     with psycopg.connect(url) as conn:
         refusals: tuple[Callable[[], UUID], ...] = (
             lambda: publish(conn, "order..paid", {}),
@@ -320,7 +324,7 @@ def test_what_is_refused_leaves_the_transaction_alone(url: str) -> None:
     assert rows(url, "SELECT payload_bytes FROM webhook_events") == [(262_144,)]
 
 
-def test_only_known_connections_are_taken(url: str) -> None:
+def test_unsupported_connection_raises_type_error(url: str) -> None:
     engine = sqlalchemy.create_engine("sqlite://")
     for other in (None, "postgresql://", object(), engine, engine.connect()):
         with pytest.raises(TypeError, match="psycopg"):
@@ -343,7 +347,7 @@ def test_without_keys_nothing_is_published(url: str, monkeypatch: pytest.MonkeyP
         publish(conn, "order.paid", {})
 
 
-def test_the_event_says_where_it_was_taken_in(url: str, keyring: Keyring) -> None:
+def test_event_records_the_producers_node_name(url: str, keyring: Keyring) -> None:
     with psycopg.connect(url) as conn:
         publish(conn, "order.paid", {}, producer=Producer(keyring, node="shop-1"))
     assert rows(url, "SELECT node, content_type FROM webhook_events") == [
@@ -351,7 +355,7 @@ def test_the_event_says_where_it_was_taken_in(url: str, keyring: Keyring) -> Non
     ]
 
 
-def test_a_rotated_keyring_still_knows_its_idempotency_keys(url: str) -> None:
+def test_idempotency_keys_still_match_after_a_key_rotation(url: str) -> None:
     fresh = Keyring.generate_key_setting()
     both = Keyring.parse(f"{fresh},{os.environ['FENCEPOST_KEYS']}")
     with psycopg.connect(url) as conn:
@@ -368,7 +372,7 @@ def test_a_rotated_keyring_still_knows_its_idempotency_keys(url: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_key_from_the_sql_function_holds_here_too(url: str) -> None:
+def test_idempotency_key_published_by_sql_also_applies_in_python(url: str) -> None:
     with psycopg.connect(url) as conn:
         row = conn.execute(
             "SELECT webhook_publish('order.paid', '[1]', idempotency_key => 'k')"
@@ -380,7 +384,7 @@ def test_a_key_from_the_sql_function_holds_here_too(url: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["event_type", "content_type", "idempotency_key"])
-def test_an_argument_that_is_no_string_is_named(url, name):
+def test_error_names_the_argument_that_is_not_a_string(url, name):
     arguments: dict[str, Any] = {"event_type": "a.b", "payload": {}, name: 7.5}
     with (
         psycopg.connect(url) as conn,

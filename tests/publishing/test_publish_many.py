@@ -44,7 +44,7 @@ def stored(conn: Connection[Any], keyring: Keyring) -> list[bytes]:
     ]
 
 
-def test_every_event_is_there_in_its_order(
+def test_batch_stores_every_event_in_order(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     events = [NewEvent("order.paid", b"%d" % number) for number in range(2500)]
@@ -55,7 +55,7 @@ def test_every_event_is_there_in_its_order(
     assert [(event.id, event.duplicate) for event in published] == [(id_, False) for (id_,) in ids]
 
 
-def test_nothing_is_published_that_no_worker_could_open(
+def test_batch_is_rejected_when_workers_lack_the_producers_key(
     conn: Connection[Any], producer: Producer, keyring: Keyring, endpoint_keyring: Keyring
 ) -> None:
     report_worker(conn, endpoint_keyring, keyring)  # the two settings are swapped
@@ -76,7 +76,7 @@ def test_nothing_is_published_that_no_worker_could_open(
         "REVOKE EXECUTE ON FUNCTION webhook_worker_keys FROM fencepost_producer",
     ],
 )
-def test_while_the_keys_of_workers_are_unknown_every_key_is_good(
+def test_any_key_is_accepted_while_worker_keys_are_unknown(
     superuser: Connection[Any], producer: Producer, endpoint_keyring: Keyring, change: str
 ) -> None:
     report_worker(superuser, endpoint_keyring)
@@ -100,11 +100,11 @@ def test_the_keys_of_workers_are_read_once_a_minute(
         publish_event_batch(conn, [NewEvent("a.b", b"{}")], producer=producer)
 
 
-def test_nothing_is_no_fault(conn: Connection[Any], producer: Producer) -> None:
+def test_empty_batch_returns_an_empty_list(conn: Connection[Any], producer: Producer) -> None:
     assert publish_event_batch(conn, [], producer=producer) == []
 
 
-def test_duplicates_are_told_from_new_events(
+def test_batch_results_flag_duplicate_events(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     known = publish(conn, "a", b"[1]", idempotency_key="known", producer=producer)
@@ -124,7 +124,7 @@ def test_duplicates_are_told_from_new_events(
     assert stored(conn, keyring) == [b"[1]", b"[2]", b"[2]"]
 
 
-def test_one_that_cannot_be_accepted_refuses_all_and_is_named(
+def test_invalid_event_rejects_the_batch_and_its_position_is_reported(
     conn: Connection[Any], producer: Producer, keyring: Keyring
 ) -> None:
     fine = NewEvent("a", b"[1]")
@@ -137,7 +137,9 @@ def test_one_that_cannot_be_accepted_refuses_all_and_is_named(
     assert stored(conn, keyring) == []
 
 
-def test_a_key_of_another_event_is_named(conn: Connection[Any], producer: Producer) -> None:
+def test_idempotency_conflict_reports_the_events_position(
+    conn: Connection[Any], producer: Producer
+) -> None:
     publish(conn, "a", b"[1]", idempotency_key="k", producer=producer)
     events = [NewEvent("a", b"[1]"), NewEvent("a", b"[2]", idempotency_key="k")]
     with pytest.raises(IdempotencyConflictError, match=r"^event 2: "):
@@ -150,7 +152,9 @@ def test_a_key_of_another_event_is_named(conn: Connection[Any], producer: Produc
         publish_event_batch(conn, within, producer=producer)
 
 
-def test_what_the_database_refuses_says_which(conn: Connection[Any], keyring: Keyring) -> None:
+def test_database_error_reports_the_events_position(
+    conn: Connection[Any], keyring: Keyring
+) -> None:
     generous = Producer(keyring, max_payload_bytes=1_000_000)
     events = [NewEvent("a", b"x", "text/plain"), NewEvent("a", b"x" * 300_000, "text/plain")]
     with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"\(event 2\)"):
@@ -162,7 +166,9 @@ def test_a_batch_needs_a_transaction(db_url: str, producer: Producer) -> None:
         publish_event_batch(conn, [NewEvent("a", b"[]")], producer=producer)
 
 
-def test_a_fingerprint_is_kept_only_with_a_key(conn: Connection[Any], producer: Producer) -> None:
+def test_fingerprint_is_stored_only_with_an_idempotency_key(
+    conn: Connection[Any], producer: Producer
+) -> None:
     publish(conn, "a", b"[1]", producer=producer)
     publish(conn, "a", b"[1]", idempotency_key="k", producer=producer)
     ((key, mac),) = conn.execute("SELECT key, mac FROM webhook_idempotency_keys").fetchall()
@@ -193,14 +199,16 @@ def test_another_schema_has_events_of_its_own(db_url: str, keyring: Keyring) -> 
         assert stored(conn, keyring) == []
 
 
-def test_a_producer_shows_no_key_and_no_payload(producer: Producer) -> None:
+def test_reprs_omit_plaintext_and_sealed_payloads(producer: Producer) -> None:
     event = NewEvent("a", b"c1ear-text", idempotency_key="k")
     shown = f"{producer!r} {event!r} {producer.seal(event)!r}"
     assert "c1ear-text" not in shown
     assert "sealed=" not in shown
 
 
-def test_other_keys_cannot_open_it(conn: Connection[Any], producer: Producer) -> None:
+def test_payload_cannot_be_decrypted_with_another_keyring(
+    conn: Connection[Any], producer: Producer
+) -> None:
     publish(conn, "a", b"[1]", producer=producer)
     with pytest.raises(KeyUnavailableError):
         stored(conn, Keyring.parse(Keyring.generate_key_setting()))

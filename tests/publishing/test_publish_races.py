@@ -1,4 +1,4 @@
-"""However many publish under one idempotency key at once, they publish one event."""
+"""Concurrent publishes with the same idempotency key create one event."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def publish_alone(url: str, producer: Producer, payload: bytes = b"[1]") -> UUID
 
 @pytest.mark.slow
 @pytest.mark.parametrize("through", ["python", "sql", "both"])
-def test_fifty_at_once_are_one_event(
+def test_concurrent_publishes_with_one_key_create_one_event(
     db_url: str, producer: Producer, threads: ThreadPoolExecutor, through: str
 ) -> None:
     barrier = Barrier(AT_ONCE)
@@ -79,7 +79,7 @@ def test_fifty_at_once_are_one_event(
 
 
 @pytest.mark.slow
-def test_of_fifty_different_ones_one_is_published(
+def test_concurrent_different_payloads_with_one_key_have_one_winner(
     db_url: str, producer: Producer, threads: ThreadPoolExecutor
 ) -> None:
     barrier = Barrier(AT_ONCE)
@@ -99,7 +99,7 @@ def test_of_fifty_different_ones_one_is_published(
     assert count(db_url, "events") == 1
 
 
-def test_who_comes_second_waits_for_the_first_to_commit(
+def test_second_publish_waits_for_the_first_commit_and_gets_its_id(
     db_url: str,
     producer: Producer,
     threads: ThreadPoolExecutor,
@@ -113,7 +113,7 @@ def test_who_comes_second_waits_for_the_first_to_commit(
     assert second.result() == event_id
 
 
-def test_who_comes_second_publishes_when_the_first_rolls_back(
+def test_second_publish_creates_the_event_when_the_first_rolls_back(
     db_url: str,
     producer: Producer,
     threads: ThreadPoolExecutor,
@@ -127,7 +127,7 @@ def test_who_comes_second_publishes_when_the_first_rolls_back(
     assert count(db_url, "events") == 1
 
 
-def test_a_key_is_free_again_once_its_event_is_removed(
+def test_idempotency_key_is_reusable_after_a_concurrent_delete(
     db_url: str,
     producer: Producer,
     threads: ThreadPoolExecutor,
@@ -142,7 +142,7 @@ def test_a_key_is_free_again_once_its_event_is_removed(
     assert count(db_url, "events") == 2
 
 
-def test_what_was_answered_is_not_removed_before_the_commit(
+def test_duplicate_publish_locks_the_idempotency_key_against_deletion(
     db_url: str, producer: Producer, first: psycopg.Connection[Any]
 ) -> None:
     event_id = publish_alone(db_url, producer)
@@ -153,7 +153,7 @@ def test_what_was_answered_is_not_removed_before_the_commit(
             conn.execute("DELETE FROM webhook_idempotency_keys")
 
 
-def test_repeatable_read_refuses_a_key_it_cannot_see(
+def test_concurrent_key_under_repeatable_read_is_a_serialization_failure(
     db_url: str, producer: Producer, first: psycopg.Connection[Any]
 ) -> None:
     first.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ

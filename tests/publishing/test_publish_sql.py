@@ -1,4 +1,4 @@
-"""The SQL functions take in what the contract says, from a role that may do nothing else."""
+"""The SQL publish functions: what they accept, store and reject, and which roles may call them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SELECT * FROM webhook_publish_sealed(
 
 @pytest.fixture
 def producer(conn: Connection[Any]) -> Iterator[Connection[Any]]:
-    """A connection with a producer's rights alone."""
+    """A connection with only the producer role's privileges."""
     conn.execute("SET ROLE fencepost_producer")
     yield conn
     conn.rollback()
@@ -84,14 +84,14 @@ def test_a_producer_publishes_and_may_do_nothing_else(producer: Connection[Any])
     assert as_owner(producer, "SELECT id FROM webhook_events") == event_id
 
 
-def test_nobody_publishes_who_is_not_allowed_to(superuser: Connection[Any]) -> None:
+def test_role_without_a_grant_cannot_publish(superuser: Connection[Any]) -> None:
     superuser.execute("CREATE ROLE stranger")
     superuser.execute("SET ROLE stranger")
     for statement in (ACCEPTED, "SELECT webhook_publish_sealed_many" + "(NULL" + ",NULL" * 8 + ")"):
         assert refusal(superuser, statement).sqlstate == "42501"
 
 
-def test_an_event_is_taken_in_whole(producer: Connection[Any]) -> None:
+def test_publish_stores_the_event_outbox_row_and_idempotency_key(producer: Connection[Any]) -> None:
     producer.execute("SET application_name = 'shop'")
     event_id = only(producer, "SELECT webhook_publish('order.paid', '\\x00ff', 'image/png', 'k')")
     producer.execute("RESET ROLE")
@@ -147,14 +147,14 @@ def test_parameters_may_be_named(producer: Connection[Any]) -> None:
         "'a', convert_to(repeat('x', 262145), 'UTF8')",
     ],
 )
-def test_what_cannot_be_taken_in_is_22023(producer: Connection[Any], arguments: str) -> None:
+def test_invalid_arguments_raise_sqlstate_22023(producer: Connection[Any], arguments: str) -> None:
     error = refusal(producer, f"SELECT webhook_publish({arguments})")
     assert error.sqlstate == "22023"
     assert "Evil" not in str(error.diag.message_primary)
     assert as_owner(producer, "SELECT count(*) FROM webhook_events") == 0
 
 
-def test_what_is_at_the_border_is_taken_in(producer: Connection[Any]) -> None:
+def test_arguments_at_their_limits_are_accepted(producer: Connection[Any]) -> None:
     for arguments in (
         "repeat('x', 128), convert_to(repeat('7', 262144), 'UTF8')",
         "'fencepost', '', 'text/plain'",
@@ -190,7 +190,7 @@ BATCH_OF_ONE = """
     {"event_type": "fencepost.test"},
     {"idempotency_key": ""},
 ])  # fmt: skip
-def test_what_cannot_be_taken_in_sealed_is_22023(
+def test_invalid_sealed_arguments_raise_sqlstate_22023(
     producer: Connection[Any], changes: dict[str, Any]
 ) -> None:
     alone = refusal(producer, SEALED, sealed_values(**changes))
@@ -200,7 +200,7 @@ def test_what_cannot_be_taken_in_sealed_is_22023(
     producer.execute(SEALED, sealed_values())
 
 
-def test_arrays_of_different_lengths_are_22023(producer: Connection[Any]) -> None:
+def test_arrays_of_different_lengths_raise_sqlstate_22023(producer: Connection[Any]) -> None:
     error = refusal(
         producer,
         "SELECT * FROM webhook_publish_sealed_many(ARRAY[gen_random_uuid()], '{a,b}', '{a/b,a/b}',"
@@ -209,13 +209,13 @@ def test_arrays_of_different_lengths_are_22023(producer: Connection[Any]) -> Non
     assert error.sqlstate == "22023"
 
 
-def test_no_events_are_no_fault(producer: Connection[Any]) -> None:
+def test_empty_batch_returns_no_rows(producer: Connection[Any]) -> None:
     nothing = ", ".join(["'{}'"] * 8)
     statement = f"SELECT count(*) FROM webhook_publish_sealed_many({nothing}, 'node')"
     assert only(producer, statement) == 0
 
 
-def test_a_known_key_gives_its_first_id(producer: Connection[Any]) -> None:
+def test_repeated_idempotency_key_returns_the_first_event_id(producer: Connection[Any]) -> None:
     statement = "SELECT webhook_publish('a', '[1]', 'text/plain', 'k')"
     assert only(producer, statement) == only(producer, statement)
     assert as_owner(producer, "SELECT count(*) FROM webhook_outbox") == 1
@@ -225,7 +225,9 @@ def test_a_known_key_gives_its_first_id(producer: Connection[Any]) -> None:
     "arguments",
     ["'b', '[1]', 'text/plain'", "'a', '[1]', 'text/html'", "'a', '[12]', 'text/plain'"],
 )
-def test_a_known_key_of_another_event_is_23505(producer: Connection[Any], arguments: str) -> None:
+def test_idempotency_conflict_raises_a_unique_violation(
+    producer: Connection[Any], arguments: str
+) -> None:
     producer.execute("SELECT webhook_publish('a', '[1]', 'text/plain', 'k')")
     error = refusal(producer, f"SELECT webhook_publish({arguments}, 'k')")
     assert error.sqlstate == "23505"
@@ -233,7 +235,9 @@ def test_a_known_key_of_another_event_is_23505(producer: Connection[Any], argume
     assert as_owner(producer, "SELECT count(*) FROM webhook_outbox") == 1
 
 
-def test_the_sealed_door_answers_what_it_knows_of_a_key(producer: Connection[Any]) -> None:
+def test_sealed_publish_returns_the_first_id_and_mac_for_a_repeated_key(
+    producer: Connection[Any],
+) -> None:
     first = sealed_values(idempotency_key="k", mac=b"mac")
     assert only(producer, SEALED, first) == (first["event_id"], False, True, None)
     again = sealed_values(idempotency_key="k", mac=b"other")
@@ -243,7 +247,7 @@ def test_the_sealed_door_answers_what_it_knows_of_a_key(producer: Connection[Any
     assert as_owner(producer, "SELECT count(*) FROM webhook_payloads") == 1
 
 
-def test_the_clear_door_can_be_closed(conn: Connection[Any]) -> None:
+def test_require_sealed_rejects_plaintext_publishing(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
     publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=2)
     assert publish.read_publish_settings(conn) == (True, 2)
@@ -255,7 +259,7 @@ def test_the_clear_door_can_be_closed(conn: Connection[Any]) -> None:
     assert refusal(conn, SEALED, sealed_values(payload_bytes=3)).sqlstate == "22023"
 
 
-def test_the_size_limit_is_the_databases(conn: Connection[Any]) -> None:
+def test_payload_limit_stored_in_the_database_is_enforced(conn: Connection[Any]) -> None:
     conn.execute("SET ROLE fencepost_owner")
     publish.save_publish_settings(conn, require_sealed=False, max_payload_bytes=2)
     conn.execute("SET ROLE fencepost_producer")
@@ -282,7 +286,7 @@ def test_a_callers_search_path_changes_nothing(producer: Connection[Any]) -> Non
     assert as_owner(producer, "SELECT count(*) FROM pg_temp.webhook_outbox") == 0
 
 
-def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -> None:
+def test_publish_functions_run_as_the_owner_with_a_fixed_search_path(conn: Connection[Any]) -> None:
     rows = conn.execute(
         "SELECT proname, prosecdef, proconfig, proowner::regrole::text,"
         " proargtypes[0] = 'bpchar'::regtype FROM pg_proc"
@@ -299,7 +303,7 @@ def test_every_door_runs_as_the_owner_with_a_fixed_path(conn: Connection[Any]) -
         assert owner == "fencepost_owner"
 
 
-def test_a_test_reaches_one_subscription_alone(conn: Connection[Any]) -> None:
+def test_test_event_is_addressed_to_one_required_subscription(conn: Connection[Any]) -> None:
     subscription_id = uuid4()
     values = sealed_values(event_type="fencepost.test", subscription_id=subscription_id)
     statement = (
@@ -328,7 +332,7 @@ def test_invalid_json_is_refused_with_the_name_of_the_json_function(producer):
     assert "nope" not in str(error)
 
 
-def test_the_json_function_is_closed_where_payloads_must_be_sealed(conn):
+def test_require_sealed_rejects_the_json_function(conn):
     conn.execute("SET ROLE fencepost_owner")
     publish.save_publish_settings(conn, require_sealed=True, max_payload_bytes=100)
     assert "only sealed" in str(refusal(conn, "SELECT webhook_publish_json('a', '{}')"))

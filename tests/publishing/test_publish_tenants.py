@@ -1,4 +1,4 @@
-"""Publishing for a tenant: what is refused, whose keys are whose, and how fan-out takes turns."""
+"""Publishing for a tenant: validation, idempotency keys, isolation and fair fan-out."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def in_sql(db):
 def step(db, keyring):
     """The worker's fan-out, in the test's transaction."""
 
-    def in_savepoint(conn, write):  # a worker's statement fails alone
+    def in_savepoint(conn, write):  # a failure must not abort the test's transaction
         with conn.transaction():
             return write(FanOutLeaseLimits(FAN_OUT_WITHOUT_LEASING.room))
 
@@ -94,7 +94,9 @@ BAD_REFS += [{"a\n": "1"}, dict.fromkeys("abcdefghijk", "1"), *({"a": text} for 
 @pytest.mark.parametrize(
     ("field", "values"), [("tenant", ["*", "", "  ", *BAD_TEXTS]), ("refs", BAD_REFS)]
 )
-def test_sql_and_python_refuse_alike(db, in_python, in_sql, field, values):
+def test_sql_and_python_reject_the_same_tenants_and_references(
+    db, in_python, in_sql, field, values
+):
     for value in values:
         with pytest.raises(InvalidInputError, match=f"^{field}"):
             in_python(**{field: value})
@@ -103,7 +105,7 @@ def test_sql_and_python_refuse_alike(db, in_python, in_sql, field, values):
     assert not column(db, "SELECT id FROM webhook_events")
 
 
-def test_sql_and_python_accept_alike(db, in_python, in_sql, producer):
+def test_sql_and_python_accept_the_same_tenants_and_references(db, in_python, in_sql, producer):
     for text in ("🧀" * 128, " a ", "NULL", "**", "%_\\'", "\xa0a", "\u2027\u202f", "p0"):
         refs = dict.fromkeys("abcdefghij", text)
         in_python(tenant=text, refs=refs)
@@ -120,7 +122,7 @@ def test_a_tenant_may_come_from_a_column_of_any_collation(db):
     assert column(db, call) == column(db, call)
 
 
-def test_each_tenant_has_its_own_keys(db, in_python, in_sql, producer, step):
+def test_idempotency_keys_are_scoped_to_the_tenant(db, in_python, in_sql, producer, step):
     tenants = [None, "acme", "Acme"]
     ids = [in_sql(tenant=tenant, idempotency_key="k") for tenant in tenants]
     assert len(set(ids)) == 3
@@ -137,7 +139,7 @@ def test_each_tenant_has_its_own_keys(db, in_python, in_sql, producer, step):
     invariants.check(db)
 
 
-def test_a_foreign_subscription_is_refused_like_an_unknown_one(db, in_python):
+def test_another_tenants_subscription_is_rejected_as_unknown(db, in_python):
     theirs, nobodys = make_subscription(db, tenant="globex"), make_subscription(db)
     refusals = set()
     for tenant, id_ in (("acme", uuid4()), ("acme", theirs), ("acme", nobodys), (None, theirs)):
@@ -149,7 +151,7 @@ def test_a_foreign_subscription_is_refused_like_an_unknown_one(db, in_python):
 
 
 @pytest.mark.parametrize("before", [1, 1000])
-def test_a_removed_tenant_refuses_the_whole_batch(db, in_sql, producer, before):
+def test_event_for_a_removed_tenant_rejects_the_whole_batch(db, in_sql, producer, before):
     db.execute("INSERT INTO webhook_tenants (id, removed_at) VALUES ('gone', now())")
     events = [NewEvent("a.b", b"{}")] * before + [NewEvent("a.b", b"{}", tenant="gone")]
     with pytest.raises(InvalidInputError, match=f"event {before + 1}: tenant"):
@@ -159,7 +161,7 @@ def test_a_removed_tenant_refuses_the_whole_batch(db, in_sql, producer, before):
     assert not column(db, "SELECT id FROM webhook_events")
 
 
-def test_the_functions_keep_a_bound_transaction_to_its_tenant(db, in_python, in_sql, producer):
+def test_tenant_bound_transaction_publishes_only_for_its_tenant(db, in_python, in_sql, producer):
     others = [uuid4(), *(make_subscription(db, tenant=each) for each in ("globex", "*", None))]
     db.execute("SET LOCAL fencepost.tenant = 'acme'")
     in_python()
@@ -206,7 +208,7 @@ def small_batches(monkeypatch):
 
 
 @pytest.mark.usefixtures("small_batches")
-def test_a_burst_holds_up_no_other_tenant(db, in_sql, step):
+def test_one_tenants_burst_does_not_delay_fan_out_for_other_tenants(db, in_sql, step):
     for tenant in ("a", "a", "a", "b", "c", None):
         make_subscription(db, tenant=tenant)
     first = in_sql(30, tenant="a")
@@ -220,7 +222,7 @@ def test_a_burst_holds_up_no_other_tenant(db, in_sql, step):
 
 
 @pytest.mark.usefixtures("small_batches")
-def test_nobody_overtakes_for_an_ordered_subscription_to_every_tenant(db, in_sql, step):
+def test_ordered_subscription_for_all_tenants_keeps_publish_order(db, in_sql, step):
     id_ = make_subscription(db, tenant="*", ordered=True)
     events = [in_sql(tenant=tenant) for tenant in ("a", None, *"a" * 7, "b", "a", "a", None, "b")]
     step()
@@ -229,7 +231,7 @@ def test_nobody_overtakes_for_an_ordered_subscription_to_every_tenant(db, in_sql
     assert events_of(db, id_) == events
 
 
-def test_a_tenants_refused_event_is_set_aside(db, in_sql, step):
+def test_event_whose_fan_out_fails_is_set_aside_and_retried(db, in_sql, step):
     id_ = make_subscription(db, tenant="acme")
     bad, good = (in_sql(tenant="acme", refs={"order": "1"}) for _ in range(2))
     db.execute(f"ALTER TABLE webhook_deliveries ADD CONSTRAINT no CHECK (event_id <> '{bad}')")
@@ -260,7 +262,7 @@ def test_the_migration_keeps_what_other_roles_were_granted(fresh_database, envir
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
-def test_tenants_are_the_same_text_in_other_encodings(server, producer, encoding):
+def test_tenant_id_round_trips_in_non_utf8_databases(server, producer, encoding):
     name, text = f"test_{uuid4().hex}", "ß" * 128
     url = server.url().replace("/fencepost?", f"/{name}?")
     with psycopg.connect(server.superuser_url("postgres"), autocommit=True) as admin:

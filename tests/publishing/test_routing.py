@@ -1,4 +1,4 @@
-"""Sessions and Django projects with several connections: join the one that writes, or refuse."""
+"""With several SQLAlchemy or Django connections, ``publish`` joins the writing one or raises."""
 
 import asyncio
 import time
@@ -84,7 +84,7 @@ def url(db_url):
 
 @pytest.fixture
 def producer(keyring):
-    """Its clock stands still, so that its caches do not expire."""
+    """A producer with a stopped clock, so that its caches do not expire."""
     return Producer(keyring, clock=mock.Mock(return_value=time.time_ns()))
 
 
@@ -140,7 +140,7 @@ MOMENTS = [before_the_change, before_the_flush, after_the_flush]
 
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("kind", [RoutingSession, FlushRoutingSession])
-def test_nothing_survives_a_failed_commit_of_a_routing_session(
+def test_failed_commit_of_a_routing_session_leaves_no_event_or_inbox_row(
     new_engine, send, committed, kind, moment
 ):
     def join(session):
@@ -159,7 +159,9 @@ def test_nothing_survives_a_failed_commit_of_a_routing_session(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_a_read_only_reader_is_left_alone(new_engine, read_only, send, committed, producer, driver):
+def test_routing_session_never_writes_to_its_read_only_engine(
+    new_engine, read_only, send, committed, producer, driver
+):
     with RoutingSession(info={"writer": new_engine(driver), "reader": read_only}) as session:
         for _ in range(2):
             session.scalars(select(Order)).all()
@@ -250,7 +252,7 @@ def two_binds(request, url, new_engine):
 
 
 @pytest.mark.parametrize("moment", [before_the_flush, after_the_flush])
-def test_the_event_follows_the_model_that_changed(two_binds, send, committed, moment):
+def test_event_uses_the_connection_of_the_changed_model(two_binds, send, committed, moment):
     for _ in range(REPEATS):
         two_binds.scalars(select(Note)).all()
         moment(two_binds, send)
@@ -265,7 +267,7 @@ def test_the_event_follows_the_model_that_changed(two_binds, send, committed, mo
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_session_with_two_writers_is_told_what_to_pass(two_binds, send, committed, is_flushed):
+def test_session_with_two_writers_is_rejected_with_advice(two_binds, send, committed, is_flushed):
     two_binds.add_all([Order(), Note()])
     if is_flushed:
         two_binds.flush()
@@ -294,7 +296,7 @@ def test_a_later_write_through_another_connection_commits_nothing(two_binds, sen
     assert committed() == (1, 0, 0)
 
 
-def test_a_session_without_a_default_or_a_change_is_told_what_to_pass(new_engine, send):
+def test_session_without_a_default_engine_or_a_change_is_rejected(new_engine, send):
     with (
         Session(binds={Order: new_engine(), Note: new_engine()}) as session,
         pytest.raises(NotInTransactionError, match=f"no default engine.*{ADVICE}"),
@@ -302,7 +304,7 @@ def test_a_session_without_a_default_or_a_change_is_told_what_to_pass(new_engine
         send(session)
 
 
-def test_a_router_that_hides_its_writer_is_told_what_to_pass(
+def test_manual_router_is_rejected_until_the_session_has_written(
     new_engine, read_only, send, committed
 ):
     with ManualRoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
@@ -316,7 +318,9 @@ def test_a_router_that_hides_its_writer_is_told_what_to_pass(
     assert committed() == (1, 1, 0)
 
 
-def test_a_statement_that_names_its_engine_is_followed(new_engine, read_only, send, committed):
+def test_event_uses_the_engine_that_a_write_statement_was_bound_to(
+    new_engine, read_only, send, committed
+):
     with Session(read_only) as session:
         session.execute(insert(Order.__table__), bind_arguments={"bind": new_engine()})
         send(session)
@@ -350,7 +354,7 @@ def after_the_flush_of_one(session, join):
     join(session)
 
 
-def test_another_kind_of_database_may_be_read_but_not_written(new_engine, send, committed):
+def test_sqlite_bind_may_be_read_but_not_written_when_publishing(new_engine, send, committed):
     sqlite = sqlalchemy.create_engine("sqlite://")
     Note.__table__.create(sqlite)
     with Session(new_engine(), binds={Note: sqlite}) as session:
@@ -364,7 +368,7 @@ def test_another_kind_of_database_may_be_read_but_not_written(new_engine, send, 
     assert committed() == (1, 1, 0)
 
 
-def test_a_savepoint_takes_its_event_with_it(new_engine, read_only, send, committed):
+def test_savepoint_rollback_discards_only_its_own_event(new_engine, read_only, send, committed):
     with RoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
         session.scalars(select(Order)).all()
         send(session)
@@ -376,7 +380,7 @@ def test_a_savepoint_takes_its_event_with_it(new_engine, read_only, send, commit
 
 
 @pytest.mark.parametrize("hook", ["before_flush", "after_flush", "before_commit"])
-def test_a_listener_may_publish(new_engine, read_only, send, committed, hook):
+def test_sqlalchemy_event_listener_can_publish(new_engine, read_only, send, committed, hook):
     with RoutingSession(info={"writer": new_engine(), "reader": read_only}) as session:
         event.listen(session, hook, lambda *_: send(session))
         session.scalars(select(Order)).all()
@@ -385,7 +389,9 @@ def test_a_listener_may_publish(new_engine, read_only, send, committed, hook):
     assert committed() == (1, 1, 0)
 
 
-def test_a_lost_reader_fails_the_commit_before_the_event(url, new_engine, send, committed):
+def test_lost_reader_connection_fails_the_commit_and_leaves_no_event(
+    url, new_engine, send, committed
+):
     engines = {"writer": new_engine(), "reader": new_engine()}
     with psycopg.connect(url, autocommit=True) as conn:
         for _ in range(REPEATS // 2):
@@ -399,7 +405,7 @@ def test_a_lost_reader_fails_the_commit_before_the_event(url, new_engine, send, 
 
 
 @pytest.mark.parametrize("kind", [Session, RoutingSession])
-def test_a_session_with_one_engine_runs_no_further_statement(new_engine, send, kind):
+def test_publish_on_a_single_engine_session_runs_one_statement(new_engine, send, kind):
     engine = new_engine()
     statements = []
     with kind(engine, info={"writer": engine, "reader": engine}) as session:
@@ -459,7 +465,7 @@ def test_djangos_default_connection_is_refused_if_the_change_may_be_elsewhere(
                 call(django_db.connection)
 
 
-def test_django_publishes_where_the_change_is_known_to_be(url, send, committed):
+def test_django_publishes_when_the_writing_alias_is_unambiguous(url, send, committed):
     with django_with(url, order="default"), atomic(using="other"), atomic():  # other is a replica
         send(django_db.connection)
     with django_with(url, order="default", note="other"), atomic():
@@ -510,7 +516,9 @@ def test_django_commits_nothing_if_the_change_follows_in_another_transaction(
 
 
 @pytest.mark.parametrize(("outer", "inner"), BOTH_NESTINGS)
-def test_catching_djangos_refused_commit_commits_no_half(url, send, committed, outer, inner):
+def test_catching_djangos_commit_error_commits_neither_event_nor_change(
+    url, send, committed, outer, inner
+):
     with django_with(url), atomic(using=outer), pytest.raises(NotInTransactionError):
         run_in_django([inner], ["join", "other"], send)
     assert committed() == (0, 0, 0)
@@ -528,7 +536,9 @@ def test_django_warns_of_a_change_that_has_committed_elsewhere(
 
 
 @pytest.mark.parametrize("transactions", [["default"], *BOTH_NESTINGS])
-def test_django_may_write_elsewhere_besides_its_change(url, send, committed, caplog, transactions):
+def test_django_allows_additional_writes_to_another_alias(
+    url, send, committed, caplog, transactions
+):
     with django_with(url):
         run_in_django(transactions, ["default", "join", "other"], send)
         run_in_django(transactions, ["join", "other", "default"], send)
@@ -583,7 +593,7 @@ def test_django_asks_the_other_database_whether_it_has_changed(url, send, commit
 
 
 @pytest.mark.parametrize("other", ["SQLite", "the default connection"])
-def test_django_publishes_beside_an_alias_without_a_change_of_its_own(url, send, committed, other):
+def test_django_publishes_with_an_unwritten_sqlite_or_duplicate_alias(url, send, committed, other):
     with django_with(url):
         connections = django_db.connections
         if other == "SQLite":

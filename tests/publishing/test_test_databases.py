@@ -1,4 +1,4 @@
-"""An application's tests fail where production would, and leave nothing for the next test."""
+"""``fencepost.testing`` on an application's test database: strict mode and ``reset``."""
 
 import os
 from unittest import mock
@@ -30,7 +30,7 @@ def environment_is_restored():
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_strictly_the_transaction_of_a_test_case_does_not_count(db_url, driver):
+def test_strict_mode_ignores_the_transaction_of_a_django_test_case(db_url, driver):
     with doors.django_at(db_url, driver):
         testing.install(connection)
         atomics = DjangoCase._enter_atomics()  # noqa: SLF001 - as it does around each test
@@ -46,9 +46,7 @@ def test_strictly_the_transaction_of_a_test_case_does_not_count(db_url, driver):
         DjangoCase._rollback_atomics(atomics)  # noqa: SLF001
 
 
-def test_reset_forgets_events_keys_and_deliveries_and_nothing_else(
-    db_url, settings, endpoint_keyring
-):
+def test_reset_deletes_only_events_keys_and_deliveries(db_url, settings, endpoint_keyring):
     guards = "SELECT oid, tgenabled FROM pg_trigger ORDER BY oid"
     with psycopg.connect(db_url) as conn, Receiver(in_turn(Answer(500))) as receiver:
         testing.install(conn)
@@ -65,7 +63,7 @@ def test_reset_forgets_events_keys_and_deliveries_and_nothing_else(
         conn.execute("DELETE FROM webhook_workers")  # its keys are not those of the tests
         conn.commit()
         before = conn.execute(guards).fetchall()
-        conn.execute("SELECT FROM webhook_events, webhook_deliveries")  # and stays open
+        conn.execute("SELECT FROM webhook_events, webhook_deliveries")  # holds locks on both tables
 
         testing.reset(conn)
 

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 def empty_url(
     server: EmbeddedServer, fresh_database: Callable[..., AbstractContextManager[str]]
 ) -> Iterator[str]:
-    """An empty database for the superuser, whom most people test with."""
+    """The superuser's URL for an empty database, since most applications test as superuser."""
     with fresh_database("template0") as url:
         yield server.superuser_url(str(psycopg.conninfo.conninfo_to_dict(url)["dbname"]))
 
@@ -36,12 +36,12 @@ async def in_async_session(url: str) -> list[testing.PublishedEvent]:
     return found[-1:]
 
 
-def test_what_was_published_is_read_through_every_library(
+def test_published_lists_the_events_from_every_library(
     empty_url: str, environ: Environ, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in environ().items():
         monkeypatch.setenv(name, value)
-    for _ in range(2):  # the second time as in a test database that is kept
+    for _ in range(2):  # the second install is that of a reused test database
         with psycopg.connect(empty_url) as conn:
             testing.install(conn)
     try:

@@ -14,20 +14,20 @@ def entries(count, length=1):
 
 
 @pytest.mark.parametrize("value", VALID)
-def test_a_valid_parent_is_accepted(value):
+def test_valid_traceparent_is_accepted(value):
     assert traces.parse(value) == traces.from_outbox(value) == Trace(value[:55])
     assert traces.extract_trace_id(value) == TRACE
 
 
 @pytest.mark.parametrize("value", [*INVALID, None, 7.5])
-def test_an_invalid_parent_is_ignored_with_its_state(value):
+def test_invalid_traceparent_is_ignored_with_its_tracestate(value):
     assert traces.parse(value, "a=1") is None
 
 
 @pytest.mark.parametrize(
     ("flags", "sent"), [("00", "00"), ("01", "01"), ("02", "02"), ("ff", "03")]
 )
-def test_it_is_sent_in_version_00_with_the_known_flags(flags, sent):
+def test_traceparent_is_sent_as_version_00_with_only_known_flags(flags, sent):
     assert Trace(f"cc{PARENT[2:-2]}{flags}").headers() == {"traceparent": PARENT[:-2] + sent}
 
 
@@ -47,6 +47,6 @@ STATES = {
 
 
 @pytest.mark.parametrize("name", STATES)
-def test_a_state_keeps_its_valid_entries(name):
+def test_tracestate_keeps_only_valid_entries_within_the_limits(name):
     given, kept = STATES[name]
     assert traces.parse(PARENT, given) == Trace(PARENT, kept)

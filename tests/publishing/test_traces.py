@@ -1,4 +1,4 @@
-"""The trace in which a producer publishes reaches the receiver, whichever way the event takes."""
+"""The producer's trace context is stored with the event and sent to the receiver."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def traces(db: Connection[Any]) -> list[str | None]:
-    """Give those of all events, in the order of publishing."""
+    """Return the traceparent of every event, in publish order."""
     rows = db.execute(
         "SELECT e.traceparent FROM webhook_outbox o JOIN webhook_events e ON e.id = o.event_id"
         " ORDER BY o.id"
@@ -51,7 +51,7 @@ def states(db):
 
 
 @pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
-def test_a_trace_holds_for_what_follows_in_the_transaction(
+def test_traceparent_applies_to_later_events_in_the_transaction(
     db: Connection[Any], db_url: str, keyring: Keyring, name: str
 ) -> None:
     producer = Producer(keyring)
@@ -88,7 +88,7 @@ def test_the_database_keeps_a_tracestate_printable_and_bounded(db):
     assert states(db) == ["a=1,\tb=2", *[None] * 4, "a=1," * 2048 + "a"]
 
 
-def test_the_span_of_opentelemetry_is_carried_on_by_itself(
+def test_current_opentelemetry_span_is_the_default_traceparent(
     db: Connection[Any], db_url: str, keyring: Keyring
 ) -> None:
     span = NonRecordingSpan(
@@ -115,7 +115,7 @@ def test_a_producer_may_be_upgraded_before_the_schema(
             )
 
 
-def test_the_database_takes_what_is_valid_and_ignores_the_rest(db: Connection[Any]) -> None:
+def test_database_stores_valid_traceparents_and_ignores_invalid_ones(db: Connection[Any]) -> None:
     for value in (*VALID, *INVALID):
         with db.transaction():
             db.execute("SELECT set_config('fencepost.traceparent', %s, true)", (value,))
@@ -125,7 +125,7 @@ def test_the_database_takes_what_is_valid_and_ignores_the_rest(db: Connection[An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["requests", "native"])
-def test_each_attempt_carries_it_on(
+def test_every_attempt_sends_the_trace_headers_and_logs_the_trace_id(
     db: Connection[Any],
     db_url: str,
     settings: Any,
@@ -155,7 +155,7 @@ def test_each_attempt_carries_it_on(
 
 
 @pytest.mark.slow
-def test_a_header_that_a_subscription_sets_itself_is_sent_alone(
+def test_custom_traceparent_header_replaces_the_events_trace_headers(
     db: Connection[Any], db_url: str, settings: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, WorkerThread(Worker(settings(db_url))):

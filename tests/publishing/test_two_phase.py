@@ -106,7 +106,7 @@ def test_the_event_commits_with_every_connection_or_not_at_all(session, producer
         assert committed() == (count, count)
 
 
-def test_no_event_survives_a_change_that_cannot_be_prepared(session, producer, committed):
+def test_failed_prepare_rolls_back_the_event(session, producer, committed):
     session.add(Note())
     publish(session, "a.b", {}, producer=producer)
     session.add_all([Order(number=1), Order(number=1)])
@@ -126,7 +126,7 @@ def test_the_default_engine_is_used_wherever_the_change_is(new_engine, producer,
     assert committed() == (1, 1)
 
 
-def test_a_read_only_default_is_told_what_to_pass(new_engine, producer):
+def test_read_only_default_engine_is_rejected_with_advice(new_engine, producer):
     read_only = new_engine(connect_args={"options": "-c default_transaction_read_only=on"})
     with (
         Session(read_only, binds={Order: new_engine()}, twophase=True) as session,

@@ -1,4 +1,4 @@
-"""What a producer is told whose database or login was not prepared for it."""
+"""The errors that ``publish`` raises when the schema or the producer role is missing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PYTHON = sorted(doors.DOORS.keys() - {"sql"})
 
 
 @pytest.mark.parametrize("name", PYTHON)
-def test_a_database_without_our_schema_is_named_with_what_to_do(
+def test_missing_schema_error_suggests_migrate(
     name: str, fresh_database: Callable[..., AbstractContextManager[str]], keyring: Keyring
 ) -> None:
     with fresh_database("template0") as url:
@@ -30,7 +30,7 @@ def test_a_database_without_our_schema_is_named_with_what_to_do(
 
 
 @pytest.mark.parametrize("library", ["psycopg", "psycopg2", "asyncpg", "async session on asyncpg"])
-def test_a_login_without_the_producers_role_is_told_how_to_get_it(
+def test_missing_producer_role_error_suggests_the_grant(
     library: str, superuser_url: str, keyring: Keyring
 ) -> None:
     with (

@@ -1,4 +1,4 @@
-"""The examples for receivers run as they stand, and answer as they should."""
+"""The example receivers run unmodified, verify signatures and ignore duplicates."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def send(
     event: object = PAID,
     changed: Mapping[str, str | None] = MappingProxyType({}),
 ) -> tuple[int, str]:
-    """Send a request as a worker does, headers changed or left out; give the answer."""
+    """Send a signed request, with ``changed`` headers overridden. Return its status and body."""
     body, now = json.dumps(event).encode(), int(time.time())
     signature = signatures.sign(
         "standard", secrets=[secret], message_id=event_id, timestamp=now, body=body
@@ -59,7 +59,7 @@ def send(
 
 
 def check_payments(receivers_url: str) -> None:
-    """See that two events of three were payments, and that each was acted on once."""
+    """Assert that two of the three events were payments, and that each was processed once."""
     with psycopg.connect(receivers_url) as conn:
         paid = conn.execute("SELECT invoice, amount FROM payments").fetchall()
         seen = conn.execute("SELECT webhook_id, requests FROM webhook_inbox ORDER BY 1").fetchall()
@@ -69,7 +69,7 @@ def check_payments(receivers_url: str) -> None:
 
 @pytest.mark.programs
 @pytest.mark.parametrize("example", sorted(COMMANDS.keys() - {"node"}), indirect=True)
-def test_it_acts_once_and_says_why_it_does_not(
+def test_python_example_processes_an_event_once_and_explains_rejections(
     example: ExampleReceiver, receivers_url: str
 ) -> None:
     assert [send(example, "event-1", token=token) for token in (5, 6, 5)] == [(204, "")] * 3
@@ -78,7 +78,7 @@ def test_it_acts_once_and_says_why_it_does_not(
     assert (status, why.split(":")[0]) == (401, "no signature matches")
     missing = "there is no header webhook-signature"
     assert send(example, "event-3", changed={"webhook-signature": None}) == (400, missing)
-    # Its effect fails: nothing is recorded, and the next request acts.
+    # The handler fails, so nothing is recorded and the retry is processed.
     assert send(example, "event-3", event={**PAID, "amount": "much"})[0] == 500
     assert send(example, "event-3") == (204, "")
     check_payments(receivers_url)
@@ -86,7 +86,7 @@ def test_it_acts_once_and_says_why_it_does_not(
 
 @pytest.mark.programs
 @pytest.mark.parametrize("example", ["node"], indirect=True)
-def test_the_one_in_node_acts_once(example: ExampleReceiver, receivers_url: str) -> None:
+def test_node_example_processes_an_event_once(example: ExampleReceiver, receivers_url: str) -> None:
     assert [send(example, "event-1", token=token) for token in (5, 6, 5)] == [(204, "")] * 3
     assert send(example, "event-2", event={"type": "order.paid"}) == (204, "")
     unknown = signing.generate_secret()
@@ -99,7 +99,7 @@ def test_the_one_in_node_acts_once(example: ExampleReceiver, receivers_url: str)
 
 
 @pytest.mark.programs
-def test_the_guide_has_the_statement_of_the_one_in_node() -> None:
+def test_guide_shows_the_same_sql_as_the_node_example() -> None:
     guide = (FOLDER.parents[1] / "docs/guides/receiving.md").read_text(encoding="utf-8")
     statements = re.findall(r"```sql\n(INSERT.*?)```", guide, re.DOTALL)
     assert len(statements) == 1
@@ -108,7 +108,7 @@ def test_the_guide_has_the_statement_of_the_one_in_node() -> None:
 
 
 @pytest.mark.programs
-def test_each_is_short_enough_to_be_read() -> None:
+def test_each_example_is_under_80_lines() -> None:
     files = [*FOLDER.glob("*.py"), *FOLDER.glob("*.js")]
     assert {path.stem for path in files} == {*(f"{name}_receiver" for name in COMMANDS), "tables"}
     for path in files:

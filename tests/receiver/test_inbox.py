@@ -1,4 +1,4 @@
-"""A receiver acts once on an event, whatever library it works with and however requests race."""
+"""``Inbox`` lets a receiver process each event once, with any library and concurrent requests."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
 
 
 def act(transaction: doors.Transaction, headers: dict[str, str]) -> bool:
-    """What a receiver does with a request."""
+    """Handle a request as a receiver does. Return whether it was the first for its event."""
     is_first = transaction.once(headers)
     if is_first:
         transaction.execute("INSERT INTO effects VALUES ('paid')")
     return is_first
 
 
-def test_the_second_request_finds_the_effect_of_the_first(url: str, door: doors.Door) -> None:
+def test_duplicate_request_is_counted_but_not_processed(url: str, door: doors.Door) -> None:
     with door(url) as transaction:
         assert act(transaction, request())
         assert rows(url, "SELECT FROM webhook_inbox") == []
@@ -68,7 +68,7 @@ def test_the_second_request_finds_the_effect_of_the_first(url: str, door: doors.
     ) == [("", EVENT, 3, True)]
 
 
-def test_an_effect_that_failed_is_done_by_the_next_request(url: str, door: doors.Door) -> None:
+def test_event_is_processed_again_after_a_rollback(url: str, door: doors.Door) -> None:
     def fail() -> None:
         with door(url) as transaction:
             act(transaction, request())
@@ -82,7 +82,7 @@ def test_an_effect_that_failed_is_done_by_the_next_request(url: str, door: doors
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_what_is_done_is_answered_alike_whatever_token_asks(url: str) -> None:
+def test_duplicate_is_detected_regardless_of_its_fencing_token(url: str) -> None:
     """Tokens fall after a restore, and a worker that lost the delivery has a lower one, too."""
     with doors.through_psycopg(url) as transaction:
         asked = [act(transaction, request() | {"Fencepost-Token": each}) for each in "7619"]
@@ -90,7 +90,7 @@ def test_what_is_done_is_answered_alike_whatever_token_asks(url: str) -> None:
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_each_endpoint_acts_for_itself(url: str, door: doors.Door) -> None:
+def test_deduplication_is_per_endpoint(url: str, door: doors.Door) -> None:
     with door(url) as transaction:
         assert transaction.once(request(), endpoint="billing")
         assert transaction.once(request(), endpoint="stock")
@@ -98,7 +98,7 @@ def test_each_endpoint_acts_for_itself(url: str, door: doors.Door) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "a.b", "x" * 256, "\x00"])
-def test_what_cannot_be_read_is_refused_before_the_database_sees_it(value: str) -> None:
+def test_missing_or_malformed_webhook_id_is_rejected_before_any_query(value: str) -> None:
     with pytest.raises(MalformedHeaderError, match="webhook-id"):
         Inbox(None).once({"webhook-id": value})
     with pytest.raises(MissingHeaderError, match="webhook-id"):
@@ -115,7 +115,7 @@ def test_without_a_transaction_nothing_is_recorded(url: str) -> None:
     assert rows(url, "SELECT FROM webhook_inbox") == []
 
 
-# races
+# Concurrent requests
 
 
 def waiters(url: str) -> int:
@@ -131,7 +131,7 @@ def waiters(url: str) -> int:
 def come_meanwhile(
     url: str, pool: ThreadPoolExecutor, door: doors.Door, headers: dict[str, str]
 ) -> Future[bool]:
-    """Let a request come, and return when it waits."""
+    """Start a concurrent request, and return once it is blocked on a lock."""
 
     def answer() -> bool:
         with door(url) as transaction:
@@ -171,11 +171,11 @@ def test_a_second_request_acts_when_the_first_rolls_back(url: str, door: doors.D
     assert rows(url, "SELECT requests FROM webhook_inbox") == [(1,)]
 
 
-def test_under_repeatable_read_the_second_fails_and_the_next_is_a_duplicate(url: str) -> None:
+def test_concurrent_duplicate_under_repeatable_read_fails_to_serialize(url: str) -> None:
     def come(isolation: psycopg.IsolationLevel) -> bool:
         with psycopg.connect(url) as conn:
             conn.isolation_level = isolation
-            conn.execute("SELECT")  # the snapshot is of now
+            conn.execute("SELECT")  # takes the snapshot
             barrier.wait(30)
             return Inbox(conn).once(request())
 
@@ -191,7 +191,7 @@ def test_under_repeatable_read_the_second_fails_and_the_next_is_a_duplicate(url:
         assert not act(transaction, request())
 
 
-def test_of_many_at_once_one_acts(url: str, door: doors.Door) -> None:
+def test_only_one_of_many_concurrent_duplicates_is_processed(url: str, door: doors.Door) -> None:
     start = threading.Barrier(6)
 
     def come(_: int) -> bool:
@@ -212,7 +212,7 @@ def test_of_many_at_once_one_acts(url: str, door: doors.Door) -> None:
     assert rows(url, "SELECT requests FROM webhook_inbox") == [(6,)]
 
 
-# the table
+# The inbox table
 
 
 def in_django(url: str, statement: str) -> None:
@@ -238,7 +238,7 @@ def in_sqlalchemy_on_asyncpg(url: str, statement: str) -> None:
 @pytest.mark.parametrize(
     "execute", [in_django, in_psycopg, in_sqlalchemy, in_sqlalchemy_on_asyncpg]
 )
-def test_a_migration_makes_the_table_once(
+def test_inbox_ddl_is_idempotent_in_every_library(
     receivers_url: str, execute: Callable[[str, str], None]
 ) -> None:
     for _ in range(2):
@@ -250,7 +250,7 @@ def test_a_migration_makes_the_table_once(
     ) == [("webhook_inbox_last_at",), ("webhook_inbox_pkey",)]
 
 
-def test_purge_forgets_what_was_last_asked_for_long_ago(url: str) -> None:
+def test_purge_deletes_rows_whose_last_request_is_old(url: str) -> None:
     month = timedelta(days=30)
     with psycopg.connect(url) as conn:
         for number in range(5):
@@ -271,7 +271,7 @@ def test_purge_forgets_what_was_last_asked_for_long_ago(url: str) -> None:
     assert rows(url, "SELECT FROM webhook_inbox") == []
 
 
-def test_purge_leaves_what_is_asked_for_at_this_moment(url: str) -> None:
+def test_purge_skips_a_row_locked_by_a_concurrent_request(url: str) -> None:
     with psycopg.connect(url) as conn:
         Inbox(conn).once(request())
         conn.execute("UPDATE webhook_inbox SET last_at = last_at - interval '31 days'")

@@ -1,4 +1,4 @@
-"""A receiver's verify accepts what we sign, and judges as the libraries of the schemes do."""
+"""``receiver.verify`` accepts Fencepost's signatures, and agrees with the schemes' libraries."""
 
 from __future__ import annotations
 
@@ -74,13 +74,15 @@ def scheme(request: pytest.FixtureRequest) -> Any:
     return request.param
 
 
-def test_what_we_sign_is_accepted(scheme: Any) -> None:
+def test_request_signed_by_fencepost_is_accepted(scheme: Any) -> None:
     verify(BODY, signed(scheme), SECRET, scheme=scheme, now=NOW)
     verify(BODY, signed(scheme, at=int(time.time())), SECRET, scheme=scheme)
 
 
 @given(body=st.binary(max_size=300), scheme=st.sampled_from(SCHEMES))
-def test_every_body_is_accepted_and_no_other(body: bytes, scheme: Any) -> None:
+def test_any_signed_body_is_accepted_and_a_modified_body_is_rejected(
+    body: bytes, scheme: Any
+) -> None:
     headers = signed(scheme, body=body)
     verify(body, headers, SECRET, scheme=scheme, now=NOW)
     for other in (body + b"\n", body[:-1] if body else b" ", b" " + body):
@@ -89,7 +91,7 @@ def test_every_body_is_accepted_and_no_other(body: bytes, scheme: Any) -> None:
 
 
 @pytest.mark.parametrize("held", [(SECRET,), (PREVIOUS,), (OTHER, PREVIOUS), (SECRET, OTHER)])
-def test_while_secrets_change_either_side_may_hold_several(
+def test_sender_and_receiver_may_each_hold_several_secrets(
     scheme: Any, held: Sequence[str]
 ) -> None:
     both = signed(scheme, SECRET, PREVIOUS)
@@ -109,14 +111,14 @@ def test_one_scheme_does_not_pass_for_another(scheme: Any) -> None:
                 verify(BODY, headers, SECRET, scheme=scheme, now=NOW)
 
 
-def test_the_subscriptions_own_header_is_read() -> None:
+def test_custom_signature_header_name_is_used() -> None:
     headers = signed("stripe", header="X-Signature")
     verify(BODY, headers, SECRET, scheme="stripe", header="x-signature", now=NOW)
     with pytest.raises(MissingHeaderError, match="Fencepost-Signature"):
         verify(BODY, headers, SECRET, scheme="stripe", now=NOW)
 
 
-def test_the_time_may_be_off_as_far_as_tolerated_on_either_side(scheme: Any) -> None:
+def test_timestamp_tolerance_applies_to_past_and_future(scheme: Any) -> None:
     headers = signed(scheme)
     for now in (NOW + 300, NOW - 300):
         verify(BODY, headers, SECRET, scheme=scheme, now=now)
@@ -129,14 +131,14 @@ def test_the_time_may_be_off_as_far_as_tolerated_on_either_side(scheme: Any) -> 
         verify(BODY, headers, SECRET, scheme=scheme, now=NOW + 60.5, tolerance=minute)
 
 
-def test_only_what_is_authentic_is_called_too_old(scheme: Any) -> None:
+def test_signature_is_checked_before_the_timestamp(scheme: Any) -> None:
     with pytest.raises(NoMatchError):
         verify(BODY, signed(scheme), OTHER, scheme=scheme, now=NOW + 10_000)
 
 
 @pytest.mark.parametrize("offset", [0, 290, 310, -290, -310])
-def test_the_libraries_judge_alike(offset: int) -> None:
-    """Stripe's alone accepts what is signed in the future, for ever."""
+def test_timestamp_tolerance_agrees_with_the_official_libraries(offset: int) -> None:
+    """Only Stripe's library accepts any timestamp in the future."""
     at = int(time.time()) - offset
     standard, stripes = signed(at=at), signed("stripe", at=at)
     is_fine = abs(offset) < 300
@@ -162,7 +164,7 @@ def test_the_libraries_judge_alike(offset: int) -> None:
     assert judged == (is_fine or offset < 0)
 
 
-def test_what_the_libraries_sign_is_accepted() -> None:
+def test_signatures_made_by_the_official_libraries_are_accepted() -> None:
     at = datetime.fromtimestamp(NOW, UTC)
     for library in (standardwebhooks.Webhook, svix.webhooks.Webhook):
         value = library(SECRET).sign(ID, at, BODY.decode())
@@ -189,7 +191,7 @@ def carriers() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("headers", [pytest.param(h, id=type(h).__name__) for h in carriers()])
-def test_headers_come_as_frameworks_have_them(headers: Any) -> None:
+def test_header_containers_of_common_frameworks_are_accepted(headers: Any) -> None:
     verify(BODY, headers, SECRET, now=NOW)
 
 
@@ -200,7 +202,7 @@ def test_a_body_may_come_as_text(scheme: Any) -> None:
             verify(other, signed(scheme), SECRET, scheme=scheme, now=NOW)
 
 
-def test_a_header_that_is_missing_is_named(scheme: Any) -> None:
+def test_error_names_the_missing_header(scheme: Any) -> None:
     needed = {signature_header(scheme)}
     if scheme == "standard":
         needed |= {"webhook-id", "webhook-timestamp"}
@@ -231,7 +233,7 @@ def test_a_header_that_is_missing_is_named(scheme: Any) -> None:
         ("webhook-id", "é"),
     ],
 )
-def test_a_header_that_cannot_be_read_is_named(name: str, value: str) -> None:
+def test_error_names_the_malformed_header(name: str, value: str) -> None:
     with pytest.raises(MalformedHeaderError, match=name):
         verify(BODY, {**signed(), name: value}, SECRET, now=NOW)
 
@@ -269,7 +271,7 @@ def test_garbage_beside_a_good_signature_does_no_harm(garbage: str) -> None:
 
 
 def test_a_dot_cannot_be_moved_from_the_body_into_the_id() -> None:
-    """Both sign ``a.1700000000.1700000000.5``; the library takes either, and so acts twice."""
+    """Both sign ``a.1700000000.1700000000.5``, so accepting both would process an event twice."""
     body = f"{NOW}.5".encode()
     headers = signed(body=body, message_id="a")
     moved = {**headers, "webhook-id": f"a.{NOW}"}
@@ -279,14 +281,14 @@ def test_a_dot_cannot_be_moved_from_the_body_into_the_id() -> None:
 
 
 @pytest.mark.parametrize("secret", ["", "whsec_", "a secret", SECRET + "\nmore", "whsec_é"])
-def test_a_secret_of_ours_that_cannot_be_one_is_no_fault_of_the_request(secret: str) -> None:
+def test_malformed_secret_raises_value_error_instead_of_refusing_the_request(secret: str) -> None:
     with pytest.raises(ValueError, match="scheme 'standard'") as caught:
         verify(BODY, signed(), [SECRET, secret], now=NOW)
     assert not isinstance(caught.value, RefusedError)
     assert SECRET.removeprefix("whsec_") not in str(caught.value)
 
 
-def test_no_secret_and_no_scheme_accept_nothing() -> None:
+def test_missing_secret_or_unknown_scheme_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no secret"):
         verify(BODY, signed(), [], now=NOW)
     with pytest.raises(ValueError, match="no secret"):
@@ -302,7 +304,7 @@ def test_no_secret_and_no_scheme_accept_nothing() -> None:
     ),
     body=st.binary(max_size=20),
 )
-def test_no_bytes_of_a_stranger_do_anything_but_refuse(
+def test_arbitrary_unsigned_request_is_refused_with_400_or_401(
     headers: dict[str, str], body: bytes
 ) -> None:
     with pytest.raises(RefusedError) as caught:
@@ -325,7 +327,7 @@ def test_every_signature_is_compared_whichever_of_them_matches(
     assert len(compared) == 4
 
 
-def test_the_file_needs_the_standard_library_alone() -> None:
+def test_signatures_module_needs_only_the_standard_library() -> None:
     program = f"""
 import runpy, sys
 names = runpy.run_path({signatures.__file__!r})
@@ -336,7 +338,7 @@ assert not [name for name in sys.modules if name.split(".")[0] in ("fencepost", 
     subprocess.run(isolated, check=True, cwd="/")
 
 
-def test_a_secret_is_taken_as_a_file_or_a_vault_gives_it() -> None:
+def test_secret_may_be_bytes_or_have_surrounding_whitespace() -> None:
     for secret in (SECRET.encode(), f"{SECRET}\r\n", [f" {SECRET}\n".encode()]):
         verify(BODY, signed(), secret, now=NOW, tolerance=300)
     with pytest.raises(ValueError, match="unset"):

@@ -1,4 +1,4 @@
-"""Producers compress outbox rows only when told, and the relay follows the installation."""
+"""Compressed outbox rows: the producer's and the installation's settings, and size limits."""
 
 import json
 
@@ -21,7 +21,9 @@ def write(app, keyring, payload):
 
 
 @pytest.mark.parametrize(("is_told", "is_on"), [(None, True), (True, False)])
-def test_each_side_follows_its_own_choice(app, ours, relay, environ, is_told, is_on):
+def test_producer_and_relay_each_follow_their_own_compression_setting(
+    app, ours, relay, environ, is_told, is_on
+):
     with connect(ours.url, role="owner") as owner:
         compression.save_choice(owner, compress=is_on)
     producer = Producer.of(load_producer_settings(environ(outbox=1, outbox_compression=is_told)))
@@ -33,7 +35,7 @@ def test_each_side_follows_its_own_choice(app, ours, relay, environ, is_told, is
     assert (ours.payload(id_), is_compressed(ours.conn, id_)) == (invoice(), is_on)
 
 
-def test_a_row_is_compared_with_the_unpacked_payload(app, ours, relay):
+def test_duplicate_check_compares_the_decompressed_payload(app, ours, relay):
     id_ = app.insert(invoice().decode())
     ours.drain(relay)
     with connect(ours.url, role="owner") as owner:
@@ -45,7 +47,7 @@ def test_a_row_is_compared_with_the_unpacked_payload(app, ours, relay):
     assert is_compressed(ours.conn, id_)
 
 
-def test_limits_count_the_bytes_as_published(app, ours, relay, keyring):
+def test_size_limits_count_uncompressed_bytes(app, ours, relay, keyring):
     write(app, keyring, bytes(300_000))
     huge = write(app, keyring, bytes(9_000_000))
     for damaged in (b"", b"\2", b"\2" * 7, b"\2" + b"\xff" * 99):
@@ -55,7 +57,7 @@ def test_limits_count_the_bytes_as_published(app, ours, relay, keyring):
     assert app.conn.execute("SELECT event_id FROM fencepost_outbox").fetchall() == [(huge,)]
 
 
-def test_a_batch_of_retries_counts_the_bytes_as_published(app, ours, relay, monkeypatch):
+def test_retry_batch_limit_counts_uncompressed_bytes(app, ours, relay, monkeypatch):
     missing = Keyring.parse(testing.KEYS)
     for _ in range(3):
         write(app, missing, bytes(100_000))

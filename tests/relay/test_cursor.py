@@ -13,7 +13,7 @@ LIMIT = 5
 
 
 class Source:
-    """A sequence, and transactions. A snapshot lists only those below the newest that ended."""
+    """A model of a source. Its snapshots list only open transactions below the newest ended one."""
 
     def __init__(self):
         self.rows = set()
@@ -68,7 +68,7 @@ def test_every_read_returns_the_oldest_committed_rows(seed):
             source.relay(cursor, now)
 
 
-def test_deleted_rows_are_not_walked_again_beside_a_long_transaction():
+def test_deleted_rows_are_not_rescanned_during_a_long_transaction():
     source, cursor = Source(), OutboxCursor()
     source.insert(source.begin())
     for now in range(1000):

@@ -1,4 +1,4 @@
-"""Removing a tenant or erasing an event reaches the rows in the sources."""
+"""Removing a tenant or erasing an event also deletes its rows in the sources."""
 
 import json
 from datetime import timedelta
@@ -41,7 +41,7 @@ def ids_in(app):
     return {id_ for (id_,) in app.conn.execute("SELECT event_id FROM fencepost_outbox")}
 
 
-def test_kept_waiting_and_oversized_rows_go_before_a_tenant_is_called_erased(
+def test_tenant_removal_finishes_only_after_its_source_rows_are_deleted(
     app, ours, relay, fencepost, monkeypatch
 ):
     monkeypatch.setattr(reader, "MAX_SOURCE_ROW_READ_BYTES", 0)
@@ -68,7 +68,7 @@ def test_kept_waiting_and_oversized_rows_go_before_a_tenant_is_called_erased(
     assert progress(fencepost) == ("removed", [])
 
 
-def test_a_paused_source_is_awaited_until_it_is_removed(
+def test_tenant_removal_waits_for_a_paused_source_until_that_is_removed(
     app, ours, relay, fencepost, fresh_database, records
 ):
     def prune():
@@ -106,7 +106,7 @@ def test_a_tenant_that_is_created_again_keeps_its_new_rows(
     assert ids_in(app) == {kept, waiting}
 
 
-def test_a_tenant_that_the_sources_encoding_lacks_stops_nothing(ours, fencepost, records):
+def test_tenant_id_outside_the_sources_encoding_does_not_block_erasure(ours, fencepost, records):
     name = f"latin_{uuid4().hex}"
     owner = ours.conn.info.user
     records.conn.execute(
@@ -127,7 +127,7 @@ def test_a_tenant_that_the_sources_encoding_lacks_stops_nothing(ours, fencepost,
 
 
 @pytest.mark.parametrize("kind", ["plain", "derived id", "repeated key", "not marked yet"])
-def test_an_erased_events_row_goes_and_a_restore_of_the_source_brings_no_event(
+def test_erased_events_row_is_deleted_and_not_relayed_after_a_restore(
     app, ours, relay, fencepost, records, kind
 ):
     if kind == "repeated key":
@@ -169,7 +169,7 @@ def test_a_removed_tenants_later_rows_are_not_kept(app, ours, relay, fencepost):
 
 
 @pytest.mark.parametrize("has_time", [True, False])
-def test_a_row_that_may_be_a_removed_tenants_is_not_sent_to_its_successor(
+def test_possibly_old_row_is_refused_after_its_tenant_is_recreated(
     app, ours, relay, fencepost, has_time
 ):
     if not has_time:
@@ -201,7 +201,7 @@ def test_a_restored_row_without_a_time_does_not_store_erased_content(
     assert (ours.event_ids(), ours.refused()) == ([], [])
 
 
-def test_an_erasure_leaves_other_rows_with_its_id_in_their_place(app, ours, relay, fencepost):
+def test_erasure_keeps_other_rows_that_share_the_event_id(app, ours, relay, fencepost):
     id_ = app.insert("1")
     app.insert("2", event_id=id_)
     ours.drain(relay)
@@ -214,7 +214,7 @@ def test_an_erasure_leaves_other_rows_with_its_id_in_their_place(app, ours, rela
     assert (app.count("payload = '1'"), app.count()) == (0, 3)
 
 
-def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, relay, records):
+def test_erasure_is_queued_once_and_only_for_relayed_data(app, ours, relay, records):
     app.insert(tenant="acme")
     ours.drain(relay)
     records.conn.execute("SELECT webhook_publish('a.b', '{}'::bytea)")
@@ -226,7 +226,7 @@ def test_an_erasure_is_queued_once_and_only_for_what_was_relayed(app, ours, rela
         assert len(records.conn.execute("TABLE webhook_source_erasures").fetchall()) == queued
 
 
-def test_a_tenant_whose_rows_a_trigger_keeps_is_not_called_erased(app, ours, relay, fencepost):
+def test_tenant_removal_waits_while_a_trigger_blocks_the_delete(app, ours, relay, fencepost):
     app.conn.execute(
         "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
         "CREATE TRIGGER keep BEFORE DELETE ON fencepost_outbox FOR EACH ROW EXECUTE FUNCTION keep()"

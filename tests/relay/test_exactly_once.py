@@ -1,4 +1,4 @@
-"""Each committed row is one event, in order, whatever commits late, dies or is restored."""
+"""Each committed row becomes one event, in order, despite late commits, crashes and restores."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def read_on(ours, relay, app):
 
 
 def lose_events(records, ids, *, since):
-    """Do to our database what a failover to a standby does that lacked these events."""
+    """Simulate a failover of Fencepost's database to a standby that lacks these events."""
     for table in ("webhook_outbox", "webhook_payloads", "webhook_idempotency_keys"):
         records.conn.execute(f"DELETE FROM {table} WHERE event_id = ANY (%s)", (ids,))
     records.conn.execute("DELETE FROM webhook_events WHERE id = ANY (%s)", (ids,))
@@ -47,7 +47,7 @@ def keeping(app, ours):
     return ours.relay()
 
 
-def test_a_worker_that_dies_before_it_deletes_causes_no_second_event(app, ours, relay, monkeypatch):
+def test_crash_before_deleting_rows_causes_no_duplicate_event(app, ours, relay, monkeypatch):
     ids = [app.insert(), app.insert(tenant="acme"), app.insert(idempotency_key="k")]
     app.insert("not JSON")
     with monkeypatch.context() as patch:
@@ -71,7 +71,7 @@ def test_a_row_stays_while_its_event_cannot_be_written(app, ours, relay, records
     assert (ours.event_ids(), relay.current_status().problem) == ([id_], None)
 
 
-def test_a_row_that_commits_late_is_read_at_once_and_before_what_follows_it(app, ours, relay):
+def test_late_commit_is_relayed_by_the_next_read_before_newer_rows(app, ours, relay):
     with psycopg.connect(app.url) as slow:
         late = app.insert(on=slow)
         passed = read_on(ours, relay, app)
@@ -97,7 +97,7 @@ def test_a_row_with_an_id_from_long_ago_is_found_by_a_sweep(app, ours, relay):
     assert ours.event_ids()[-1] == id_
 
 
-def test_ids_may_start_again(app, ours, relay):
+def test_rows_are_relayed_after_the_id_sequence_restarts(app, ours, relay):
     before = read_on(ours, relay, app)
     app.conn.execute("ALTER SEQUENCE fencepost_outbox_id_seq RESTART")
     first = app.insert()
@@ -115,7 +115,7 @@ def test_order_holds_after_the_table_is_truncated(app, ours, relay):
     assert ours.event_ids() == [*before, *after]
 
 
-def test_a_key_that_a_producer_holds_is_waited_for_without_a_connection(app, ours, relay, records):
+def test_relay_retries_later_when_a_producer_locks_the_idempotency_key(app, ours, relay, records):
     id_ = app.insert(idempotency_key="k")
     with records.conn.transaction(force_rollback=True):
         records.conn.execute("SELECT webhook_publish('a.b', '{}'::bytea, idempotency_key => 'k')")
@@ -125,7 +125,7 @@ def test_a_key_that_a_producer_holds_is_waited_for_without_a_connection(app, our
     assert ours.event_ids() == [id_]
 
 
-def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
+def test_restored_source_rows_cause_no_duplicate_events(app, ours, relay):
     ids = [app.insert(), app.insert(tenant="acme")]
     app.conn.execute("CREATE TABLE backup AS SELECT * FROM fencepost_outbox")
     ours.drain(relay)
@@ -135,7 +135,7 @@ def test_a_restored_source_brings_back_rows_and_no_event(app, ours, relay):
 
 
 @pytest.mark.parametrize(("keep_seconds", "method"), [(0, "delete_rows"), (600, "mark_relayed")])
-def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
+def test_new_row_that_reuses_an_id_after_a_restore_is_still_relayed(
     app, ours, monkeypatch, keep_seconds, method
 ):
     original, new = getattr(finished, method), []
@@ -153,7 +153,7 @@ def test_a_new_row_that_got_an_old_id_in_a_restore_is_not_taken_for_relayed(
     assert ours.event_ids() == [old, *new]
 
 
-def test_a_kept_row_leaves_when_its_time_is_up(app, ours, keeping, records):
+def test_kept_row_is_deleted_after_keep_seconds(app, ours, keeping, records):
     id_ = app.insert()
     ours.tidy(keeping)
     pass_time(records.conn, 590)
@@ -164,7 +164,7 @@ def test_a_kept_row_leaves_when_its_time_is_up(app, ours, keeping, records):
     assert (ours.event_ids(), app.count()) == ([id_], 0)
 
 
-def test_what_a_failover_lost_is_relayed_again_before_anything_newer(app, ours, keeping, records):
+def test_events_lost_in_a_failover_are_relayed_again_before_newer_rows(app, ours, keeping, records):
     safe = app.insert()
     ours.drain(keeping)
     replicated = records.value("SELECT relayed_at FROM webhook_source_marks")
@@ -176,7 +176,7 @@ def test_what_a_failover_lost_is_relayed_again_before_anything_newer(app, ours, 
     assert ours.event_ids() == [safe, *lost, newer]
 
 
-def test_a_failover_is_noticed_while_no_row_comes(app, ours, keeping, records):
+def test_failover_is_detected_while_the_source_is_idle(app, ours, keeping, records):
     ours.drain(keeping)
     before = records.value("SELECT fencepost_now()")
     lost = app.insert()
@@ -186,7 +186,7 @@ def test_a_failover_is_noticed_while_no_row_comes(app, ours, keeping, records):
     assert ours.event_ids() == [lost]
 
 
-def test_an_event_that_is_made_again_keeps_its_time(app, ours, keeping, records):
+def test_event_relayed_again_keeps_its_publish_time(app, ours, keeping, records):
     lost = app.insert(published_at="yesterday")
     ours.drain(keeping)
     published_at = ours.event(lost).created_at
@@ -196,7 +196,9 @@ def test_an_event_that_is_made_again_keeps_its_time(app, ours, keeping, records)
     assert abs(ours.event(lost).created_at - published_at) < timedelta(minutes=1)
 
 
-def test_a_restore_from_before_the_first_lease_is_made_up(app, ours, keeping, records):
+def test_events_are_recovered_after_a_restore_to_before_the_first_lease(
+    app, ours, keeping, records
+):
     lost = app.insert()
     ours.drain(keeping)
     lose_events(records, [lost], since=None)
@@ -205,7 +207,9 @@ def test_a_restore_from_before_the_first_lease_is_made_up(app, ours, keeping, re
     assert ours.event_ids() == [lost]
 
 
-def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, keeping, records):
+def test_silently_lost_event_is_relayed_again_before_its_row_is_deleted(
+    app, ours, keeping, records
+):
     lost = app.insert()
     ours.drain(keeping)
     lose_events(records, [lost], since=None)
@@ -214,7 +218,7 @@ def test_a_loss_that_nothing_showed_is_made_up_before_the_row_leaves(app, ours, 
     assert (ours.event_ids(), app.count()) == ([lost], 0)
 
 
-def test_kept_rows_whose_events_have_expired_do_not_come_twice(app, ours, keeping, records):
+def test_kept_rows_of_expired_events_are_not_relayed_again(app, ours, keeping, records):
     app.insert_many(MAX_BATCH_ROWS + 5)
     ours.drain(keeping)
     lose_events(records, ours.event_ids(), since=None)
@@ -223,7 +227,7 @@ def test_kept_rows_whose_events_have_expired_do_not_come_twice(app, ours, keepin
     assert (ours.event_ids(), app.count()) == ([], 0)
 
 
-def test_rows_that_were_kept_leave_once_keeping_is_turned_off(app, ours, keeping, records):
+def test_kept_rows_are_deleted_when_keep_seconds_becomes_zero(app, ours, keeping, records):
     id_ = app.insert()
     ours.drain(keeping)
     records.conn.execute("UPDATE webhook_sources SET keep_seconds = 0")

@@ -1,4 +1,4 @@
-"""No row is deleted for another's sake, or because of a ``relayed_at`` that is not ours."""
+"""Cleaning up relayed rows loses none that changed, shares an id or has a preset ``relayed_at``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def retry_with_higher_limit(ours, relay, records):
     ours.tidy(relay)
 
 
-def test_a_copys_kept_rows_are_sent_only_by_a_retry(app, ours):
+def test_rows_already_marked_relayed_in_a_new_source_need_a_retry(app, ours):
     times = ("2001-01-01", "now", "9999-01-01")
     ids = {app.insert(relayed_at=time) for time in times}
     ours.add(app.url)
@@ -47,7 +47,7 @@ def test_a_row_whose_model_fills_in_relayed_at_is_sent(app, ours, relay, time):
     assert (ours.event_ids(), app.count()) == ([id_], 0)
 
 
-def test_a_kept_row_that_was_taken_for_a_repeat_can_still_be_sent(app, ours, records):
+def test_kept_row_mistaken_for_a_duplicate_can_be_retried(app, ours, records):
     ours.add(app.url, keep_seconds=600)
     id_ = app.insert("1")
     app.insert("2", event_id=id_)
@@ -71,7 +71,7 @@ def test_a_change_to_a_kept_row_sends_nothing(app, ours, records, change):
     assert (len(ours.event_ids()), len(ours.refused()), app.count()) == (1, 1, 0)
 
 
-def test_the_scan_for_expired_rows_goes_on_where_it_gave_up(app, ours, monkeypatch):
+def test_scan_for_expired_rows_resumes_after_its_row_limit(app, ours, monkeypatch):
     monkeypatch.setattr(finished, "_MAX_SCANNED_ROWS", 5)
     app.insert_many(7)
     app.insert(relayed_at="2001-01-01")
@@ -116,7 +116,7 @@ def test_huge_rows_that_share_an_id_are_each_retried(app, ours, relay, records):
     assert (len(ours.event_ids()), ours.refused(), app.count()) == (3, [], 0)
 
 
-def test_a_huge_row_whose_mark_was_lost_stays_when_the_limit_rises(app, ours, relay, records):
+def test_oversized_row_can_be_retried_after_relayed_at_is_cleared(app, ours, relay, records):
     id_ = app.insert(huge("a"))
     ours.drain(relay)
     app.conn.execute("UPDATE fencepost_outbox SET relayed_at = NULL")
@@ -126,7 +126,7 @@ def test_a_huge_row_whose_mark_was_lost_stays_when_the_limit_rises(app, ours, re
     assert ours.event_ids() == [id_]
 
 
-def test_a_discard_spares_a_huge_row_that_got_its_id_in_a_restore(app, ours, relay):
+def test_discard_spares_an_oversized_row_that_reuses_the_id_after_a_restore(app, ours, relay):
     first = app.insert(huge("a"))
     ours.drain(relay)
     app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
@@ -137,7 +137,7 @@ def test_a_discard_spares_a_huge_row_that_got_its_id_in_a_restore(app, ours, rel
     assert (len(ours.refused()), app.count()) == (1, 1)
 
 
-def test_a_failover_requeues_only_what_it_lost_also_an_oversized_row(app, ours, records):
+def test_failover_requeues_only_lost_rows_including_oversized_rows(app, ours, records):
     ours.add(app.url, keep_seconds=600)
     id_ = app.insert("1")
     oversized = app.insert(huge("a"))
@@ -151,7 +151,7 @@ def test_a_failover_requeues_only_what_it_lost_also_an_oversized_row(app, ours, 
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_a_stricter_rule_spares_a_kept_repeat_unless_it_was_changed(app, ours, records, tenant):
+def test_stricter_rule_refuses_a_kept_duplicate_only_if_it_was_changed(app, ours, records, tenant):
     ours.add(app.url, keep_seconds=600)
     first, _, changed = (app.insert(idempotency_key="k", tenant=tenant) for _ in range(3))
     ours.drain(relay := ours.relay())

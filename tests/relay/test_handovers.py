@@ -1,4 +1,4 @@
-"""A relay that cannot work says so, backs off, and leaves its source to another worker."""
+"""A failing relay reports its problem, backs off, and gives up its lease to another worker."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_a_relay_that_cannot_connect_to_our_database_hands_over(ours, leases, re
 
 
 @pytest.mark.usefixtures("relay")
-def test_a_dead_thread_is_lag_and_then_loses_its_lease(ours, leases):
+def test_dead_relay_thread_shows_as_lag_and_then_loses_its_lease(ours, leases):
     leases.step_after(20)
     source = ours.source()
     assert (source.state, source.worker_id, source.backlog_in_words) == ("unread", "a", "unknown")
@@ -152,7 +152,7 @@ def test_a_resume_ends_the_backoff(ours, refused):
     assert ours.relay("b")() == 5
 
 
-def test_a_hundred_leases_are_soon_taken_and_a_locked_one_delays_no_other(ours, leases, records):
+def test_many_leases_are_taken_quickly_and_renewal_skips_a_locked_source(ours, leases, records):
     for number in range(100):
         ours.add("postgresql:///unused", f"s{number}")
     assert sum(leases.step() for _ in range(7)) < 2

@@ -1,4 +1,4 @@
-"""A table either works, or the relay names the SQL after which it does."""
+"""Inspection finds problems with an outbox table, and the SQL that it suggests fixes them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NO_KEY = f"{ALTER} DROP CONSTRAINT {T}_pkey;"
 
 
 class Shop:
-    """A source with a login of its own, whose name needs quoting, and a role for visitors."""
+    """A source with its own login, whose name needs quoting, and an anonymous role."""
 
     def __init__(self, app, ours, admin):
         self.app = app
@@ -74,7 +74,7 @@ def shop(server, app, ours, monkeypatch):
             admin.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
-# Each change, by words of its finding.
+# Text that the finding must contain, and the SQL that causes it.
 PROBLEMS = {
     "payload is jsonb": f"{ALTER} ALTER payload TYPE jsonb USING payload::jsonb",
     "payload is bytea": f"{ALTER} ALTER payload TYPE bytea USING payload::bytea",
@@ -113,7 +113,7 @@ WARNINGS = {
 
 
 @pytest.mark.parametrize("said", PROBLEMS | WARNINGS)
-def test_a_change_between_inspections_loses_nothing_and_its_advice_works(shop, app, ours, said):
+def test_altered_table_loses_no_rows_and_the_suggested_sql_fixes_it(shop, app, ours, said):
     relay = shop.start()
     app.insert_many(2)
     shop.run((PROBLEMS | WARNINGS)[said])
@@ -160,7 +160,7 @@ UNSET = {
 
 
 @pytest.mark.parametrize("tool", MODELS)
-def test_a_table_made_from_a_model_is_relayed_after_the_advice(shop, app, tool):
+def test_table_created_by_an_orm_is_relayed_after_the_suggested_sql(shop, app, tool):
     id_, text, json, uuid_, time = MODELS[tool]
     app.conn.execute(f"""DROP TABLE {T}; CREATE TABLE {T} (
         id {id_} PRIMARY KEY, event_type {text}, tenant {text}, payload {json}, refs {json},
@@ -186,7 +186,7 @@ def test_a_table_made_from_a_model_is_relayed_after_the_advice(shop, app, tool):
     ],
     ids=["rule", "view", "read-only", "forced"],
 )
-def test_what_no_statement_can_safely_fix_is_explained(shop, change, said):
+def test_problem_without_a_safe_sql_fix_is_explained(shop, change, said):
     shop.run(change.format(shop.login))
     assert said in shop.inspect().problem
 
@@ -206,7 +206,7 @@ def test_partitions_views_and_column_grants_work(shop):
     assert shop.payloads() == [b"1"]
 
 
-def test_visitors_are_reported_only_if_policies_let_them_in(shop):
+def test_anonymous_role_is_reported_only_if_a_policy_gives_it_access(shop):
     shop.run(f"{SECURE} GRANT ALL ON {T} TO {shop.anon}")
     shop.follow_advice()
     assert shop.anon not in shop.inspect().access
@@ -221,7 +221,7 @@ def test_visitors_are_reported_only_if_policies_let_them_in(shop):
     shop.follow_advice()
 
 
-def test_the_advice_leaves_visitors_no_way_to_change_a_row(shop):
+def test_suggested_sql_revokes_the_anonymous_roles_privileges(shop):
     shop.run(f"GRANT ALL ON {T} TO {shop.anon}")
     assert "can insert or read or update or delete" in shop.inspect().access
     shop.follow_advice()
@@ -231,7 +231,7 @@ def test_the_advice_leaves_visitors_no_way_to_change_a_row(shop):
     assert shop.run(rights, (shop.anon, T)).fetchone() == (False,)
 
 
-def test_rights_on_a_partition_are_named(shop):
+def test_anonymous_privileges_on_a_partition_are_reported(shop):
     shop.run(f"CREATE TABLE part () INHERITS ({T}); GRANT ALL ON part TO {shop.anon}")
     assert "on the partition" in shop.findings()[0]
     shop.follow_advice()
@@ -244,7 +244,7 @@ def test_a_foreign_key_that_would_delete_the_applications_rows_stops_the_relay(s
     assert app.count() == 1
 
 
-def test_a_database_that_is_read_only_for_new_sessions_is_left(shop, app, ours):
+def test_relay_reports_a_database_that_is_read_only_for_new_sessions(shop, app, ours):
     relay = shop.start()
     shop.run(f"ALTER DATABASE {app.conn.info.dbname} SET default_transaction_read_only = on")
     ours.tidy(relay)
@@ -254,14 +254,14 @@ def test_a_database_that_is_read_only_for_new_sessions_is_left(shop, app, ours):
     assert relay.current_status().problem is None
 
 
-def test_a_new_policy_fails_the_next_read(shop):
+def test_enabling_row_level_security_fails_the_next_read(shop):
     relay = shop.start()
     shop.run(SECURE)
     relay()
     assert "row-level security" in relay.current_status().problem
 
 
-def test_tables_in_other_schemas_are_named_unless_they_are_sources(shop, ours):
+def test_outbox_table_in_another_schema_is_reported_unless_it_is_a_source(shop, ours):
     shop.run(f"CREATE SCHEMA acme; {outbox_table_ddl('acme')}")
     assert '"acme"' in shop.findings()[0]
     assert shop.inspect(ours.add(shop.url, "acme", schema="acme")).warnings == []
@@ -287,7 +287,7 @@ def test_a_time_without_a_zone_does_not_make_an_event_older(shop, app, ours):
     assert ours.event(id_).created_at > datetime.now(UTC) - timedelta(hours=1)
 
 
-def test_the_running_relay_names_a_new_table_until_it_is_a_source(shop, ours):
+def test_running_relay_warns_of_a_new_outbox_table_until_it_is_a_source(shop, ours):
     relay = shop.start()
     shop.run(f"CREATE SCHEMA acme; {outbox_table_ddl('acme')}")
     ours.tidy(relay)

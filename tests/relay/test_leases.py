@@ -16,7 +16,7 @@ def pause(ours, *, is_paused=True):
 
 
 def freeze_before(monkeypatch, module, name, meanwhile):
-    """Let something happen once, between a relay's last check and its write."""
+    """Call ``meanwhile`` once, between a relay's last check and its write."""
     original = getattr(module, name)
 
     def late(*args, **options):
@@ -27,7 +27,7 @@ def freeze_before(monkeypatch, module, name, meanwhile):
     monkeypatch.setattr(module, name, late)
 
 
-def test_a_lease_is_given_once_and_again_after_it_expires(ours, relay):
+def test_source_lease_is_exclusive_until_it_expires(ours, relay):
     assert ours.take_lease("b") is None
     ours.report(relay, lease=timedelta())
     assert ours.take_lease("b").fencing_token > relay.lease.fencing_token
@@ -58,7 +58,7 @@ def test_a_worker_that_wakes_after_a_takeover_writes_no_event(app, ours, relay, 
     assert (ours.event_ids(), app.count()) == ([], 1)
 
 
-def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
+def test_worker_that_wakes_after_a_takeover_records_no_refusal(app, ours, relay, monkeypatch):
     freeze_before(monkeypatch, refusals, "store_refused_rows", lambda: ours.take_over(relay))
     app.insert("not JSON")
     relay()
@@ -66,7 +66,7 @@ def test_nor_does_it_record_a_refusal(app, ours, relay, monkeypatch):
     assert (ours.refused(), app.count()) == ([], 1)
 
 
-def test_a_token_stays_above_those_that_a_restore_has_forgotten(ours, relay, records):
+def test_new_fencing_token_exceeds_tokens_lost_in_a_restore(ours, relay, records):
     records.conn.execute("UPDATE webhook_sources SET fencing_token = 0, lease_expires_at = NULL")
     with ours.db.borrow() as conn:
         intake.store_fencing_token_on_node(conn, ours.take_lease("b"))
@@ -81,7 +81,7 @@ def test_a_relay_leaves_the_source_alone_once_its_lease_may_have_expired(app, ou
     assert (relay.list_open_connections(), app.count()) == ([], 1)
 
 
-def test_a_copy_of_our_database_takes_no_row_of_the_original(app, ours, records):
+def test_worker_of_another_environment_relays_no_rows(app, ours, records):
     ours.add(app.url)
     records.conn.execute("UPDATE webhook_environment SET names = '{production}'")
     assert ours.take_lease(environment="staging") is None

@@ -1,4 +1,7 @@
-"""A table's second reader is paused before it takes a row, and a successor is not."""
+"""A second reader of an outbox table is paused before it takes a row; a successor is not.
+
+A relay announces itself with a badge: the ``application_name`` of its connection to the source.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def assert_gives_way(app, ours, first, side, name="billing"):
     assert side.take_lease() is None
 
 
-def test_another_installation_gives_way_whatever_its_login(app, ours, staging, server):
+def test_second_installation_is_paused_even_with_a_different_login(app, ours, staging, server):
     ours.add(server.superuser_url(app.conn.info.dbname))
     ours.drain(first := ours.relay())
     staging.add(app.url)
@@ -83,17 +86,17 @@ def test_another_installation_gives_way_whatever_its_login(app, ours, staging, s
     assert staging.event_ids() == [id_]
 
 
-def test_a_second_source_gives_way(app, ours, relay):
+def test_second_source_on_the_same_table_is_paused(app, ours, relay):
     ours.add(app.url, "again")
     assert_gives_way(app, ours, relay, ours, "again")
 
 
 @pytest.mark.programs
-def test_a_restored_copy_gives_way(app, ours, relay, superuser_url, tmp_path):
+def test_source_of_a_restored_database_copy_is_paused(app, ours, relay, superuser_url, tmp_path):
     with EmbeddedServer(tmp_path / "copy", configuration={"fsync": "off"}) as other:
         restore_dump(superuser_url, other)
         with Relaying(other.superuser_url(), ours.keyring, ours.endpoint_keyring) as copy:
-            # An inherited seniority would now win.
+            # The copy would be the older reader if it could inherit reader_since.
             copy.conn.execute(
                 "UPDATE webhook_sources SET lease_expires_at = NULL, reader_since = 1"
             )
@@ -110,7 +113,7 @@ def test_a_table_in_another_schema_has_its_own_reader(app, staging):
     assert len(staging.event_ids()) == 1
 
 
-def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay, environ):
+def test_second_reader_that_started_during_a_deploy_is_paused(app, ours, staging, relay, environ):
     relay.close()
     staging.add(app.url)
     staging.tidy(second := staging.relay())
@@ -133,9 +136,7 @@ def test_one_that_got_in_during_a_deploy_gives_way(app, ours, staging, relay, en
     assert staging.source().is_up
 
 
-def test_an_upgrade_does_not_hand_the_table_to_one_that_was_upgraded_first(
-    app, ours, staging, environ
-):
+def test_original_reader_keeps_the_table_when_another_upgrades_first(app, ours, staging, environ):
     ours.add(app.url)
     ours.conn.execute("UPDATE webhook_sources SET read_at = now()")
     with psycopg.connect(app.url, application_name="fencepost relay"):
@@ -163,7 +164,7 @@ def test_a_worker_that_slept_for_a_day_does_not_oust_its_replacement(app, ours, 
 
 
 @pytest.mark.parametrize("has_role", [True, False])
-def test_a_badge_counts_if_its_login_can_take_a_role_that_deletes(app, server, has_role):
+def test_reader_counts_only_if_its_login_can_assume_a_role_that_deletes(app, server, has_role):
     login = f"login_{uuid4().hex}"
     owner = app.conn.info.user
     outbox = SourceOutboxTable(app.conn, "public", clock=time.monotonic)
@@ -178,7 +179,7 @@ def test_a_badge_counts_if_its_login_can_take_a_role_that_deletes(app, server, h
 
 
 @pytest.mark.programs
-def test_one_that_got_into_the_pool_during_a_deploy_gives_way(app, ours, staging):
+def test_second_reader_that_started_behind_a_pooler_in_a_deploy_is_paused(app, ours, staging):
     with pooling(app.url, connections=5) as pooler:
         ours.add(url := pooler.url("fencepost"))
         ours.drain(first := ours.relay())
@@ -198,7 +199,7 @@ def test_one_that_got_into_the_pool_during_a_deploy_gives_way(app, ours, staging
 
 
 @pytest.mark.parametrize("is_deleted", [True, False])
-def test_rows_that_were_deleted_while_it_was_stopped_are_reported(
+def test_rows_deleted_while_the_relay_was_stopped_are_reported(
     app, ours, relay, monkeypatch, is_deleted
 ):
     monkeypatch.setattr("fencepost.worker.relay.claim._PUNCTUAL_STATISTICS_VERSION", 0)
@@ -221,7 +222,7 @@ def test_rows_that_were_deleted_while_it_was_stopped_are_reported(
 
 
 @pytest.mark.usefixtures("relay")
-def test_a_removed_sources_frozen_relay_is_waited_out(app, ours):
+def test_new_relay_waits_out_the_frozen_relay_of_a_removed_source(app, ours):
     with (conn := ours.conn).transaction():
         sources.remove_source(conn, "billing", actor="test")
     ours.add(app.url)
@@ -233,7 +234,7 @@ def test_a_removed_sources_frozen_relay_is_waited_out(app, ours):
     assert (ours.event_ids(), successor.current_status().problem) == ([id_], None)
 
 
-def test_a_predecessor_that_wakes_to_renew_its_badge_is_no_rival(
+def test_late_badge_renewal_by_a_former_relay_does_not_pause_its_successor(
     app, ours, staging, relay, monkeypatch
 ):
     wear = readers.wear
@@ -256,7 +257,7 @@ def test_a_predecessor_that_wakes_to_renew_its_badge_is_no_rival(
 
 @pytest.mark.programs
 @pytest.mark.parametrize("mode", ["session", "transaction", "statement"])
-def test_two_readers_in_one_pool(app, ours, staging, mode):
+def test_second_reader_is_detected_in_every_pooler_mode(app, ours, staging, mode):
     with pooling(app.url, connections=2) as pooler:
         pooler.tell(f"SET pool_mode = '{mode}'")
         url = pooler.url("fencepost")
@@ -273,7 +274,9 @@ def test_two_readers_in_one_pool(app, ours, staging, mode):
             assert other.execute("SHOW application_name").fetchone() == ("shop",)
 
 
-def test_commands_refuse_a_second_reader_but_not_a_new_name(app, ours, relay, environ, tmp_path):
+def test_commands_reject_a_second_reader_but_allow_renaming_a_source(
+    app, ours, relay, environ, tmp_path
+):
     fencepost = Commands(environ, ours.url)
     file = tmp_path / "sources.yaml"
     file.write_text(json.dumps({"sources": [{"name": "again", "url": app.url}]}))
@@ -287,7 +290,7 @@ def test_commands_refuse_a_second_reader_but_not_a_new_name(app, ours, relay, en
         fencepost.run("apply", "-f", file, "--prune")
 
 
-def test_rows_that_something_else_deletes_are_reported_and_ours_are_not(app, ours, monkeypatch):
+def test_only_deletes_by_another_client_are_reported(app, ours, monkeypatch):
     def wait_for_statistics(deleted):
         eventually(lambda: beat(ours, relay) or app.conn.execute(DELETED).fetchone() == (deleted,))
         beat(ours, relay)
@@ -303,7 +306,7 @@ def test_rows_that_something_else_deletes_are_reported_and_ours_are_not(app, our
     app.insert()
     wait_for_statistics(1)
     assert relay.current_status().problem is None
-    for deleted in (2, 3):  # before PostgreSQL 15, it takes two
+    for deleted in (2, 3):  # before PostgreSQL 15, detection needs two deletes
         settle()
         with Application(app.url, create=False) as job:
             job.insert()
@@ -321,7 +324,7 @@ def test_a_badge_fits_in_an_application_name():
 
 @pytest.mark.parametrize("delay", [0, 10])
 @pytest.mark.parametrize("theirs", [0, 25, 90])
-def test_statistics_show_another_reader_within_a_minute_and_never_us(theirs, delay):
+def test_statistics_detect_another_reader_in_a_minute_without_false_alarms(theirs, delay):
     tally, own = ChangeTally(), 100 - theirs
     shown = [
         tally.shows_others(total=7 + 100 * max(0, now - delay), ours=own * now, now=now)
@@ -330,7 +333,7 @@ def test_statistics_show_another_reader_within_a_minute_and_never_us(theirs, del
     assert any(shown) == bool(theirs)
 
 
-def test_our_deletions_that_a_busy_pool_reports_late_are_not_anothers():
+def test_own_deletes_reported_late_do_not_count_as_another_reader():
     tally = ChangeTally()
     for now in range(0, 60, 2):
         assert not tally.shows_others(total=0, ours=min(now, 6), now=now, busy_since=6)
@@ -338,7 +341,7 @@ def test_our_deletions_that_a_busy_pool_reports_late_are_not_anothers():
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_of_two_copies_from_before_an_upgrade_the_later_gives_way(app, ours, staging, order):
+def test_later_of_two_database_copies_from_before_an_upgrade_is_paused(app, ours, staging, order):
     for side in (ours, staging):
         side.add(app.url)
         side.conn.execute("UPDATE webhook_sources SET read_at = now(), created_at = '2020-01-01'")

@@ -56,7 +56,7 @@ def test_the_row_is_encrypted_and_its_event_has_the_returned_id(app, ours, relay
     assert events.read_decrypted_refs(ours.conn, ours.keyring, id_) == {"order": "hidden"}
 
 
-def test_a_row_that_was_given_to_another_tenant_does_not_open(app, ours, relay, producer):
+def test_row_whose_tenant_was_changed_cannot_be_decrypted(app, ours, relay, producer):
     with app.conn.transaction():
         publish(app.conn, "a.b", {}, tenant="acme", producer=producer)
     app.conn.execute("UPDATE fencepost_outbox SET tenant = 'globex'")
@@ -64,7 +64,7 @@ def test_a_row_that_was_given_to_another_tenant_does_not_open(app, ours, relay, 
     assert [row.code for row in ours.refused()] == ["undecryptable"]
 
 
-def test_a_row_that_version_0_5_wrote_opens():
+def test_row_encrypted_by_version_0_5_can_be_decrypted():
     row = rows.Row(
         event_id=uuid.UUID("01940c4e-6a53-7c1b-b3c8-0a4d1c2b3e4f"),
         published=0,
@@ -77,7 +77,7 @@ def test_a_row_that_version_0_5_wrote_opens():
     assert (opened.plaintext_payload, opened.refs) == (b'{"n":1}', '{"order": "7"}')
 
 
-def test_every_driver_publishes_to_it(app, ours, relay, producer):
+def test_every_driver_publishes_to_the_outbox_table(app, ours, relay, producer):
     ids = []
     with psycopg2.connect(app.url) as conn:
         ids.append(publish(conn, "a.b", {}, producer=producer))
@@ -111,7 +111,7 @@ def test_an_invalid_event_is_refused_before_anything_is_written(app, producer):
         assert app.count() == 0
 
 
-def test_a_producer_needs_only_to_insert_and_is_told_what_is_missing(server, app, producer):
+def test_producer_needs_only_insert_grants_and_errors_name_missing_setup(server, app, producer):
     name = f"shop_{uuid.uuid4().hex}"
     with psycopg.connect(server.superuser_url(app.conn.info.dbname)) as conn:
         conn.execute(f"CREATE ROLE {name}; SET ROLE {name}")
@@ -126,7 +126,7 @@ def test_a_producer_needs_only_to_insert_and_is_told_what_is_missing(server, app
         conn.rollback()
 
 
-def test_a_key_of_aws_kms_is_explained(app):
+def test_aws_kms_key_is_rejected_with_advice_to_use_a_local_key(app):
     producer = Producer(Keyring.parse("aws-kms:alias/webhooks"), to_outbox=True)
     with app.conn.transaction(), pytest.raises(SettingsError, match="local key"):
         publish(app.conn, "a.b", {}, producer=producer)
@@ -158,7 +158,9 @@ def test_an_applications_tests_install_read_and_reset_the_table(fresh_database):
 
 
 @pytest.mark.usefixtures("outbox_setting")
-def test_tests_get_their_schema_and_one_event_for_a_repeated_key(fresh_database, monkeypatch):
+def test_testing_module_uses_the_schema_setting_and_deduplicates_by_key(
+    fresh_database, monkeypatch
+):
     monkeypatch.setenv("FENCEPOST_SCHEMA", "shop")
     with fresh_database("template0") as url, psycopg.connect(url) as conn:
         testing.install(conn)

@@ -1,4 +1,4 @@
-"""What the manual promises of tenants, keys, copies and uninstalling holds through a source."""
+"""Guarantees about durability, tenants, keys, copies and uninstalling also hold for sources."""
 
 import json
 
@@ -43,7 +43,7 @@ def test_a_transaction_that_publishes_commits_durably(app, keyring):
         assert app.conn.execute("SHOW synchronous_commit").fetchone() == (setting,)
 
 
-def test_rows_reach_only_their_tenants_and_each_has_its_own_keys(app, ours, relay, records):
+def test_routing_and_idempotency_keys_of_relayed_rows_are_per_tenant(app, ours, relay, records):
     subs = {t: records.subscription(tenant=t, name=f"of {t}").id for t in ("a", "b", "*", None)}
     ids = {t: app.insert(tenant=t, idempotency_key="k") for t in ("a", "b", None)}
     addressed = app.insert(tenant="a", subscription=subs["a"])
@@ -57,7 +57,9 @@ def test_rows_reach_only_their_tenants_and_each_has_its_own_keys(app, ours, rela
 
 
 @pytest.mark.parametrize("limit", ["--max-in-flight", "--rate-limit-per-second"])
-def test_a_tenants_pause_and_limits_hold(app, ours, relay, records, fencepost, limit):
+def test_tenant_pause_and_limits_apply_to_relayed_events(
+    app, ours, relay, records, fencepost, limit
+):
     def claim():
         room = FreeWorkerCapacity(slots=9, share=9)
         with ours.db.borrow() as conn:
@@ -113,7 +115,7 @@ def test_a_rotated_key_is_in_use_while_rows_wait_or_are_kept(app, ours, fencepos
     assert fencepost.json("keys", "list")["uncounted_sources"] == ["billing"]
 
 
-def test_a_detached_copy_has_no_source_to_erase_in(app, ours, relay, fencepost):
+def test_detaching_a_copy_drops_its_sources_without_erasing_their_rows(app, ours, relay, fencepost):
     app.insert("{")
     ours.drain(relay)
     app.insert(tenant="acme")

@@ -1,4 +1,4 @@
-"""A row that cannot be an event holds up no other, and is kept with its reason."""
+"""An invalid outbox row is stored as refused, with its reason, and does not block other rows."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def stored_text(records):
     return records.value("SELECT string_agg(r::text, '') FROM webhook_source_refusals r")
 
 
-def test_bad_rows_hold_up_no_other_and_are_kept_encrypted(app, ours, relay, records):
+def test_invalid_rows_are_stored_encrypted_and_do_not_block_valid_rows(app, ours, relay, records):
     good, codes = [app.insert('"a"', idempotency_key="used")], {}
     for columns, code in BAD_ROWS.values():
         codes[app.insert(**{"payload": f'"{SECRET}"', **columns})] = code
@@ -63,7 +63,7 @@ def test_bad_rows_hold_up_no_other_and_are_kept_encrypted(app, ours, relay, reco
     assert SECRET.encode().hex() not in stored_text(records)
 
 
-def test_a_refused_row_can_be_read_and_that_is_logged(app, ours, relay, records):
+def test_revealing_a_refused_row_is_audited(app, ours, relay, records):
     id_ = app.insert("{", event_type="not a type", refs={"a": 1})
     ours.drain(relay)
     with ours.conn.transaction():
@@ -72,7 +72,7 @@ def test_a_refused_row_can_be_read_and_that_is_logged(app, ours, relay, records)
     assert records.value("SELECT actor FROM webhook_operator_actions ORDER BY id DESC") == "dana"
 
 
-def test_a_row_that_our_database_rejects_is_found_among_the_others(app, ours, relay, records):
+def test_row_rejected_by_a_constraint_is_isolated_from_its_batch(app, ours, relay, records):
     records.conn.execute("ALTER TABLE webhook_events ADD CHECK (event_type <> 'odd.one')")
     ids = [app.insert(event_type="odd.one" if n == 4 else "a.b") for n in range(9)]
     ours.drain(relay)
@@ -80,7 +80,9 @@ def test_a_row_that_our_database_rejects_is_found_among_the_others(app, ours, re
     assert ours.event_ids() == ids
 
 
-def test_the_installations_rules_apply(app, ours, relay, records, keyring):
+def test_schema_validation_and_require_sealed_apply_to_relayed_rows(
+    app, ours, relay, records, keyring
+):
     records.conn.execute(
         "INSERT INTO webhook_event_types (name, schema, validation)"
         """ VALUES ('invoice.paid', '{"required": ["n"]}', 'refuse');"""
@@ -97,7 +99,7 @@ def test_the_installations_rules_apply(app, ours, relay, records, keyring):
 
 
 @pytest.mark.slow
-def test_a_row_that_is_costly_to_check_holds_up_no_other(app, ours, relay, records):
+def test_expensive_schema_check_does_not_block_other_rows(app, ours, relay, records):
     describe(records.conn, schema=ORDER_SCHEMA, validation="refuse")
     good, findings = [], {}
     for finding, order in BAD_ORDERS.items():
@@ -111,7 +113,7 @@ def test_a_row_that_is_costly_to_check_holds_up_no_other(app, ours, relay, recor
     assert not findings
 
 
-def test_a_retry_makes_the_event_with_its_id_and_its_time(app, ours, relay, records):
+def test_retried_row_keeps_its_event_id_and_publish_time(app, ours, relay, records):
     large = app.insert(LARGE, tenant="acme", refs={"a": "b"})
     hopeless = app.insert("{")
     ours.drain(relay)
@@ -138,7 +140,7 @@ def test_a_discarded_row_stays_discarded_when_the_source_is_restored(app, ours, 
         ours.decide(refusals.mark_refused_rows_for_retry, ids=[id_])
 
 
-def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
+def test_row_discarded_during_a_retry_stays_discarded(app, ours, relay, monkeypatch):
     app.insert("{")
     ours.drain(relay)
     ours.decide(refusals.mark_refused_rows_for_retry)
@@ -153,7 +155,7 @@ def test_a_discard_during_a_retry_stands(app, ours, relay, monkeypatch):
     assert ours.refused() == []
 
 
-def test_a_discard_leaves_the_rows_that_were_refused_after_it_was_asked_for(app, ours, relay):
+def test_discard_skips_rows_refused_after_its_cutoff(app, ours, relay):
     app.insert("{")
     ours.drain(relay)
     seen = ours.refused()[0].refused_at
@@ -163,7 +165,7 @@ def test_a_discard_leaves_the_rows_that_were_refused_after_it_was_asked_for(app,
     assert [row.id for row in ours.refused()] == [unseen]
 
 
-def test_discarded_ids_are_forgotten_with_retention(app, ours, relay, records):
+def test_retention_deletes_only_discarded_refusals(app, ours, relay, records):
     app.insert("{")
     ours.drain(relay)
     ours.decide(refusals.discard_refused_source_rows)
@@ -202,14 +204,12 @@ def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, enviro
     assert ours.payload(id_) == LARGE.encode()
 
 
-def test_a_removal_erases_a_tenants_refused_rows_and_those_that_still_wait(
-    app, ours, relay, records
-):
+def test_tenant_removal_erases_its_refused_and_waiting_rows(app, ours, relay, records):
     app.insert("{", tenant="acme")
     other = app.insert("{", tenant="globex")
     ours.drain(relay)
     with ours.conn.transaction():
-        tenants.remove_tenant(ours.conn, "acme", actor="test")  # which was never created
+        tenants.remove_tenant(ours.conn, "acme", actor="test")  # the tenant was never created
     assert [row.id for row in ours.refused()] == [other]
     app.insert(tenant="acme")
     ours.drain(relay)
@@ -217,7 +217,9 @@ def test_a_removal_erases_a_tenants_refused_rows_and_those_that_still_wait(
     assert records.value("SELECT count(sealed) FROM webhook_source_refusals") == 1
 
 
-def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, relay, monkeypatch):
+def test_recreated_tenant_gets_only_rows_published_after_its_creation(
+    app, ours, relay, monkeypatch
+):
     validate = rules.validate_row
 
     def validate_slowly(*args):
@@ -225,7 +227,7 @@ def test_a_removed_tenants_successor_gets_exactly_the_rows_since(app, ours, rela
         return validate(*args)
 
     monkeypatch.setattr(rules, "validate_row", validate_slowly)
-    ours.clock.skipped += 1  # no row is taken for older than the last read
+    ours.clock.skipped += 1  # a row's estimated time is never before the last read
     app.insert(tenant="acme")
     with ours.conn.transaction():
         tenants.create_tenant(ours.conn, "acme", {}, actor="test")
@@ -297,7 +299,7 @@ def test_a_discard_deletes_a_huge_row_in_its_source(app, ours, relay):
 
 
 @pytest.mark.usefixtures("huge")
-def test_a_discard_spares_the_row_that_got_its_id_in_a_restore(app, ours, relay):
+def test_discard_spares_a_new_row_that_reuses_the_id_after_a_restore(app, ours, relay):
     app.conn.execute("TRUNCATE fencepost_outbox RESTART IDENTITY")
     id_ = app.insert()
     ours.decide(refusals.discard_refused_source_rows)

@@ -1,4 +1,4 @@
-"""What a row's columns become."""
+"""How the relay turns the columns of an outbox row into an event."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def test_a_row_becomes_its_event_and_leaves_the_source(app, ours, relay):
     assert app.count() == 0
 
 
-def test_any_bytes_arrive_as_they_are(app, ours, relay):
+def test_binary_payload_is_relayed_unchanged(app, ours, relay):
     body = bytes(range(256))
     id_ = app.insert(None, binary_payload=body, content_type="application/octet-stream")
     ours.drain(relay)
     assert ours.payload(id_) == body
 
 
-def test_json_values_of_sql_can_be_inserted(app, ours, relay):
+def test_jsonb_payload_and_integer_tenant_can_be_inserted(app, ours, relay):
     app.conn.execute(
         "INSERT INTO fencepost_outbox (event_type, tenant, payload)"
         " VALUES ('a.b', 4711, jsonb_build_object('n', 1))"
@@ -66,7 +66,7 @@ def test_json_values_of_sql_can_be_inserted(app, ours, relay):
     assert (ours.event(id_).tenant, ours.payload(id_)) == ("4711", b'{"n": 1}')
 
 
-def test_a_rolled_back_row_is_no_event(app, ours, relay):
+def test_rolled_back_row_creates_no_event(app, ours, relay):
     with app.conn.transaction(force_rollback=True):
         app.insert()
     ours.drain(relay)
@@ -97,7 +97,7 @@ def test_an_orms_own_uuid_makes_one_event_for_each_row_even_if_it_is_constant(ap
     assert [id_.version for id_ in set(ours.event_ids())] == [7, 7]
 
 
-def test_a_copy_of_a_row_is_the_same_event(app, ours, relay):
+def test_duplicate_row_creates_no_second_event(app, ours, relay):
     id_ = app.insert()
     app.insert(event_id=id_)
     ours.drain(relay)
@@ -133,7 +133,7 @@ def test_a_source_may_have_another_encoding(server, ours, encoding):
     assert [row.code for row in ours.refused()] == ["invalid_json"]
 
 
-def test_the_sources_own_settings_change_nothing(app, ours):
+def test_source_database_settings_do_not_affect_relaying(app, ours):
     for setting in (
         "default_transaction_isolation = serializable",
         "DateStyle = 'German, DMY'",

@@ -1,4 +1,4 @@
-"""Seeded series of faults around a source. Whenever a row has waited a minute, that is said."""
+"""Seeded faults around a source: no row is lost, and a row that waits a minute is reported."""
 
 import os
 import random
@@ -25,13 +25,13 @@ UNREADABLE = [
     "all_shut_out", "all_stuck", "all_frozen",
 ]  # fmt: skip
 SURVIVABLE = ["one_shut_out", "one_stuck", "one_frozen", "one_killed", "held"]
-"""If one of these lasts, rows must move again before it ends."""
+"""During a long fault of these kinds, relaying must resume before the fault ends."""
 FAULTS = [*UNREADABLE, *SURVIVABLE, "second_reader"]
 _DISCONNECT = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE usename = %s"
 
 
 def draw_faults(seed):
-    """Seeds 0 to 3 share all faults among them, and so do each further four."""
+    """Return a seed's faults. Seeds 0 to 3 cover all faults, as does each later group of four."""
     return random.Random(seed // 4).sample(FAULTS, len(FAULTS))[seed % 4 :: 4]
 
 
@@ -87,7 +87,7 @@ class Story:
         self.write()
         self.tick()
         world.end_late_transaction()
-        # An empty table makes no statement fail. Only a write meets the lock, though.
+        # An empty table makes no statement fail. The lock blocks only writes, so it needs a row.
         begins_idle = fault == "read_only" or (fault != "locked" and rng.random() < 0.25)
         if begins_idle:
             self.tick()
@@ -154,7 +154,7 @@ class Story:
 
     @contextmanager
     def second_reader(self):
-        """Another installation comes while ours reads. The judge would miss any row it took."""
+        """A second installation reads the table. SourceJudge reports any row it takes as lost."""
         with self.new_installation() as other:
             other.add(self.world.source_url)
             relay = other.relay()
@@ -170,7 +170,7 @@ class Story:
             self.world.rivals.clear()
             assert other.source().problem
 
-    # Faults of our side
+    # Faults of Fencepost's workers and database
 
     def one_shut_out(self, worker=None):
         login = (worker or self.holder).login
@@ -247,7 +247,7 @@ def new_installation(fresh_database, keyring, endpoint_keyring):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_row_waits_in_silence_and_none_is_lost(world, new_installation, seed):
+def test_random_faults_lose_no_rows_and_every_delay_is_reported(world, new_installation, seed):
     story = Story(world, random.Random(seed), new_installation)
     for fault in draw_faults(seed):
         story.suffer(fault)

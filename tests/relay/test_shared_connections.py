@@ -19,7 +19,7 @@ CONNECTIONS = (
 )
 
 
-def test_a_wait_for_a_slot_ends_and_loses_no_slot():
+def test_wait_for_a_connection_slot_times_out_without_leaking_it():
     slots = ConnectionSlots(1)
     for _ in range(2):
         with slots.hold(0), pytest.raises(DatabaseUnavailableError), slots.hold(0):
@@ -31,7 +31,9 @@ def test_the_limits_leave_one_of_twelve_connections_for_keys():
 
 
 @pytest.mark.slow
-def test_busy_sources_share_connections_beside_one_that_is_locked(app, ours, records, settings):
+def test_sources_share_connections_and_a_locked_source_blocks_no_others(
+    app, ours, records, settings
+):
     with Receiver() as receiver:
         records.subscription(url=receiver.url)
         for name in (f"s{number}" for number in range(SOURCES)):

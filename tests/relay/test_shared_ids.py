@@ -1,4 +1,4 @@
-"""Rows that share an event id are each sent, or refused and kept. A true repeat is one event."""
+"""Different rows that share an event id are each relayed or refused; duplicates are one event."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_derived_id_is_the_same_in_every_version():
 
 
 @pytest.mark.parametrize("is_one_batch", [True, False])
-def test_each_content_is_stored_once(app, ours, relay, is_one_batch):
+def test_each_distinct_row_with_a_shared_id_is_stored_once(app, ours, relay, is_one_batch):
     for variants in (VARIANTS * 2, VARIANTS[::-1]):
         for columns in variants:
             app.insert(event_id=ID, **columns)
@@ -77,7 +77,7 @@ def test_a_repeat_is_recognised_after_the_first_event_with_its_id_is_gone(ours, 
     assert payloads(ours) == ["2", "3"]
 
 
-def test_an_event_that_was_published_directly_is_compared_too(ours, send, records):
+def test_row_is_deduplicated_against_a_directly_published_event(ours, send, records):
     with records.conn.transaction():
         id_ = publish(records.conn, "invoice.paid", b"1", producer=Producer(ours.keyring))
     send("1", "2", event_id=id_)
@@ -91,7 +91,7 @@ def test_other_references_under_one_id_and_key_are_refused(ours, send):
 
 
 @pytest.mark.parametrize("state", ["refused", "by 0.5.0", "discarded"])
-def test_a_refusal_stands_only_for_its_own_content(ours, send, records, state):
+def test_refused_row_does_not_block_different_content_with_its_id(ours, send, records, state):
     send("{")
     if state == "discarded":
         ours.decide(refusals.discard_refused_source_rows)
@@ -101,7 +101,7 @@ def test_a_refusal_stands_only_for_its_own_content(ours, send, records, state):
     assert (payloads(ours), len(ours.refused())) == (["1"], state != "discarded")
 
 
-def test_an_erased_payload_does_not_come_back(ours, send, records):
+def test_duplicate_row_does_not_restore_an_erased_payload(ours, send, records):
     send("1")
     records.conn.execute(
         "UPDATE webhook_events SET erased_at = now(); DELETE FROM webhook_payloads"
@@ -152,7 +152,7 @@ def test_an_encrypted_row_is_retried_under_its_derived_id(app, ours, relay, send
     ("module", "write", "bodies"),
     [(intake, "publish_rows", "12"), (refusals, "store_refused_rows", "[{")],
 )
-def test_another_source_may_take_the_id_just_before_the_write(
+def test_both_rows_are_kept_when_two_sources_race_for_an_event_id(
     ours, send, fresh_database, monkeypatch, module, write, bodies
 ):
     original = getattr(module, write)
@@ -190,7 +190,7 @@ def test_refused_rows_are_locked_in_id_order(ours, send, db_url, act):
     assert count.result() == 3
 
 
-def test_a_row_without_the_first_rows_key_is_no_repeat(ours, send):
+def test_row_without_the_first_rows_idempotency_key_is_not_a_duplicate(ours, send):
     send("1", idempotency_key="k")
     send("1")
     assert payloads(ours) == ["1", "1"]

@@ -1,4 +1,4 @@
-"""Slow schema checks are committed as they go, and delay only their own tenant."""
+"""Rows with slow schema checks are committed in small batches, and delay only their own tenant."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def checked(ours, records, monkeypatch):
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_slow_checks_are_committed_as_they_go(app, ours, relay, checked, tenant):
+def test_rows_with_slow_checks_are_committed_incrementally(app, ours, relay, checked, tenant):
     ids = [app.insert(payload, event_type=SLOW, tenant=tenant) for payload in ("1", "{}") * 4]
     assert relay() == 0
     assert (ours.event_ids(), app.count()) == (ids[:1], 7)

@@ -1,4 +1,4 @@
-"""What a source costs and needs, and what is reported about it."""
+"""A source's required privileges, the relay's load on it, and its reported status."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def problem_of(ours, relay):
     return ours.source().problem
 
 
-def test_a_login_needs_rights_on_that_table_alone_and_is_told_which(app, ours, admin, login):
+def test_relay_reports_the_grant_that_its_login_needs(app, ours, admin, login):
     ours.add(app.url.replace("//fencepost@", f"//{login}@"))
     id_ = app.insert()
     relay = ours.relay()
@@ -66,9 +66,7 @@ def test_a_login_needs_rights_on_that_table_alone_and_is_told_which(app, ours, a
         ),
     ],
 )
-def test_a_table_that_cannot_be_read_is_explained_also_if_that_begins_later(
-    app, ours, relay, change, said
-):
+def test_table_that_becomes_unreadable_is_reported_with_the_cause(app, ours, relay, change, said):
     app.conn.execute(change)
     ours.tidy(relay)
     assert said in problem_of(ours, relay)
@@ -82,9 +80,7 @@ def test_a_source_that_is_down_is_explained_without_its_password(ours, tmp_path)
     assert "hunter2" not in problem + ours.source().address
 
 
-def test_a_locked_table_is_explained_and_nothing_is_left_waiting_on_it(
-    app, ours, admin, monkeypatch
-):
+def test_locked_table_is_reported_and_no_session_stays_blocked(app, ours, admin, monkeypatch):
     monkeypatch.setattr(source_module, "STATEMENT_TIMEOUT_SECONDS", 0.2)
     ours.add(app.url)
     relay = ours.relay()
@@ -144,7 +140,7 @@ def test_backlog_and_lag_are_reported(app, ours, records):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_analysed_empty", [False, True])
-def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_published(
+def test_backlog_is_read_in_linear_time_during_a_long_transaction(
     app, ours, admin, is_analysed_empty, monkeypatch
 ):
     monkeypatch.setattr(type(ours.clock), "__call__", lambda clock: clock.skipped)
@@ -172,7 +168,7 @@ def test_a_backlog_is_read_in_linear_time_beside_a_long_transaction_that_has_pub
 
 
 @pytest.mark.programs
-def test_a_source_behind_pgbouncer_keeps_no_setting(app, ours):
+def test_relay_leaks_no_session_setting_through_pgbouncer(app, ours):
     with pooling(app.url, connections=1) as pooler:
         ours.add(pooler.url("fencepost"))
         relay = ours.relay()
@@ -199,7 +195,7 @@ def test_a_command_does_not_wait_for_a_source_that_hangs():
     assert str(found["shop"]) == "it has not answered for 0.1 s"
 
 
-def test_a_source_that_is_behind_stays_so_through_a_failure(app, ours):
+def test_source_can_be_alerted_as_both_failing_and_behind(app, ours):
     source = replace(ours.add(app.url), reported_lag=600, problem="it is too slow")
     kinds = {each.kind for each in find_source_breaches(source)}
     assert kinds == {AlertKind.SOURCE_FAILING, AlertKind.SOURCE_BEHIND}

@@ -1,4 +1,4 @@
-"""An event counts from its time in the application, and no wrong clock makes that earlier."""
+"""A relayed event keeps its publish time, and a wrong source clock never makes that earlier."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ HOUR = 3600
         pytest.param(0, HOUR, HOUR, 900, id="set forward before it"),
     ],
 )
-def test_a_rows_time_is_right_or_else_later(offset_before, offset_at_insert, offset_now, expected):
+def test_estimated_publish_time_is_never_too_early_under_clock_skew(
+    offset_before, offset_at_insert, offset_now, expected
+):
     caught_up, read = (
         LocalAndSourceTime(100, 100 + offset_before),
         LocalAndSourceTime(900, 900 + offset_now),
@@ -48,7 +50,7 @@ def test_an_endpoint_that_was_added_while_a_row_waited_does_not_get_it(app, ours
     assert recipients(ours, records) == [earlier]
 
 
-def test_a_backlog_keeps_its_age(app, ours):
+def test_backlog_row_keeps_its_publish_time(app, ours):
     id_ = app.insert(published_at=datetime.now(UTC) - timedelta(hours=3))
     ours.add(app.url)
     ours.drain(ours.relay())

@@ -12,7 +12,7 @@ def traces(ours, ids):
     return [(event.traceparent, event.tracestate) for event in map(ours.event, ids)]
 
 
-def test_publish_takes_both_from_its_arguments_or_from_the_transaction(app, ours, relay, keyring):
+def test_trace_headers_come_from_arguments_or_transaction_settings(app, ours, relay, keyring):
     def publish_with(**trace):
         return publish(app.conn, "a.b", {}, producer=Producer(keyring, to_outbox=True), **trace)
 
@@ -32,7 +32,7 @@ def test_publish_takes_both_from_its_arguments_or_from_the_transaction(app, ours
     ]
 
 
-def test_a_bad_state_costs_neither_the_event_nor_its_parent(app, ours, relay):
+def test_invalid_tracestate_keeps_the_event_and_its_traceparent(app, ours, relay):
     ids = [app.insert(traceparent=WITH_STATE + more) for more in ("\nü", "x" * 9_000_000)]
     ours.drain(relay)
     assert traces(ours, ids) == [(PARENT, "a=1"), (PARENT, None)]

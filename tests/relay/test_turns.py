@@ -1,4 +1,4 @@
-"""Tenants take turns, each in its order, and rows that do not wait are not read again and again."""
+"""The relay is fair to tenants, keeps each tenant's order, and does not rescan kept rows."""
 
 import random
 from collections import defaultdict
@@ -25,7 +25,7 @@ def step(ours, relay, times):
 
 @pytest.mark.usefixtures("_small_batches")
 @pytest.mark.parametrize("busy", ["'acme'", "NULL", "n % 5", "n % 100", "n / 10"])
-def test_a_row_does_not_wait_for_the_backlog_of_others(app, ours, relay, busy):
+def test_row_does_not_wait_behind_other_tenants_backlogs(app, ours, relay, busy):
     app.insert_many(500, tenant=busy)
     first = app.insert(tenant="quiet")
     step(ours, relay, 6)
@@ -37,7 +37,7 @@ def test_a_row_does_not_wait_for_the_backlog_of_others(app, ours, relay, busy):
 
 
 @pytest.mark.usefixtures("_small_batches")
-def test_a_tenant_whose_burst_is_over_does_not_stay_behind_a_longer_one(app, ours, relay):
+def test_tenant_with_a_short_burst_does_not_wait_behind_a_longer_burst(app, ours, relay):
     app.insert_many(10, tenant="n % 2")
     app.insert_many(500, tenant="0")
     last = app.insert(tenant="1")
@@ -48,7 +48,7 @@ def test_a_tenant_whose_burst_is_over_does_not_stay_behind_a_longer_one(app, our
 
 
 @pytest.mark.usefixtures("_small_batches")
-def test_an_ordered_subscription_for_all_tenants_keeps_the_one_order(app, ours, relay, records):
+def test_ordered_subscription_for_all_tenants_forces_global_order(app, ours, relay, records):
     records.subscription("audit", tenant="*", ordered=True)
     ids = [app.insert(tenant=tenant) for tenant in "a" * 50 + "b"]
     step(ours, relay, 6)
@@ -100,7 +100,7 @@ def keeping(app, ours):
 
 
 def read_statistic(app, name):
-    """A session reports its statistics when it ends."""
+    """Read a table statistic after the other sessions have ended, which flushes their counts."""
     others = (
         "SELECT FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
     )

@@ -10,7 +10,9 @@ DISCARD = ("dlq", "discard", "--unsent", "--event-type", "invoice.*", "--from", 
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
-def test_rows_are_discarded_when_they_arrive(app, ours, records, environ, is_readable):
+def test_discard_applies_to_waiting_rows_when_they_are_relayed(
+    app, ours, records, environ, is_readable
+):
     records.subscription("shop")
     ours.add(app.url)
     wrong = app.insert()
@@ -46,7 +48,7 @@ def test_a_row_that_is_committed_after_the_discard_is_covered(app, ours, relay, 
     assert dict(rows.fetchall()) == {wrong: "DLQ", right: "ENCRYPTED"}
 
 
-def test_a_listener_does_not_hear_a_discarded_row(app, ours, relay, environ):
+def test_event_listener_skips_a_discarded_row(app, ours, relay, environ):
     position = read_new_events(ours.conn, None).position_after_events(0)
     app.insert()
     Commands(environ, ours.url).run(*DISCARD, "--yes")

@@ -66,16 +66,16 @@ def load(folder, text, environ=(), **options):
         ("   # FENCEPOST_ENVIRONMENT=blue", ""),
     ],
 )
-def test_a_line_means_what_it_does_in_an_env_file(folder, line, value):
+def test_settings_file_line_follows_env_file_syntax(folder, line, value):
     assert load(folder, line).environment == value
 
 
 @pytest.mark.parametrize("rest", ["=#635bff", " = #635bff", "=#635bff # purple", '="#635BFF"'])
-def test_a_colour_is_no_comment(folder, rest):
+def test_hex_colour_is_not_parsed_as_a_comment(folder, rest):
     assert load(folder, f"FENCEPOST_PORTAL_ACCENT{rest}").portal_accent == "#635bff"
 
 
-def test_every_flag_takes_the_usual_words():
+def test_boolean_settings_accept_the_usual_spellings():
     flags = [each for each in SETTING_DEFINITIONS if each.parse is values.parse_bool]
     assert flags
     for value, words in ((True, "1 true True YES on"), (False, "0 false FALSE no Off")):
@@ -86,7 +86,7 @@ def test_every_flag_takes_the_usual_words():
             assert {getattr(settings, each.field_name) for each in flags} == {value}
 
 
-def test_words_may_have_any_case():
+def test_keyword_values_are_case_insensitive():
     given = {"LOG_FORMAT": "JSON", "WORKER_BIND": "False", "OIDC_ROLES": "SRE=Admin"}
     settings = Settings.load({f"FENCEPOST_{name}": text for name, text in given.items()})
     assert (settings.log_format, settings.worker_bind) == ("json", None)
@@ -110,7 +110,7 @@ def test_a_program_needs_only_the_files_that_it_uses(program, needs):
     assert named == {f"FENCEPOST_{name}_FILE" for name in needs.split()}
 
 
-def test_a_worker_that_can_read_the_standbys_url_keeps_endpoints_from_it(folder):
+def test_worker_reads_the_replica_url_file_for_its_egress_rules(folder):
     path = write(folder / "url", "postgresql://standby.example/app", 0o600)
     worker = Settings.load({"FENCEPOST_REPLICA_URL_FILE": path}, program="worker")
     assert (
@@ -124,7 +124,7 @@ def test_a_file_that_the_environment_overrides_is_not_read(folder):
     assert load(folder, "FENCEPOST_KEYS_FILE=/nowhere", {"FENCEPOST_KEYS": key}).keys == key
 
 
-def test_systemds_copy_stands_in_for_a_file_that_only_root_can_read(folder):
+def test_systemd_credential_replaces_an_unreadable_secret_file(folder):
     (folder / "copies").mkdir()
     environ = {
         "CREDENTIALS_DIRECTORY": str(folder / "copies"),
@@ -188,16 +188,16 @@ def test_the_files_of_a_database_url_are_checked(folder, monkeypatch, query, out
     assert says in told
 
 
-def test_libpqs_own_variables_count_too(monkeypatch):
+def test_files_in_libpq_environment_variables_are_checked(monkeypatch):
     monkeypatch.setenv("PGSSLMODE", "verify-full")
     monkeypatch.setenv("PGSSLROOTCERT", "/nowhere")
     with pytest.raises(SettingsError, match="sslrootcert=/nowhere"):
         Settings.load({"FENCEPOST_DATABASE_URL": URL})
-    (warning,) = Settings.load({"FENCEPOST_REPLICA_URL": URL}).warnings  # the primary covers for it
+    (warning,) = Settings.load({"FENCEPOST_REPLICA_URL": URL}).warnings  # a replica is optional
     assert warning.startswith("FENCEPOST_REPLICA_URL: sslrootcert=/nowhere")
 
 
-def test_a_file_that_becomes_unreadable_is_reported_without_stray_memory(folder):
+def test_unreadable_ca_file_gives_a_clean_connection_error(folder):
     path = write(folder / "ca.pem", mode=0)
     with socket.create_server(("127.0.0.1", 0)) as server:
 

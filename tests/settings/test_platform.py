@@ -19,7 +19,7 @@ GENERATORS = {
 }
 
 
-def test_the_variables_count_only_on_a_platform():
+def test_database_url_and_port_are_read_only_in_platform_mode():
     assert Settings.load(PLATFORM | {"FENCEPOST_PLATFORM": ""}) == Settings.load({})
     assert Settings.load({"DATABASE_URL": "mysql://db", "PORT": "none"}) == Settings.load({})
     hosted = Settings.load(PLATFORM)
@@ -27,7 +27,7 @@ def test_the_variables_count_only_on_a_platform():
     assert (hosted.proxy_hops, hosted.is_embedded, hosted.allow_http) == (1, False, False)
 
 
-def test_own_settings_win_except_for_the_port(environ):
+def test_fencepost_settings_override_platform_variables_except_the_port(environ):
     own = Settings.load(PLATFORM | environ("postgres://own/app", bind="[::]:8080", proxy_hops=0))
     assert (own.database_url, own.proxy_hops) == ("postgres://own/app", 0)
     assert str(own.bind) == "[::]:5123"
@@ -79,7 +79,7 @@ def test_a_weak_secret_is_refused_and_not_shown(name, text):
     assert text not in str(caught.value)
 
 
-def test_one_secret_cannot_be_both_keys():
+def test_payload_and_endpoint_keys_cannot_share_a_secret():
     text = GENERATORS["hex"](random.Random(1))
     with pytest.raises(SettingsError, match="use a different key"):
         Settings.load({"FENCEPOST_KEYS": text, "FENCEPOST_ENDPOINT_KEYS": text})

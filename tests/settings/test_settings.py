@@ -1,4 +1,4 @@
-"""Settings: strict, all faults at once, and secrets that stay secret."""
+"""Loading settings: defaults, validation, files, and keeping secrets out of messages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_database_url_forbids_plain_http_unless_asked_for() -> None:
     assert Settings.load({"FENCEPOST_DATABASE_URL": URL, "FENCEPOST_ALLOW_HTTP": "1"}).allow_http
 
 
-def test_every_fault_is_told_at_once_one_a_line() -> None:
+def test_all_errors_are_reported_together_one_per_line() -> None:
     told = faults(
         {
             "FENCEPOST_BIND": "8080",
@@ -94,12 +94,12 @@ def test_every_fault_is_told_at_once_one_a_line() -> None:
         ("WORKER_BIND", "on", "must be host:port"),
     ],
 )
-def test_a_value_that_cannot_be_meant_is_refused(name: str, text: str, says: str) -> None:
+def test_invalid_value_is_rejected_with_the_reason(name: str, text: str, says: str) -> None:
     (told,) = faults({f"FENCEPOST_{name}": text})
     assert says in told
 
 
-def test_values_arrive_parsed() -> None:
+def test_values_are_parsed_into_their_types() -> None:
     settings = Settings.load(
         {
             "FENCEPOST_BIND": "[::1]:0",
@@ -127,11 +127,11 @@ def test_values_arrive_parsed() -> None:
         ("hooks.example:1", ("hooks.example",)),
     ],
 )
-def test_the_dashboard_answers_to_the_host_it_binds(bind: str, names: tuple[str, ...]) -> None:
+def test_trusted_hosts_default_to_the_bind_host(bind: str, names: tuple[str, ...]) -> None:
     assert Settings.load({"FENCEPOST_BIND": bind}).trusted_hosts == names
 
 
-def test_names_in_the_environment_that_are_not_ours_are_ignored_and_known_to_the_doctor() -> None:
+def test_unknown_fencepost_variables_are_ignored_with_a_warning() -> None:
     """Kubernetes sets the first two beside a Service named ``fencepost``."""
     settings = Settings.load(
         {
@@ -154,8 +154,8 @@ def test_names_in_the_environment_that_are_not_ours_are_ignored_and_known_to_the
     )
 
 
-def test_an_empty_value_is_no_value(tmp_path: Path) -> None:
-    """Compose writes ``${X:-}`` for what is not set."""
+def test_empty_value_counts_as_unset(tmp_path: Path) -> None:
+    """Compose passes an empty string for an unset ``${X:-}``."""
     names = ["FENCEPOST_CONFIG", *(setting.name for setting in SETTING_DEFINITIONS)]
     names += [setting.name + "_FILE" for setting in SETTING_DEFINITIONS if setting.is_secret]
     for empty in ("", " ", "\r"):
@@ -203,7 +203,7 @@ def test_white_space_around_a_value_is_stripped(tmp_path: Path) -> None:
         assert Settings.load({name: str(at) for name, at in environ.items()}).database_url == URL
 
 
-def test_what_a_program_needs_is_asked_for_at_once_and_says_how_to_make_it(monkeypatch, tmp_path):
+def test_missing_secrets_are_reported_together_with_how_to_create_them(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)  # the clone may have the database of `make demo`
     how = 'copy it from the workers, or make the first with: echo "key1:$(openssl rand -base64 32)"'
     told = faults({"FENCEPOST_DATABASE_URL": URL}, require=("keys", "endpoint_keys", "secret_key"))
@@ -220,7 +220,7 @@ def test_a_secret_that_is_set_but_wrong_is_not_called_missing() -> None:
     assert "is not set" not in told[0]
 
 
-def test_producers_and_endpoints_never_share_a_key() -> None:
+def test_payload_and_endpoint_keys_must_differ() -> None:
     key = Keyring.generate_key_setting()
     (told,) = faults(
         {"FENCEPOST_KEYS": key, "FENCEPOST_ENDPOINT_KEYS": f"other:{key.partition(':')[2]}"}
@@ -234,7 +234,7 @@ def test_producers_and_endpoints_never_share_a_key() -> None:
 def private_file(path: Path, text: str) -> Path:
     path.write_text(text, encoding="utf-8")
     path.chmod(0o600)
-    if os.geteuid() == 0:  # what belongs to root may have been mounted
+    if os.geteuid() == 0:  # a file of root's would count as mounted by a platform
         os.chown(path, 65534, 65534)
     return path
 
@@ -252,9 +252,9 @@ def test_a_secret_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.linux
-def test_a_secret_file_as_platforms_mount_it_is_read_and_the_doctor_warns(tmp_path: Path) -> None:
+def test_world_readable_mounted_secret_file_is_read_with_a_warning(tmp_path: Path) -> None:
     """Kubernetes mounts a link to a file that belongs to root and that all can read."""
-    mounted = "/proc/sys/kernel/random/boot_id"  # just like that
+    mounted = "/proc/sys/kernel/random/boot_id"  # also root's, and world-readable
     path = tmp_path / "secret_key"
     path.symlink_to(mounted)
     settings = Settings.load({"FENCEPOST_SECRET_KEY_FILE": str(path)})
@@ -266,7 +266,7 @@ def test_a_secret_file_as_platforms_mount_it_is_read_and_the_doctor_warns(tmp_pa
 def test_a_secret_file_of_another_user_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A container sees files of the host with their owner there; with 0600 it could not read."""
+    """A file mounted into a container keeps its host owner, so mode 0600 would be unreadable."""
     path = private_file(tmp_path / "key", "f" * 40)
     path.chmod(0o644)
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
@@ -275,7 +275,7 @@ def test_a_secret_file_of_another_user_is_read(
     assert len(settings.warnings) == 1
 
 
-def test_an_empty_secret_file_is_a_fault(tmp_path: Path) -> None:
+def test_empty_secret_file_is_an_error(tmp_path: Path) -> None:
     path = private_file(tmp_path / "key", "\n")
     (told,) = faults({"FENCEPOST_KEYS_FILE": str(path), "FENCEPOST_DATABASE_URL": URL})
     assert told == f"FENCEPOST_KEYS_FILE: {path} is empty"
@@ -287,13 +287,13 @@ def test_a_secret_given_twice_is_refused(tmp_path: Path) -> None:
     assert "keep one of the two" in told
 
 
-def test_a_secret_file_that_is_not_there_is_a_fault() -> None:
+def test_missing_secret_file_is_an_error() -> None:
     for environ in ({}, {"FENCEPOST_DATABASE_URL": URL}):
         (told,) = faults({"FENCEPOST_KEYS_FILE": "/nowhere/at/all", **environ}, require=("keys",))
         assert told.startswith("FENCEPOST_KEYS_FILE: cannot read '/nowhere/at/all': No such file")
 
 
-def test_the_settings_file_reads_like_an_environment_file_and_the_environment_wins(
+def test_settings_file_is_read_and_the_environment_overrides_it(
     tmp_path: Path,
 ) -> None:
     path = private_file(
@@ -307,7 +307,7 @@ def test_the_settings_file_reads_like_an_environment_file_and_the_environment_wi
     assert settings.concurrency == 5
 
 
-def test_the_settings_file_is_strict(tmp_path: Path) -> None:
+def test_settings_file_rejects_duplicate_malformed_and_unknown_lines(tmp_path: Path) -> None:
     path = private_file(
         tmp_path / "c",
         "FENCEPOST_CONCURRENCY=1\nFENCEPOST_CONCURRENCY=2\nOTHER=1\nset FENCEPOST_X=1\n"
@@ -333,8 +333,8 @@ def test_a_settings_file_with_secrets_must_be_private(tmp_path: Path) -> None:
     assert Settings.load({"FENCEPOST_CONFIG": str(path)}).concurrency == 9
 
 
-def test_a_settings_file_that_cannot_be_read_is_the_only_fault() -> None:
-    """What is in it is not missing: nobody should make new keys."""
+def test_unreadable_settings_file_is_the_only_error_reported() -> None:
+    """The file may hold the keys, so the error must not suggest creating new ones."""
     environ = {"FENCEPOST_CONFIG": "/nowhere", "FENCEPOST_DATABASE_URL": URL}
     (told,) = faults(environ, require=("keys",))
     assert told == "FENCEPOST_CONFIG: cannot read '/nowhere': No such file or directory"
@@ -345,7 +345,7 @@ def test_a_settings_file_that_this_user_may_not_read_says_what_to_do(tmp_path: P
     path.chmod(0)
     user = os.geteuid()
     try:
-        if user == 0:  # who reads everything
+        if user == 0:  # root can read any file
             os.seteuid(65533)
         (told,) = faults({"FENCEPOST_CONFIG": str(path)})
     finally:
@@ -369,7 +369,7 @@ def test_files_saved_by_windows_editors_are_read(tmp_path: Path, encoding: str) 
     assert settings.keyring().key_ids == tuple(key.partition(":")[0] for key in keys)
 
 
-def test_a_file_in_another_encoding_is_named(tmp_path: Path) -> None:
+def test_file_in_an_unsupported_encoding_is_rejected(tmp_path: Path) -> None:
     for name, says in (("CONFIG", f"cannot read '{tmp_path}/x'"), ("KEYS_FILE", "cannot read")):
         for text in ("Käse".encode("latin-1"), "key1".encode("utf-16-le")):
             private_file(tmp_path / "x", "").write_bytes(text)
@@ -378,7 +378,7 @@ def test_a_file_in_another_encoding_is_named(tmp_path: Path) -> None:
             assert told.endswith("save it as UTF-8")
 
 
-# secrets of our own
+# Generated secrets
 
 
 def test_with_the_embedded_database_missing_keys_are_made_once_and_kept(tmp_path: Path) -> None:
@@ -403,7 +403,7 @@ def test_loading_writes_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "home").exists()
 
 
-def test_a_producer_that_forgot_its_keys_never_makes_its_own(tmp_path: Path) -> None:
+def test_missing_keys_are_not_generated_without_an_embedded_database(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="FENCEPOST_KEYS: is not set"):
         Settings.load({"FENCEPOST_HOME": str(tmp_path)}).keyring()
     with pytest.raises(SettingsError, match="FENCEPOST_KEYS: is not set"):
@@ -411,13 +411,13 @@ def test_a_producer_that_forgot_its_keys_never_makes_its_own(tmp_path: Path) -> 
     assert list(tmp_path.iterdir()) == []
 
 
-def test_processes_that_make_a_secret_at_once_agree(tmp_path: Path) -> None:
+def test_concurrent_creation_of_a_secret_yields_one_value(tmp_path: Path) -> None:
     count = 16
     barrier = threading.Barrier(count)
     seen: list[str] = []
 
     def make() -> str:
-        barrier.wait()  # nobody has looked for the file later than another wrote it
+        barrier.wait()  # every thread has found the file missing before any writes it
         return os.urandom(8).hex()
 
     threads = [
@@ -434,14 +434,14 @@ def test_processes_that_make_a_secret_at_once_agree(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604])
-def test_a_kept_secret_that_others_can_read_is_refused(tmp_path: Path, mode: int) -> None:
+def test_generated_secret_that_others_can_read_is_rejected(tmp_path: Path, mode: int) -> None:
     read_or_create_secret(tmp_path / "key", lambda: "x")
     (tmp_path / "key").chmod(mode)
     with pytest.raises(SettingsError, match="others can read this secret"):
         read_or_create_secret(tmp_path / "key", lambda: "y")
 
 
-# the table
+# Setting definitions
 
 
 def test_every_setting_is_described_and_its_default_is_legal() -> None:
@@ -456,14 +456,14 @@ def test_every_setting_is_described_and_its_default_is_legal() -> None:
 OIDC = {"FENCEPOST_OIDC_ISSUER": "https://id.example/", "FENCEPOST_OIDC_CLIENT_ID": "fencepost"}
 
 
-def test_the_dashboard_refuses_half_of_single_sign_on() -> None:
+def test_dashboard_rejects_incomplete_single_sign_on_settings() -> None:
     assert "ROLES: is not set" in faults(OIDC, require=("secret_key",))[0]
     half = {"FENCEPOST_OIDC_CLIENT_ID": "fencepost", "FENCEPOST_OIDC_DEFAULT_ROLE": "viewer"}
     (fault,) = faults(half, require=("secret_key",))
     assert fault.startswith("FENCEPOST_OIDC_ISSUER: is not set")
 
 
-def test_single_sign_on_is_read_as_people_write_it() -> None:
+def test_single_sign_on_settings_accept_common_spellings() -> None:
     settings = Settings.load(
         {
             "FENCEPOST_OIDC_ISSUER": "https://id.example/a/.well-known/openid-configuration",

@@ -1,4 +1,4 @@
-"""Dead letters by what they died of: the counts are those of the table, or say as of when."""
+"""Dead letters grouped by cause: counted live in a small DLQ, and cached in a large one."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two are many already."""
+    """Lower the cache threshold, so that two dead letters are a large DLQ."""
     monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
 
 
@@ -66,7 +66,7 @@ def make_some(conn: Connection[Any]) -> tuple[UUID, UUID, list[UUID]]:
     return shop, gone, first
 
 
-def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
+def test_small_dlq_is_counted_live_with_any_filter(conn: Connection[Any]) -> None:
     shop, gone, first = make_some(conn)
     deliveries.discard_delivery(conn, first[0], actor="a")
     assert counted(conn) == actually(conn)
@@ -85,7 +85,7 @@ def test_few_are_counted_now_by_any_filter(conn: Connection[Any]) -> None:
     ] == ["The subscription was removed: there is nowhere to send them."]
 
 
-def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
+def test_filter_of_a_group_lists_as_many_rows_as_its_count(conn: Connection[Any]) -> None:
     make_some(conn)
     chosen = DeliveryFilter.from_params({"state": ["dlq"], "discarded": ["0"]})
     for row in read_dead_letter_groups(conn, chosen).rows:
@@ -95,7 +95,7 @@ def test_a_group_is_a_filter_that_finds_its_rows(conn: Connection[Any]) -> None:
 
 
 @pytest.mark.usefixtures("few")
-def test_many_are_read_as_a_worker_counted_them(conn: Connection[Any]) -> None:
+def test_large_dlq_is_read_from_cached_counts(conn: Connection[Any]) -> None:
     shop, gone, first = make_some(conn)
     with acting_as(conn, "worker"):
         recount_dead_letters(conn)
@@ -119,24 +119,24 @@ def test_a_group_that_is_empty_since_the_count_is_left_out(conn: Connection[Any]
 
 
 @pytest.mark.usefixtures("few")
-def test_many_that_nobody_counted_are_represented_by_the_latest(conn: Connection[Any]) -> None:
+def test_large_dlq_without_cached_counts_groups_only_the_newest_rows(conn: Connection[Any]) -> None:
     make_some(conn)
     found = read_dead_letter_groups(conn, DeliveryFilter())
     assert (found.as_of, found.newest) == (None, 1)
     assert sum(row.count for row in found.rows) == 1
     recount_dead_letters(conn)
-    # The tally does not know types.
+    # Cached counts are not broken down by event type.
     assert read_dead_letter_groups(conn, DeliveryFilter(type=("invoice.*",))).newest == 1
 
 
-def test_the_smaller_groups_are_cut_off_and_it_says_so(conn: Connection[Any]) -> None:
+def test_smaller_groups_are_cut_off_and_the_result_is_flagged(conn: Connection[Any]) -> None:
     shop, _, _ = make_some(conn)
     found = read_dead_letter_groups(conn, DeliveryFilter(), maximum=1)
     assert found.is_cut
     assert [(row.subscription_id, row.count) for row in found.rows] == [(shop, 3)]
 
 
-def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
+def test_recount_deletes_empty_groups(
     conn: Connection[Any],
 ) -> None:
     shop, _, first = make_some(conn)
@@ -150,7 +150,7 @@ def test_a_recount_forgets_what_is_gone_and_writes_only_what_changed(
     assert [row[:2] for row in conn.execute(written, (shop,))] == [("http_5xx", 503)]
 
 
-def test_it_is_counted_every_ten_seconds_over_all_workers(
+def test_dlq_is_recounted_every_ten_seconds_across_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
@@ -208,7 +208,7 @@ def crowd(crowded):
     return crowded
 
 
-def test_a_crowd_is_counted_from_the_index_alone(crowd: Explained) -> None:
+def test_large_dlq_is_recounted_with_an_index_only_scan(crowd: Explained) -> None:
     with crowd.conn.transaction():
         recount_dead_letters(crowd.conn)
     (scan,) = [node for node in crowd.nodes() if "deliveries" in node.get("Relation Name", "")]
@@ -232,7 +232,7 @@ def test_a_batch_of_a_recount_reads_only_its_part_of_a_subscription(crowd: Expla
     assert scan["Shared Hit Blocks"] + scan["Shared Read Blocks"] < 12
 
 
-def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) -> None:
+def test_listing_groups_and_a_groups_rows_reads_few_blocks(crowd: Explained) -> None:
     with crowd.conn.transaction():
         recount_dead_letters(crowd.conn)
     crowd.plans.clear()
@@ -253,7 +253,7 @@ def test_a_page_of_groups_and_the_rows_of_one_touch_few_pages(crowd: Explained) 
         assert crowd.blocks() < 1_000
 
 
-def test_a_look_for_alerts_touches_few_pages(
+def test_alert_evaluation_reads_few_blocks_of_a_large_dlq(
     crowd: Explained, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(alerts, "DLQ_GROWTH_WINDOW", timedelta(hours=30))

@@ -1,4 +1,4 @@
-"""Windows, charts and lists add up minutes and hours, whichever of the two a time is kept in."""
+"""Metrics and time series are the same whether rollups are stored by minute, hour or longer."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def add(
     db: Connection[Any], sub: UUID, at: datetime, *, delivered: int = 0, cells: dict[int, int]
 ) -> None:
-    """Put a minute there, as if it had been rolled up."""
+    """Insert a one-minute rollup."""
     db.execute(
         "INSERT INTO webhook_rollups VALUES"
         " (%s, 1, %s, 0, 0, %s, 0, %s, 0, 0, 0, 0, 0, 0, 0, %s, %s)",
@@ -81,7 +81,7 @@ def fold(db: Connection[Any], before: datetime, *, keep: timedelta = KEEP) -> bo
 
 
 def kept(db: Connection[Any]) -> list[tuple[int, datetime]]:
-    """Give the length in minutes and the beginning of everything there."""
+    """Return the length in minutes and the start of every stored rollup."""
     return db.execute(
         "SELECT minutes, starts_at FROM webhook_rollups"
         " UNION SELECT minutes, starts_at FROM webhook_rollup_sums ORDER BY 1, 2"
@@ -92,7 +92,9 @@ def in_flight(ms: float) -> int:
     return DurationKind.IN_FLIGHT * BUCKETS_PER_DURATION_KIND + bucket_of_duration(ms)
 
 
-def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connection[Any]) -> None:
+def test_window_start_is_rounded_down_to_a_minute_and_its_end_is_exclusive(
+    db: Connection[Any],
+) -> None:
     sub = make_subscription(db)
     for n in range(4):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1})
@@ -105,7 +107,7 @@ def test_a_window_begins_with_a_whole_minute_and_ends_before_its_end(db: Connect
     )
 
 
-def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connection[Any]) -> None:
+def test_compacting_minutes_to_hours_keeps_the_totals(db: Connection[Any]) -> None:
     subs = [make_subscription(db), make_subscription(db)]
     chance = random.Random(7)
     for sub in subs:
@@ -118,7 +120,7 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
     assert {at for minutes, at in kept(db) if minutes == 60} == {NOON, NOON + HOUR}
     assert min(at for minutes, at in kept(db) if minutes == 1) >= NOON + 2 * HOUR
     assert read_metrics_by_subscription(db, window, subs) == before
-    # What commits late goes to its minute, and joins the hour at the next turn.
+    # A late commit is added to its minute, and the next compaction merges it into the hour.
     add(db, subs[0], NOON + 5 * MINUTE, delivered=1000, cells={in_flight(1): 1, 3: 1})
     late = read_counters_and_histograms(db, window, subs[0])
     assert late.delivered == before[subs[0]].delivered + 1000
@@ -128,7 +130,7 @@ def test_minutes_become_hours_without_a_change_of_what_they_add_up_to(db: Connec
     assert (1, NOON + 5 * MINUTE) not in kept(db)
 
 
-def test_folding_takes_turns_and_old_hours_go(
+def test_compaction_runs_in_batches_and_deletes_expired_hours(
     db: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rollups, "COMPACTION_BATCH_SIZE", 25)
@@ -149,7 +151,7 @@ def test_folding_takes_turns_and_old_hours_go(
     assert kept(db) == []
 
 
-def test_old_enough_minutes_are_noticed_once(db: Connection[Any]) -> None:
+def test_compaction_is_due_once_an_hour(db: Connection[Any]) -> None:
     before = rollups.read_rollup_progress(db).fold_before
     assert before is not None
     fold(db, before)
@@ -159,7 +161,7 @@ def test_old_enough_minutes_are_noticed_once(db: Connection[Any]) -> None:
 
 
 def sum_up(db: Connection[Any]) -> list[datetime]:
-    """Do what a worker does, day after day, and say which days it was."""
+    """Write the sums of each finished day, as a worker does, and return those days."""
     done: list[datetime] = []
     while (day := rollups.read_rollup_progress(db).whole_day) is not None:
         with db.transaction(), acting_as(db, "worker"):
@@ -170,7 +172,7 @@ def sum_up(db: Connection[Any]) -> list[datetime]:
 
 
 def scatter(db: Connection[Any], subs: list[UUID], chance: random.Random) -> None:
-    """Let much happen to the first within ten weeks, less to the second, little to the third."""
+    """Add 600, 60 and 3 random minutes over ten weeks to the three subscriptions."""
     for sub, count in zip(subs, (600, 60, 3), strict=True):
         for n in chance.sample(range(10 * 7 * 1440), count):
             cells = {in_flight(10 ** chance.randint(0, 4)): chance.randint(1, 9), 8: 1}
@@ -180,7 +182,7 @@ def scatter(db: Connection[Any], subs: list[UUID], chance: random.Random) -> Non
 
 
 def windows(chance: random.Random) -> Iterator[TimeWindow]:
-    """Give windows of whole hours: what they are made of changes nothing in them."""
+    """Yield random windows of whole hours, whose totals compaction cannot change."""
     for _ in range(30):
         first, last = sorted(chance.sample(range(-5, 10 * 7 * 24 + 5), 2))
         yield TimeWindow(NOON + first * HOUR, NOON + last * HOUR)
@@ -213,7 +215,7 @@ def test_every_window_is_the_sum_of_its_minutes(db: Connection[Any], subs: list[
 
 
 @pytest.mark.slow
-def test_what_comes_late_is_in_every_window_that_it_belongs_to(
+def test_late_rollup_is_counted_in_every_window_that_covers_it(
     db: Connection[Any], subs: list[UUID]
 ) -> None:
     chance = random.Random(14)
@@ -225,7 +227,7 @@ def test_what_comes_late_is_in_every_window_that_it_belongs_to(
     told = [read_metrics_by_subscription(db, window, subs) for window in asked]
     late = NOON + timedelta(days=30, minutes=7)
     add(db, subs[0], late, delivered=1000, cells={in_flight(1): 1})
-    # As a minute, as part of an hour of a day that has lost its sum, and with the sums made anew.
+    # Check as a minute, after compaction has dropped its day's sum, and with the sums rewritten.
     for turn in (None, lambda: fold(db, before, keep=10 * WEEK), lambda: sum_up(db) == days[30:]):
         assert turn is None or turn()
         for window, was in zip(asked, told, strict=True):
@@ -236,7 +238,7 @@ def test_what_comes_late_is_in_every_window_that_it_belongs_to(
 
 
 @pytest.mark.slow
-def test_what_is_forgotten_is_in_no_window(db: Connection[Any], subs: list[UUID]) -> None:
+def test_expired_rollups_are_counted_in_no_window(db: Connection[Any], subs: list[UUID]) -> None:
     chance = random.Random(15)
     scatter(db, subs, chance)
     assert fold(db, NOON + 10 * WEEK, keep=10 * WEEK)
@@ -254,7 +256,7 @@ def test_what_is_forgotten_is_in_no_window(db: Connection[Any], subs: list[UUID]
         assert read_counters_and_histograms(db, window, subs[0]).delivered == hours
 
 
-def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) -> None:
+def test_time_series_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     add(db, sub, NOON, delivered=1, cells={in_flight(1): 1})
     add(db, sub, NOON + 4 * MINUTE, delivered=2, cells={in_flight(100): 2})
@@ -277,7 +279,7 @@ def test_a_course_has_every_step_and_adds_up_to_its_window(db: Connection[Any]) 
     assert folded.whole == found.whole == read_counters_and_histograms(db, window, sub)
 
 
-def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connection[Any]) -> None:
+def test_first_step_of_a_time_series_is_clipped_to_the_window(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     for n in range(8):
         add(db, sub, NOON + n * MINUTE, delivered=10**n, cells={in_flight(5): 1, 9: 1})
@@ -295,7 +297,7 @@ def test_the_first_step_of_a_course_has_only_what_is_in_the_window(db: Connectio
     assert (alone.whole, alone.steps) == (DeliveryMetrics(), [(NOON, DeliveryMetrics())])
 
 
-def test_a_pulse_beats_with_whatever_is_counted(db: Connection[Any]) -> None:
+def test_checksum_changes_only_with_rollups_inside_the_window(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     window = TimeWindow(NOON, NOON + HOUR)
     seen = [read_rollup_checksum(db, window, sub)]
@@ -322,7 +324,7 @@ def test_only_the_durations_that_are_asked_for_are_read(db: Connection[Any]) -> 
     assert (found.delivered, found.dead_letters_by_reason) == (1, {"http_4xx": 1})
 
 
-def test_everything_together_is_the_sum_of_all_subscriptions(db: Connection[Any]) -> None:
+def test_overall_metrics_are_the_sum_of_all_subscriptions(db: Connection[Any]) -> None:
     subs = [make_subscription(db) for _ in range(3)]
     for n, sub in enumerate(subs):
         deliver(db, make_deliveries(db, sub, n + 1))
@@ -354,7 +356,7 @@ def test_postgresql_and_python_agree_on_buckets(db: Connection[Any]) -> None:
     assert found == [bucket_of_duration(ms) for ms in durations]
 
 
-def test_every_number_means_one_thing() -> None:
+def test_counter_ids_and_duration_kinds_are_complete_and_unique() -> None:
     assert set(COUNTER_ID_BY_DLQ_REASON) == set(ErrorClass)
     assert (
         len({OTHER_DLQ_REASON_COUNTER_ID, *COUNTER_ID_BY_DLQ_REASON.values()})

@@ -40,7 +40,7 @@ def test_percentiles_are_within_the_stated_error(durations: list[float]) -> None
 
 @pytest.mark.slow
 @given(DURATIONS, DURATIONS, DURATIONS)
-def test_merged_histograms_are_as_one_that_saw_everything(
+def test_merged_histograms_equal_the_histogram_of_all_durations(
     one: list[float], two: list[float], three: list[float]
 ) -> None:
     whole = Histogram.from_durations(one + two + three)
@@ -51,12 +51,12 @@ def test_merged_histograms_are_as_one_that_saw_everything(
 
 
 @given(st.floats(0, TEN_YEARS), st.floats(0, TEN_YEARS))
-def test_longer_is_never_an_earlier_bucket(one: float, two: float) -> None:
+def test_longer_duration_never_has_a_lower_bucket(one: float, two: float) -> None:
     shorter, longer = sorted((one, two))
     assert 0 <= bucket_of_duration(shorter) <= bucket_of_duration(longer) < OVERFLOW_BUCKET
 
 
-def test_a_bucket_stands_for_itself() -> None:
+def test_representative_duration_falls_in_its_own_bucket() -> None:
     assert [
         bucket_of_duration(representative_ms_of_bucket(bucket))
         for bucket in range(OVERFLOW_BUCKET + 1)
@@ -67,18 +67,18 @@ def test_a_bucket_stands_for_itself() -> None:
     )
 
 
-def test_nothing_has_no_percentiles() -> None:
+def test_empty_histogram_has_no_percentiles() -> None:
     assert Histogram().percentile(0.5) is None
     assert Histogram().total_count == 0
     assert Histogram() + Histogram() == Histogram.from_durations([])
 
 
-def test_what_takes_no_time_is_no_time() -> None:
+def test_negative_and_tiny_durations_count_as_zero() -> None:
     assert Histogram.from_durations([-3, 0, FIRST_BUCKET_MAX_MS]).percentile(1) == 0
     assert bucket_of_duration(FIRST_BUCKET_MAX_MS * 1.001) == 1
 
 
 @pytest.mark.parametrize("share", [0, -0.5, 1.01, 50])
-def test_a_percentile_is_asked_for_as_a_share(share: float) -> None:
+def test_percentile_rejects_a_share_outside_0_to_1(share: float) -> None:
     with pytest.raises(ValueError, match="share must be above 0"):
         Histogram.from_durations([1]).percentile(share)

@@ -1,4 +1,4 @@
-"""The worker's step: one of many counts, a backlog is worked off, and nothing stops it for long."""
+"""The worker's rollup step: its interval, lock, batches and sums."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def delivered(db: Connection[Any]) -> int:
     ).delivered
 
 
-def test_it_runs_every_few_seconds_over_all_workers(
+def test_rollup_runs_once_per_interval_across_all_workers(
     db: Connection[Any], make_step: MakeStep
 ) -> None:
     one, other = make_step(), make_step()
@@ -76,7 +76,9 @@ def test_it_runs_every_few_seconds_over_all_workers(
     assert delivered(db) == 4
 
 
-def test_who_comes_second_leaves_it_to_the_first(db: Connection[Any], make_step: MakeStep) -> None:
+def test_step_is_skipped_while_another_worker_holds_the_rollup_lock(
+    db: Connection[Any], make_step: MakeStep
+) -> None:
     deliver(db, make_deliveries(db, make_subscription(db)))
     step = make_step()
     with db.transaction():
@@ -98,14 +100,14 @@ def test_a_backlog_is_worked_off_in_batches_of_rows(
         deliver(db, make_deliveries(db, sub))
     runs = 1
     while step() == 0:
-        assert read_rolled_up_until(db) == as_of  # not before all of it is counted
+        assert read_rolled_up_until(db) == as_of  # advances only after the last batch
         runs += 1
     assert delivered(db) == 20
     assert 2 < runs < 20
     assert read_rolled_up_until(db) > as_of
 
 
-def test_days_that_are_over_are_added_up(db: Connection[Any], make_step: MakeStep) -> None:
+def test_finished_days_get_daily_sums(db: Connection[Any], make_step: MakeStep) -> None:
     day = read_database_time(db).replace(hour=0, minute=0, second=0, microsecond=0) - timedelta(
         days=4
     )
@@ -182,7 +184,7 @@ def test_a_batch_that_timed_out_becomes_smaller(make_step, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_worker_keeps_the_figures(
+def test_running_worker_updates_the_rollups(
     db: Connection[Any], db_url: str, settings: MakeSettings, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, WorkerThread(Worker(settings(db_url))):

@@ -1,4 +1,4 @@
-"""Each row of the trail is counted once, whenever its transaction commits, and whoever counts."""
+"""Rollups count each trail row once, in any commit order and with any number of workers."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def walkers(db: Connection[Any], sub: UUID, count: int, chance: random.Random) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_figures_are_those_of_the_trails_in_whatever_order_they_were_committed(
+def test_rollups_match_the_trails_in_any_commit_order(
     db: Connection[Any], connect: Connect, seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -142,7 +142,7 @@ def test_figures_are_those_of_the_trails_in_whatever_order_they_were_committed(
     agree(figures(db), tell(db, (one.id for one in everyone)))
 
 
-def test_a_first_success_is_counted_wherever_the_runs_divide_its_trail(db):
+def test_first_try_success_is_counted_however_batches_split_its_trail(db):
     sub, chance = make_subscription(db), random.Random(1)
     ids = [one.id for one in walkers(db, sub, 16, chance)]
     details = {"RECEIVED": "{}", "ENCRYPTED": "{}", "LEASED": '{"waited_for": "rate"}'}
@@ -192,7 +192,7 @@ def test_a_commit_that_comes_late_is_added_to_its_own_minute(
 
 
 def fail_late(conn: Connection[Any], late: UUID) -> None:
-    """Write what a worker would, in a transaction that somebody else's order keeps open."""
+    """Write the trail rows of a failed attempt in the caller's open transaction."""
     conn.execute(
         "INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, detail)"
         " VALUES (%(id)s, 3, 'LEASED', NULL), (%(id)s, 4, 'ATTEMPTED', '{\"attempt\": 1}'),"
@@ -201,7 +201,7 @@ def fail_late(conn: Connection[Any], late: UUID) -> None:
     )
 
 
-def test_what_was_rolled_back_is_not_counted(db: Connection[Any], connect: Connect) -> None:
+def test_rolled_back_trail_rows_are_not_counted(db: Connection[Any], connect: Connect) -> None:
     (id_,) = make_deliveries(db, sub := make_subscription(db))
     slow = connect()
     slow.execute("BEGIN")
@@ -212,7 +212,7 @@ def test_what_was_rolled_back_is_not_counted(db: Connection[Any], connect: Conne
     assert (figures(db, sub).failed, read_rollup_progress(db).pending) == (0, [])
 
 
-def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -> None:
+def test_only_one_of_two_concurrent_workers_rolls_up(db: Connection[Any], connect: Connect) -> None:
     deliver(db, make_deliveries(db, sub := make_subscription(db), 3))
     other = connect()
     with db.transaction():
@@ -225,7 +225,7 @@ def test_only_one_of_two_workers_counts(db: Connection[Any], connect: Connect) -
     assert figures(other, sub).delivered == 3
 
 
-def test_a_crash_between_leaves_all_of_it_to_the_next(
+def test_batch_lost_in_a_crash_is_counted_by_the_next_run(
     db: Connection[Any], connect: Connect
 ) -> None:
     deliver(db, make_deliveries(db, sub := make_subscription(db), 3))
@@ -241,7 +241,7 @@ def test_a_crash_between_leaves_all_of_it_to_the_next(
     assert figures(db, sub).delivered == 3
 
 
-def test_nothing_new_changes_nothing(db: Connection[Any]) -> None:
+def test_run_without_new_trail_rows_changes_no_metrics(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     assert roll(db).is_caught_up
     assert figures(db, sub) == figures(db) == DeliveryMetrics()
@@ -268,7 +268,7 @@ def test_a_backlog_is_counted_in_parts(db: Connection[Any]) -> None:
     assert figures(db, sub).delivered == 10
 
 
-def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
+def test_each_attempt_and_backoff_is_a_separate_histogram_sample(db: Connection[Any]) -> None:
     ids = make_deliveries(db, sub := make_subscription(db))
     for turn in range(3):
         pass_time(db, turn * 10)
@@ -289,7 +289,7 @@ def test_every_visit_counts_by_itself(db: Connection[Any]) -> None:
     agree(found, tell(db, ids))
 
 
-def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
+def test_lease_expiries_and_fenced_writes_are_counted(db: Connection[Any]) -> None:
     sub, other = make_subscription(db), make_subscription(db)
     ids = make_deliveries(db, sub, 2)
     attempt(db, ids)
@@ -310,7 +310,7 @@ def test_expiries_and_refused_writes_are_counted(db: Connection[Any]) -> None:
     assert figures(db).fenced == 1
 
 
-def test_in_another_cluster_what_happened_since_the_restore_is_counted(db: Connection[Any]) -> None:
+def test_rollups_continue_after_a_restore_into_another_cluster(db: Connection[Any]) -> None:
     """A dump brings higher transaction ids than the cluster has reached."""
     deliver(db, make_deliveries(db, sub := make_subscription(db)))
     db.execute("UPDATE webhook_rollup_progress SET upto = 1::bigint << 40")
@@ -336,7 +336,7 @@ def test_unread_rows_from_a_cluster_that_was_a_little_ahead_are_counted_once(db)
     assert db.execute("SELECT FROM webhook_incidents WHERE failed > 3").rowcount == 0
 
 
-def test_what_an_older_version_wrote_is_left_out(db: Connection[Any]) -> None:
+def test_trail_rows_from_before_rollups_began_are_not_counted(db: Connection[Any]) -> None:
     ids = make_deliveries(db, make_subscription(db))
     db.execute("UPDATE webhook_rollup_progress SET begun_at = fencepost_now()")
     roll(db)

@@ -1,3 +1,5 @@
+"""``read_time_window_stats``: the counts, rates and durations of a time window."""
+
 from __future__ import annotations
 
 import random
@@ -38,7 +40,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.fixture
 def sub(db: Connection[Any]) -> UUID:
-    """With two delivered at once, one at the second attempt, one dead, one discarded."""
+    """A subscription with two first-try successes, one on retry, a dead letter and a discard."""
     sub = make_subscription(db)
     deliver(db, make_deliveries(db, sub, 2))
     second = make_deliveries(db, sub)
@@ -54,7 +56,7 @@ def sub(db: Connection[Any]) -> UUID:
 
 
 @pytest.mark.usefixtures("sub")
-def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]) -> None:
+def test_window_counts_states_outcomes_and_rates(db: Connection[Any]) -> None:
     with db.transaction(), acting_as(db, "dashboard"):
         found = read_time_window_stats(db)
     assert found.received == 5
@@ -73,7 +75,7 @@ def test_a_window_counts_what_was_received_and_what_happened(db: Connection[Any]
     assert found.window.until - found.as_of < timedelta(minutes=1)
 
 
-def test_one_subscription_is_counted_by_itself(db: Connection[Any], sub: UUID) -> None:
+def test_stats_can_be_filtered_by_subscription(db: Connection[Any], sub: UUID) -> None:
     other = make_subscription(db)
     deliver(db, make_deliveries(db, other))
     roll(db)
@@ -85,7 +87,7 @@ def test_one_subscription_is_counted_by_itself(db: Connection[Any], sub: UUID) -
 
 
 @pytest.mark.usefixtures("sub")
-def test_only_the_window_counts(db: Connection[Any]) -> None:
+def test_deliveries_outside_the_window_are_not_counted(db: Connection[Any]) -> None:
     pass_time(db, 7200)
     recent = read_time_window_stats(db, since=timedelta(hours=1))
     assert (recent.received, recent.figures) == (0, DeliveryMetrics())
@@ -99,7 +101,9 @@ def test_only_the_window_counts(db: Connection[Any]) -> None:
 
 
 @pytest.mark.slow
-def test_states_are_those_of_the_table_in_every_window(db: Connection[Any], sub: UUID) -> None:
+def test_state_counts_match_the_deliveries_table_in_every_window(
+    db: Connection[Any], sub: UUID
+) -> None:
     chance, began = random.Random(21), read_database_time(db)
     subs = [sub, make_subscription(db)]
     for turn in range(60):
@@ -157,7 +161,7 @@ def test_segments_take_as_long_as_in_the_timelines(db: Connection[Any], sub: UUI
         assert found[kind].p50_ms <= found[kind].p95_ms <= found[kind].p99_ms <= found[kind].max_ms
 
 
-def test_the_figures_are_shown_with_their_window(db: Connection[Any], sub: UUID) -> None:
+def test_stats_json_has_the_window_states_and_percentiles(db: Connection[Any], sub: UUID) -> None:
     shown = stats_json(read_time_window_stats(db, sub=sub))
     assert shown["subscription_id"] == str(sub)
     assert shown["from"].endswith("Z")

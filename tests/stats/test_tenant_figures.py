@@ -12,7 +12,7 @@ from support.factories import pass_time
 from support.records import add_minute
 
 
-def test_history_from_before_the_tenant_is_left_out(records):
+def test_tenant_metrics_exclude_history_from_before_it_owned_a_subscription(records):
     conn, now = records.conn, records.value("SELECT fencepost_now()")
     old, new = records.subscription(), records.subscription(tenant="acme")
     every = records.subscription(tenant="*")
@@ -35,7 +35,7 @@ def test_history_from_before_the_tenant_is_left_out(records):
     assert (standing.waiting, standing.dead, standing.oldest_dead_at) == (1, 0, None)
 
 
-def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(records):
+def test_paused_tenant_has_no_queue_alert_but_its_paused_subscription_alerts(records):
     def kinds():
         return {each.kind for each in alerts.read_threshold_breaches(records.conn)}
 
@@ -52,7 +52,7 @@ def test_a_paused_tenant_is_not_late_but_its_paused_subscription_is_reported(rec
     assert AlertKind.SUBSCRIPTION_PAUSED in kinds()
 
 
-def test_a_tenants_event_that_is_not_fanned_out_is_late(records):
+def test_tenant_event_stuck_in_the_outbox_triggers_the_queue_alert(records):
     records.value("SELECT webhook_publish('invoice.paid', '{}', tenant => 'acme')")
     pass_time(records.conn, 120)
     assert AlertKind.QUEUE_OLD in {

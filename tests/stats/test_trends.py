@@ -15,7 +15,7 @@ from support.moves import roll
 from support.records import Records, add_minute
 
 
-def test_the_rollups_add_up_to_the_backlog_after_every_kind_of_move(records: Records) -> None:
+def test_rollups_add_up_to_the_backlog_after_every_kind_of_transition(records: Records) -> None:
     sub = records.subscription().id
     now = records.value("SELECT fencepost_now()")
     sent, retried, dropped, lost, _ = records.deliveries(sub, 5)

@@ -1,4 +1,4 @@
-"""Any window of whole hours is made up of some dozens of hours, days and weeks."""
+"""Splitting a window of whole hours into rollup periods: hours, days and weeks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ HOURS = st.integers(0, 20 * 365 * 24).map(
 
 
 @given(HOURS, HOURS)
-def test_it_is_made_up_without_a_gap_of_as_few_as_can_be(one: datetime, other: datetime) -> None:
+def test_window_splits_into_few_aligned_periods_without_gaps(
+    one: datetime, other: datetime
+) -> None:
     since, until = sorted((one, other))
     runs = list(split_into_rollup_periods(since, until))
     assert [since, *(run.until for run in runs)] == [*(run.since for run in runs), until]

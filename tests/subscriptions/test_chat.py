@@ -1,4 +1,4 @@
-"""The answers of chat services are read as each service documents them."""
+"""Responses of chat services are interpreted as each service documents them."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ DISCORD = "https://discord.com/api/webhooks/1/token"
         (False, True),
     ],
 )
-def test_only_the_top_of_a_json_answer_says_whether_it_failed(body, is_failure):
+def test_only_top_level_json_fields_mark_a_response_as_failed(body, is_failure):
     assert chat.response_reports_failure(json.dumps(body).encode()) is is_failure
 
 
 @pytest.mark.parametrize("body", [b"<html>Sign in", b"{" * 60_000, b"\xff"])
-def test_what_no_service_says_is_a_failure(body):
+def test_unrecognised_response_body_is_a_failure(body):
     assert chat.response_reports_failure(body)
 
 
@@ -59,7 +59,7 @@ def test_what_no_service_says_is_a_failure(body):
         ("https://notdiscord.com/api/webhooks/1/a", "slack", "30", b'{"retry_after": 30}', None),
     ],
 )
-def test_discord_asks_to_wait_in_the_unit_of_its_version(url, transform, header, body, seconds):
+def test_discord_retry_after_unit_depends_on_the_api_version(url, transform, header, body, seconds):
     reply = AttemptResult(429, headers=(("Retry-After", header),), body=body)
     assert chat.discord_retry_after(url, transform, reply) == (
         seconds and timedelta(seconds=seconds)
@@ -75,5 +75,5 @@ def test_discord_asks_to_wait_in_the_unit_of_its_version(url, transform, header,
         ("https://relay.test/hook", ""),
     ],
 )
-def test_discord_is_asked_to_confirm_that_it_saved_the_message(url, added):
+def test_discord_url_gets_wait_true_unless_wait_is_set(url, added):
     assert chat.with_discord_wait_param(url) == url + added

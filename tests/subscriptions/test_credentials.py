@@ -89,7 +89,7 @@ def test_a_certificate_that_cannot_work_is_refused_with_the_fix(given, message):
     assert caught.value.field == "client_certificate"
 
 
-def test_a_certificate_is_read_as_people_save_it():
+def test_combined_pem_with_bom_crlf_and_reordered_chain_is_accepted():
     authority = CA.cert_pem.bytes().decode()
     one_file = f"\ufeffBag Attributes\n{CERTIFICATE['key']}{authority}{CERTIFICATE['certificate']}"
     read = spec(client_certificate={"certificate": one_file.replace("\n", "\r\n")})
@@ -116,7 +116,7 @@ def test_a_certificate_is_read_as_people_save_it():
         ({"signature_scheme": "ed25519", "secret": signing.generate_secret()}, "whsk_"),
     ],
 )
-def test_other_options_are_checked_without_quoting_a_secret(fields, message):
+def test_invalid_options_are_rejected_without_quoting_a_secret(fields, message):
     with pytest.raises(InvalidInputError, match=message) as caught:
         spec(**fields)
     assert "SECRET" not in str(caught.value)

@@ -49,14 +49,14 @@ def test_ordinary_headers_are_accepted(headers: dict[str, str]) -> None:
         None,
     ],
 )
-def test_values_that_cannot_be_sent_as_they_are_are_refused(value: object) -> None:
+def test_invalid_header_values_are_rejected(value: object) -> None:
     assert "X-Key" in refused({"X-Key": value})
 
 
 @pytest.mark.parametrize(
     "name", ["", "x y", "x:", "x\r\n", "x\n", "é", "x/y", "(x)", '"x"', "\x00", "a" * 65, 1, None]
 )
-def test_names_that_are_no_tokens_are_refused(name: object) -> None:
+def test_invalid_header_names_are_rejected(name: object) -> None:
     refused({name: "v"})
 
 
@@ -108,12 +108,12 @@ def test_a_name_twice_in_another_case_is_refused() -> None:
     assert "twice" in refused({"X-Key": "1", "x-key": "2"})
 
 
-def test_twenty_headers_are_the_most() -> None:
+def test_at_most_twenty_headers_are_allowed() -> None:
     check_custom_headers({f"x-{number}": "v" for number in range(20)})
     refused({f"x-{number}": "v" for number in range(21)})
 
 
-def test_four_kilobytes_together_are_the_most() -> None:
+def test_headers_may_total_at_most_four_kilobytes() -> None:
     check_custom_headers({"x": "v" * (4096 - 5)})
     refused({"x": "v" * (4096 - 4)})
 
@@ -123,14 +123,14 @@ def test_a_refusal_does_not_repeat_the_value() -> None:
 
 
 @pytest.mark.parametrize("headers", [None, [], "x", 1, [("a", "b")]])
-def test_what_is_no_object_is_refused(headers: object) -> None:
+def test_headers_that_are_not_a_mapping_are_rejected(headers: object) -> None:
     refused(headers)
 
 
 @given(st.dictionaries(st.text(), st.text()))
 @example({"\ud800": "v"})
 @example({"x": "\ud800"})
-def test_nothing_but_invalid_input_is_raised(headers: dict[str, str]) -> None:
+def test_arbitrary_headers_raise_only_invalid_input_error(headers: dict[str, str]) -> None:
     try:
         check_custom_headers(headers)
     except InvalidInputError:
@@ -140,14 +140,14 @@ def test_nothing_but_invalid_input_is_raised(headers: dict[str, str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["Stripe-Signature", "X-Hub-Signature-256", "Fencepost-Signature"])
-def test_a_signature_header_is_chosen_freely(name: str) -> None:
+def test_unreserved_signature_header_name_is_accepted(name: str) -> None:
     check_name("signature_header", name)
 
 
 @pytest.mark.parametrize(
     "name", ["", "x y", "a" * 65, "Host", "content-type", "webhook-id", "Fencepost-Token", None, 7]
 )
-def test_a_signature_header_has_no_other_meaning(name: object) -> None:
+def test_invalid_or_reserved_signature_header_name_is_rejected(name: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
         check_name("signature_header", name)
     assert caught.value.field == "signature_header"

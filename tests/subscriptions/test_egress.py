@@ -1,4 +1,4 @@
-"""Both sides of every border of what may be called."""
+"""Which IP addresses an endpoint may have, checked on both sides of each range's boundaries."""
 
 from ipaddress import ip_address, ip_network
 
@@ -110,7 +110,7 @@ def test_public_addresses_are_allowed(address: str) -> None:
         "2001:db8::1",
     ],
 )
-def test_everything_else_in_ipv6_is_forbidden(address: str) -> None:
+def test_non_public_ipv6_addresses_are_blocked(address: str) -> None:
     assert reason_ip_blocked(address) is not None
 
 
@@ -132,7 +132,7 @@ def test_everything_else_in_ipv6_is_forbidden(address: str) -> None:
         "١.1.1.1",  # noqa: RUF001 - an Arabic digit
     ],
 )
-def test_what_is_no_address_is_forbidden(text: str) -> None:
+def test_malformed_ip_address_is_blocked(text: str) -> None:
     assert reason_ip_blocked(text) == "not an address"
     assert reason_ip_blocked(text, allow_networks=[ip_network("0.0.0.0/0")]) == "not an address"
 
@@ -165,7 +165,7 @@ def test_an_allowed_network_exempts_its_own_addresses_only() -> None:
         "::ffff:169.254.169.254",
     ],
 )
-def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> None:
+def test_metadata_address_is_allowed_only_by_an_exact_entry(address: str) -> None:
     everything = [ip_network("0.0.0.0/0"), ip_network("::/0")]
     assert reason_ip_blocked(address) == "a cloud metadata service"
     assert reason_ip_blocked(address, allow_networks=everything) == "a cloud metadata service"
@@ -176,12 +176,12 @@ def test_a_metadata_service_is_exempt_only_when_named_alone(address: str) -> Non
 
 @pytest.mark.slow
 @given(st.ip_addresses(v=6))
-def test_no_ipv6_address_outside_the_unicast_eighth_is_allowed(address: object) -> None:
+def test_ipv6_outside_global_unicast_is_blocked(address: object) -> None:
     text = str(address)
     inside = ip_address(text) in ip_network("2000::/3") or text.startswith("::ffff:")
     assert inside or reason_ip_blocked(text) is not None
 
 
 @given(st.text(max_size=40))
-def test_no_text_makes_it_raise(text: str) -> None:
+def test_address_check_never_raises_on_arbitrary_text(text: str) -> None:
     reason_ip_blocked(text, allow_networks=[ip_network("10.0.0.0/8")])

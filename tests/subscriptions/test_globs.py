@@ -1,3 +1,5 @@
+"""Event type globs: validation, and translation to SQL LIKE patterns."""
+
 from __future__ import annotations
 
 import pytest
@@ -33,18 +35,18 @@ def test_an_event_type_with_wildcards_is_a_glob(glob: str) -> None:
         b"a",
     ],
 )
-def test_anything_else_is_refused_by_the_name_of_its_field(glob: object) -> None:
+def test_invalid_glob_is_rejected_with_the_field_name(glob: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
         check_event_type_globs([glob], field="event_types", maximum=10)
     assert caught.value.field == "event_types"
 
 
-def test_too_many_are_refused() -> None:
+def test_too_many_globs_are_rejected() -> None:
     with pytest.raises(InvalidInputError, match="at most 2"):
         check_event_type_globs(["a", "b", "c"], field="type", maximum=2)
 
 
-def test_repetitions_are_dropped() -> None:
+def test_duplicate_globs_are_dropped() -> None:
     assert check_event_type_globs(["a", "b", "a"], field="type", maximum=9) == ("a", "b")
 
 

@@ -1,4 +1,4 @@
-"""Header templates: what they accept, and that no part leaves its header."""
+"""Header templates: validation, rendering of placeholders, and safety from header injection."""
 
 import hmac
 from uuid import UUID
@@ -54,16 +54,16 @@ def spec_of(conventions=None, **fields):
         ("{signatures sha256 hex}", f"{mac(b'new', b'BODY')},{mac(b'old', b'BODY')}"),
     ],
 )
-def test_parts_are_filled_in(text, expected):
+def test_placeholders_are_filled_in(text, expected):
     assert value_of(text) == expected
 
 
-def test_a_request_that_is_shown_has_nothing_made_from_the_secret():
+def test_displayed_request_masks_secret_and_signature_placeholders():
     assert value_of("{secret} {signature sha1 base64} {timestamp}", signer="*") == "* * 7"
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1))
-def test_no_part_leaves_its_header(text):
+def test_any_placeholder_value_renders_a_valid_header_value(text):
     parts = "{event.label}{event.tenant}{event.refs.a}{secret}"
     signer = templates.SigningSecretsAndBody([text], b"")
     assert is_valid_value(
@@ -71,7 +71,7 @@ def test_no_part_leaves_its_header(text):
     )
 
 
-def test_a_part_is_never_read_as_a_template():
+def test_placeholder_value_is_escaped_and_not_expanded_again():
     assert value_of("{event.tenant}", tenant="{secret}\r\nX-B: é") == "{secret}%0D%0AX-B: %C3%A9"
 
 
@@ -93,7 +93,7 @@ def test_a_part_is_never_read_as_a_template():
         ([f"X-{n}: a" for n in range(21)], "more than 20"),
     ],
 )
-def test_a_template_that_is_wrong_says_why(lines, said):
+def test_invalid_template_is_rejected_with_the_reason(lines, said):
     with pytest.raises(InvalidInputError) as raised:
         templates.check_templates(lines)
     assert said in str(raised.value)
@@ -109,12 +109,12 @@ def test_a_template_that_is_wrong_says_why(lines, said):
         ({"signature_scheme": "custom", "header_templates": ["X-A: b"]}, "'custom' needs it"),
     ],
 )
-def test_a_subscription_must_fit_its_templates(fields, said):
+def test_options_that_conflict_with_the_templates_are_rejected(fields, said):
     with pytest.raises(InvalidInputError, match=said):
         spec_of(**{"header_templates": ["X-Token: {secret}"], **fields})
 
 
-def test_a_new_subscription_gets_the_installations_unless_it_names_its_own():
+def test_new_subscription_defaults_to_the_installations_templates():
     ours = InstallationConventions(header_templates=("X-A: {event.id}",))
     assert spec_of(ours).terms.header_templates == ours.header_templates
     assert spec_of(ours, header_templates=[]).terms.header_templates == ()
@@ -127,10 +127,10 @@ def test_a_custom_header_stays_literal():
 @pytest.mark.parametrize(
     "option", [{"header_templates": ["X-A: b"]}, {"http_method": "PUT"}, {"off_when_gone": True}]
 )
-def test_every_supported_worker_knows_these_options(option):
+def test_templates_method_and_off_when_gone_need_no_newer_worker(option):
     assert required_worker_revision(spec_of(**option).terms) is None
 
 
-def test_the_setting_is_split_only_in_front_of_a_name():
+def test_templates_setting_is_split_only_before_a_header_name():
     text = "X-A: t=1;v=2; X-B: b\r\n\nX-C: c;"
     assert values.parse_header_templates(text) == ("X-A: t=1;v=2", "X-B: b", "X-C: c")

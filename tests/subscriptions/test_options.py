@@ -1,4 +1,4 @@
-"""What is not made from the table of options agrees with it."""
+"""The API's shapes and the workers' constants agree with the option and filter definitions."""
 
 from typing import get_type_hints
 
@@ -18,7 +18,7 @@ def test_the_api_has_every_option(shape):
     assert OPTIONS_BY_NAME.keys() <= get_type_hints(shape).keys()
 
 
-def test_the_choices_are_those_that_workers_know():
+def test_scheme_and_preset_choices_match_the_implemented_values():
     assert OPTIONS_BY_NAME["signature_scheme"].kind.values == SIGNATURE_SCHEMES
     assert OPTIONS_BY_NAME["retry_preset"].kind.values == tuple(RETRY_PRESETS)
 

@@ -1,4 +1,4 @@
-"""Fencepost's own doors are closed to subscriptions, whatever network is allowed."""
+"""Subscriptions cannot reach Fencepost's own addresses and ports, even in an allowed network."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HERE = "127.0.0.1"
 
 
 @pytest.mark.parametrize("host", [HERE, "localhost", "0.0.0.0", "::"])  # noqa: S104 - compared
-def test_an_allowed_network_does_not_open_what_is_ours(host: str) -> None:
+def test_own_address_and_port_are_blocked_inside_an_allowed_network(host: str) -> None:
     rules = EndpointEgressRules(allow_networks=LOOPBACK, own=frozenset({(host, 8080)}))
     assert rules.reason_ip_and_port_blocked(HERE, 8080) == "Fencepost's own"
     assert rules.reason_ip_and_port_blocked("::ffff:127.0.0.1", 8080) == "Fencepost's own"
@@ -23,13 +23,13 @@ def test_an_allowed_network_does_not_open_what_is_ours(host: str) -> None:
     assert rules.reason_ip_and_port_blocked("10.0.0.1", 8080) == "a private address"
 
 
-def test_an_address_that_is_named_alone_is_meant() -> None:
+def test_own_address_is_allowed_by_an_exact_entry() -> None:
     own = frozenset({(HERE, 8080)})
     rules = EndpointEgressRules(allow_networks=(ip_network("127.0.0.1/32"),), own=own)
     assert rules.reason_ip_and_port_blocked(HERE, 8080) is None
 
 
-def test_a_host_that_nobody_knows_is_reached_by_nobody() -> None:
+def test_unresolvable_own_host_does_not_block_other_addresses() -> None:
     rules = EndpointEgressRules(own=frozenset({("no-such-host.invalid", 443)}))
     assert rules.reason_ip_and_port_blocked("1.1.1.1", 443) is None
 
@@ -46,7 +46,7 @@ def test_a_host_that_nobody_knows_is_reached_by_nobody() -> None:
         ("postgresql://%2Frun%2Fpostgresql/x", set()),
     ],
 )
-def test_the_rules_know_where_everything_of_ours_listens(
+def test_own_addresses_include_database_dashboard_and_worker(
     url: str, own: set[tuple[str, int]]
 ) -> None:
     found = Settings.load(

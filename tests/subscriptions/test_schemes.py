@@ -1,4 +1,4 @@
-"""The schemes of other senders, and those that are put together from parts."""
+"""Signature schemes of other senders, such as GitHub and Svix, and custom schemes."""
 
 import hashlib
 import hmac
@@ -41,7 +41,7 @@ def terms(house, **fields):
     return parse_subscription_spec(given, EndpointEgressRules(), conventions(**house)).terms
 
 
-def test_github_s_published_example():
+def test_github_scheme_matches_the_published_example():
     headers = signed({"signature_scheme": "github"}, "It's a Secret to Everybody")
     digest = "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
     assert headers["X-Hub-Signature-256"] == f"sha256={digest}"
@@ -58,7 +58,7 @@ def test_github_s_published_example():
         ("timestamp_ms|body", f"{NOW}000|", NOW * 1000),
     ],
 )
-def test_what_is_signed(content, before, sent):
+def test_custom_scheme_signs_the_configured_content(content, before, sent):
     fields = custom_fields(Custom("X-Sig", "sha1", content=content, timestamp_header="X-Time"))
     headers = signed(fields, "k")
     assert headers["X-Sig"] == hmac.new(b"k", before.encode() + BODY, hashlib.sha1).hexdigest()
@@ -85,7 +85,7 @@ def test_verify_accepts_a_request_and_no_forged_one(scheme):
 
 @pytest.mark.parametrize("secret", ["plain text", "whsec_c2hvcnQ="])
 @pytest.mark.parametrize("how", CUSTOM, ids=str)
-def test_the_command_to_copy_signs_as_a_worker_does(how, secret):
+def test_manual_curl_command_signs_like_a_worker(how, secret):
     fields = custom_fields(how) | {"standard_signature": True}
     command = manual_send_commands(
         url="u", signature=signing.signature_format_from_fields(fields), message_id="m", headers=[],
@@ -99,7 +99,7 @@ def test_the_command_to_copy_signs_as_a_worker_does(how, secret):
     assert {f"{k}: {v}" for k, v in signed(fields, secret).items()} <= set(ran.stdout.split("\n"))
 
 
-def test_in_a_rotation_the_oldest_secret_has_the_one_signature_and_all_the_standard_one():
+def test_rotation_signs_github_with_the_oldest_secret_and_standard_with_all():
     fields = {"signature_scheme": "github", "standard_signature": True}
     new, old = signing.generate_secret(), "old"
     headers = signed(fields, new, old, now=int(time.time()))
@@ -125,12 +125,12 @@ def test_in_a_rotation_the_oldest_secret_has_the_one_signature_and_all_the_stand
         ({"transform": "'a'", "transform_content_type": "text/csv; charset=latin1"}, "UTF-8"),
     ],
 )
-def test_parts_that_do_not_fit_are_refused(fields, message):
+def test_inconsistent_signature_or_transform_options_are_rejected(fields, message):
     with pytest.raises(InvalidInputError, match=message):
         terms({"HEADER_PREFIX": "X-Acme"}, **fields)
 
 
-def test_a_new_subscription_inherits_unless_it_describes_its_own():
+def test_new_subscription_inherits_signature_defaults_unless_overridden():
     house = HOUSE | {"STANDARD_SIGNATURE": "1", "RETRY_PRESET": "standard-webhooks"}
     usual = signing.SignatureFormat("custom", "X-Acme-Signature", prefix="v1 ", with_standard=True)
     assert (
@@ -163,6 +163,6 @@ def test_a_new_subscription_inherits_unless_it_describes_its_own():
         {"SIGNATURE_TIMESTAMP_HEADER": "Date", **HOUSE},
     ],
 )
-def test_a_setting_that_does_not_fit_is_named(setting):
+def test_error_names_the_invalid_convention_setting(setting):
     with pytest.raises(SettingsError, match=f"^FENCEPOST_{next(iter(setting))}"):
         conventions(**setting)

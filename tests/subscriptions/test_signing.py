@@ -75,7 +75,7 @@ def test_stripe_gives_the_known_vector() -> None:
     assert sign("stripe", SECRET, PREVIOUS)[1] == f"t=1700000000,{first},{second}"
 
 
-def test_prefixed_signs_the_written_timestamp() -> None:
+def test_prefixed_scheme_signs_the_timestamp_with_its_t_prefix() -> None:
     digest = hmac.new(SECRET.encode(), b"t=1700000000." + BODY, hashlib.sha256).hexdigest()
     assert sign("prefixed") == ("Fencepost-Signature", f"t=1700000000,v1={digest}")
     assert sign("prefixed", SECRET, PREVIOUS)[1].startswith(f"t=1700000000,v1={digest},v1=")
@@ -126,7 +126,7 @@ def test_the_subscription_names_the_header_except_in_standard() -> None:
     assert sign("standard", header="X-Signature")[0] == "webhook-signature"
 
 
-def test_nothing_is_sent_unsigned() -> None:
+def test_signing_without_a_secret_raises() -> None:
     with pytest.raises(ValueError, match="at least one secret"):
         signatures.sign("standard", secrets=(), message_id="a", timestamp=1, body=b"")
 
@@ -166,7 +166,7 @@ def test_standard_refuses_other_secrets_without_quoting_them(secret: str) -> Non
 
 
 @pytest.mark.parametrize("scheme", ["stripe", "prefixed", "github", "shopify", "custom"])
-def test_the_others_take_a_line_of_text_as_it_is(scheme: str) -> None:
+def test_non_standard_schemes_accept_a_line_of_text_as_the_secret(scheme: str) -> None:
     for secret in ("x", "~" * 256, "It's a Secret to Everybody", "é", " x "):
         assert signing.parse_signing_secret(secret, scheme) == secret
     for secret in ("", "x" * 257, " ", "x\n", "••••", signing.generate_secret("ed25519")):

@@ -1,3 +1,5 @@
+"""Parsing and validating the fields of a new subscription, and of a change to one."""
+
 from __future__ import annotations
 
 from dataclasses import replace
@@ -90,14 +92,14 @@ def test_name_and_url_are_enough() -> None:
         ({"ordered": True}, 5),
     ],
 )
-def test_whoever_chooses_retries_or_an_order_gets_no_preset(
+def test_explicit_retry_options_or_ordering_disable_the_default_preset(
     fields: dict[str, object], attempts: int
 ) -> None:
     found = spec(**fields).terms
     assert (found.retry_preset, found.max_attempts) == (None, attempts)
 
 
-def test_fields_that_choose_nothing_leave_the_default_preset() -> None:
+def test_null_or_false_options_keep_the_default_preset() -> None:
     found = spec(max_attempts=None, backoff_base_seconds=None, ordered=False).terms
     assert (found.retry_preset, found.max_attempts) == ("three-days", 24)
 
@@ -115,14 +117,14 @@ def test_changing_the_back_off_ends_a_preset() -> None:
 
 
 @pytest.mark.parametrize("missing", ["name", "url"])
-def test_each_of_them_is_required(missing: str) -> None:
+def test_name_and_url_are_required(missing: str) -> None:
     fields = {name: value for name, value in REQUIRED.items() if name != missing}
     with pytest.raises(InvalidInputError) as caught:
         parse_subscription_spec(fields, EndpointEgressRules())
     assert caught.value.field == missing
 
 
-def test_everything_can_be_chosen() -> None:
+def test_explicit_options_are_parsed_and_secrets_stay_out_of_repr() -> None:
     found = spec(
         event_types=["invoice.*", "crm.deal.won"],
         signature_scheme="stripe",
@@ -215,11 +217,11 @@ def test_everything_can_be_chosen() -> None:
         ("", 1),
     ],
 )
-def test_a_bad_field_is_refused_by_its_name(field: str, value: object) -> None:
+def test_invalid_field_is_rejected_with_its_name(field: str, value: object) -> None:
     assert fault(**{field: value}) == field
 
 
-def test_a_status_cannot_be_in_both_lists() -> None:
+def test_status_cannot_be_both_retried_and_not_retried() -> None:
     assert fault(retry_statuses=[404], no_retry_statuses=[404]) == "no_retry_statuses"
 
 
@@ -237,13 +239,13 @@ def test_a_preset_sets_the_attempts_too(preset: str, attempts: int) -> None:
 
 
 @pytest.mark.parametrize("body", [None, [], "x", 1])
-def test_the_body_is_an_object(body: object) -> None:
+def test_body_that_is_not_an_object_is_rejected(body: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
         parse_subscription_spec(body, EndpointEgressRules())
     assert caught.value.field == "body"
 
 
-def test_a_secret_that_is_brought_along_fits_the_scheme() -> None:
+def test_supplied_secret_must_fit_the_signature_scheme() -> None:
     assert spec(secret=signing.generate_secret()).secret is not None
     assert fault(secret="a-text-secret-of-a-stripe-endpoint") == "secret"
 
@@ -255,20 +257,20 @@ def test_an_empty_change_changes_nothing() -> None:
     assert change() == SubscriptionChange(terms=terms(), endpoint=None, headers=None)
 
 
-def test_what_is_given_replaces_what_was() -> None:
+def test_given_fields_replace_the_current_values() -> None:
     found = change(name="crm", url="https://example.org/", headers={}, event_types=["a"])
     assert found.terms == terms(name="crm", event_types=("a",))
     assert found.endpoint is not None
     assert found.headers == {}
 
 
-def test_null_gives_the_default_back() -> None:
+def test_null_resets_a_field_to_its_default() -> None:
     found = change(max_attempts=None, retry_statuses=None, event_types=None, headers=None)
     assert found.terms == terms(max_attempts=5, retry_statuses=(), event_types=("*",))
     assert found.headers == {}
 
 
-def test_a_mask_stands_for_a_stored_header_alone() -> None:
+def test_masked_value_is_accepted_only_for_a_stored_header() -> None:
     kept = change(headers={"x-team": CREDENTIAL_MASK, "X-New": "1"})
     assert kept.headers == {"x-team": CREDENTIAL_MASK, "X-New": "1"}
     with pytest.raises(InvalidInputError, match="X-New has no saved value to keep"):
@@ -286,13 +288,13 @@ def test_a_masked_url_is_not_saved_as_the_url(rest):
             parse_subscription_spec(REQUIRED | fields, EndpointEgressRules())
 
 
-def test_leaving_a_preset_leaves_its_attempts() -> None:
+def test_setting_a_preset_sets_max_attempts_and_null_keeps_a_custom_value() -> None:
     assert change(retry_preset="three-days").terms.max_attempts == 24
     assert change(retry_preset=None).terms.max_attempts == 7
     assert change(retry_preset="three-days", max_attempts=None).terms.max_attempts == 24
 
 
-def test_a_change_is_judged_together_with_what_stays() -> None:
+def test_change_is_validated_together_with_the_unchanged_fields() -> None:
     with pytest.raises(InvalidInputError):
         change(no_retry_statuses=[404])
     with pytest.raises(InvalidInputError):
@@ -303,13 +305,13 @@ def test_a_change_is_judged_together_with_what_stays() -> None:
 
 
 @pytest.mark.parametrize("field", ["secret", "state", "id", "created_at", "paused_reason"])
-def test_what_has_its_own_action_is_not_patched(field: str) -> None:
+def test_secret_state_and_read_only_fields_cannot_be_patched(field: str) -> None:
     with pytest.raises(InvalidInputError) as caught:
         change(**{field: "x"})
     assert caught.value.field == field
 
 
-def test_what_is_shown_can_be_sent_back() -> None:
+def test_patching_with_the_displayed_values_changes_nothing() -> None:
     shown = subscription_json(CURRENT)
     assert change(**{name: shown[name] for name in WRITABLE_FIELDS}) == change()
 
@@ -323,7 +325,7 @@ anything = st.recursive(
 
 @pytest.mark.slow
 @given(st.dictionaries(st.sampled_from((*WRITABLE_FIELDS, "secret")), anything, max_size=4))
-def test_no_body_is_a_defect(fields: dict[str, object]) -> None:
+def test_arbitrary_fields_raise_only_invalid_input_error(fields: dict[str, object]) -> None:
     for read in (lambda: spec(**fields), lambda: change(**fields)):
         try:
             read()

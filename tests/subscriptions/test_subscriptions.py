@@ -1,3 +1,5 @@
+"""Subscriptions in the store: adding, changing, pausing, removing, secrets and test events."""
+
 from __future__ import annotations
 
 import json
@@ -51,7 +53,7 @@ def add(db: Connection[Any], endpoint_keyring: Keyring) -> Callable[..., tuple[S
 
 
 def sealed(db: Connection[Any], subscription_id: UUID) -> SealedEndpoint:
-    """As the worker sees it."""
+    """Return the subscription's sealed endpoint, as a worker reads it."""
     return read_endpoints_by_subscription(db, [subscription_id])[subscription_id]
 
 
@@ -66,7 +68,7 @@ def valid_secrets(db: Connection[Any], keyring: Keyring, subscription_id: UUID) 
 
 
 def everything_stored(db: Connection[Any]) -> str:
-    """All that the tables hold of subscriptions and actions, as text."""
+    """Return all rows of subscriptions, signing secrets and the audit log, as text."""
     texts = [
         db.execute(f"SELECT t::text FROM {table} t").fetchall()
         for table in (
@@ -78,7 +80,7 @@ def everything_stored(db: Connection[Any]) -> str:
     return json.dumps(texts)
 
 
-def test_what_is_secret_is_sealed_for_its_own_row(
+def test_url_headers_and_secret_are_encrypted_and_bound_to_their_row(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, secret = add(headers={"X-Token": "also-secret"})
@@ -138,7 +140,7 @@ def patch(
     return subscriptions.update_subscription(db, keyring, current.id, change, actor=ACTOR)
 
 
-def test_a_change_keeps_what_it_does_not_name(
+def test_change_keeps_the_omitted_fields(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, secret = add(headers={"X-A": "1"}, event_types=["a.*"])
@@ -201,7 +203,7 @@ def test_kept_headers_count_towards_the_limit(
         )
 
 
-def test_a_scheme_that_the_secret_cannot_sign_in_is_refused(
+def test_changing_to_a_scheme_that_the_secret_does_not_fit_is_rejected(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add(signature_scheme="stripe", secret="a-secret-that-was-brought-along")
@@ -231,13 +233,13 @@ def test_a_paused_subscription_says_why_until_it_is_resumed(
     assert done == ["subscription.resume", "subscription.pause", "subscription.add"]
 
 
-def test_a_pause_without_a_reason_says_who(db: Connection[Any], add: Callable[..., Any]) -> None:
+def test_default_pause_reason_names_the_actor(db: Connection[Any], add: Callable[..., Any]) -> None:
     found, _ = add()
     paused = subscriptions.pause_subscription(db, found.id, actor=ACTOR)
     assert paused.paused_reason == "paused by user dana"
 
 
-def test_a_removed_subscription_is_gone_but_for_its_history(
+def test_removed_subscription_is_not_found_unless_explicitly_included(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
@@ -262,7 +264,7 @@ def test_a_removed_subscription_is_gone_but_for_its_history(
     assert subscriptions.list_subscriptions(db, with_removed=True).rows == [removed]
 
 
-def test_one_is_found_by_id_or_by_a_name_that_only_it_has(
+def test_subscription_is_found_by_id_or_unique_name(
     db: Connection[Any], add: Callable[..., Any]
 ) -> None:
     found, _ = add(name="crm")
@@ -276,7 +278,9 @@ def test_one_is_found_by_id_or_by_a_name_that_only_it_has(
         subscriptions.get_subscription_by_id_or_name(db, "crm")
 
 
-def test_they_are_listed_newest_first(db: Connection[Any], add: Callable[..., Any]) -> None:
+def test_subscriptions_are_listed_newest_first(
+    db: Connection[Any], add: Callable[..., Any]
+) -> None:
     made = [add(name=f"s{n}")[0] for n in range(3)]
     page = subscriptions.list_subscriptions(db, limit=2)
     assert page.rows == [made[2], made[1]]
@@ -285,7 +289,7 @@ def test_they_are_listed_newest_first(db: Connection[Any], add: Callable[..., An
     assert rest.next is None
 
 
-# secrets
+# Signing secrets
 
 
 def test_rotation_keeps_the_old_secret_signing_for_the_overlap(
@@ -315,7 +319,7 @@ def test_at_most_three_secrets_are_valid(
         assert valid_secrets(db, endpoint_keyring, found.id) == made[:3]
 
 
-def test_a_shorter_overlap_stays_when_it_is_rotated_again(
+def test_second_rotation_does_not_extend_an_earlier_overlap(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, first = add()
@@ -329,7 +333,7 @@ def test_a_shorter_overlap_stays_when_it_is_rotated_again(
     assert first not in now
 
 
-def test_revoking_ends_the_old_ones_at_once_and_never_the_current(
+def test_revoking_expires_old_secrets_and_keeps_the_current_secret(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
@@ -340,7 +344,7 @@ def test_revoking_ends_the_old_ones_at_once_and_never_the_current(
     assert valid_secrets(db, endpoint_keyring, found.id) == [last]
 
 
-def test_no_overlap_ends_the_old_one_at_once(
+def test_rotation_without_overlap_expires_the_old_secret_immediately(
     db: Connection[Any], add: Callable[..., Any], endpoint_keyring: Keyring
 ) -> None:
     found, _ = add()
@@ -351,7 +355,7 @@ def test_no_overlap_ends_the_old_one_at_once(
 
 
 @pytest.mark.parametrize("overlap", [timedelta(seconds=-1), timedelta(days=31)])
-def test_an_overlap_has_limits(
+def test_negative_or_too_long_overlap_is_rejected(
     db: Connection[Any],
     add: Callable[..., Any],
     endpoint_keyring: Keyring,
@@ -365,7 +369,7 @@ def test_an_overlap_has_limits(
     assert caught.value.field == "overlap_seconds"
 
 
-def test_rotations_at_once_leave_one_current_secret(
+def test_concurrent_rotations_leave_one_current_secret(
     superuser_url: str, endpoint_keyring: Keyring
 ) -> None:
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
@@ -386,10 +390,10 @@ def test_rotations_at_once_leave_one_current_secret(
         assert current == (1, 2)
 
 
-# tests of an endpoint
+# Test events
 
 
-def test_a_test_event_meets_its_subscription_alone(
+def test_test_event_is_fanned_out_only_to_its_subscription(
     db: Connection[Any], add: Callable[..., Any], keyring: Keyring
 ) -> None:
     found, _ = add(event_types=["nothing.else"])
@@ -410,7 +414,9 @@ def test_a_test_event_meets_its_subscription_alone(
     assert (made["subscription_id"], made["event_id"]) == (found.id, event_id)
 
 
-def test_only_a_subscription_that_is_there_is_tested(db: Connection[Any], keyring: Keyring) -> None:
+def test_test_event_for_an_unknown_subscription_raises_not_found(
+    db: Connection[Any], keyring: Keyring
+) -> None:
     with pytest.raises(NotFoundError):
         publish_test_event(db, uuid4(), producer=Producer(keyring), actor=ACTOR)
 
@@ -426,10 +432,10 @@ def test_a_change_needs_a_transaction(db_url: str, endpoint_keyring: Keyring) ->
             subscriptions.remove_subscription(conn, uuid4(), actor=ACTOR)
 
 
-# payloads
+# Payloads
 
 
-def test_a_payload_is_read_sealed_or_from_the_outbox_until_it_is_erased(
+def test_payload_is_read_from_the_outbox_until_it_is_erased(
     db: Connection[Any], keyring: Keyring
 ) -> None:
     body = b'{"b":1,  "a":1.10}\n'

@@ -1,4 +1,4 @@
-"""What a subscription's URL may be, and what of it is shown."""
+"""Validation, normalisation and masking of endpoint URLs."""
 
 from ipaddress import ip_network
 from urllib.parse import urlsplit
@@ -26,7 +26,7 @@ def refused(url: object, **options: object) -> str:
     return str(caught.value)
 
 
-def test_a_plain_endpoint_is_taken_apart() -> None:
+def test_url_is_parsed_into_scheme_host_port_and_origin() -> None:
     endpoint = check("https://hooks.example.com/in/orders")
     assert endpoint == ValidatedUrl(
         url="https://hooks.example.com/in/orders",
@@ -142,7 +142,7 @@ def test_ordinary_urls_are_accepted(url: str, origin: str) -> None:
         "",
     ],
 )
-def test_hosts_that_hide_or_cannot_be_looked_up_are_refused(host: str) -> None:
+def test_internal_obfuscated_or_malformed_hosts_are_rejected(host: str) -> None:
     refused(f"http://{host}/")
     refused(f"http://{host}:8080/hook")
 
@@ -193,7 +193,7 @@ def test_hosts_that_hide_or_cannot_be_looked_up_are_refused(host: str) -> None:
         "https://example.com/" + '"' * 700,  # percent-encoded it is longer than allowed
     ],
 )
-def test_what_is_no_url_of_an_endpoint_is_refused(url: object) -> None:
+def test_malformed_or_non_http_urls_are_rejected(url: object) -> None:
     refused(url)
 
 
@@ -211,12 +211,12 @@ def test_ports_of_other_services_are_refused(port: int) -> None:
 
 
 @pytest.mark.parametrize("port", [80, 443, 3000, 5000, 5431, 8000, 8080, 8443, 32768, 65535])
-def test_other_ports_are_accepted(port: int) -> None:
+def test_ordinary_ports_are_accepted(port: int) -> None:
     assert check(f"https://example.com:{port}/").port == port
 
 
 @pytest.mark.slow
-def test_no_port_that_a_system_hands_out_is_forbidden() -> None:
+def test_every_ephemeral_port_is_accepted() -> None:
     for port in range(32768, 65536):
         check(f"http://127.0.0.1:{port}/", allow_networks=LOOPBACK)
 
@@ -227,7 +227,7 @@ def test_plain_http_needs_the_setting() -> None:
     assert "FENCEPOST_ALLOW_HTTP" in refused("HTTP://example.com/", allow_http=False)
 
 
-def test_an_allowed_network_opens_its_literals_and_names_the_setting() -> None:
+def test_internal_address_needs_an_allowed_network_and_the_error_says_so() -> None:
     assert check("http://127.0.0.1:9000/", allow_networks=LOOPBACK).host == "127.0.0.1"
     assert check("http://localhost:9000/", allow_networks=LOOPBACK).host == "localhost"
     check("http://[::ffff:127.0.0.1]/", allow_networks=LOOPBACK)
@@ -239,7 +239,7 @@ def test_an_allowed_network_opens_its_literals_and_names_the_setting() -> None:
 
 
 @pytest.mark.bad_input(51)
-def test_a_name_in_another_alphabet_is_told_in_ascii() -> None:
+def test_error_for_a_non_ascii_url_suggests_the_ascii_form() -> None:
     assert "xn--fa-hia.de" in refused("https://faß.de/hook")
     assert "percent-encode" in refused("https://example.com/größe")
 
@@ -251,7 +251,7 @@ def test_a_refusal_does_not_repeat_the_url(secret: str) -> None:
     assert "hunter2" not in refused(secret)
 
 
-def test_the_url_as_it_is_requested_is_canonical() -> None:
+def test_url_is_normalised() -> None:
     endpoint = check('HTTPS://Example.com/a/../b/%7e%0d%0a"{x}?q=%zz')
     assert endpoint.url == "https://example.com/b/%7E%0D%0A%22%7Bx%7D?q=%25zz"
     assert check("https://example.com").url == "https://example.com"
@@ -285,7 +285,7 @@ def test_the_url_as_it_is_requested_is_canonical() -> None:
         ("https://example.com/key=v", "https://example.com/***"),
     ],
 )
-def test_what_may_be_a_token_is_masked(url: str, masked: str) -> None:
+def test_token_like_path_segments_and_queries_are_masked(url: str, masked: str) -> None:
     assert check(url).masked == masked
 
 
@@ -299,7 +299,7 @@ def test_a_url_does_not_show_in_a_traceback_or_log_by_repr() -> None:
 @example("https://a:b:c/")
 @example("\ud800")
 @example("https://\ud800.com/")
-def test_nothing_but_invalid_input_is_raised(text: str) -> None:
+def test_arbitrary_url_raises_only_invalid_input_error(text: str) -> None:
     for url in (text, f"https://{text}", f"https://example.com/{text}", f"http://[{text}]/"):
         try:
             check(url)
@@ -312,7 +312,7 @@ def test_nothing_but_invalid_input_is_raised(text: str) -> None:
         lambda text: text.replace("\x7f", "")
     )
 )
-def test_what_is_accepted_stays_accepted_as_it_is_sent(text: str) -> None:
+def test_url_normalisation_is_idempotent(text: str) -> None:
     try:
         first = check(f"https://example.com/{text}")
     except InvalidInputError:
@@ -336,11 +336,13 @@ def test_what_is_accepted_stays_accepted_as_it_is_sent(text: str) -> None:
         ("127.1", []),
     ],
 )
-def test_hosts_that_need_no_lookup_are_known(host: str, addresses: list[str]) -> None:
+def test_ip_literals_and_loopback_names_resolve_without_dns(
+    host: str, addresses: list[str]
+) -> None:
     assert list(resolve_ip_or_loopback_name(host, EndpointEgressRules())) == addresses
 
 
-def test_a_name_of_this_machine_has_the_addresses_that_are_allowed() -> None:
+def test_localhost_resolves_only_to_allowed_loopback_addresses() -> None:
     for network, address in (("127.0.0.0/8", "127.0.0.1"), ("::1/128", "::1")):
         rules = EndpointEgressRules(allow_http=True, allow_networks=(ip_network(network),))
         assert resolve_ip_or_loopback_name("localhost", rules) == (address,)
@@ -363,5 +365,5 @@ def test_masking_keeps_the_number_of_segments() -> None:
         ("", ""),
     ],
 )
-def test_a_url_from_outside_is_shown_without_what_may_be_secret(url: str, masked: str) -> None:
+def test_mask_url_hides_credentials_and_tokens_in_unvalidated_urls(url: str, masked: str) -> None:
     assert mask_url(url) == masked
