@@ -89,7 +89,9 @@ class _ApiBenchmark:
         params = {"event_type": f"bench.{part}"}
         self._wait_until(
             f"the records of {total} events",
-            lambda: self.conn.execute(_SQL.count_recorded, params).fetchone() == expected,
+            lambda: (
+                self.conn.execute(_SQL.count_published_and_delivered, params).fetchone() == expected
+            ),
         )
         pids = [
             pid
@@ -127,7 +129,7 @@ class _ApiBenchmark:
             self._wait_until(f"{count} webhooks", lambda: arrivals() >= count)
         else:
             outbox = "webhook_tenant_outbox" if plan.has_tenant else "webhook_outbox"
-            query = sql.SQL(_SQL.find_waiting).format(outbox=sql.Identifier(outbox))
+            query = sql.SQL(_SQL.find_event_in_outbox).format(outbox=sql.Identifier(outbox))
             self._wait_until("the fan-out", lambda: self.conn.execute(query).fetchone() is None)
         return count, ()
 

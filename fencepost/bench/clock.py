@@ -53,7 +53,7 @@ class MovedClock:
 def worker_on_moved_clock(db: BenchmarkDatabase) -> Iterator[MovedClock]:
     """Replace the database's clock for good, and run a worker for the duration of the block."""
     with db.connect("owner") as conn:
-        conn.execute(_SQL.replace_clock)
+        conn.execute(_SQL.install_movable_clock)
         with launched_worker(db, "moved_clock.py", _WORKER_SETTINGS) as (worker, pool):
             clock = MovedClock(conn, worker, pool)
             clock.step(0)

@@ -223,7 +223,10 @@ class RunningSubprocesses:
         params = {"event_type": event_type}
         self.wait_until(
             f"the records of {events} events",
-            lambda: conn.execute(_SQL.count_recorded, params).fetchone() == (events, events),
+            lambda: (
+                conn.execute(_SQL.count_published_and_delivered, params).fetchone()
+                == (events, events)
+            ),
         )
 
     def raise_if_any_exited(self) -> None:

@@ -178,7 +178,9 @@ class LifetimeRun:
         before_commit = self.app.run_timed_transactions("sql", moments=moments, reports_wal=True)
         pool = self.worker.pool
         self.to.wait_for_webhooks(first + events, pool, seconds=time.monotonic() - began)
-        pool.wait_until("the outcomes", lambda: not fetch_value(self.conn, _SQL.has_unfinished))
+        pool.wait_until(
+            "the outcomes", lambda: not fetch_value(self.conn, _SQL.has_unfinished_deliveries)
+        )
         self.worker.order("roll_up")
         stats = self.to.read_webhook_stats(since=first)
         return events / (stats["last_at"] - began), commit_latency(stats, before_commit)
@@ -187,7 +189,7 @@ class LifetimeRun:
         """Have retention begin to delete the events published so far. Return the time."""
         border = read_database_time(self.conn)
         due_at = border + timedelta(days=self.to.db.settings.retention_days)
-        self.conn.execute(_SQL.begin_pass, {"due_at": due_at, "since": self.began_at})
+        self.conn.execute(_SQL.schedule_retention_pass, {"due_at": due_at, "since": self.began_at})
         self.worker.order("expire", now=(due_at + behind).isoformat())
         return border
 
@@ -198,7 +200,9 @@ class LifetimeRun:
             lambda: self.worker.order("read_pass_seconds") is not None,
             timeout=120 + self.plan.deliveries / 20,
         )
-        if fetch_value(self.conn, _SQL.has_history, {"since": self.began_at, "until": border}):
+        if fetch_value(
+            self.conn, _SQL.has_expired_events_or_trails, {"since": self.began_at, "until": border}
+        ):
             raise SubprocessFailedError("retention left expired events or their trails")
         return float(self.worker.order("read_pass_seconds"))
 

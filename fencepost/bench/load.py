@@ -80,7 +80,9 @@ def add_deliveries_due_tomorrow(
     with db.connect("owner") as conn:
         for done in range(0, count, 50_000):
             batch = min(50_000, count - done)
-            conn.execute(_SQL.add_waiting, {"count": batch, "start": done, "due_in": due_in})
+            conn.execute(
+                _SQL.add_waiting_deliveries, {"count": batch, "start": done, "due_in": due_in}
+            )
             show(done + batch)
 
 

@@ -234,7 +234,7 @@ class _BenchmarkRun:
 
 def _read_postgres_info(conn: Connection[Any]) -> dict[str, Any]:
     with conn.cursor(row_factory=dict_row) as cur:
-        return cur.execute(_SQL.read_server).fetchone() or {}
+        return cur.execute(_SQL.read_postgres_info).fetchone() or {}
 
 
 class DeliveriesStalledError(FencepostError):
@@ -306,4 +306,6 @@ class DeliveryCompletionWaiter:
                 ticker.wait(_RESOURCE_SAMPLE_SECONDS)
 
     def _are_deliveries_finished(self) -> bool:
-        return self.conn.execute(_SQL.count_unfinished, {"ids": self.well}).fetchone() == (0,)
+        return self.conn.execute(
+            _SQL.count_unfinished_deliveries, {"ids": self.well}
+        ).fetchone() == (0,)

@@ -84,7 +84,7 @@ def _measure_dead(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
     """Publish for an hour to an endpoint that never returns, until every event is given up."""
     with _one_endpoint_down(db, plan) as outage:
         conn = outage.conn
-        server = results.postmaster_pid(next(conn.execute(_SQL.read_server))[0])
+        server = results.postmaster_pid(next(conn.execute(_SQL.read_postgres_info))[0])
 
         def cpu_seconds() -> float:
             return results.cpu_seconds_with_children(server) if server else 0.0
@@ -98,7 +98,7 @@ def _measure_dead(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
         cpu_before = cpu_seconds()
         wal_before = next(conn.execute(_SQL.read_wal_position))[0]
         outage.run(72 * _HOUR, per_second=plan.deliveries / _HOUR, limit=plan.deliveries)
-        while fetch_value(conn, _SQL.has_unfinished):
+        while fetch_value(conn, _SQL.has_unfinished_deliveries):
             outage.step(plan.step)
         cpu = cpu_seconds() - cpu_before
         wal = next(conn.execute(_SQL.read_wal_position))[0] - wal_before

@@ -102,7 +102,7 @@ class _LoadGenerator:
 
     def publish_sealed_events(self, batch: _BatchInsertSqlParams) -> None:
         """Publish a batch of encrypted events."""
-        fetch_all_with_raw_cursor(self.conn, _SQL.publish_batch, batch, tuple_row)
+        fetch_all_with_raw_cursor(self.conn, _SQL.publish_sealed_events, batch, tuple_row)
 
     def measure_drain_rate(self, programs: RunningSubprocesses) -> float:
         """Wait for the backlog, and return deliveries per second from first to last arrival."""

@@ -101,7 +101,7 @@ def _running_source_database(db: BenchmarkDatabase) -> Iterator[tuple[str, Conne
     with EmbeddedServer(db.folder / "source", configuration={"max_connections": "400"}) as server:
         preallocate_wal(server.superuser_url())
         with connect_without_role(server.url()) as conn:
-            conn.execute(_SQL.create_application)
+            conn.execute(_SQL.create_application_tables)
             conn.execute(outbox_table_ddl().encode())
         with connect_without_role(server.superuser_url()) as admin:
             yield server.url(), admin
@@ -143,7 +143,7 @@ def _max_latency_after_idle_ms(run: TransactionalPublishBenchmark) -> float:
 
 def _idle_relay_writes_and_sessions(source: Connection[Any]) -> tuple[int, list[str]]:
     """Return the number of write transactions while idle, and the relay's session states."""
-    before = fetch_value(source, _SQL.read_next_transaction) or 0
+    before = fetch_value(source, _SQL.read_next_transaction_id) or 0
     threading.Event().wait(_RELAY_GOES_IDLE_AFTER_SECONDS)
-    writes = (fetch_value(source, _SQL.read_next_transaction) or 0) - before
+    writes = (fetch_value(source, _SQL.read_next_transaction_id) or 0) - before
     return writes, fetch_value(source, _SQL.list_relay_sessions) or []

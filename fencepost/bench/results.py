@@ -514,7 +514,7 @@ def read_timeline_for_spot_check(
 ) -> Sequence[str]:
     """Return the timeline of a random successful delivery, as a sanity check on the run."""
     offset = rng.randrange(max(1, plan.count_healthy_deliveries(plan.deliveries)))
-    row = conn.execute(_SQL.pick_one, {"place": offset}).fetchone()
+    row = conn.execute(_SQL.pick_delivery_for_spot_check, {"place": offset}).fetchone()
     if row is None:
         return ()
     timeline = build_timeline(
@@ -545,12 +545,16 @@ class LatencyPercentiles:
 
 def drain_deliveries_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return deliveries per second between 10% and 90% done, or None if there were too few."""
-    return _first_value_or_none(conn.execute(_SQL.measure_drain, {"since": since}).fetchone())
+    return _first_value_or_none(
+        conn.execute(_SQL.drain_deliveries_per_second, {"since": since}).fetchone()
+    )
 
 
 def end_to_end_events_per_second(conn: Connection[Any], since: object) -> float | None:
     """Return events per second from the first publish to the last outcome."""
-    return _first_value_or_none(conn.execute(_SQL.measure_arrival, {"since": since}).fetchone())
+    return _first_value_or_none(
+        conn.execute(_SQL.end_to_end_events_per_second, {"since": since}).fetchone()
+    )
 
 
 def queue_and_ingest_latency(
@@ -559,7 +563,7 @@ def queue_and_ingest_latency(
     """Return the queue wait and ingest time of new deliveries, or None if there are none."""
     with conn.cursor(row_factory=dict_row) as cur:
         params = {"since": since, "until": "infinity", "ids": list(subscriptions)}
-        row = cur.execute(_SQL.measure_waits, params).fetchone()
+        row = cur.execute(_SQL.queue_and_ingest_latency, params).fetchone()
     if row is None or row["wait_p50"] is None:
         return None
     wait, ingest = (

@@ -45,9 +45,11 @@ def measure_backlog(
         now = time.monotonic()
         is_due = not published_at or now >= published_at[-1] + _QUIET_EVENT_INTERVAL_SECONDS
         if is_beside_quiet and is_due:
-            source.execute(_SQL.insert_quiet_row, {"body": plan.event_payload(len(published_at))})
+            source.execute(
+                _SQL.insert_quiet_tenant_event, {"body": plan.event_payload(len(published_at))}
+            )
             published_at.append(now)
-        return not fetch_value(source, _SQL.has_row, {"id": id_})
+        return not fetch_value(source, _SQL.is_row_in_source_outbox, {"id": id_})
 
     with (
         recording_receiver(is_down=False) as receiver,
@@ -58,7 +60,7 @@ def measure_backlog(
         subscribe_tenants(db, {"quiet": receiver.url}, event_types=["quiet.*"])
         db.run_fencepost_cli("source", "pause", "bench")
         _fill(open_conn, 1)
-        first = (fetch_value(open_conn, _SQL.read_last_row) or 0) + 1
+        first = (fetch_value(open_conn, _SQL.read_last_inserted_id) or 0) + 1
         _fill(source, rows)
         db.run_fencepost_cli("source", "resume", "bench")
         for quarter in range(_QUARTERS + 1):
@@ -85,7 +87,7 @@ def count_kept_rows_read(
 ) -> int:
     """Return how many rows a restarted worker reads of an idle source. No worker may run yet."""
     db.run_fencepost_cli("source", "edit", "bench", "--keep-seconds=86400")
-    source.execute(_SQL.empty_source)
+    source.execute(_SQL.truncate_source_outbox)
     with connect_without_role(url) as writer:  # a session reports its statistics when it ends
         _fill(writer, plan.deliveries, is_kept=True)
     source.execute(_SQL.vacuum_source)
@@ -97,7 +99,7 @@ def count_kept_rows_read(
             "the relay to disconnect", lambda: not fetch_value(source, _SQL.list_relay_sessions)
         )
         totals.append(int(fetch_value(source, _SQL.count_source_rows_read) or 0))
-    source.execute(_SQL.empty_source)
+    source.execute(_SQL.truncate_source_outbox)
     return totals[1] - totals[0]
 
 
@@ -134,4 +136,6 @@ def measure_many_sources(
 
 def _fill(source: Connection[Any], rows: int, *, is_kept: bool = False) -> None:
     payloads = generate_payloads(SMALL_PAYLOAD_BYTES)
-    source.execute(_SQL.fill_source, {"rows": rows, "payloads": payloads, "is_kept": is_kept})
+    source.execute(
+        _SQL.fill_source_outbox, {"rows": rows, "payloads": payloads, "is_kept": is_kept}
+    )

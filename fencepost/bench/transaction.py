@@ -86,20 +86,20 @@ def measure_transactional_publish(
                 call_results |= {
                     f"transaction-{way}": run.measure_at_full_speed(way) for way in _PUBLISH_METHODS
                 }
-            conn.execute(_SQL.clear_sleep_mark)
+            conn.execute(_SQL.clear_worker_asleep_flag)
             return call_results, measure_publish_methods(app, plan.seconds, _PUBLISH_METHODS)
 
 
 def prepare_database(conn: Connection[Any], plan: BenchmarkPlan, tenants: Sequence[str]) -> None:
     """Create the application's tables, and the old events of ``--aged``."""
-    conn.execute(_SQL.create_application)
-    conn.execute(_SQL.grant_application)
+    conn.execute(_SQL.create_application_tables)
+    conn.execute(_SQL.grant_application_tables)
     newest = max(0, plan.aged - _EVENTS_IN_HALF_A_BUCKET)
     for first, end in pairwise([*range(0, newest, _PREFILL_EVENTS_PER_BATCH), newest, plan.aged]):
         if first < end:
             batch = {"first": first, "last": end - 1, "tenants": tenants, "keys": plan.keys}
             conn.execute(_SQL.add_old_events, batch)
-            conn.execute(_SQL.close_full_bucket)
+            conn.execute(_SQL.arrange_ref_buckets)
     if plan.aged:
         run_on_tables(conn, _SQL.vacuum_old_events)
 

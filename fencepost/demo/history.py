@@ -74,7 +74,7 @@ def insert_generated_history(conn: Connection[Any], installation: HistoryInputs)
     ``conn`` needs the owner role and no open transaction. The rows are generated before the
     transaction starts, since on a busy machine that would exceed the idle-in-transaction timeout.
     """
-    now, since = next(conn.execute(_SQL.read_gap, {"length": HISTORY_DURATION}))
+    now, since = next(conn.execute(_SQL.read_period_to_generate, {"length": HISTORY_DURATION}))
     history = _HistoryRowBuilder(installation, now)
     random = Random(now.timestamp())  # noqa: S311 - no secret
     for at, tenant in _generate_past_events(since, now, random):
@@ -84,15 +84,15 @@ def insert_generated_history(conn: Connection[Any], installation: HistoryInputs)
         "subs": [id_ for one, id_ in installation.subscriptions.items() if not one.expressions],
     }
     with conn.transaction():
-        conn.execute(_SQL.begin_history)
+        conn.execute(_SQL.allow_inserting_finished_deliveries)
         for table, rows in history.rows.items():
             for batch in _split_into_batches(rows):
-                with conn.cursor() as cur, cur.copy(getattr(_SQL, table)) as copy:
+                with conn.cursor() as cur, cur.copy(getattr(_SQL, f"copy_{table}")) as copy:
                     for row in batch:
                         copy.write_row(row)
         for batch in _split_into_batches(history.rows["events"]):
             index_refs_for_search(conn, installation.keyring, [row[0] for row in batch])
-        conn.execute(_SQL.end_history, params)
+        conn.execute(_SQL.backdate_to_history_start, params)
 
 
 def _split_into_batches(rows: list[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:

@@ -36,7 +36,7 @@ def run_outage_scenario(
     name = f"{RETURNING_ENDPOINT.tenant}/{RETURNING_ENDPOINT.name}"
     params = {"tenant": RETURNING_ENDPOINT.tenant}
     receivers.has_returned = False
-    while not (incidents := fetch_column(conn(), _SQL.find_down_incident, params)):
+    while not (incidents := fetch_column(conn(), _SQL.find_down_endpoint_incident, params)):
         publish()
         yield from _wait(EVENT_INTERVAL.total_seconds())
     tell(

@@ -23,7 +23,7 @@ class Inbox:
         endpoint: Distinguishes endpoints that share a database and must each process an event.
     """
 
-    ddl: ClassVar[LiteralString] = _SQL.ddl
+    ddl: ClassVar[LiteralString] = _SQL.create_inbox_table
     """SQL that creates ``webhook_inbox`` if it is missing. Run it in one of your migrations."""
 
     def __init__(self, connection: connections.AnyConnection, *, endpoint: str = "") -> None:

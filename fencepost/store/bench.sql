@@ -1,6 +1,6 @@
 -- Statements that a benchmark runs on its own database, as the owner of the tables.
 
--- name: add_waiting
+-- name: add_waiting_deliveries
 -- Insert waiting deliveries whose due times are spread randomly over an hour, as those of retries are.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -23,20 +23,20 @@ INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fenci
 SELECT m.id, r.seq, r.state, 'bench', 0, t.now
   FROM made m CROSS JOIN t CROSS JOIN (VALUES (1, 'RECEIVED'), (2, 'ENCRYPTED')) AS r(seq, state);
 
--- name: count_unfinished
+-- name: count_unfinished_deliveries
 SELECT count(*)
   FROM webhook_deliveries d
  WHERE d.subscription_id = ANY (%(ids)s) AND d.current_state IN ('ENCRYPTED', 'RETRIED', 'LEASED', 'ATTEMPTED')
    AND (d.next_attempt_at IS NULL OR d.next_attempt_at < fencepost_now() + interval '1 hour');
 
--- name: read_server
+-- name: read_postgres_info
 SELECT pg_backend_pid() AS pid, current_setting('server_version') AS version, current_setting('fsync') AS fsync,
        current_setting('synchronous_commit') AS synchronous_commit, fencepost_now() AS now;
 
 -- name: count_running_workers
 SELECT count(*) FROM webhook_workers WHERE state = 'running';
 
--- name: measure_drain
+-- name: drain_deliveries_per_second
 -- Measure steady-state throughput, leaving out the first and the last tenth of the deliveries.
 WITH
 done AS MATERIALIZED (
@@ -48,7 +48,7 @@ SELECT (count(*) / nullif(extract(epoch FROM s.p[2] - s.p[1]), 0))::double preci
   JOIN done d ON d.created_at > s.p[1] AND d.created_at <= s.p[2]
  GROUP BY s.p;
 
--- name: measure_arrival
+-- name: end_to_end_events_per_second
 -- Throughput from the first event to the last delivery, including ingest.
 SELECT (count(*) FILTER (WHERE a.state = 'DELIVERED')
         / nullif(extract(epoch FROM max(a.created_at) FILTER (WHERE a.state = 'DELIVERED')
@@ -57,7 +57,7 @@ SELECT (count(*) FILTER (WHERE a.state = 'DELIVERED')
   FROM webhook_delivery_attempts a
  WHERE a.created_at >= %(since)s;
 
--- name: measure_waits
+-- name: queue_and_ingest_latency
 -- Wait is the time from ENCRYPTED to LEASED, and ingest the time from RECEIVED to ENCRYPTED.
 SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ingest_p50, w.i[2] AS ingest_p95,
        w.i[3] AS ingest_p99
@@ -69,32 +69,35 @@ SELECT w.p[1] AS wait_p50, w.p[2] AS wait_p95, w.p[3] AS wait_p99, w.i[1] AS ing
                   JOIN webhook_delivery_attempts received ON received.delivery_id = d.id AND received.seq = 1
                   JOIN webhook_delivery_attempts sealed ON sealed.delivery_id = d.id AND sealed.seq = 2
                   JOIN webhook_delivery_attempts leased ON leased.delivery_id = d.id AND leased.seq = 3
-                 WHERE d.created_at >= %(since)s AND d.created_at < %(until)s AND d.subscription_id = ANY (%(ids)s)) s) w;
+                 WHERE d.created_at >= %(since)s AND d.created_at < %(until)s
+                   AND d.subscription_id = ANY (%(ids)s)) s) w;
 
--- name: pick_one
+-- name: pick_delivery_for_spot_check
 SELECT id FROM webhook_deliveries WHERE current_state = 'DELIVERED' ORDER BY id OFFSET %(place)s LIMIT 1;
 
--- name: find_waiting
+-- name: find_event_in_outbox
 SELECT id FROM {outbox} LIMIT 1;
 
--- name: count_recorded
+-- name: count_published_and_delivered
 -- The lower bound on the id skips the old events that add_old_events inserted.
 SELECT (SELECT count(*) FROM webhook_events
          WHERE id > fencepost_uuid7_floor(now() - interval '12 hours') AND event_type = %(event_type)s),
        (SELECT count(*) FROM webhook_deliveries WHERE event_type = %(event_type)s AND current_state = 'DELIVERED');
 
--- name: create_application
-CREATE TABLE invoices (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer text, number bigint, amount integer);
+-- name: create_application_tables
+CREATE TABLE invoices (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+                       customer text, number bigint, amount integer);
 CREATE TABLE outbox (
-    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_type text, payload jsonb, key text UNIQUE, tenant text, refs jsonb,
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, event_type text,
+    payload jsonb, key text UNIQUE, tenant text, refs jsonb,
     created_at timestamptz DEFAULT now());
 
--- name: grant_application
+-- name: grant_application_tables
 GRANT INSERT ON invoices, outbox TO fencepost_producer;
 
 -- name: add_old_events
--- Insert events dated yesterday, each with an idempotency key and a reference. Payloads and deliveries are left out, because
--- their indexes are only ever appended to.
+-- Insert events dated yesterday, each with an idempotency key and a reference.
+-- Payloads and deliveries are left out, because their indexes are only ever appended to.
 WITH
 old AS MATERIALIZED (
     SELECT fencepost_uuid7(m.at) AS id, m.at,
@@ -104,19 +107,21 @@ old AS MATERIALIZED (
      CROSS JOIN LATERAL (SELECT date_trunc('hour', now()) - interval '1 day' + n * interval '1 millisecond' AS at) m
 ),
 events AS (
-    INSERT INTO webhook_events (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant, created_at)
+    INSERT INTO webhook_events
+           (id, event_type, content_type, payload_bytes, idempotency_key, node, sealed_by, tenant, created_at)
     SELECT id, 'bench.old', 'application/json', 0, key, 'bench', 'producer', tenant, at FROM old
 ),
 keys AS (
-    -- Store the idempotency keys without a MAC of the event, like newly published keys. With longer rows, every index page would
-    -- be left with room for one new key, which would skew the benchmark.
+    -- Store the idempotency keys without a MAC of the event, like newly published keys.
+    -- With longer rows, every index page would be left with room for one new key, which would skew the benchmark.
     INSERT INTO webhook_tenant_idempotency_keys (key, tenant, event_id) SELECT key, tenant, id FROM old
 ),
 refs AS (INSERT INTO webhook_references (event_id, sealed) SELECT id, sha512(key::bytea) FROM old)
-INSERT INTO webhook_reference_hashes (hash, event_id, tenant) SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
+INSERT INTO webhook_reference_hashes (hash, event_id, tenant)
+SELECT gen_random_uuid(), id, tenant FROM old, generate_series(1, 2);
 
--- name: close_full_bucket
--- A worker would have done this meanwhile. 0.5.0 has no buckets.
+-- name: arrange_ref_buckets
+-- Close the full bucket of reference hashes, as a worker would have done. 0.5.0 has no buckets.
 DO $$ BEGIN
     IF to_regproc('webhook_arrange_buckets') IS NOT NULL THEN
         PERFORM webhook_arrange_buckets();
@@ -126,37 +131,39 @@ END $$;
 -- name: vacuum_old_events
 VACUUM (ANALYZE) {tables};
 
--- name: clear_sleep_mark
--- Clear the flag that says a worker is asleep. Otherwise producers would keep notifying a stopped worker for half a minute.
+-- name: clear_worker_asleep_flag
+-- Clear the flag that says a worker is asleep.
+-- Otherwise producers would keep notifying a stopped worker for half a minute.
 SELECT setval('webhook_asleep_until', 0);
 
 -- name: read_wal_position
 SELECT pg_current_wal_insert_lsn() - '0/0';
 
--- name: publish_batch
+-- name: publish_sealed_events
 SELECT count(*) FROM webhook_publish_sealed_many_for(
-    %(ids)s, array_fill(%(event_type)s::text, ARRAY[%(count)s::int]), array_fill('application/json'::text, ARRAY[%(count)s::int]),
+    %(ids)s, array_fill(%(event_type)s::text, ARRAY[%(count)s::int]),
+    array_fill('application/json'::text, ARRAY[%(count)s::int]),
     '{}', %(sizes)s::integer[], %(key_ids)s, %(sealed)s, '{}', 'bench', %(tenants)s, '{}', '{}');
 
 -- name: vacuum_source
 VACUUM fencepost_outbox, invoices;
 
--- name: read_next_transaction
+-- name: read_next_transaction_id
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
 
 -- name: list_relay_sessions
 SELECT array_agg(state) FROM pg_stat_activity WHERE starts_with(application_name, 'fencepost relay');
 
--- name: fill_source
+-- name: fill_source_outbox
 INSERT INTO fencepost_outbox (event_type, tenant, relayed_at, payload)
 SELECT 'unsubscribed.backlog', 'busy', CASE WHEN %(is_kept)s THEN now() END,
        (%(payloads)s::text[])[1 + n %% cardinality(%(payloads)s::text[])]::json
   FROM generate_series(1, %(rows)s::integer) n;
 
--- name: insert_quiet_row
+-- name: insert_quiet_tenant_event
 INSERT INTO fencepost_outbox (event_type, tenant, binary_payload) VALUES ('quiet.event', 'quiet', %(body)s);
 
--- name: empty_source
+-- name: truncate_source_outbox
 TRUNCATE fencepost_outbox;
 
 -- name: count_source_rows_read
@@ -165,7 +172,8 @@ SELECT t.seq_tup_read + i.idx_tup_read
  WHERE relid = 'fencepost_outbox'::regclass;
 
 -- name: count_worker_sessions
-SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'fencepost worker');
+SELECT count(*) FROM pg_stat_activity
+ WHERE datname = current_database() AND starts_with(application_name, 'fencepost worker');
 
 -- name: are_sources_read
 SELECT bool_and(read_at IS NOT NULL) FROM webhook_sources;
@@ -177,16 +185,16 @@ SELECT bool_and((s.caught_up_at > m.relayed_at) IS TRUE) AND NOT EXISTS (SELECT 
 -- name: remove_sources
 DELETE FROM webhook_sources;
 
--- name: read_last_row
+-- name: read_last_inserted_id
 SELECT lastval();
 
--- name: has_row
+-- name: is_row_in_source_outbox
 SELECT true FROM fencepost_outbox WHERE id = %(id)s;
 
 -- name: has_waiting_events
 SELECT EXISTS (SELECT FROM webhook_outboxes);
 
--- name: replace_clock
+-- name: install_movable_clock
 -- The offset is in a sequence, because replacing the function at each step would discard every cached plan.
 CREATE SEQUENCE bench_seconds_ahead MINVALUE 0;
 SELECT setval('bench_seconds_ahead', 0);
@@ -205,7 +213,7 @@ SELECT setval('bench_seconds_ahead', %(seconds)s), set_config('synchronous_commi
 SELECT count(webhook_publish('bench.outage'::text, payload, tenant => %(tenant)s::text))
   FROM unnest(%(payloads)s::bytea[]) AS payload;
 
--- name: has_unfinished
+-- name: has_unfinished_deliveries
 SELECT EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
     OR EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NOT NULL);
 
@@ -218,10 +226,10 @@ END $$;
 GRANT EXECUTE ON FUNCTION bench_clock TO PUBLIC;
 CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE PARALLEL SAFE RETURN bench_clock();
 
--- name: begin_pass
+-- name: schedule_retention_pass
 UPDATE webhook_retention SET due_at = %(due_at)s, trail_due_at = %(due_at)s, last_id = fencepost_uuid7_floor(%(since)s);
 
--- name: has_history
+-- name: has_expired_events_or_trails
 SELECT (SELECT id FROM webhook_events WHERE id > fencepost_uuid7_floor(%(since)s) ORDER BY id LIMIT 1) < border
     OR (SELECT delivery_id FROM webhook_delivery_attempts ORDER BY delivery_id LIMIT 1) < border
   FROM fencepost_uuid7_floor(%(until)s) AS border;
@@ -247,7 +255,7 @@ SELECT relname, pg_total_relation_size(oid)
 SELECT relname FROM pg_class WHERE relkind = 'r' AND starts_with(relname, 'webhook_') AND pg_relation_size(oid) > 0;
 
 -- name: vacuum_tables
--- As autovacuum does in a large table: in one process, and with no empty end to cut off.
+-- Vacuum as autovacuum does in a large table: in one process, and without truncating empty pages.
 VACUUM (PARALLEL 0, TRUNCATE false) {tables};
 
 -- name: analyze_tables

@@ -1,6 +1,6 @@
 -- Deduplication in the receiver's own database, in the transaction that handles the webhook.
 
--- name: ddl
+-- name: create_inbox_table
 DO $$ BEGIN   -- one statement, for drivers that prepare everything
 CREATE TABLE IF NOT EXISTS webhook_inbox (
     endpoint   text        NOT NULL,
@@ -16,7 +16,8 @@ END $$;
 
 -- name: record_request
 INSERT INTO webhook_inbox AS inbox (endpoint, webhook_id)
-VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)   -- as bytes: the client encoding may lack a character
+-- The endpoint is passed as bytes, because the client encoding may lack a character.
+VALUES (convert_from(%(endpoint)s::bytea, 'UTF8'), %(webhook_id)s)
     -- Waits for a concurrent transaction that inserted the same id, and inserts if that one rolls back.
     ON CONFLICT (endpoint, webhook_id) DO UPDATE
    SET requests = inbox.requests + 1, last_at = clock_timestamp()

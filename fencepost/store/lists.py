@@ -36,10 +36,14 @@ _SqlQuery: TypeAlias = LiteralString | bytes | sql.SQL | sql.Composed
 _SqlParams: TypeAlias = Mapping[str, Any] | None
 _ConditionWithParams: TypeAlias = tuple[sql.Composable, dict[str, Any]]
 _ID_PREFIX_PATTERN = re.compile(r"[0-9a-f]{8,32}")
-_RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.type_as_sent).format(
+_RAW_OR_RENAMED_TYPE_CONDITION = sql.SQL(_SQL.raw_or_renamed_type_condition).format(
     renamed=FENCEPOST_EVENT_PREFIX_PATTERN.pattern, name=WHITE_LABEL_EVENT_PREFIX
 )
-_STATE_PREDICATES = ((WAITING, _SQL.waiting), (HELD, _SQL.held), ({State.DLQ}, _SQL.dead))
+_STATE_PREDICATES = (
+    (WAITING, _SQL.is_waiting),
+    (HELD, _SQL.is_leased),
+    ({State.DLQ}, _SQL.is_dead_letter),
+)
 """The indexed condition that is equivalent to each group of states.
 
 The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equivalence.
@@ -47,14 +51,14 @@ The constraints ``unfinished_has_due`` and ``dead_says_why`` guarantee the equiv
 MAX_SUCCESS_STATUS = 299
 """The highest 2xx status. Higher ones are failures, which have a partial index."""
 _IS_DEFERRED = load_named_statements("sending/deferrals.sql").is_deferred
-IS_STILL_DEFERRED_SQL = _SQL.phase_deferred.format(is_deferred=_IS_DEFERRED)
+IS_STILL_DEFERRED_SQL = _SQL.is_still_deferred.format(is_deferred=_IS_DEFERRED)
 _DELIVERY_PHASE_PREDICATES = {
-    Phase.WAITING: _SQL.phase_waiting,
-    Phase.SLEEPING: _SQL.phase_sleeping.format(is_deferred=_IS_DEFERRED),
+    Phase.WAITING: _SQL.is_due,
+    Phase.SLEEPING: _SQL.is_due_later.format(is_deferred=_IS_DEFERRED),
     Phase.DOWN: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'endpoint'",
     Phase.ON_HOLD: f"{IS_STILL_DEFERRED_SQL} AND d.deferred_for = 'hold'",
-    Phase.INFLIGHT: _SQL.held,
-    Phase.PARKED: _SQL.dead,
+    Phase.INFLIGHT: _SQL.is_leased,
+    Phase.PARKED: _SQL.is_dead_letter,
 }
 
 
@@ -92,7 +96,7 @@ def resolve_relative_times(conn: Connection[Any], scope: DeliveryFilter) -> Deli
 
 def read_database_time(conn: Connection[Any]) -> datetime:
     """Return the database's current time."""
-    return cast("datetime", fetch_value(conn, _SQL.read_clock))
+    return cast("datetime", fetch_value(conn, _SQL.read_database_time))
 
 
 def is_bound_to_tenant(conn: Connection[Any]) -> bool:
@@ -121,7 +125,7 @@ def filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
         *_status_and_error_conditions(scope),
         *_search_and_history_conditions(scope),
     ]
-    conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.everything)]
+    conditions = [condition for condition, _ in parts] or [sql.SQL(_SQL.no_condition)]
     params = {name: value for _, part_params in parts for name, value in part_params.items()}
     return sql.SQL("\n AND ").join(conditions), params
 
@@ -133,21 +137,23 @@ def one_index_covers_states(states: Collection[State]) -> bool:
 
 def _id_and_state_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.id:
-        yield sql.SQL(_SQL.id), {"f_id": list(scope.id)}
+        yield sql.SQL(_SQL.ids_condition), {"f_id": list(scope.id)}
     if len(scope.tenant) == 1:
-        yield sql.SQL(_SQL.tenant_one), {"f_tenant": scope.tenant[0]}
+        yield sql.SQL(_SQL.tenant_condition), {"f_tenant": scope.tenant[0]}
     elif scope.tenant:
-        yield sql.SQL(_SQL.tenant_many), {"f_tenant": list(scope.tenant)}
+        yield sql.SQL(_SQL.tenants_condition), {"f_tenant": list(scope.tenant)}
     if len(scope.sub) == 1:
-        yield sql.SQL(_SQL.sub_one), {"f_sub": scope.sub[0]}
+        yield sql.SQL(_SQL.subscription_condition), {"f_sub": scope.sub[0]}
     elif scope.sub:
-        yield sql.SQL(_SQL.sub_many), {"f_sub": list(scope.sub)}
+        yield sql.SQL(_SQL.subscriptions_condition), {"f_sub": list(scope.sub)}
     if scope.state:
         yield from _state_conditions(scope.state)
     if scope.phase is not None:
         yield sql.SQL(_DELIVERY_PHASE_PREDICATES[scope.phase]), {}
     if scope.type:
-        condition = _RAW_OR_RENAMED_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.type)
+        condition = (
+            _RAW_OR_RENAMED_TYPE_CONDITION if scope.as_sent else sql.SQL(_SQL.event_type_condition)
+        )
         yield condition, {"f_type": [glob_to_sql_like(glob) for glob in scope.type]}
 
 
@@ -158,13 +164,13 @@ def _state_conditions(states: Sequence[State]) -> Iterator[_ConditionWithParams]
             yield sql.SQL(clause), {}
     if set(states) not in (group for group, _ in _STATE_PREDICATES):
         state_literals = sql.SQL(", ").join(sql.Literal(str(state)) for state in states)
-        yield sql.SQL(_SQL.state).format(states=state_literals), {}
+        yield sql.SQL(_SQL.states_condition).format(states=state_literals), {}
 
 
 def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     can_use_dlq_index = scope.is_sorted_by_dlq_time and len(scope.sub) == 1
     if can_use_dlq_index and len(scope.code) == 1 and scope.code[0].low == scope.code[0].high:
-        yield sql.SQL(_SQL.code_one), {"f_code": scope.code[0].low}
+        yield sql.SQL(_SQL.dlq_status_condition), {"f_code": scope.code[0].low}
     elif scope.code:
         any_status = sql.SQL(" OR ").join(map(_http_status_condition, scope.code))
         yield sql.SQL("({})").format(any_status), {}
@@ -172,46 +178,54 @@ def _status_and_error_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWi
         # DELIVERED must find those deliveries, so it cannot use the index of failed ones.
         is_failure = all(code.low > MAX_SUCCESS_STATUS for code in scope.code)
         if is_failure and State.DELIVERED not in scope.state:
-            yield sql.SQL(_SQL.failed), {}
+            yield sql.SQL(_SQL.has_error), {}
     if can_use_dlq_index and len(scope.stored_error_classes) == 1:
-        yield sql.SQL(_SQL.err_one), {"f_err": str(scope.stored_error_classes[0])}
+        yield sql.SQL(_SQL.dlq_error_condition), {"f_err": str(scope.stored_error_classes[0])}
     elif scope.err:
-        yield sql.SQL(_SQL.err), {"f_err": [str(item) for item in scope.stored_error_classes]}
+        yield (
+            sql.SQL(_SQL.errors_condition),
+            {"f_err": [str(item) for item in scope.stored_error_classes]},
+        )
     if scope.must_5xx_have_status is not None:
-        yield sql.SQL(_SQL.err_5xx), {"f_answered": scope.must_5xx_have_status}
+        yield (
+            sql.SQL(_SQL.http_5xx_or_token_error_condition),
+            {"f_answered": scope.must_5xx_have_status},
+        )
     yield from _attempt_and_duration_conditions(scope)
 
 
 def _attempt_and_duration_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.min_attempts is not None:
-        yield sql.SQL(_SQL.min_attempts), {"f_min_attempts": scope.min_attempts}
+        yield sql.SQL(_SQL.min_attempts_condition), {"f_min_attempts": scope.min_attempts}
     if scope.max_attempts is not None:
-        yield sql.SQL(_SQL.max_attempts), {"f_max_attempts": scope.max_attempts}
+        yield sql.SQL(_SQL.max_attempts_condition), {"f_max_attempts": scope.max_attempts}
     if scope.min_ms is not None and scope.counted not in DURATION_STATISTIC_NAMES:
-        yield sql.SQL(_SQL.min_ms), {"f_min_ms": scope.min_ms}
+        yield sql.SQL(_SQL.min_duration_condition), {"f_min_ms": scope.min_ms}
 
 
 def _http_status_condition(code: StatusCodeRange) -> sql.Composable:
     if code == NO_RESPONSE_STATUS_RANGE:
-        return sql.SQL(_SQL.no_code)
-    return sql.SQL(_SQL.code).format(low=sql.Literal(code.low), high=sql.Literal(code.high))
+        return sql.SQL(_SQL.has_no_status)
+    return sql.SQL(_SQL.status_range_condition).format(
+        low=sql.Literal(code.low), high=sql.Literal(code.high)
+    )
 
 
 def _search_and_history_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithParams]:
     if scope.q is not None or scope.ref_hash:
         yield _search_text_condition(scope)
     if scope.replay is not None:
-        yield sql.SQL(_SQL.replay), {"f_replay": scope.replay}
+        yield sql.SQL(_SQL.replay_condition), {"f_replay": scope.replay}
     if scope.incident or scope.account:
         params = account_conditions.incident_params(scope.incident, scope.incident_span)
         yield _account_condition(scope), params
     if scope.worker is not None:
-        yield sql.SQL(_SQL.worker), {"f_worker": scope.worker}
+        yield sql.SQL(_SQL.worker_condition), {"f_worker": scope.worker}
     if scope.fenced is not None:
-        condition = _SQL.fenced if scope.fenced else _SQL.not_fenced
+        condition = _SQL.has_fenced_write if scope.fenced else _SQL.has_no_fenced_write
         yield sql.SQL(condition), {}
     if scope.discarded is not None:
-        condition = _SQL.discarded if scope.discarded else _SQL.not_discarded
+        condition = _SQL.is_discarded if scope.discarded else _SQL.is_not_discarded
         yield sql.SQL(condition), {}
 
 
@@ -234,10 +248,18 @@ def _time_range_conditions(scope: DeliveryFilter) -> Iterator[_ConditionWithPara
         yield from _counted_in_rollup_conditions(scope, scope.counted)
         return
     if scope.since is not None:
-        condition = _SQL.entered_since if scope.is_sorted_by_dlq_time else _SQL.since
+        condition = (
+            _SQL.dlq_since_condition
+            if scope.is_sorted_by_dlq_time
+            else _SQL.created_since_condition
+        )
         yield sql.SQL(condition), {"f_since": scope.since}
     if scope.until is not None:
-        condition = _SQL.entered_until if scope.is_sorted_by_dlq_time else _SQL.until
+        condition = (
+            _SQL.dlq_until_condition
+            if scope.is_sorted_by_dlq_time
+            else _SQL.created_until_condition
+        )
         yield sql.SQL(condition), {"f_until": scope.until}
 
 
@@ -249,26 +271,31 @@ def _counted_in_rollup_conditions(
     If the statistic is a duration, ``min_ms`` is its lower bound.
     """
     if scope.until is not None:
-        yield sql.SQL(_SQL.until), {}
+        yield sql.SQL(_SQL.created_until_condition), {}
     if statistic in {"failed", "dead", "replayed"}:
-        yield sql.SQL(_SQL.is_eventful), {}
+        yield sql.SQL(_SQL.is_not_first_attempt_success), {}
     params = {"f_since": scope.since, "f_until": scope.until, "f_min_ms": scope.min_ms or 0}
-    yield sql.SQL(_SQL.counted).format(figure=_counted_in_statistic_sql(statistic)), params
+    yield (
+        sql.SQL(_SQL.is_counted_in_statistic).format(
+            statistic_condition=_counted_in_statistic_sql(statistic)
+        ),
+        params,
+    )
 
 
 def _counted_in_statistic_sql(statistic: str) -> sql.Composable:
     if statistic in COUNT_STATISTIC_NAMES or statistic == "total":
-        return sql.SQL(getattr(_SQL, f"counted_{statistic}")).format(
+        return sql.SQL(getattr(_SQL, f"is_counted_as_{statistic}")).format(
             a_is_brought_forward=is_brought_forward_sql("a"),
             e_is_brought_forward=is_brought_forward_sql("e"),
         )
     is_held = statistic == SegmentKind.HELD
     kind = SegmentKind.WAITING if is_held else SegmentKind(statistic)
     rules = [rule for rule in SEGMENT_KIND_RULES if rule.kind is kind]
-    due = sql.SQL(_SQL.due)
-    return sql.SQL(_SQL.counted_segment).format(
+    due = sql.SQL(_SQL.retry_due_at)
+    return sql.SQL(_SQL.is_counted_in_segment_duration).format(
         states=[str(rule.state) for rule in rules],
-        duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")).format(due=due),
+        duration=sql.SQL(getattr(_SQL, f"duration_{rules[0].part}")).format(retry_due_at=due),
         held_reasons=[str(reason) for reason in HELD_REASONS],
         is_held=is_held if kind is SegmentKind.WAITING else None,
     )
@@ -284,8 +311,8 @@ def id_range_of_prefix(text: str) -> tuple[UUID, UUID] | None:
 
 def _search_text_condition(scope: DeliveryFilter) -> _ConditionWithParams:
     text = scope.q or ""
-    of_tenants = _SQL.q_of_tenants if scope.tenant else _SQL.everything
-    by_key = sql.SQL(_SQL.q_key).format(of_tenants=sql.SQL(of_tenants))
+    of_tenants = _SQL.search_tenants_condition if scope.tenant else _SQL.no_condition
+    by_key = sql.SQL(_SQL.search_by_key_condition).format(tenants_condition=sql.SQL(of_tenants))
     params: dict[str, Any] = {
         # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
         # encoding might reject other characters.
@@ -295,7 +322,7 @@ def _search_text_condition(scope: DeliveryFilter) -> _ConditionWithParams:
     }
     if ids := id_range_of_prefix(text):
         params |= {"f_q_low": ids[0], "f_q_high": ids[1]}
-        return sql.SQL(_SQL.q_id).format(by_key=by_key), params
+        return sql.SQL(_SQL.search_by_id_or_key_condition).format(by_key=by_key), params
     return by_key, params
 
 
@@ -367,27 +394,27 @@ def fetch_page(
 def last_row_to_scan_condition(*, is_by_entry: bool, ascending: bool) -> sql.SQL:
     """Return the condition that ends a scan at the parameters ``reach_at`` and ``reach_id``."""
     if is_by_entry:
-        condition = _SQL.entered_up_to if ascending else _SQL.entered_down_to
+        condition = _SQL.dlq_scan_upper_bound if ascending else _SQL.dlq_scan_lower_bound
     else:
-        condition = _SQL.up_to if ascending else _SQL.down_to
+        condition = _SQL.scan_upper_bound if ascending else _SQL.scan_lower_bound
     return sql.SQL(condition)
 
 
 def first_page_keyset_and_order(*, is_by_entry: bool) -> tuple[sql.SQL, sql.SQL]:
     """Return the keyset condition and order of a first page, newest first."""
     order = _order_by_sql(is_by_entry=is_by_entry, ascending=False)
-    return sql.SQL(_SQL.from_the_start), sql.SQL(order)
+    return sql.SQL(_SQL.first_page_keyset), sql.SQL(order)
 
 
 def _keyset_condition(key: KeysetPosition | None, *, is_by_entry: bool, ascending: bool) -> str:
     if key is None:
-        return _SQL.from_the_start
+        return _SQL.first_page_keyset
     if is_by_entry:
-        return _SQL.entered_after if ascending else _SQL.entered_before
-    return _SQL.newer_than if ascending else _SQL.older_than
+        return _SQL.dlq_newer_keyset if ascending else _SQL.dlq_older_keyset
+    return _SQL.newer_keyset if ascending else _SQL.older_keyset
 
 
 def _order_by_sql(*, is_by_entry: bool, ascending: bool) -> str:
     if is_by_entry:
-        return _SQL.first_entered_first if ascending else _SQL.last_entered_first
-    return _SQL.oldest_first if ascending else _SQL.newest_first
+        return _SQL.dlq_oldest_first_order if ascending else _SQL.dlq_newest_first_order
+    return _SQL.oldest_first_order if ascending else _SQL.newest_first_order

@@ -1,152 +1,159 @@
--- SQL fragments for delivery lists: one per DeliveryFilter field, joined with AND, then those for keyset pagination. No index
--- includes the state, so a list filter on states also tests the indexed columns that those states imply.
+-- SQL fragments for delivery lists: one per DeliveryFilter field, joined with AND, then those for keyset pagination.
+-- No index includes the state, so a list filter on states also tests the indexed columns that those states imply.
 
--- name: read_clock
+-- name: read_database_time
 SELECT fencepost_now();
 
 -- name: is_bound_to_tenant
 SELECT current_user = 'fencepost_tenant'
 
 -- name: force_index_order
-SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
+SELECT set_config(name, 'off', true)
+  FROM unnest('{enable_seqscan, enable_bitmapscan, enable_sort, jit}'::text[]) AS name
 
--- name: everything
+-- name: no_condition
 true
 
--- name: id
+-- name: ids_condition
 d.id = ANY (%(f_id)s)
 
--- name: tenant_one
+-- name: tenant_condition
 d.tenant = %(f_tenant)s
 
--- name: tenant_many
+-- name: tenants_condition
 d.tenant = ANY (%(f_tenant)s)
 
--- name: sub_one
+-- name: subscription_condition
 d.subscription_id = %(f_sub)s
 
--- name: sub_many
+-- name: subscriptions_condition
 d.subscription_id = ANY (%(f_sub)s)
 
--- name: state
+-- name: states_condition
 d.current_state IN ({states})
 
--- name: waiting
+-- name: is_waiting
 d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
 
--- name: held
+-- name: is_leased
 d.worker_id IS NOT NULL
 
--- name: dead
+-- name: is_dead_letter
 d.dead_at IS NOT NULL
 
--- name: phase_waiting
+-- name: is_due
 d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at <= fencepost_now()
 
--- name: phase_sleeping
-d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fencepost_now() AND ({is_deferred}) IS NOT TRUE
+-- name: is_due_later
+d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.next_attempt_at > fencepost_now()
+AND ({is_deferred}) IS NOT TRUE
 
--- name: phase_deferred
+-- name: is_still_deferred
 -- A delivery whose last request is due no longer waits for its endpoint.
 {is_deferred} AND d.next_attempt_at > fencepost_now()
 
--- name: type
+-- name: event_type_condition
 d.event_type LIKE ANY (%(f_type)s::text[])
 
--- name: type_as_sent
+-- name: raw_or_renamed_type_condition
 (d.event_type LIKE ANY (%(f_type)s::text[])
  OR regexp_replace(d.event_type, {renamed}, {name}) LIKE ANY (%(f_type)s::text[]))
 
--- name: since
+-- name: created_since_condition
 -- Ids contain created_at to the millisecond: the first condition uses the index, the second is exact.
 d.id >= fencepost_uuid7_floor(%(f_since)s) AND d.created_at >= %(f_since)s
 
--- name: until
+-- name: created_until_condition
 d.id < fencepost_uuid7_floor(%(f_until)s + interval '1 millisecond') AND d.created_at < %(f_until)s
 
--- name: entered_since
+-- name: dlq_since_condition
 d.dead_at >= %(f_since)s
 
--- name: entered_until
+-- name: dlq_until_condition
 d.dead_at < %(f_until)s
 
--- name: code_one
--- code_one and err_one use the same expressions as the index that groups dead letters, so that a list of one subscription's dead
--- letters can use that index.
+-- name: dlq_status_condition
+-- dlq_status_condition and dlq_error_condition use the same expressions as the index that groups dead letters,
+-- so that a list of one subscription's dead letters can use that index.
 coalesce(d.last_status, 0) = %(f_code)s
 
--- name: code
--- Compare the plain column with constants, so that PostgreSQL can test the status in the index without reading the table.
+-- name: status_range_condition
+-- Compare the plain column with constants,
+-- so that PostgreSQL can test the status in the index without reading the table.
 d.last_status BETWEEN {low} AND {high}
 
--- name: no_code
+-- name: has_no_status
 d.last_status IS NULL
 
--- name: failed
+-- name: has_error
 -- A failure status implies that last_error is set. Saying so lets the planner use the partial index of failures.
 d.last_error IS NOT NULL
 
--- name: err_one
+-- name: dlq_error_condition
 coalesce(d.last_error, '') = %(f_err)s
 
--- name: err
+-- name: errors_condition
 d.last_error = ANY (%(f_err)s)
 
--- name: err_5xx
+-- name: http_5xx_or_token_error_condition
 -- The error token_unavailable is stored as http_5xx without a status, so the status tells the two errors apart.
 (d.last_error <> 'http_5xx' OR CASE WHEN %(f_answered)s THEN d.last_status IS NOT NULL ELSE d.last_status IS NULL END)
 
--- name: min_attempts
+-- name: min_attempts_condition
 d.attempt_count >= %(f_min_attempts)s
 
--- name: max_attempts
+-- name: max_attempts_condition
 d.attempt_count <= %(f_max_attempts)s
 
--- name: min_ms
+-- name: min_duration_condition
 -- Matches finished deliveries that took at least this long.
 (d.next_attempt_at IS NULL AND d.worker_id IS NULL
  AND coalesce(d.dead_at, d.updated_at) >= d.created_at + %(f_min_ms)s * interval '1 millisecond')
 
--- name: q_key
--- Match by idempotency key or reference. ANY (ARRAY(...)) lets the planner use the index on event_id, even inside an OR.
+-- name: search_by_key_condition
+-- Match by idempotency key or reference.
+-- ANY (ARRAY(...)) lets the planner use the index on event_id, even inside an OR.
 d.event_id = ANY (ARRAY(
     SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(f_q)s
     UNION ALL
-    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {of_tenants}
+    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(f_q)s AND {tenants_condition}
     UNION ALL
-    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(f_q_hashes)s::uuid[]) AND {of_tenants}))
+    SELECT k.event_id FROM webhook_reference_hashes k
+     WHERE k.hash = ANY (%(f_q_hashes)s::uuid[]) AND {tenants_condition}))
 
--- name: q_of_tenants
+-- name: search_tenants_condition
 k.tenant = ANY (%(f_q_tenants)s)
 
--- name: q_id
+-- name: search_by_id_or_key_condition
 (d.id BETWEEN %(f_q_low)s AND %(f_q_high)s OR d.event_id BETWEEN %(f_q_low)s AND %(f_q_high)s OR {by_key})
 
--- name: replay
+-- name: replay_condition
 d.replay_id = %(f_replay)s
 
--- name: counted
+-- name: is_counted_in_statistic
 -- Matches the deliveries that a statistic counted, by looking for the trail row (a) that it counted. As in
 -- statistics/rollups.sql, that row's own time decides which period it belongs to. Row b is the one before it.
 d.updated_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND d.event_type NOT LIKE 'fencepost.%%'
 AND (SELECT true
        FROM webhook_delivery_attempts a
-      CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b WHERE b.delivery_id = a.delivery_id AND b.seq = a.seq - 1 OFFSET 0) b
-      WHERE a.delivery_id = d.id AND {figure}
-        AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity') AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
+      CROSS JOIN LATERAL (SELECT * FROM webhook_delivery_attempts b
+                           WHERE b.delivery_id = a.delivery_id AND b.seq = a.seq - 1 OFFSET 0) b
+      WHERE a.delivery_id = d.id AND {statistic_condition}
+        AND a.created_at >= coalesce(%(f_since)s::timestamptz, '-infinity')
+        AND a.created_at < coalesce(%(f_until)s::timestamptz, 'infinity')
       LIMIT 1) IS TRUE
 
--- name: is_eventful
+-- name: is_not_first_attempt_success
 -- Excludes deliveries that succeeded at the first attempt (five trail rows), which saves looking up their trails.
 (d.seq > 5 OR d.current_state <> 'DELIVERED')
 
--- name: counted_delivered
+-- name: is_counted_as_delivered
 a.state = 'DELIVERED'
 
--- name: counted_failed
+-- name: is_counted_as_failed
 a.state = 'RETRIED' AND b.state = 'FAILED' AND b.detail ->> 'class' IS DISTINCT FROM 'local_error'
 
--- name: counted_dead
+-- name: is_counted_as_dead
 a.state = 'DLQ' AND b.state <> 'DISCARDED'
 
 -- name: is_brought_forward
@@ -154,86 +161,86 @@ a.state = 'DLQ' AND b.state <> 'DISCARDED'
 {row}.state = 'REPLAYED' AND {row}.detail ->> 'reason' = 'the endpoint is back'
 AND {row}.detail ->> 'operator' IN ('a worker', 'an operator')
 
--- name: counted_replayed
+-- name: is_counted_as_replayed
 a.state = 'REPLAYED' AND ({a_is_brought_forward}) IS NOT TRUE
 
--- name: counted_total
+-- name: is_counted_as_total
 a.state IN ('DELIVERED', 'DLQ') AND b.state <> 'DISCARDED'
 AND (SELECT a.created_at - min(e.created_at) FILTER (WHERE e.seq = 1 AND e.detail ->> 'backfill' IS NULL)
        FROM webhook_delivery_attempts e WHERE e.delivery_id = a.delivery_id AND e.seq < a.seq
      HAVING NOT bool_or(e.state = 'REPLAYED' AND ({e_is_brought_forward}) IS NOT TRUE))
     >= %(f_min_ms)s * interval '1 millisecond'
 
--- name: counted_segment
+-- name: is_counted_in_segment_duration
 b.state = ANY ({states}::text[]) AND {duration} >= %(f_min_ms)s * interval '1 millisecond'
 AND ({is_held}::boolean = (coalesce(a.detail ->> 'waited_for', '') = ANY ({held_reasons}::text[]))) IS NOT FALSE
 
--- name: due
+-- name: retry_due_at
 CASE b.state WHEN 'RETRIED' THEN (b.detail ->> 'due_at')::timestamptz END
 
 -- name: duration_whole
 a.created_at - b.created_at
 
 -- name: duration_until_due
-CASE WHEN {due} > b.created_at THEN least({due}, a.created_at) - b.created_at END
+CASE WHEN {retry_due_at} > b.created_at THEN least({retry_due_at}, a.created_at) - b.created_at END
 
 -- name: duration_since_due
-a.created_at - greatest(b.created_at, {due})
+a.created_at - greatest(b.created_at, {retry_due_at})
 
--- name: worker
+-- name: worker_condition
 -- A scalar subquery forces one index lookup per row; EXISTS could become a scan of the whole trail.
 (d.worker_id = %(f_worker)s AND fencepost_tenant() IS NULL
  OR (SELECT true FROM webhook_delivery_attempts a
       WHERE a.delivery_id = d.id AND a.worker_id = %(f_worker)s LIMIT 1) IS TRUE)
 
--- name: fenced
+-- name: has_fenced_write
 -- Fenced writes are rare, and IN lets the planner start from that small table.
 d.id IN (SELECT f.delivery_id FROM webhook_fenced_writes f)
 
--- name: not_fenced
+-- name: has_no_fenced_write
 NOT EXISTS (SELECT FROM webhook_fenced_writes f WHERE f.delivery_id = d.id)
 
--- name: discarded
+-- name: is_discarded
 d.discarded_at IS NOT NULL
 
--- name: not_discarded
+-- name: is_not_discarded
 d.discarded_at IS NULL
 
--- name: from_the_start
+-- name: first_page_keyset
 true
 
--- name: older_than
+-- name: older_keyset
 id < %(key_id)s
 
--- name: newer_than
+-- name: newer_keyset
 id > %(key_id)s
 
--- name: down_to
+-- name: scan_lower_bound
 id >= %(reach_id)s
 
--- name: up_to
+-- name: scan_upper_bound
 id <= %(reach_id)s
 
--- name: entered_down_to
+-- name: dlq_scan_lower_bound
 (dead_at, id) >= (%(reach_at)s, %(reach_id)s)
 
--- name: entered_up_to
+-- name: dlq_scan_upper_bound
 (dead_at, id) <= (%(reach_at)s, %(reach_id)s)
 
--- name: newest_first
+-- name: newest_first_order
 id DESC
 
--- name: oldest_first
+-- name: oldest_first_order
 id
 
--- name: entered_before
+-- name: dlq_older_keyset
 (dead_at, id) < (%(key_at)s, %(key_id)s)
 
--- name: entered_after
+-- name: dlq_newer_keyset
 (dead_at, id) > (%(key_at)s, %(key_id)s)
 
--- name: last_entered_first
+-- name: dlq_newest_first_order
 dead_at DESC, id DESC
 
--- name: first_entered_first
+-- name: dlq_oldest_first_order
 dead_at, id

@@ -21,7 +21,7 @@ MAX_TRAIL_ROWS_TO_COPY: Final = 50_000
 
 def restore_seed_rows_and_triggers(conn: Connection[Any], patience: timedelta) -> None:
     """Restore the seed rows and trigger modes that schema-only dumps and test frameworks lose."""
-    conn.execute(_SQL.seed)
+    conn.execute(_SQL.restore_seed_rows)
     for repair in fetch_column(conn, _SQL.list_trigger_repairs):
         ddl.run_transaction_with_retries(conn, partial(conn.execute, repair), patience)
 
@@ -38,7 +38,7 @@ def unpartition_trail(conn: Connection[Any]) -> None:
     reports errors for any partitioned table.
     """
     partitions = list_partitions(conn)
-    if not partitions or fetch_value(conn, _SQL.is_trail_used_by_others):
+    if not partitions or fetch_value(conn, _SQL.has_trail_external_dependents):
         return
     rows = sum(
         conn.execute(f"SELECT FROM {name} LIMIT {MAX_TRAIL_ROWS_TO_COPY}".encode()).rowcount
@@ -49,5 +49,5 @@ def unpartition_trail(conn: Connection[Any]) -> None:
         # If the trail is locked, the next `fencepost migrate` tries again.
         with suppress(ddl.TableLockedError):
             ddl.run_transaction_with_retries(
-                conn, partial(conn.execute, _SQL.end_partitioning), timedelta(seconds=5)
+                conn, partial(conn.execute, _SQL.unpartition_trail), timedelta(seconds=5)
             )

@@ -1,6 +1,6 @@
 -- Repairs that every `migrate` runs after the revisions.
 
--- name: seed
+-- name: restore_seed_rows
 -- Restore the seed rows that migrations insert. A schema-only dump lacks them, and test frameworks truncate them.
 INSERT INTO webhook_alerts_evaluated SELECT WHERE NOT EXISTS (SELECT FROM webhook_alerts_evaluated);
 INSERT INTO webhook_catalogue_version SELECT gen_random_uuid() WHERE NOT EXISTS (SELECT FROM webhook_catalogue_version);
@@ -16,22 +16,24 @@ SELECT unnest('{0, 1 minute, 1 hour}'::interval[]), '00000000-0000-0000-0000-000
  WHERE NOT EXISTS (SELECT FROM webhook_type_passes)
 
 -- name: list_trigger_repairs
--- Return the statements that restore the ALWAYS or REPLICA mode of our triggers. Test frameworks and data-only restores reset the
--- mode when they run ENABLE TRIGGER ALL.
+-- Return the statements that restore the ALWAYS or REPLICA mode of our triggers.
+-- Test frameworks and data-only restores reset the mode when they run ENABLE TRIGGER ALL.
 SELECT format('ALTER TABLE %s ENABLE %s TRIGGER %I', c.oid::regclass, m.mode, t.tgname)
   FROM pg_trigger t
   JOIN pg_class c ON c.oid = t.tgrelid AND c.relowner = 'fencepost_owner'::regrole AND pg_table_is_visible(c.oid)
  CROSS JOIN LATERAL (
        SELECT CASE WHEN c.relname ^@ 'webhook_deliver' THEN 'ALWAYS'
-                   WHEN t.tgname IN ('webhook_durable', 'webhook_event_types_private', 'webhook_tenants_forget_answers') THEN 'ALWAYS'
+                   WHEN t.tgname IN ('webhook_durable', 'webhook_event_types_private', 'webhook_tenants_forget_answers')
+                   THEN 'ALWAYS'
                    WHEN t.tgname = 'webhook_sequence' THEN 'REPLICA' END AS mode) m
  WHERE t.tgname ^@ 'webhook_' AND t.tgenabled::text <> left(m.mode, 1)
 
 -- name: list_partitions
 SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = 'webhook_delivery_attempts'::regclass ORDER BY 1
 
--- name: is_trail_used_by_others
--- Whether someone else's publication, view, foreign key or trigger depends on the trail table, and would be lost with that table.
+-- name: has_trail_external_dependents
+-- Whether someone else's publication, view, foreign key or trigger depends on the trail table,
+-- and would be lost with that table.
 SELECT EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = t.oid)
     OR EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = t.oid AND g.tgname !~ '^webhook_trail_')
     OR EXISTS (SELECT FROM pg_depend d
@@ -41,8 +43,9 @@ SELECT EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = t.oid)
   FROM pg_class t
  WHERE t.oid = 'webhook_delivery_attempts'::regclass
 
--- name: end_partitioning
--- Turn the trail into a plain table: its default partition replaces the partitioned parent, and gets the parent's views and grants.
+-- name: unpartition_trail
+-- Turn the trail into a plain table:
+-- its default partition replaces the partitioned parent, and gets the parent's views and grants.
 DO $$
 DECLARE
     parent CONSTANT regclass := 'webhook_delivery_attempts';

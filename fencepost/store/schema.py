@@ -87,7 +87,7 @@ def migrate(
             if current is not None:
                 _check_can_upgrade(conn, schema, current, despite_subscribers=despite_subscribers)
                 _restore_owners_and_grants(conn, schema, current, patience, say)
-                conn.execute(_SQL.seed_version, {"revision": current})
+                conn.execute(_SQL.insert_version_row_if_missing, {"revision": current})
                 _check_no_outdated_workers(conn)
             _switch_to_owner_role(conn)
             if current != head_revision():
@@ -139,7 +139,7 @@ def current_revision(conn: Connection[Any]) -> str | None:
 
 def revision_from_pg_catalog(conn: Connection[Any]) -> str | None:
     """Return the revision of the last complete migration, from the system catalogue alone."""
-    return fetch_value(conn, _SQL.read_dumped_revision)
+    return fetch_value(conn, _SQL.revision_from_pg_catalog)
 
 
 def _detect_installed_revision(conn: Connection[Any]) -> str | None:
@@ -171,7 +171,7 @@ def check_schema_compatible(conn: Connection[Any]) -> None:
     except psycopg.errors.InsufficientPrivilege as error:
         raise SchemaError(MISSING_GRANTS_MESSAGE) from error
     needed_revision = head_revision()
-    if current is None and fetch_value(conn, _SQL.is_out_of_reach):
+    if current is None and fetch_value(conn, _SQL.lacks_schema_usage_privilege):
         raise SchemaError(MISSING_GRANTS_MESSAGE)
     if current is None:
         raise SchemaError(
@@ -297,12 +297,12 @@ def _restore_owners_and_grants(
 def _write_revision_to_pg_catalog(conn: Connection[Any], patience: timedelta) -> None:
     if revision_from_pg_catalog(conn) != head_revision():
         serves_from = fetch_value(conn, "SELECT serves_from FROM fencepost_schema_version")
-        statement = sql.SQL(_SQL.keep_revision_in_dumps).format(head_revision(), serves_from)
+        statement = sql.SQL(_SQL.write_revision_to_pg_catalog).format(head_revision(), serves_from)
         ddl.run_transaction_with_retries(conn, partial(conn.execute, statement), patience)
 
 
 def _list_replication_subscribers(conn: Connection[Any], schema: str) -> list[str]:
-    return fetch_column(conn, _SQL.list_subscribers, {"schema": schema})
+    return fetch_column(conn, _SQL.list_replication_subscribers, {"schema": schema})
 
 
 def _run_pending_migrations(url: str, schema: str, patience: timedelta, *, is_new: bool) -> None:

@@ -1,20 +1,22 @@
 -- What `migrate` checks, and how it records the revision.
 
--- name: read_dumped_revision
--- The revision is also stored as the default of version_num, which a schema-only dump keeps. A 0.4.0 schema has no such default,
--- and is recognized by the last column that it added.
+-- name: revision_from_pg_catalog
+-- The revision is also stored as the default of version_num, which a schema-only dump keeps.
+-- A 0.4.0 schema has no such default, and is recognized by the last column that it added.
 SELECT coalesce(
        (SELECT substring(pg_get_expr(d.adbin, d.adrelid) FROM '[0-9]{4}')
           FROM pg_attrdef d WHERE d.adrelid = to_regclass('fencepost_schema_version') AND d.adnum = 1),
-       (SELECT '0085' FROM pg_attribute a WHERE a.attrelid = to_regclass('webhook_workers') AND a.attname = 'conventions'))
+       (SELECT '0085' FROM pg_attribute a
+         WHERE a.attrelid = to_regclass('webhook_workers') AND a.attname = 'conventions'))
 
--- name: keep_revision_in_dumps
+-- name: write_revision_to_pg_catalog
 ALTER TABLE fencepost_schema_version ALTER version_num SET DEFAULT {}, ALTER serves_from SET DEFAULT {}
 
--- name: seed_version
-INSERT INTO fencepost_schema_version (version_num) SELECT %(revision)s WHERE NOT EXISTS (SELECT FROM fencepost_schema_version)
+-- name: insert_version_row_if_missing
+INSERT INTO fencepost_schema_version (version_num)
+SELECT %(revision)s WHERE NOT EXISTS (SELECT FROM fencepost_schema_version)
 
--- name: is_out_of_reach
+-- name: lacks_schema_usage_privilege
 -- Whether Fencepost is installed in the first schema of the search path, but this role lacks USAGE on that schema.
 SELECT EXISTS (SELECT FROM pg_tables t
                 WHERE t.tablename = 'fencepost_schema_version' AND NOT has_schema_privilege(t.schemaname, 'USAGE')
@@ -24,21 +26,24 @@ SELECT EXISTS (SELECT FROM pg_tables t
 SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass(%(name)s)
 
 -- name: list_unsupported_workers
--- Running workers older than 0.5.0. They send a heartbeat every third of a lease, and count as gone after a minute without one.
+-- Running workers older than 0.5.0.
+-- They send a heartbeat every third of a lease, and count as gone after a minute without one.
 SELECT worker_id, version FROM webhook_workers
  WHERE left(version, 4) IN ('0.1.', '0.2.', '0.3.', '0.4.') AND state <> 'stopped'
    AND beat_at > fencepost_now() - interval '1 minute'
  ORDER BY worker_id
 
--- name: list_subscribers
--- The replication slots of PostgreSQL subscribers that may replicate our schema, recognized by a connection that is named after
--- its slot. Tools such as Debezium, which follow schema changes by themselves, do not match. Our own fleet's slots are excluded
--- by name.
+-- name: list_replication_subscribers
+-- The replication slots of PostgreSQL subscribers that may replicate our schema,
+-- recognized by a connection that is named after its slot.
+-- Tools such as Debezium, which follow schema changes by themselves, do not match.
+-- Our own fleet's slots are excluded by name.
 SELECT s.slot_name::text
   FROM pg_replication_slots s
   JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = s.slot_name
  WHERE s.database = current_database() AND s.plugin = 'pgoutput' AND s.slot_name !~ '^fencepost_.*_[0-9a-f]{8}$'
    AND (EXISTS (SELECT FROM pg_publication WHERE puballtables)
-        OR EXISTS (SELECT FROM pg_publication_namespace p JOIN pg_namespace n ON n.oid = p.pnnspid WHERE n.nspname = %(schema)s)
+        OR EXISTS (SELECT FROM pg_publication_namespace p JOIN pg_namespace n ON n.oid = p.pnnspid
+                    WHERE n.nspname = %(schema)s)
         OR EXISTS (SELECT FROM pg_publication_rel p WHERE p.prrelid = to_regclass('webhook_deliveries')))
  ORDER BY 1

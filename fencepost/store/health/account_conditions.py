@@ -18,23 +18,23 @@ _IS_DEFERRED: Final = load_named_statements("sending/deferrals.sql").is_deferred
 
 IS_ON_HOLD_SQL: Final = _SQL.is_on_hold
 """The condition that a hold keeps delivery ``d`` from being sent."""
-LACKING: Final = ("queued", "leased", "dead")
+LACKING: Final = ("is_queued", "is_leased", "is_dead_letter")
 """The fragments that together select the deliveries that an endpoint lacks."""
-HISTORY: Final = ("delayed", "resent", "given_up")
+HISTORY: Final = ("has_arrived_late", "has_arrived_by_replay", "was_discarded_in_incident")
 """Those that select an incident's finished deliveries."""
 
 _PARTS_BY_PLACE: Final[Mapping[Place | None, tuple[str, ...]]] = {
     None: LACKING + HISTORY,
-    Place.ARRIVED: ("delayed", "resent"),
-    Place.WAITING: ("queued", "leased"),
-    Place.HELD: ("queued",),
-    Place.DEAD: ("dead",),
-    Place.DISCARDED: ("given_up",),
-    Place.ERASED: ("queued", "dead", "given_up"),
+    Place.ARRIVED: ("has_arrived_late", "has_arrived_by_replay"),
+    Place.WAITING: ("is_queued", "is_leased"),
+    Place.HELD: ("is_queued",),
+    Place.DEAD: ("is_dead_letter",),
+    Place.DISCARDED: ("was_discarded_in_incident",),
+    Place.ERASED: ("is_queued", "is_dead_letter", "was_discarded_in_incident"),
 }
 _FRAGMENTS_IN_ORDER_OF_USE: Final = (
-    "reach", "end", "was_delayed", "is_stopped", "is_awaited", "place", *LACKING, *HISTORY,
-    "shows_lacks", "lacks_deliveries",
+    "trouble_ended_at", "history_ended_at", "was_delayed", "is_paused", "is_awaited_by_incident",
+    "delivery_place", *LACKING, *HISTORY, "includes_missing_deliveries", "has_missing_deliveries",
 )  # fmt: skip
 
 
@@ -45,14 +45,23 @@ def passed_by_fragments(
 
     Their count, their list and the backfill that fetches them all use these.
     """
-    column = _SQL.of_subscription.format
+    column = _SQL.subscription_column.format
     texts = {
         "tenant": column("tenant"),
         "tenant_since": column("tenant_since"),
-        "took": _SQL.takes.format(patterns=patterns_then),
-        "takes": _SQL.takes.format(patterns=f"fencepost_patterns({column('event_types')})"),
+        "matched_patterns_while_off": _SQL.matches_type_patterns.format(patterns=patterns_then),
+        "matches_type_patterns": _SQL.matches_type_patterns.format(
+            patterns=f"fencepost_patterns({column('event_types')})"
+        ),
     }
-    for name in ("periods", "was_meant", "is_closed", "is_wanted", "is_unsent", "has_passed_by"):
+    for name in (
+        "off_periods_join",
+        "was_meant_for_subscription",
+        "is_type_private",
+        "can_be_sent_now",
+        "has_no_delivery",
+        "has_passed_by",
+    ):
         texts[name] = getattr(_SQL, name).format(**texts)
     return {name: sql.SQL(text) for name, text in texts.items()}
 
@@ -68,18 +77,20 @@ def fragments(sub: str, *, has_span: bool = False) -> Mapping[str, sql.SQL]:
     Those about an incident take ``incident_params``. Without its span they read its row.
     """
     incident = {name: _incident_column(name, has_span=has_span) for name in IncidentSpan._fields}
-    reach_of_u = _SQL.reach.format(i={name: f"u.{name}" for name in IncidentSpan._fields})
+    reach_of_u = _SQL.trouble_ended_at.format(
+        i={name: f"u.{name}" for name in IncidentSpan._fields}
+    )
     texts: dict[str, str] = {"is_deferred": _IS_DEFERRED, "is_on_hold": IS_ON_HOLD_SQL}
     for name in _FRAGMENTS_IN_ORDER_OF_USE:
         texts[name] = getattr(_SQL, name).format(
-            sub=sub, i=incident, reach_of_u=reach_of_u, **texts
+            sub=sub, i=incident, trouble_of_u_ended_at=reach_of_u, **texts
         )
     return {name: sql.SQL(text) for name, text in texts.items()}
 
 
 def _incident_column(name: str, *, has_span: bool) -> str:
     if not has_span:
-        return _SQL.of_incident.format(name)
+        return _SQL.incident_column.format(name)
     return f"%(i_{name})s::{'uuid' if name.endswith('_id') else 'timestamptz'}"
 
 
@@ -98,10 +109,12 @@ def parts_of_incident(settled_at: datetime | None, removed_at: datetime | None) 
 
 @cache
 def count_statement(template: str, parts: tuple[str, ...]) -> sql.Composed:
-    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and the ``{place}`` of each."""
+    """Fill in ``{rows}``, the deliveries of subscription ``o.id``, and ``{delivery_place}``."""
     named = fragments("o.id", has_span=True)
     rows = [
-        sql.SQL(_SQL.counted_rows).format(part=named[part], is_history=part in HISTORY)
+        sql.SQL(_SQL.deliveries_to_count_subquery).format(
+            condition=named[part], is_history=part in HISTORY
+        )
         for part in parts
     ]
     return sql.SQL(template).format(**named, rows=sql.SQL(" UNION ALL ").join(rows))
@@ -125,19 +138,23 @@ def list_condition(
     if incident:
         sub_sql = _incident_column("subscription_id", has_span=has_span)
     named = fragments(sub_sql, has_span=has_span)
-    is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(named["place"], place)
+    is_in_place = sql.SQL("{} = {}" if place else "{} IS NOT NULL").format(
+        named["delivery_place"], place
+    )
     parts = _PARTS_BY_PLACE[place]
     if not incident and not set(parts) <= set(LACKING):
         return is_in_place
     conditions = [
-        sql.SQL("{} AND {}").format(named[part], named["shows_lacks"])
+        sql.SQL("{} AND {}").format(named[part], named["includes_missing_deliveries"])
         if incident and part in LACKING
         else named[part]
         for part in parts
     ]
     if len(parts) > 1 and (incident or sub) and not is_indexed:
-        ids = [sql.SQL(_SQL.listed_ids).format(part=each) for each in conditions]
-        is_selected = sql.SQL(_SQL.is_one_of).format(ids=sql.SQL(" UNION ALL ").join(ids))
+        ids = [sql.SQL(_SQL.delivery_ids_subquery).format(condition=each) for each in conditions]
+        is_selected = sql.SQL(_SQL.id_in_subquery_condition).format(
+            ids=sql.SQL(" UNION ALL ").join(ids)
+        )
     else:
         is_selected = sql.SQL("(({}))").format(sql.SQL(") OR (").join(conditions))
     return sql.SQL("{} AND {}").format(is_selected, is_in_place)

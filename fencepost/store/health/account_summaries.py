@@ -32,7 +32,7 @@ def count_lacks(
     """
     subs = encode_uuid_array({each.subscription_id for each in incidents})
     params = {**_ALL_DELIVERIES, "subs": subs, "maximum": MAX_COUNTED_IN_LIST}
-    query = conditions.count_statement(_SQL.count_lacks, conditions.LACKING)
+    query = conditions.count_statement(_SQL.count_missing_deliveries, conditions.LACKING)
     rows = {sub: row for sub, *row in conn.execute(query, params)}
     lacks = {}
     starts = {}

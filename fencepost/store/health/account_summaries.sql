@@ -1,6 +1,7 @@
--- Other sums over the rows and places of accounts.sql. account_conditions.count_statement fills those in.
+-- More totals over the deliveries and places of accounts.sql.
+-- The function count_statement in account_conditions.py fills in the placeholders.
 
--- name: count_lacks
+-- name: count_missing_deliveries
 SELECT o.id, c.missing, c.erased, c.is_cut,
        (SELECT s.off_periods IS NOT NULL FROM webhook_subscriptions s WHERE s.id = o.id) AS was_off
   FROM unnest(%(subs)s::uuid[]) AS o(id)
@@ -8,13 +9,14 @@ SELECT o.id, c.missing, c.erased, c.is_cut,
        SELECT count(*) FILTER (WHERE d.place <> 'erased') AS missing,
               count(*) FILTER (WHERE d.place = 'erased') AS erased,
               count(*) = %(maximum)s AS is_cut
-         FROM (SELECT {place} AS place FROM ({rows}) d LIMIT %(maximum)s) d) c
+         FROM (SELECT {delivery_place} AS place FROM ({rows}) d LIMIT %(maximum)s) d) c
 
 -- name: read_tallies
 SELECT d.place, d.event_type, coalesce(webhook_error(d.last_error, d.last_status), '') AS error,
        coalesce(d.last_status, 0) AS status, count(*) AS number
   FROM unnest(%(subs)s::uuid[]) AS o(id)
- CROSS JOIN LATERAL (SELECT {place} AS place, d.event_type, d.last_error, d.last_status FROM ({rows}) d OFFSET 0) d
+ CROSS JOIN LATERAL (
+       SELECT {delivery_place} AS place, d.event_type, d.last_error, d.last_status FROM ({rows}) d OFFSET 0) d
  WHERE d.place IS NOT NULL
  GROUP BY d.place, d.event_type, d.last_error, d.last_status
  ORDER BY number DESC, d.place, d.event_type, error, status

@@ -22,7 +22,9 @@ from fencepost.store.lists import fetch_column, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/accounts.sql")
-_COUNT_PASSED_BY: Final = sql.SQL(_SQL.count_passed_by).format(**conditions.passed_by_fragments())
+_COUNT_PASSED_BY: Final = sql.SQL(_SQL.count_events_passed_by_while_off).format(
+    **conditions.passed_by_fragments()
+)
 _READ_DISCARDS: Final = sql.SQL(_SQL.read_discards).format(
     **conditions.fragments("%(sub)s", has_span=True)
 )
@@ -58,7 +60,7 @@ def count_lacking_deliveries(
 def _count_places(
     conn: Connection[Any], parts: tuple[str, ...], subs: Collection[UUID], params: dict[str, Any]
 ) -> dict[UUID, Account]:
-    query = conditions.count_statement(_SQL.count_places, parts)
+    query = conditions.count_statement(_SQL.count_deliveries_by_place, parts)
     with conn.cursor(row_factory=dict_row) as cur:
         rows = cur.execute(query, params | {"subs": encode_uuid_array(subs)})
         return {row.pop("id"): Account(**row) for row in rows}
@@ -96,7 +98,7 @@ def may_more_have_passed_by(conn: Connection[Any], sub: UUID) -> bool:
 
     Ask before counting, or it could commit in between.
     """
-    return bool(fetch_value(conn, _SQL.has_older_publisher, {"sub": sub}))
+    return bool(fetch_value(conn, _SQL.may_more_have_passed_by, {"sub": sub}))
 
 
 def is_fan_out_behind(conn: Connection[Any], tenant: str | None) -> bool:
@@ -199,12 +201,16 @@ def _read_parts(
         query = sql.SQL(_SQL.read_discards_from_trail).format(is_discarded=is_discarded)
         rows += conn.execute(query, params)
     if account.erased:
-        events = sql.SQL(_SQL.erased_deliveries).format(is_erased=in_place(Place.ERASED))
-        rows += conn.execute(sql.SQL(_SQL.read_erasers).format(events=events), params)
+        events = sql.SQL(_SQL.erased_events_with_delivery_subquery).format(
+            is_erased=in_place(Place.ERASED)
+        )
+        rows += conn.execute(sql.SQL(_SQL.read_erasure_actors).format(events=events), params)
     if erased := [period for period in periods if period.erased]:
-        events = sql.SQL(_SQL.erased_passers).format(has_passed_by=conditions.HAS_PASSED_BY)
+        events = sql.SQL(_SQL.erased_passed_by_events_subquery).format(
+            has_passed_by=conditions.HAS_PASSED_BY
+        )
         params = {"passed_by": sub, "since": erased[0].since}
-        rows += conn.execute(sql.SQL(_SQL.read_erasers).format(events=events), params)
+        rows += conn.execute(sql.SQL(_SQL.read_erasure_actors).format(events=events), params)
     return replace(account, off_periods=periods, given_up=tuple(GivenUp(*row) for row in rows))
 
 

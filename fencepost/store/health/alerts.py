@@ -49,23 +49,23 @@ MAX_NEW_FAILING_ALERTS: Final = 200
 
 _CAUSE_DETAILS: Final = json.dumps({code: each.detail for code, each in REASON_BY_CODE.items()})
 _RULE_QUERIES: Final = {
-    AlertKind.DLQ_GROWING: _SQL.dlq_growing,
-    AlertKind.RETRIES_HIGH: _SQL.retries_high,
-    AlertKind.QUEUE_OLD: _SQL.queue_old,
-    AlertKind.SUBSCRIPTION_PAUSED: _SQL.subscription_paused,
-    AlertKind.TENANT_PAUSED: _SQL.tenant_paused,
-    AlertKind.CLOCK_WRONG: _SQL.clock_wrong,
+    AlertKind.DLQ_GROWING: _SQL.check_dlq_growing,
+    AlertKind.RETRIES_HIGH: _SQL.check_retries_high,
+    AlertKind.QUEUE_OLD: _SQL.check_queue_old,
+    AlertKind.SUBSCRIPTION_PAUSED: _SQL.check_subscription_paused,
+    AlertKind.TENANT_PAUSED: _SQL.check_tenant_paused,
+    AlertKind.CLOCK_WRONG: _SQL.check_clock_wrong,
 }
 
 
 def try_lock_for_evaluation(conn: Connection[Any]) -> bool:
     """Take the alert lock for this transaction. Return False if it is held or it is too early."""
-    return bool(fetch_value(conn, _SQL.take_alerts)) and is_evaluation_due(conn)
+    return bool(fetch_value(conn, _SQL.try_lock_for_evaluation)) and is_evaluation_due(conn)
 
 
 def is_evaluation_due(conn: Connection[Any]) -> bool:
     """Return whether it is time to evaluate the alert rules again."""
-    return bool(fetch_value(conn, _SQL.is_due, {"interval": EVALUATION_INTERVAL}))
+    return bool(fetch_value(conn, _SQL.is_evaluation_due, {"interval": EVALUATION_INTERVAL}))
 
 
 def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
@@ -78,7 +78,7 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
     readings += alerts.find_blocked_delivery_breaches(survey_blocked(conn))
     for source in list_sources(conn):
         readings += alerts.find_source_breaches(source)
-    if fetch_value(conn, _SQL.read_this_node) is None:  # in a fleet, see read_node_problems
+    if fetch_value(conn, _SQL.read_this_node_name) is None:  # in a fleet, see read_node_problems
         readings += _read_forgotten_holds(conn)
     age = checks.oldest_transaction_age(conn)
     if age >= RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least:
@@ -107,7 +107,7 @@ def read_node_problems(node_connections: NodeConnections) -> Sequence[ThresholdB
     nodes_by_alert: dict[tuple[str, UUID | None], set[str]] = {}
     for name, conn in node_connections.conns.items():
         with suppress(OperationalError):
-            for alert in conn.execute(_SQL.list_about_nodes):
+            for alert in conn.execute(_SQL.list_open_node_and_hold_alerts):
                 nodes_by_alert.setdefault(alert, set()).add(name)
     readings = []
     here = node_connections.fleet.connected_node.name
@@ -151,7 +151,7 @@ def open_and_close_alerts(
     be detected afterwards, so its alert opens and closes in the same call.
     """
     worker_gap = conn.execute(
-        _SQL.workers_gone, _rule_query_params(AlertKind.WORKERS_GONE)
+        _SQL.find_period_without_workers, _rule_query_params(AlertKind.WORKERS_GONE)
     ).fetchone()
     params = {
         "kinds": list(RULE_BY_ALERT_KIND),
@@ -169,17 +169,17 @@ def open_and_close_alerts(
         "max_new": MAX_NEW_FAILING_ALERTS,
     }
     told_offs = causes_told_to(Audience.OPERATOR, SubscriptionState.OFF)
-    changed = _fetch_alerts_by_query(conn, _SQL.note_turned_off, {"told_offs": told_offs})
-    changed += _fetch_alerts_by_query(conn, _SQL.follow, params)
+    changed = _fetch_alerts_by_query(conn, _SQL.insert_turned_off_alerts, {"told_offs": told_offs})
+    changed += _fetch_alerts_by_query(conn, _SQL.open_and_close_alerts, params)
     if worker_gap is not None:
         params = {"kind": AlertKind.WORKERS_GONE, "since": worker_gap[0], "until": worker_gap[1]}
-        changed += _fetch_alerts_by_query(conn, _SQL.note_past, params)
+        changed += _fetch_alerts_by_query(conn, _SQL.insert_closed_alert, params)
     return changed
 
 
 def read_open_alerts(conn: Connection[Any]) -> Sequence[Alert]:
     """Return the open alerts, oldest first."""
-    return _fetch_alerts_by_query(conn, _SQL.read_open, {"kinds": list(RULE_BY_ALERT_KIND)})
+    return _fetch_alerts_by_query(conn, _SQL.read_open_alerts, {"kinds": list(RULE_BY_ALERT_KIND)})
 
 
 def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
@@ -191,7 +191,7 @@ def list_alerts(conn: Connection[Any], *, limit: int = 100) -> Sequence[Alert]:
 
 def delete_old_alerts(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of the alerts that closed more than ``keep`` ago."""
-    return delete_batch(conn, _SQL.forget_alerts, keep=keep)
+    return delete_batch(conn, _SQL.delete_old_alerts, keep=keep)
 
 
 def _rule_query_params(kind: AlertKind) -> dict[str, object]:
@@ -211,16 +211,17 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
 
 @cache
 def _compose_rule_query(kind: AlertKind) -> sql.Composed:
-    locally_failing = sql.SQL(_SQL.locally_failing)
+    locally_failing = sql.SQL(_SQL.subscriptions_with_local_errors)
     return sql.SQL(_RULE_QUERIES[kind]).format(
-        locally_failing=locally_failing,
-        is_nothing_leaving=sql.SQL(_SQL.is_nothing_leaving).format(
-            locally_failing=locally_failing, everything=ALL_SUBSCRIPTIONS_ID
+        subscriptions_with_local_errors=locally_failing,
+        is_local_outage=sql.SQL(_SQL.is_local_outage).format(
+            subscriptions_with_local_errors=locally_failing,
+            all_subscriptions_id=ALL_SUBSCRIPTIONS_ID,
         ),
         is_head_on_hold=is_head_on_hold_sql("s.id"),
-        ours=FIRST_INTERNAL_EVENT_COUNTER_ID,
-        everything=ALL_SUBSCRIPTIONS_ID,
-        is_ours=sql.SQL(_SQL.is_ours),
+        first_internal_counter=FIRST_INTERNAL_EVENT_COUNTER_ID,
+        all_subscriptions_id=ALL_SUBSCRIPTIONS_ID,
+        is_tracked_by_this_node=sql.SQL(_SQL.is_tracked_by_this_node),
         waits_with_tenant=sql.SQL(load_named_statements("sending/leases.sql").waits_with_tenant),
     )
 
@@ -229,22 +230,23 @@ def _fetch_alerts_by_query(
     conn: Connection[Any], query: LiteralString, params: dict[str, Any]
 ) -> list[Alert]:
     all_subscriptions = sql.Literal(ALL_SUBSCRIPTIONS_ID)
-    columns = sql.SQL(_SQL.columns).format(everything=all_subscriptions)
-    failing = sql.SQL(_SQL.subscription_failing).format(
-        is_lasting=sql.SQL(_SQL.is_lasting), is_still_failing=sql.SQL(_SQL.is_still_failing)
+    columns = sql.SQL(_SQL.alert_columns).format(all_subscriptions_id=all_subscriptions)
+    failing = sql.SQL(_SQL.failing_subscriptions_subquery).format(
+        has_lasted_enough_to_report=sql.SQL(_SQL.has_lasted_enough_to_report),
+        is_still_failing=sql.SQL(_SQL.is_still_failing),
     )
     composed = sql.SQL(query).format(
         columns=columns,
-        everything=all_subscriptions,
-        is_ours=sql.SQL(_SQL.is_ours),
-        subscription_failing=failing,
+        all_subscriptions_id=all_subscriptions,
+        is_tracked_by_this_node=sql.SQL(_SQL.is_tracked_by_this_node),
+        failing_subscriptions_subquery=failing,
     )
     with conn.cursor(row_factory=kwargs_row(_alert_from_row)) as cur:
         rows = cur.execute(composed, params, prepare=False).fetchall()
     # Add no node names for a request that is bound to a tenant: tenants must not see them.
     if not rows or is_bound_to_tenant(conn):
         return rows
-    this_node = fetch_value(conn, _SQL.read_this_node)
+    this_node = fetch_value(conn, _SQL.read_this_node_name)
     return [_with_fleet_node_name(alert, this_node) for alert in rows]
 
 

@@ -1,15 +1,16 @@
--- Alert rules. They ignore deliveries of Fencepost's own events, so one alert cannot trigger another. The cost of evaluating a rule
--- does not depend on the number of deliveries.
+-- Alert rules. They ignore deliveries of Fencepost's own events, so one alert cannot trigger another.
+-- The cost of evaluating a rule does not depend on the number of deliveries.
 
--- name: is_due
+-- name: is_evaluation_due
 SELECT e.at IS NULL OR fencepost_now() - e.at >= %(interval)s FROM webhook_alerts_evaluated e
 
--- name: take_alerts
+-- name: try_lock_for_evaluation
 -- Take the lock in a statement of its own, so that later statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_alerts', 0)) AS is_ours
 
--- name: dlq_growing
--- Count the recent dead letters that have not been replayed or discarded. The note is 'or more' if the count reached its limit.
+-- name: check_dlq_growing
+-- Count the recent dead letters that have not been replayed or discarded.
+-- The note is 'or more' if the count reached its limit.
 SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 AS value,
        CASE count(*) WHEN %(maximum)s THEN 'or more' END AS note
   FROM (SELECT d.discarded_at IS NULL AND d.event_type NOT LIKE 'fencepost.%%' AS counts
@@ -19,38 +20,43 @@ SELECT NULL::uuid AS subscription_id, count(*) FILTER (WHERE d.counts)::float8 A
          LIMIT %(maximum)s) d
 HAVING count(*) FILTER (WHERE d.counts) >= %(least)s
 
--- name: locally_failing
--- The subscriptions whose requests cannot leave a worker. They have the alert deliveries.blocked, so they open no other.
--- The list is empty while this rule's alert is open, or that would be announced as resolved.
+-- name: subscriptions_with_local_errors
+-- The subscriptions whose requests fail inside the worker. They raise deliveries.blocked, so other rules skip them.
+-- The list is empty while the calling rule's alert is open, so that the alert is not wrongly announced as resolved.
 SELECT r.subscription_id FROM webhook_releases r
  WHERE r.reason = 'local_error' AND r.due_at > (SELECT fencepost_now() - %(late)s)
-   AND NOT EXISTS (SELECT FROM webhook_alerts a WHERE a.kind = %(kind)s AND a.closed_at IS NULL AND a.opened_at IS NOT NULL)
+   AND NOT EXISTS (SELECT FROM webhook_alerts a
+                    WHERE a.kind = %(kind)s AND a.closed_at IS NULL AND a.opened_at IS NOT NULL)
 
--- name: is_nothing_leaving
--- Whether many subscriptions fail on our side, and no attempt has ended otherwise for a minute. That also explains the
--- retries from before the outage was recognised, and the deliveries that wait while its requests hang.
-(SELECT count(*) FROM ({locally_failing}) f) >= %(many)s
+-- name: is_local_outage
+-- Whether many subscriptions have local errors, and no attempt has had another outcome for a minute.
+-- Such an outage also explains the retries from before it was detected, and the queue behind its hanging requests.
+(SELECT count(*) FROM ({subscriptions_with_local_errors}) f) >= %(many)s
 AND NOT EXISTS (SELECT FROM webhook_rollups r
-                 WHERE r.subscription_id = {everything} AND r.minutes = 1 AND r.ended > 0
+                 WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 1 AND r.ended > 0
                    AND r.starts_at > (SELECT fencepost_now() - interval '2 minutes'))
 
--- name: retries_high
--- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups). Those written by version 0.2
--- also count Fencepost's own events, and repeat these counts at the end of the arrays cells and counts, so they are subtracted.
+-- name: check_retries_high
+-- The fraction of attempts that ended in a retry, from the latest per-minute statistics (rollups).
+-- Those written by version 0.2 also count Fencepost's own events,
+-- and repeat these counts at the end of the arrays cells and counts, so they are subtracted.
 SELECT NULL::uuid AS subscription_id, a.retries / a.ended::float8 AS value, NULL AS note
   FROM (SELECT sum(r.ended - o.ended) AS ended, sum(r.retries - o.retries) AS retries
           FROM webhook_rollups r
          CROSS JOIN LATERAL (
-               SELECT coalesce(sum(u.count), 0) AS ended, coalesce(sum(u.count) FILTER (WHERE (u.cell - {ours}) %% 2 = 1), 0) AS retries
+               SELECT coalesce(sum(u.count), 0) AS ended,
+                      coalesce(sum(u.count) FILTER (WHERE (u.cell - {first_internal_counter}) %% 2 = 1), 0) AS retries
                  FROM unnest(r.cells[cardinality(r.cells) - 3:], r.counts[cardinality(r.counts) - 3:]) AS u(cell, count)
-                WHERE u.cell >= {ours}) o
-         WHERE r.subscription_id = {everything} AND r.minutes = 1
-           AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch') FROM webhook_rollup_progress p)) a
- WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended AND NOT ({is_nothing_leaving})
+                WHERE u.cell >= {first_internal_counter}) o
+         WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 1
+           AND r.starts_at >= (SELECT date_bin('1 minute', p.as_of - %(figures_window)s, 'epoch')
+                                 FROM webhook_rollup_progress p)) a
+ WHERE a.ended >= %(among)s AND a.retries >= %(least)s * a.ended AND NOT ({is_local_outage})
 
--- name: queue_old
--- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane. Replays, paused subscriptions and paused
--- tenants wait on purpose, so they do not count. Nor does what is behind a held event at an ordered subscription.
+-- name: check_queue_old
+-- The age of the oldest event in the outbox, or of the oldest due delivery in a live lane.
+-- Replays, paused subscriptions and paused tenants wait on purpose, so they do not count.
+-- Nor do an ordered subscription's deliveries that wait behind a held event.
 -- A skip scan finds the first delivery of each non-empty lane.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -86,7 +92,7 @@ oldest AS (
              WHERE f.lane = 0 AND f.at < (SELECT now FROM t)
                AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
                AND (s.ordered AND ({is_head_on_hold})) IS NOT TRUE
-               AND s.id NOT IN ({locally_failing}) AND NOT ({is_nothing_leaving})),
+               AND s.id NOT IN ({subscriptions_with_local_errors}) AND NOT ({is_local_outage})),
            (SELECT o.created_at
               FROM webhook_outboxes o
               JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%%'
@@ -97,16 +103,18 @@ SELECT NULL::uuid AS subscription_id, extract(epoch FROM t.now - o.at)::float8 A
   FROM oldest o CROSS JOIN t
  WHERE t.now - o.at >= %(least)s * interval '1 second'
 
--- name: is_ours
--- Whether this database raises the alerts of subscription s. In a fleet, only its tenant's node does, or the owner if it has no
--- tenant. During a move no node does.
+-- name: is_tracked_by_this_node
+-- Whether this database raises the alerts of subscription s.
+-- In a fleet, only its tenant's node does, or the owner if it has no tenant. During a move no node does.
 coalesce((SELECT r.state = 'here' FROM webhook_residents r WHERE r.tenant = s.tenant),
-         coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant), (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
+         coalesce((SELECT t.node FROM webhook_tenants t WHERE t.id = s.tenant),
+                  (SELECT o.name FROM webhook_nodes o WHERE o.is_owner))
          IS NOT DISTINCT FROM (SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)))
 
--- name: subscription_failing
--- List the subscriptions whose incident has lasted long enough to report. There may be thousands, so this is part of
--- "follow", and no worker reads them. A resume opens no alert, and closes none.
+-- name: failing_subscriptions_subquery
+-- The subscriptions whose incident has lasted long enough to report.
+-- There may be thousands, so this runs inside open_and_close_alerts and its rows never reach the worker.
+-- Resuming a subscription neither opens nor closes an alert.
 WITH failing AS MATERIALIZED (
     SELECT i.subscription_id, coalesce(i.failed::float8 / nullif(i.failed + i.delivered, 0), 1) AS share, i.began_at,
            coalesce(%(cause_details)s::jsonb ->> i.cause, i.cause) AS note, a.is_new
@@ -115,7 +123,7 @@ WITH failing AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT s.id NOT IN (SELECT a.subscription_id FROM webhook_alerts a
                                 WHERE a.closed_at IS NULL AND a.kind = 'subscription.failing') AS is_new) a
-     WHERE {is_lasting} AND i.recovered_at IS NULL AND (NOT a.is_new OR {is_still_failing})
+     WHERE {has_lasted_enough_to_report} AND i.recovered_at IS NULL AND (NOT a.is_new OR {is_still_failing})
 )
 SELECT 'subscription.failing', f.subscription_id, f.share, f.note, f.began_at
   FROM (SELECT * FROM failing WHERE NOT is_new
@@ -123,41 +131,49 @@ SELECT 'subscription.failing', f.subscription_id, f.share, f.note, f.began_at
         (SELECT * FROM failing WHERE is_new ORDER BY began_at LIMIT %(max_new)s)) f
 
 -- name: is_still_failing
--- A subscription that was resumed, or whose failing expression was removed, counts as failing only once it has failed again. So does
--- one that a hold or a failure of ours has kept from being tried since.
+-- After a resume, or the removal of its failing expression, a subscription counts as failing only once it fails again.
+-- The same applies if a hold or a local error has prevented attempts since its last failure.
 i.recovered_at IS NULL AND i.last_failure_at >= coalesce(i.resumed_at, '-infinity')
-AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
+AND CASE i.cause WHEN 'filter_failed' THEN s.filter IS NOT NULL
+         WHEN 'transform_failed' THEN s.transform IS NOT NULL ELSE true END
 AND (SELECT true FROM webhook_releases r
       WHERE r.subscription_id = s.id AND r.reason = 'local_error' AND r.noted_at > i.last_failure_at) IS NULL
--- A relapse would be reported at once. If other endpoints give no answer either, first wait to see whether the outage is ours.
+-- A relapse is normally reported immediately.
+-- If other endpoints do not respond either, first wait to see whether the outage is on our side.
 AND CASE WHEN i.relapses > 0 AND i.status IS NULL AND i.failing_since > (SELECT fencepost_now() - interval '6 minutes')
          THEN (SELECT max(r.answered_at) FROM webhook_routes r) > i.failing_since
               OR NOT EXISTS (SELECT FROM webhook_incidents o
-                              WHERE o.closed_at IS NULL AND o.id <> i.id AND o.status IS NULL AND o.failing_since IS NOT NULL)
+                              WHERE o.closed_at IS NULL AND o.id <> i.id
+                                AND o.status IS NULL AND o.failing_since IS NOT NULL)
          ELSE true END
 AND (SELECT fencepost_is_held(d.event_type, (SELECT webhook_held_types()))
             OR (d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until)
-       FROM webhook_deliveries d WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
+       FROM webhook_deliveries d
+      WHERE d.id = i.last_failure_id AND d.current_state NOT IN ('DLQ', 'DELIVERED')) IS NOT TRUE
 
--- name: is_lasting
--- Whether incident i of subscription s has lasted long enough to report. Paused subscriptions and tenants are excluded, because the
--- pause is reported instead.
+-- name: has_lasted_enough_to_report
+-- Whether incident i of subscription s has lasted long enough to report.
+-- Paused subscriptions and tenants are excluded, because the pause is reported instead.
 i.closed_at IS NULL AND i.opened_at IS NOT NULL AND NOT i.is_of_own_events
 AND coalesce(i.recovered_at, (SELECT fencepost_now())) >= i.began_at + %(tell_after)s
-AND s.state = 'active' AND s.removed_at IS NULL AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
+AND s.state = 'active' AND s.removed_at IS NULL
+AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
 
--- name: subscription_paused
--- Skip subscriptions that get only Fencepost's own events, so that an endpoint that rejects alerts does not cause another alert.
+-- name: check_subscription_paused
+-- Skip subscriptions that get only Fencepost's own events,
+-- so that an endpoint that rejects alerts does not cause another alert.
 SELECT s.id AS subscription_id, 0::float8 AS value, s.paused_reason AS note
   FROM webhook_subscriptions s
  WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.off_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
-   AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern) WHERE p.pattern NOT LIKE 'fencepost.%%')
-   -- Keep an alert that is already open on this node. Otherwise moving the tenant would close the alert, and announce that the
-   -- pause has ended.
-   AND ({is_ours} OR (SELECT true FROM webhook_alerts a
-                       WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
+   AND EXISTS (SELECT FROM unnest(s.event_type_patterns || s.tenant_patterns) AS p(pattern)
+                WHERE p.pattern NOT LIKE 'fencepost.%%')
+   -- Keep an alert that is already open on this node.
+   -- Otherwise moving the tenant would close the alert, and announce that the pause has ended.
+   AND ({is_tracked_by_this_node}
+        OR (SELECT true FROM webhook_alerts a
+             WHERE a.closed_at IS NULL AND a.kind = 'subscription.paused' AND a.subscription_id = s.id))
 
--- name: tenant_paused
+-- name: check_tenant_paused
 -- The paused tenant that has kept a delivery waiting the longest, and how many others there are.
 SELECT NULL::uuid AS subscription_id, w.seconds AS value,
        CASE count(*) OVER () WHEN 1 THEN format('tenant %%s is paused', n.id)
@@ -166,7 +182,8 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  CROSS JOIN LATERAL (
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
-        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}   -- not =, since stale statistics may show no tenants
+        -- BETWEEN instead of =, because stale statistics may show no tenants.
+        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}
           AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.tenant, d.id
         LIMIT 1) w
@@ -174,14 +191,14 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  ORDER BY w.seconds DESC
  LIMIT 1
 
--- name: clock_wrong
+-- name: check_clock_wrong
 SELECT NULL::uuid AS subscription_id, abs(w.clock_ahead) AS value, w.worker_id AS note
   FROM webhook_workers w
  WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s AND abs(w.clock_ahead) >= %(least)s
  ORDER BY abs(w.clock_ahead) DESC
  LIMIT 1
 
--- name: workers_gone
+-- name: find_period_without_workers
 -- The longest period without a worker since the last evaluation.
 SELECT lower(g.gap) AS since, upper(g.gap) AS until
   FROM webhook_alerts_evaluated e
@@ -193,10 +210,10 @@ SELECT lower(g.gap) AS since, upper(g.gap) AS until
  ORDER BY upper(g.gap) - lower(g.gap) DESC
  LIMIT 1
 
--- name: follow
--- Update the alerts from the problems that this evaluation found. A problem gets a row when it is first found. Its alert opens
--- once it has lasted for opens_after, and closes once it has been absent for closes_after. A problem that clears before its alert
--- opens is deleted.
+-- name: open_and_close_alerts
+-- Update the alerts from the problems that this evaluation found. A problem gets a row when it is first found.
+-- Its alert opens once it has lasted for opens_after, and closes once it has been absent for closes_after.
+-- A problem that clears before its alert opens is deleted.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 rule AS MATERIALIZED (
@@ -208,7 +225,7 @@ wrong AS MATERIALIZED (
                          %(beginnings)s::timestamptz[])
                   AS w(kind, subscription_id, value, note, since)
     UNION ALL
-    ({subscription_failing})
+    ({failing_subscriptions_subquery})
 ),
 -- An upsert, because a join would compare every pair of rows while the statistics say that there are no alerts.
 seen AS (
@@ -221,7 +238,8 @@ seen AS (
     ON CONFLICT (kind, subscription_id) WHERE closed_at IS NULL DO UPDATE
        SET value = excluded.value, note = excluded.note, seen_at = excluded.seen_at,
            opened_at = coalesce(a.opened_at, excluded.opened_at,
-                                (SELECT t.now FROM rule r CROSS JOIN t WHERE r.kind = a.kind AND t.now - a.since >= r.opens_after))
+                                (SELECT t.now FROM rule r CROSS JOIN t
+                                  WHERE r.kind = a.kind AND t.now - a.since >= r.opens_after))
     RETURNING *
 ),
 passed AS (
@@ -245,41 +263,47 @@ SELECT {columns}
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
  ORDER BY a.id
 
--- name: columns
-a.id, a.kind, nullif(a.subscription_id, {everything}) AS subscription_id, s.name AS subscription, a.value, a.note, a.since,
-a.opened_at, a.closed_at, s.tenant, a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
+-- name: alert_columns
+a.id, a.kind, nullif(a.subscription_id, {all_subscriptions_id}) AS subscription_id,
+s.name AS subscription, a.value, a.note, a.since,
+a.opened_at, a.closed_at, s.tenant,
+a.closed_at IS NULL AND a.seen_at < fencepost_now() - interval '1 minute' AS is_quiet,
 (coalesce(s.removed_at, CASE WHEN s.state = 'paused' THEN s.paused_at END) <= a.closed_at) IS TRUE AS is_closed_by_stop,
 (SELECT i.id FROM webhook_incidents i
   WHERE i.subscription_id = a.subscription_id AND i.opened_at IS NOT NULL
     AND i.began_at <= a.opened_at AND coalesce(i.closed_at, 'infinity') >= a.since
   ORDER BY i.id DESC LIMIT 1) AS incident_id
 
--- name: note_past
+-- name: insert_closed_alert
 -- Records a problem that ended before it could be detected, as an already closed alert.
 WITH a AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, since, seen_at, opened_at, closed_at)
-    SELECT fencepost_uuid7(t.now), %(kind)s, {everything}, extract(epoch FROM %(until)s - %(since)s), %(since)s, %(until)s, t.now, t.now
+    SELECT fencepost_uuid7(t.now), %(kind)s, {all_subscriptions_id},
+           extract(epoch FROM %(until)s - %(since)s), %(since)s, %(until)s, t.now, t.now
       FROM (SELECT fencepost_now() AS now) t
     RETURNING *
 )
 SELECT {columns} FROM a LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
 
--- name: note_turned_off
--- Record each subscription that a worker has just turned off, once, as an already closed alert: it may stay off for good. An hour
--- is far longer than the evaluations are apart, and far shorter than alerts are kept.
+-- name: insert_turned_off_alerts
+-- Record each subscription that a worker has just turned off, once.
+-- The alert is inserted closed, because the subscription may stay off forever.
+-- Looking back an hour is safe: evaluations are far more frequent, and alerts are kept far longer.
 WITH a AS (
     INSERT INTO webhook_alerts (id, kind, subscription_id, value, note, since, seen_at, opened_at, closed_at)
     SELECT fencepost_uuid7(t.now), 'subscription.off', s.id, 0, s.paused_reason, s.off_at, t.now, t.now, t.now
       FROM webhook_subscriptions s
      CROSS JOIN (SELECT fencepost_now() AS now) t
-     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[]) AND {is_ours}
+     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_offs)s::text[])
+       AND {is_tracked_by_this_node}
        AND s.off_at > (SELECT coalesce(e.at, t.now) - interval '1 hour' FROM webhook_alerts_evaluated e)
-       AND (s.id, s.off_at) NOT IN (SELECT o.subscription_id, o.since FROM webhook_alerts o WHERE o.kind = 'subscription.off')
+       AND (s.id, s.off_at) NOT IN (SELECT o.subscription_id, o.since FROM webhook_alerts o
+                                     WHERE o.kind = 'subscription.off')
     RETURNING *
 )
 SELECT {columns} FROM a JOIN webhook_subscriptions s ON s.id = a.subscription_id
 
--- name: read_open
+-- name: read_open_alerts
 SELECT {columns}
   FROM webhook_alerts a
   LEFT JOIN webhook_subscriptions s ON s.id = a.subscription_id
@@ -294,14 +318,14 @@ SELECT {columns}
  ORDER BY a.closed_at DESC NULLS FIRST, a.opened_at DESC, a.id
  LIMIT %(limit)s
 
--- name: read_this_node
+-- name: read_this_node_name
 SELECT me.name FROM webhook_this_node me JOIN webhook_nodes USING (name)
 
--- name: list_about_nodes
+-- name: list_open_node_and_hold_alerts
 SELECT kind, subscription_id FROM webhook_alerts
  WHERE closed_at IS NULL AND opened_at IS NOT NULL AND (starts_with(kind, 'node.') OR kind = 'sending.held')
 
--- name: forget_alerts
+-- name: delete_old_alerts
 DELETE FROM webhook_alerts
  WHERE id = ANY (ARRAY(SELECT a.id FROM webhook_alerts a WHERE a.closed_at < fencepost_now() - %(keep)s
                         LIMIT %(limit)s FOR UPDATE SKIP LOCKED))

@@ -139,7 +139,7 @@ def survey_subscription_health(
             _only_unhealthy_diagnoses(diagnose_subscriptions(conn, [sub]))
         )
     delayed_ids = fetch_column(
-        conn, _expand_sql_fragments(_SQL.list_suspects), _COMMON_QUERY_PARAMS
+        conn, _expand_sql_fragments(_SQL.list_possibly_delayed_subscriptions), _COMMON_QUERY_PARAMS
     )
     examined = delayed_ids[:maximum]
     max_named = MAX_LISTED_PER_HEALTH_STATUS if maximum else maximum
@@ -169,8 +169,12 @@ def survey_blocked(conn: Connection[Any]) -> UnhealthySubscriptions:
         code for code, each in REASON_BY_CODE.items() if each.alert != AlertKind.DELIVERIES_BLOCKED
     ]
     params = _COMMON_QUERY_PARAMS | {"other_reasons": other_reasons}
-    suspects = fetch_column(conn, _expand_sql_fragments(_SQL.list_suspects), params)
-    query = sql.SQL(_SQL.drop_unblocked).format(waits=_expand_sql_fragments(_SQL.read_waits))
+    suspects = fetch_column(
+        conn, _expand_sql_fragments(_SQL.list_possibly_delayed_subscriptions), params
+    )
+    query = sql.SQL(_SQL.list_possibly_blocked_subscriptions).format(
+        delay_reasons=_expand_sql_fragments(_SQL.read_delivery_delay_reasons)
+    )
     ids: list[UUID] = []
     for first in range(0, len(suspects), _SUBSCRIPTIONS_PER_BATCH):
         batch = suspects[first : first + _SUBSCRIPTIONS_PER_BATCH]
@@ -192,7 +196,7 @@ def _diagnose_from_incidents(
     params = {"suspects": encode_uuid_array(delayed_ids), "named": max_listed}
     diagnoses = {}
     unlisted_counts = Counter[str]()
-    rows = conn.execute(_expand_sql_fragments(_SQL.read_troubled), params, binary=True)
+    rows = conn.execute(_expand_sql_fragments(_SQL.diagnose_from_incidents), params, binary=True)
     for unlisted_count, id_, name, tenant, *incident_columns in rows:
         result = diagnosis.diagnose_subscription(
             SubscriptionHealthFacts(
@@ -219,7 +223,9 @@ def refresh_survey_from_owner(
 ) -> UnhealthySubscriptions:
     """Apply the owner's pauses, removals and names to a survey, as other nodes may lag behind."""
     names = dict(
-        owner.execute(_SQL.name_active, {"subs": encode_uuid_array(survey.found)}).fetchall()
+        owner.execute(
+            _SQL.read_active_subscription_names, {"subs": encode_uuid_array(survey.found)}
+        ).fetchall()
     )
     diagnoses = {
         id_: replace(one, name=names[id_]) for id_, one in survey.found.items() if id_ in names
@@ -229,14 +235,14 @@ def refresh_survey_from_owner(
 
 def has_embargo(conn: Connection[Any]) -> bool:
     """Return whether deliveries on this node wait until an edit is replicated to it."""
-    return bool(fetch_value(conn, _SQL.lacks_edits))
+    return bool(fetch_value(conn, _SQL.has_embargo))
 
 
 def count_total_and_paused(conn: Connection[Any]) -> SubscriptionPauseCounts:
     """Count the subscriptions that were not removed."""
     return cast(
         "SubscriptionPauseCounts",
-        fetch_one(conn, SubscriptionPauseCounts, _SQL.count_subscriptions),
+        fetch_one(conn, SubscriptionPauseCounts, _SQL.count_total_and_paused),
     )
 
 
@@ -249,7 +255,9 @@ def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDel
             "reasons": encode_text_array(each.reason for each in batch),
             "messages": encode_text_array(each.message for each in batch),
         }
-        conn.execute(_expand_sql_fragments(_SQL.note_releases), _COMMON_QUERY_PARAMS | params)
+        conn.execute(
+            _expand_sql_fragments(_SQL.record_release_reasons), _COMMON_QUERY_PARAMS | params
+        )
         return batch
 
     # Ignore rows that the database refuses: the next release records the reason again.
@@ -258,11 +266,11 @@ def record_release_reasons(conn: Connection[Any], releases: Sequence[ReleasedDel
 
 def delete_old_release_reasons(conn: Connection[Any]) -> bool:
     """Delete a batch of the recorded release reasons that no longer apply."""
-    return delete_batch(conn, _SQL.forget_releases, **_COMMON_QUERY_PARAMS)
+    return delete_batch(conn, _SQL.delete_old_release_reasons, **_COMMON_QUERY_PARAMS)
 
 
 def _subscription_ids_of_tenants(conn: Connection[Any], tenants: Collection[str]) -> list[UUID]:
-    return fetch_column(conn, _SQL.list_of_tenants, {"tenants": list(tenants)})
+    return fetch_column(conn, _SQL.list_subscription_ids_of_tenants, {"tenants": list(tenants)})
 
 
 def _read_delivery_delay_reasons(
@@ -270,7 +278,7 @@ def _read_delivery_delay_reasons(
 ) -> dict[UUID, list[Problem]]:
     waits = defaultdict(list)
     for id_, code, *details in conn.execute(
-        _expand_sql_fragments(_SQL.read_waits), params
+        _expand_sql_fragments(_SQL.read_delivery_delay_reasons), params
     ).fetchall():
         waits[id_].append(Problem(reason_for_code(code), *details))
     return waits
@@ -284,7 +292,8 @@ def _diagnose_subscription_batch(
     now = read_database_time(conn)
     facts_by_id = {}
     rows = conn.execute(
-        _expand_sql_fragments(_SQL.read_signs), params | {"waiting": encode_uuid_array(waits)}
+        _expand_sql_fragments(_SQL.read_pauses_and_incidents),
+        params | {"waiting": encode_uuid_array(waits)},
     ).fetchall()
     for id_, name, tenant, pause, paused_at, has_delivered, is_down, *incident_columns in rows:
         facts_by_id[id_] = SubscriptionHealthFacts(
@@ -297,8 +306,10 @@ def _diagnose_subscription_batch(
             has_delivered=has_delivered,
             is_down=is_down,
         )
-    if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_absent):
-        for id_, tenant, since in conn.execute(_expand_sql_fragments(_SQL.read_absent), params):
+    if len(facts_by_id) < len(ids) and fetch_value(conn, _SQL.has_unreplicated_subscriptions):
+        for id_, tenant, since in conn.execute(
+            _expand_sql_fragments(_SQL.read_unreplicated_subscriptions), params
+        ):
             behind = Problem(reason_for_code("node_behind"), since)
             facts_by_id[id_] = SubscriptionHealthFacts(now, str(id_), tenant, waits=[behind])
     diagnoses = {id_: diagnosis.diagnose_subscription(each) for id_, each in facts_by_id.items()}
@@ -316,14 +327,18 @@ def is_head_on_hold_sql(sub: LiteralString) -> sql.Composed:
 
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
-    is_troubled = sql.SQL(_SQL.is_troubled)
+    is_troubled = sql.SQL(_SQL.is_incident_unhealthy)
     is_deferred = sql.SQL(IS_DEFERRED_SQL)
     return sql.SQL(statement).format(
-        troubled=sql.SQL(_SQL.troubled).format(is_troubled=is_troubled),
-        stuck=sql.SQL(_SQL.stuck),
-        trouble=sql.SQL(_SQL.trouble),
-        is_troubled=is_troubled,
+        unhealthy_incidents_subquery=sql.SQL(_SQL.unhealthy_incidents_subquery).format(
+            is_incident_unhealthy=is_troubled
+        ),
+        stuck_work_ctes=sql.SQL(_SQL.stuck_work_ctes),
+        incident_health_columns=sql.SQL(_SQL.incident_health_columns),
+        is_incident_unhealthy=is_troubled,
         is_deferred=is_deferred,
         is_head_on_hold=is_head_on_hold_sql("h.id"),
-        first_on_hold=sql.SQL(_SQL.first_on_hold).format(is_deferred=is_deferred),
+        delivery_on_hold_subquery=sql.SQL(_SQL.delivery_on_hold_subquery).format(
+            is_deferred=is_deferred
+        ),
     )

@@ -1,70 +1,81 @@
--- Reads what health/diagnosis.py needs to decide a subscription's health: its incident, and why its deliveries wait. No statement
--- reads more than a few deliveries per subscription, and idle subscriptions add nothing to the cost of finding the unhealthy
--- ones.
+-- Reads what health/diagnosis.py needs to decide a subscription's health: its incident, and why its deliveries wait.
+-- No statement reads more than a few deliveries per subscription,
+-- and idle subscriptions add nothing to the cost of finding the unhealthy ones.
 
--- name: read_signs
+-- name: read_pauses_and_incidents
 SELECT s.id, s.name, s.tenant,
        CASE WHEN s.off_at IS NOT NULL THEN 'off' WHEN n.paused_reason IS NOT NULL THEN 'tenant_paused'
             WHEN s.state = 'paused' THEN 'paused' END AS pause,
-       coalesce(s.off_at, CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at WHEN s.state = 'paused' THEN s.paused_at END) AS paused_at,
+       coalesce(s.off_at, CASE WHEN n.paused_reason IS NOT NULL THEN n.paused_at
+                               WHEN s.state = 'paused' THEN s.paused_at END) AS paused_at,
        CASE WHEN s.id = ANY (%(waiting)s::uuid[]) THEN (
            SELECT true FROM webhook_rollups r
             WHERE r.subscription_id = s.id AND r.minutes = 1 AND r.delivered > 0
               AND r.starts_at >= (SELECT date_bin('1 minute', fencepost_now() - %(recent)s, 'epoch'))
             LIMIT 1) END IS TRUE AS has_delivered,
        (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.subscription_id) IS TRUE AS is_down,
-       {trouble}
+       {incident_health_columns}
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id AND s.removed_at IS NULL OFFSET 0) s
   LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
   LEFT JOIN LATERAL (
        SELECT * FROM webhook_incidents i
-        WHERE i.subscription_id = s.id AND ({is_troubled} OR (i.ended_by = 'off' AND i.settled_at IS NULL AND s.off_at IS NOT NULL))
+        WHERE i.subscription_id = s.id
+          AND ({is_incident_unhealthy} OR (i.ended_by = 'off' AND i.settled_at IS NULL AND s.off_at IS NOT NULL))
         ORDER BY i.closed_at DESC NULLS FIRST
         LIMIT 1) i ON true
 
--- name: troubled
--- The current incident, chosen as in read_signs, of each unhealthy subscription. Skips paused subscriptions, and those that
--- list_suspects returned as possibly delayed.
-SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id, i.health, i.cause, i.began_at, i.opened_at,
+-- name: unhealthy_incidents_subquery
+-- The current incident, chosen as in read_pauses_and_incidents, of each unhealthy subscription.
+-- Skips paused subscriptions, and those that list_possibly_delayed_subscriptions returned as possibly delayed.
+SELECT DISTINCT ON (i.subscription_id) i.subscription_id, s.name, s.tenant, i.id,
+       i.health, i.cause, i.began_at, i.opened_at,
        i.recovered_at, i.last_failure_id, i.failed, i.delivered, i.dead
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
- WHERE {is_troubled} AND s.state = 'active' AND s.removed_at IS NULL
-   AND coalesce(s.tenant, '') NOT IN (SELECT n.id FROM webhook_tenants n WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL)
+ WHERE {is_incident_unhealthy} AND s.state = 'active' AND s.removed_at IS NULL
+   AND coalesce(s.tenant, '') NOT IN (SELECT n.id FROM webhook_tenants n
+                                       WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL)
    AND i.subscription_id NOT IN (SELECT unnest(%(suspects)s::uuid[]))
  ORDER BY i.subscription_id, i.closed_at DESC NULLS FIRST
 
--- name: read_troubled
--- For each health status, return a row for each of the subscriptions with the most dead letters and failures. For the rest,
--- return one example per status and cause, with the number of subscriptions that it stands for in the first column.
+-- name: diagnose_from_incidents
+-- For each health status, return a row for each of the subscriptions with the most dead letters and failures.
+-- For the rest, return one example per status and cause,
+-- with the number of subscriptions that it stands for in the first column.
 WITH ranked AS MATERIALIZED (
-    SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C") > %(named)s AS is_other
-      FROM ({troubled}) i
+    SELECT i.*, row_number() OVER (PARTITION BY i.health ORDER BY i.dead DESC, i.failed DESC, i.name COLLATE "C")
+                > %(named)s AS is_other
+      FROM ({unhealthy_incidents_subquery}) i
 )
-SELECT 0, i.subscription_id, i.name, i.tenant, {trouble} FROM ranked i WHERE i.is_other IS NOT TRUE
+SELECT 0, i.subscription_id, i.name, i.tenant, {incident_health_columns} FROM ranked i WHERE i.is_other IS NOT TRUE
 UNION ALL
-(SELECT DISTINCT ON (i.health, i.cause) count(*) OVER (PARTITION BY i.health, i.cause), i.subscription_id, i.name, i.tenant, {trouble}
+(SELECT DISTINCT ON (i.health, i.cause) count(*) OVER (PARTITION BY i.health, i.cause),
+        i.subscription_id, i.name, i.tenant, {incident_health_columns}
    FROM ranked i WHERE i.is_other)
 
--- name: trouble
+-- name: incident_health_columns
 i.health, CASE WHEN i.opened_at IS NOT NULL THEN i.id END, i.cause,
-CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END, i.last_failure_id, i.failed, i.delivered, i.dead
+CASE WHEN i.opened_at IS NOT NULL AND i.recovered_at IS NULL THEN i.began_at END,
+i.last_failure_id, i.failed, i.delivered, i.dead
 
--- name: is_troubled
+-- name: is_incident_unhealthy
 (i.closed_at IS NULL OR i.settled_at IS NULL) AND i.health <> 'healthy'
 
--- name: stuck
--- CTEs that find work stuck outside the subscriptions' queues: in the outbox, set aside after a database error, or under an expired
--- lease. They are all empty while nothing is wrong.
+-- name: stuck_work_ctes
+-- CTEs that find work stuck outside the subscriptions' queues:
+-- in the outbox, set aside after a database error, or under an expired lease.
+-- They are all empty while nothing is wrong.
 t AS MATERIALIZED (SELECT fencepost_now() AS now, fencepost_now() - %(late)s AS late),
 obstacles AS MATERIALIZED (SELECT * FROM webhook_obstacles),
 -- The oldest events that await fan-out. Each is listed twice: under its tenant ('' for none), and under '*'.
 unfanned AS MATERIALIZED (
     SELECT w.whose, e.event_type, e.only_subscription_id, min(o.created_at) AS since, r.error AS refusal
       FROM (SELECT o.event_id, o.tenant, o.created_at FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s) o
-     CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
-      LEFT JOIN LATERAL (SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
+     CROSS JOIN LATERAL (
+           SELECT * FROM webhook_events e WHERE e.id = o.event_id AND o.created_at < (SELECT late FROM t) OFFSET 0) e
+      LEFT JOIN LATERAL (
+           SELECT r.error FROM webhook_set_aside r WHERE r.step = 'fan-out' AND r.id = o.event_id OFFSET 0) r ON true
      CROSS JOIN LATERAL unnest(ARRAY[coalesce(o.tenant, ''), '*']) AS w(whose)
      WHERE o.created_at < (SELECT late FROM t) AND e.event_type NOT LIKE 'fencepost.%%'
      GROUP BY 1, 2, 3, 5
@@ -79,12 +90,13 @@ set_aside AS MATERIALIZED (
 unreaped AS MATERIALIZED (
     SELECT d.subscription_id, min(d.lease_expires_at) AS since
       FROM (SELECT d.subscription_id, d.lease_expires_at FROM webhook_deliveries d
-             WHERE d.worker_id IS NOT NULL AND NOT fencepost_is_test(d.event_type) ORDER BY d.subscription_id, d.id OFFSET 0) d
+             WHERE d.worker_id IS NOT NULL AND NOT fencepost_is_test(d.event_type)
+             ORDER BY d.subscription_id, d.id OFFSET 0) d
      WHERE d.lease_expires_at < (SELECT late FROM t)
      GROUP BY d.subscription_id
 )
 
--- name: first_on_hold
+-- name: delivery_on_hold_subquery
 -- A delivery of subscription s that is deferred for a hold.
 SELECT d.id FROM webhook_deliveries d
  WHERE {is_deferred} AND d.deferred_for = 'hold' AND d.subscription_id = s.id
@@ -96,14 +108,15 @@ SELECT {is_on_hold} FROM webhook_deliveries d
  WHERE d.subscription_id = {sub} AND d.is_ordered AND d.next_attempt_at IS NOT NULL
  ORDER BY d.position, d.id LIMIT 1
 
--- name: read_waits
+-- name: read_delivery_delay_reasons
 WITH
-{stuck},
+{stuck_work_ctes},
 subs AS MATERIALIZED (
     SELECT s.id, s.tenant, s.ordered, s.event_type_patterns || s.tenant_patterns AS patterns,
            greatest(s.resumed_at, n.resumed_at) AS resumed_at,
            s.needs_revision > (SELECT w.newest FROM webhook_worker_revisions() w) AS needs_upgrade,
-           num_nonnulls(s.max_in_flight, s.rate_limit_per_second, n.max_in_flight, n.rate_limit_per_second) > 0 AS is_limited
+           num_nonnulls(s.max_in_flight, s.rate_limit_per_second, n.max_in_flight,
+                        n.rate_limit_per_second) > 0 AS is_limited
       FROM unnest(%(subs)s::uuid[]) AS o(id)
      CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
       LEFT JOIN LATERAL (SELECT * FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
@@ -121,14 +134,15 @@ awaited AS MATERIALIZED (
      GROUP BY s.id, s.tenant, u.refusal
 ),
 behind AS MATERIALIZED (SELECT * FROM webhook_tenants_behind),
--- Give a reason for each overdue delivery, fan-out or expired lease. If nothing else explains the delay, the reason is busy
--- workers.
+-- Give a reason for each overdue delivery, fan-out or expired lease.
+-- If nothing else explains the delay, the reason is busy workers.
 late AS (
     SELECT h.id, h.tenant, h.due_at AS since, h.head_id AS example_id,
            CASE WHEN h.needs_upgrade THEN 'workers_too_old'
                 WHEN h.ordered AND ({is_head_on_hold}) THEN 'on_hold'
                 WHEN h.ordered THEN 'order'
-                WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1) THEN 'slowed'
+                WHEN (SELECT true FROM webhook_reported_slowdowns w WHERE w.subscription_id = h.id LIMIT 1)
+                THEN 'slowed'
                 WHEN h.is_limited THEN 'limited' ELSE 'busy' END AS reason
       FROM heads h WHERE h.due_at < (SELECT late FROM t)
     UNION ALL
@@ -140,11 +154,12 @@ SELECT h.subscription_id AS id, h.reason, h.since, h.message, h.example_id
   FROM subs s
  CROSS JOIN LATERAL (SELECT * FROM webhook_releases h WHERE h.subscription_id = s.id OFFSET 0) h
  CROSS JOIN LATERAL (SELECT * FROM webhook_deliveries d WHERE d.id = h.example_id OFFSET 0) d
- -- webhook_releases keeps one released delivery (example_id) per subscription and reason. The reason still applies while that
- -- delivery waits or is being tried again, and is not overdue. Workers record only some releases, so a recent record also applies
- -- if its delivery has been released again since.
+ -- webhook_releases keeps one released delivery (example_id) per subscription and reason.
+ -- The reason still applies while that delivery waits or is being tried again, and is not overdue.
+ -- Workers record only some releases, so a recent record also applies if its delivery has been released again since.
  WHERE d.next_attempt_at IS NOT NULL AND h.due_at > (SELECT late FROM t)
-   AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2) OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
+   AND (d.seq = h.seq OR (d.worker_id IS NOT NULL AND d.seq <= h.seq + 2)
+        OR h.noted_at > (SELECT now FROM t) - %(fresh)s)
 UNION ALL
 SELECT s.id, 'set_aside', a.since, a.error, a.id FROM set_aside a JOIN subs s ON s.id = a.subscription_id
 UNION ALL
@@ -152,18 +167,21 @@ SELECT a.id, 'set_aside', a.since, a.refusal, NULL FROM awaited a WHERE a.refusa
 UNION ALL
 SELECT s.id, o.reason, NULL, o.message, NULL FROM obstacles o JOIN subs s ON s.tenant = o.tenant
 UNION ALL
-SELECT s.id, 'on_hold', NULL, NULL, d.id FROM subs s CROSS JOIN LATERAL ({first_on_hold}) d
+SELECT s.id, 'on_hold', NULL, NULL, d.id FROM subs s CROSS JOIN LATERAL ({delivery_on_hold_subquery}) d
 UNION ALL
 SELECT h.id, 'crash_suspect', h.updated_at, NULL, h.head_id FROM heads h WHERE h.lane = 2
 UNION ALL
--- A recent dead letter that was not the receiver's fault makes its subscription unhealthy, however many other deliveries succeed.
+-- A recent dead letter that was not the receiver's fault makes its subscription unhealthy,
+-- however many other deliveries succeed.
 SELECT s.id, d.last_error, d.dead_at, NULL, d.id
   FROM subs s
  CROSS JOIN LATERAL (
        SELECT DISTINCT ON (d.last_error) d.*
          FROM (SELECT d.id, d.dead_at, d.last_error, d.discarded_at FROM webhook_deliveries d
-                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s AND NOT fencepost_is_test(d.event_type)
-                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])  -- coalesce avoids the index of failed deliveries
+                WHERE d.subscription_id = s.id AND d.dead_at > (SELECT now FROM t) - %(lost_for)s
+                  AND NOT fencepost_is_test(d.event_type)
+                  -- The coalesce keeps the planner off the index of failed deliveries.
+                  AND coalesce(d.last_error, '') = ANY (%(losses)s::text[])
                 ORDER BY d.dead_at DESC LIMIT %(newest)s) d
         WHERE d.discarded_at IS NULL
         ORDER BY d.last_error, d.dead_at DESC) d
@@ -174,27 +192,29 @@ SELECT l.id, coalesce(o.reason, b.reason, l.reason), l.since, o.message, l.examp
   LEFT JOIN LATERAL (SELECT 'node_behind' AS reason FROM behind b
                       WHERE b.tenant IN (coalesce(l.tenant, ''), '*') OR l.tenant = '*' LIMIT 1) b ON true
 
--- name: drop_unblocked
+-- name: list_possibly_blocked_subscriptions
 -- The given subscriptions, without those that wait only for reasons that have another alert than deliveries.blocked.
 SELECT o.id FROM unnest(%(subs)s::uuid[]) AS o(id)
- WHERE o.id NOT IN (SELECT w.id FROM ({waits}) w GROUP BY w.id HAVING bool_and(w.reason = ANY (%(other_reasons)s::text[])))
+ WHERE o.id NOT IN (SELECT w.id FROM ({delay_reasons}) w GROUP BY w.id
+                    HAVING bool_and(w.reason = ANY (%(other_reasons)s::text[])))
 
--- name: has_absent
+-- name: has_unreplicated_subscriptions
 SELECT EXISTS (SELECT FROM webhook_absent_subscriptions)
 
--- name: read_absent
+-- name: read_unreplicated_subscriptions
 -- The subscriptions that have not been replicated to this node yet, and for which events are waiting.
-WITH {stuck}
+WITH {stuck_work_ctes}
 SELECT a.id, nullif(a.tenant, '') AS tenant, min(u.since) AS since
   FROM webhook_absent_subscriptions a JOIN unfanned u ON u.whose = a.tenant
  WHERE a.id = ANY (%(subs)s::uuid[])
  GROUP BY a.id, a.tenant
 
--- name: list_suspects
--- List the subscriptions whose deliveries may be delayed, for read_waits to examine. The caller may truncate the list, so those
--- with rare reasons come first. The rest are in hash order, so that any part of the list is a fair sample.
+-- name: list_possibly_delayed_subscriptions
+-- List the subscriptions whose deliveries may be delayed, for read_delivery_delay_reasons to examine.
+-- The caller may truncate the list, so those with rare reasons come first.
+-- The rest are in hash order, so that any part of the list is a fair sample.
 WITH RECURSIVE
-{stuck},
+{stuck_work_ctes},
 -- Skip through the index to find the first delivery of each lane that is not empty.
 head AS (
     (SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
@@ -206,7 +226,8 @@ head AS (
       FROM head h
      CROSS JOIN LATERAL (
            SELECT d.subscription_id, d.lane, d.next_attempt_at FROM webhook_deliveries d
-            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND (d.subscription_id, d.lane) > (h.subscription_id, h.lane)
+            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+              AND (d.subscription_id, d.lane) > (h.subscription_id, h.lane)
             ORDER BY d.subscription_id, d.lane, d.next_attempt_at
             LIMIT 1) following
 ),
@@ -220,13 +241,15 @@ suspects (id, rank) AS (
     SELECT h.subscription_id, CASE h.lane WHEN 2 THEN 0 ELSE 1 END FROM head h
      WHERE h.lane = 2 OR (h.lane = 0 AND h.next_attempt_at < (SELECT late FROM t))
     UNION ALL
-    SELECT s.id, 2 FROM head s(id) CROSS JOIN LATERAL ({first_on_hold}) d WHERE cardinality((SELECT webhook_held_types())) > 0
+    SELECT s.id, 2 FROM head s(id) CROSS JOIN LATERAL ({delivery_on_hold_subquery}) d
+     WHERE cardinality((SELECT webhook_held_types())) > 0
     UNION ALL
     SELECT s.id, 1
       FROM (SELECT u.whose FROM unfanned u UNION SELECT o.tenant FROM obstacles o) w
      CROSS JOIN LATERAL (SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = w.whose OFFSET 0) s
     UNION ALL
-    SELECT s.id, 1 FROM webhook_subscriptions s WHERE s.tenant IS NULL AND EXISTS (SELECT FROM unfanned u WHERE u.whose = '')
+    SELECT s.id, 1 FROM webhook_subscriptions s
+     WHERE s.tenant IS NULL AND EXISTS (SELECT FROM unfanned u WHERE u.whose = '')
     UNION ALL
     SELECT a.id, 0 FROM webhook_absent_subscriptions a
     UNION ALL
@@ -240,21 +263,22 @@ SELECT o.id
  WHERE (SELECT s.state = 'active' AND s.removed_at IS NULL FROM webhook_subscriptions s WHERE s.id = o.id) IS NOT FALSE
  ORDER BY o.rank, uuid_hash(o.id)
 
--- name: list_of_tenants
+-- name: list_subscription_ids_of_tenants
 SELECT s.id FROM webhook_subscriptions s WHERE s.tenant = ANY (%(tenants)s) AND s.removed_at IS NULL
 UNION ALL
 SELECT a.id FROM webhook_absent_subscriptions a WHERE a.tenant = ANY (%(tenants)s)
 
--- name: name_active
+-- name: read_active_subscription_names
 SELECT s.id, s.name FROM webhook_subscriptions s
  WHERE s.id = ANY (%(subs)s::uuid[]) AND s.removed_at IS NULL AND s.state = 'active'
    AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL
 
--- name: lacks_edits
+-- name: has_embargo
 SELECT EXISTS (SELECT FROM webhook_tenants_behind)
 
--- name: count_subscriptions
--- Count all subscriptions, those that are paused themselves, those whose tenant is paused, and those that a 410 turned off.
+-- name: count_total_and_paused
+-- Count all subscriptions, those that are paused themselves,
+-- those whose tenant is paused, and those that a 410 turned off.
 SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL) AS total,
        (SELECT count(*) FROM webhook_subscriptions s
          WHERE s.state = 'paused' AND s.off_at IS NOT NULL AND s.stop_cause = 'gone' AND s.removed_at IS NULL) AS gone,
@@ -263,12 +287,14 @@ SELECT (SELECT count(*) FROM webhook_subscriptions s WHERE s.removed_at IS NULL)
            AND (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NULL) AS paused,
        (SELECT count(*)
           FROM webhook_tenants n
-         CROSS JOIN LATERAL (SELECT FROM webhook_subscriptions s WHERE s.tenant = n.id AND s.removed_at IS NULL OFFSET 0) s
+         CROSS JOIN LATERAL (
+               SELECT FROM webhook_subscriptions s WHERE s.tenant = n.id AND s.removed_at IS NULL OFFSET 0) s
          WHERE n.paused_reason IS NOT NULL AND n.removed_at IS NULL) AS tenant_paused
 
--- name: note_releases
--- For each subscription and release reason, keep the latest released delivery as an example. The column since, when these
--- releases began, is kept if this one comes soon after the previous example was due. After a longer gap it is reset.
+-- name: record_release_reasons
+-- For each subscription and release reason, keep the latest released delivery as an example.
+-- The column since, when these releases began, is kept if this one comes soon after the previous example was due.
+-- After a longer gap it is reset.
 INSERT INTO webhook_releases AS h (subscription_id, reason, message, example_id, seq, due_at, since, noted_at)
 SELECT d.subscription_id, i.reason, i.message, d.id, d.seq,
        CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END, t.now, t.now
@@ -278,9 +304,11 @@ SELECT d.subscription_id, i.reason, i.message, d.id, d.seq,
  ORDER BY d.subscription_id, i.reason
 ON CONFLICT (subscription_id, reason) DO UPDATE
    SET message = excluded.message, example_id = excluded.example_id, seq = excluded.seq, due_at = excluded.due_at,
-       noted_at = excluded.noted_at, since = CASE WHEN excluded.noted_at < h.due_at + 2 * %(fresh)s::interval THEN h.since ELSE excluded.since END
+       noted_at = excluded.noted_at,
+       since = CASE WHEN excluded.noted_at < h.due_at + 2 * %(fresh)s::interval THEN h.since ELSE excluded.since END
 
--- name: forget_releases
+-- name: delete_old_release_reasons
 DELETE FROM webhook_releases
  WHERE (subscription_id, reason) IN (SELECT h.subscription_id, h.reason FROM webhook_releases h
-                                      WHERE h.due_at < fencepost_now() - %(late)s LIMIT %(limit)s FOR UPDATE SKIP LOCKED)
+                                      WHERE h.due_at < fencepost_now() - %(late)s LIMIT %(limit)s
+                                        FOR UPDATE SKIP LOCKED)

@@ -20,6 +20,15 @@ from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_page
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("health/incidents.sql")
+_CONDITION_BY_FILTER = {
+    "everything": _SQL.no_condition,
+    "unsettled": _SQL.is_unsettled,
+    "stalled": _SQL.is_stalled,
+    "sub": _SQL.subscription_condition,
+    "tenant": _SQL.tenant_condition,
+    "since": _SQL.since_condition,
+    "until": _SQL.until_condition,
+}
 
 INCIDENT_COLUMN_NAMES: Final = tuple(each.name for each in fields(Incident) if each.name != "steps")
 _INCIDENT_COLUMNS_SQL: Final = sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES))
@@ -55,7 +64,7 @@ def incident_from_row(*, minutes: Sequence[Sequence[int]], **columns: Any) -> In
 
 def find_incident(conn: Connection[Any], id_: UUID) -> Incident | None:
     """Return an incident, if this node has it."""
-    query = sql.SQL(_SQL.get_incident).format(columns=_INCIDENT_COLUMNS_SQL)
+    query = sql.SQL(_SQL.find_incident).format(columns=_INCIDENT_COLUMNS_SQL)
     return next(iter(fetch_incidents_by_query(conn, query, {"id": id_})), None)
 
 
@@ -78,7 +87,7 @@ def list_incidents(
     params = asdict(scope)
     only = params.pop("only") or "everything"
     names = [only, *(name for name, value in params.items() if value is not None)]
-    conditions = sql.SQL(" AND ").join(sql.SQL(getattr(_SQL, name)) for name in names)
+    conditions = sql.SQL(" AND ").join(sql.SQL(_CONDITION_BY_FILTER[name]) for name in names)
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_incidents),
@@ -99,24 +108,24 @@ def count_open(conn: Connection[Any]) -> int:
 
 def read_incident_history(conn: Connection[Any], id_: UUID) -> list[IncidentHistoryStep]:
     """Return an incident's history, oldest first."""
-    return fetch_all(conn, IncidentHistoryStep, _SQL.read_steps, {"id": id_})
+    return fetch_all(conn, IncidentHistoryStep, _SQL.read_incident_history, {"id": id_})
 
 
 def find_newer_open_incident(conn: Connection[Any], incident: Incident) -> UUID | None:
     """Return the id of a later incident of the same subscription that has not recovered."""
     params = {"sub": incident.subscription_id, "id": incident.id}
-    return fetch_value(conn, _SQL.find_newer_open, params)
+    return fetch_value(conn, _SQL.find_newer_open_incident, params)
 
 
 def is_down(conn: Connection[Any], id_: UUID) -> bool:
     """Return whether this incident's endpoint only gets probes."""
-    return bool(fetch_value(conn, _SQL.is_down, {"id": id_}))
+    return bool(fetch_value(conn, _SQL.is_endpoint_down, {"id": id_}))
 
 
 def read_failed_attempt(conn: Connection[Any], delivery_id: UUID, seq: int) -> TrailFailure | None:
     """Return a FAILED row of the trail, or None if retention has deleted it."""
     return fetch_one(
-        conn, TrailFailure, _SQL.read_failure, {"delivery_id": delivery_id, "seq": seq}
+        conn, TrailFailure, _SQL.read_failed_attempt, {"delivery_id": delivery_id, "seq": seq}
     )
 
 
@@ -128,4 +137,4 @@ def list_related_bulk_replay_ids(conn: Connection[Any], incident: Incident) -> l
         "until": incident.settled_at,
         "limit": _MAX_LISTED_REPLAYS,
     }
-    return fetch_column(conn, _SQL.list_replays, params)
+    return fetch_column(conn, _SQL.list_related_bulk_replay_ids, params)

@@ -1,6 +1,6 @@
 -- Reads incidents. A row without opened_at tracks failures that have not reached the threshold for an incident.
 
--- name: get_incident
+-- name: find_incident
 SELECT {columns} FROM webhook_incidents i WHERE i.id = %(id)s AND i.opened_at IS NOT NULL
 
 -- name: list_incidents
@@ -9,26 +9,26 @@ SELECT {columns} FROM webhook_incidents i
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: everything
+-- name: no_condition
 true
 
--- name: sub
+-- name: subscription_condition
 i.subscription_id = %(sub)s
 
--- name: tenant
+-- name: tenant_condition
 i.tenant = %(tenant)s
 
--- name: since
+-- name: since_condition
 -- An incident's id contains began_at to the millisecond: the first condition uses the index, the second is exact.
 i.id >= fencepost_uuid7_floor(%(since)s) AND i.began_at >= %(since)s
 
--- name: until
+-- name: until_condition
 i.id < fencepost_uuid7_floor(%(until)s + interval '1 millisecond') AND i.began_at < %(until)s
 
--- name: unsettled
+-- name: is_unsettled
 i.settled_at IS NULL
 
--- name: stalled
+-- name: is_stalled
 -- A subscription's unsettled incidents all lack the same events, so only the newest is listed.
 i.settled_at IS NULL AND (i.recovered_at IS NOT NULL OR i.paused_at IS NOT NULL)
 AND (SELECT s.removed_at IS NULL AND s.off_at IS NULL FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
@@ -42,27 +42,30 @@ SELECT count(*)
          WHERE i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.closed_at IS NULL
          LIMIT %(maximum)s) i
 
--- name: read_steps
-SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s WHERE s.incident_id = %(id)s AND s.kind <> 'resent' ORDER BY s.at
+-- name: read_incident_history
+SELECT s.incident_id, s.at, s.kind, s.note FROM webhook_incident_steps s
+ WHERE s.incident_id = %(id)s AND s.kind <> 'resent' ORDER BY s.at
 
--- name: find_newer_open
+-- name: find_newer_open_incident
 SELECT i.id FROM webhook_incidents i
- WHERE i.subscription_id = %(sub)s AND i.id > %(id)s AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
+ WHERE i.subscription_id = %(sub)s AND i.id > %(id)s AND i.opened_at IS NOT NULL
+   AND i.recovered_at IS NULL AND i.settled_at IS NULL
  ORDER BY i.id DESC LIMIT 1
 
--- name: is_down
+-- name: is_endpoint_down
 SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = %(id)s
 
--- name: read_failure
-SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status, f.detail ->> 'class' AS error, f.error_message AS message,
+-- name: read_failed_attempt
+SELECT f.delivery_id, f.created_at AS at, f.http_status_code AS status,
+       f.detail ->> 'class' AS error, f.error_message AS message,
        (SELECT (a.detail ->> 'attempt')::integer FROM webhook_delivery_attempts a
          WHERE a.delivery_id = f.delivery_id AND a.seq = f.seq - 1 AND a.state = 'ATTEMPTED') AS attempt
   FROM webhook_delivery_attempts f
  WHERE f.delivery_id = %(delivery_id)s AND f.seq = %(seq)s AND f.state = 'FAILED'
 
--- name: list_replays
--- The bound on the id lets the planner use the primary key: a replay's id contains the time when it was drafted, and the replay
--- starts within minutes of that.
+-- name: list_related_bulk_replay_ids
+-- The bound on the id lets the planner use the primary key:
+-- a replay's id contains the time when it was drafted, and the replay starts within minutes of that.
 SELECT r.id FROM webhook_replays r
  WHERE r.id >= fencepost_uuid7_floor(%(since)s - interval '1 hour')
    AND r.started_at BETWEEN %(since)s AND coalesce(%(until)s::timestamptz, 'infinity')

@@ -64,7 +64,7 @@ class QueuedMessage:
 
 def queue_mail_for_tenant(conn: Connection[Any], tenant: str, items: Sequence[MailItem]) -> None:
     """Queue items for each of a tenant's contacts."""
-    contacts = fetch_value(conn, _SQL.read_contacts, {"tenant": tenant}) or ()
+    contacts = fetch_value(conn, _SQL.read_tenant_contacts, {"tenant": tenant}) or ()
     _queue_mail_for_recipients(conn, tenant, contacts, items, TENANT_RATE_LIMIT)
 
 
@@ -72,7 +72,7 @@ def queue_mail_for_operators(
     conn: Connection[Any], recipients: Iterable[str], items: Sequence[MailItem]
 ) -> None:
     """Queue items for each operator."""
-    conn.execute(_SQL.take_turn)
+    conn.execute(_SQL.lock_operator_mail_queue)
     _queue_mail_for_recipients(conn, None, recipients, items, OPERATOR_RATE_LIMIT)
 
 
@@ -100,7 +100,7 @@ def _queue_mail_for_recipients(
                 "items": json.dumps(items),
                 "is_bad": not all(item["is_good"] for item in items),
             }
-            conn.execute(_SQL.add, params | rate_limit._asdict(), prepare=False)
+            conn.execute(_SQL.queue_message, params | rate_limit._asdict(), prepare=False)
 
 
 def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> None:
@@ -114,19 +114,19 @@ def withdraw_mail_on_topic(conn: Connection[Any], tenant: str, topic: str) -> No
 def _lock_waiting_messages(
     conn: Connection[Any], tenant: str | None
 ) -> list[tuple[UUID, str, list[MailItem]]]:
-    statement = _expand_sql_fragments(_SQL.lock_waiting)
+    statement = _expand_sql_fragments(_SQL.lock_waiting_messages)
     return conn.execute(statement, {"tenant": tenant}, prepare=False).fetchall()
 
 
 def _set_items_or_drop_message(conn: Connection[Any], id_: UUID, items: Sequence[MailItem]) -> None:
-    statement = _SQL.set_items if items else _SQL.drop
+    statement = _SQL.set_message_items if items else _SQL.delete_message
     conn.execute(statement, {"id": id_, "items": json.dumps(items)}, prepare=False)
 
 
 def queue_test_message(conn: Connection[Any], recipient: str) -> UUID:
     """Queue a test message, which is tried once."""
     params = {"recipient": recipient, "items": json.dumps([messages.TEST_MAIL_ITEM])}
-    return cast("UUID", fetch_value(conn, _SQL.add_test, params))
+    return cast("UUID", fetch_value(conn, _SQL.queue_test_message, params))
 
 
 # Claiming messages and recording their outcomes
@@ -141,15 +141,17 @@ def claim_message(
     """
     while True:
         with _transaction_on_indexes(conn):
-            due = _lock_due(conn, _SQL.lock_due_for_operators, environment)
+            due = _lock_due(conn, _SQL.lock_due_operator_message, environment)
             if not (due or only_operators):
-                due = _lock_due(conn, _SQL.lock_due, environment)
+                due = _lock_due(conn, _SQL.lock_due_message, environment)
             if due is None:
                 return None
             params = _params_of(due) | {"own_failure": messages.OWN_FAILURE_PREFIX}
-            if not conn.execute(_expand_sql_fragments(_SQL.postpone), params).rowcount:
+            if not conn.execute(
+                _expand_sql_fragments(_SQL.postpone_behind_earlier_message), params
+            ).rowcount:
                 params["lease"] = _MESSAGE_LEASE_DURATION
-                return fetch_one(conn, QueuedMessage, _SQL.claim, params)
+                return fetch_one(conn, QueuedMessage, _SQL.claim_message, params)
 
 
 def _lock_due(
@@ -173,23 +175,23 @@ def record_send_outcome(
         wait = min(_MAX_RETRY_DELAY, _FIRST_RETRY_DELAY * 2 ** min(mail.attempts - 1, 10))
     params = _params_of(mail) | {"error": error, "wait": wait, "patience": GIVE_UP_ON_MAIL_AFTER}
     with _transaction_on_indexes(conn):
-        conn.execute(_SQL.settle, params)
+        conn.execute(_SQL.record_send_outcome, params)
         if not mail.is_test:
             _update_other_messages(conn, mail, is_sent=error is None)
         elif error is None:
-            conn.execute(_SQL.hasten, {"lease": _MESSAGE_LEASE_DURATION})
+            conn.execute(_SQL.retry_failed_messages_now, {"lease": _MESSAGE_LEASE_DURATION})
 
 
 def _update_other_messages(conn: Connection[Any], mail: QueuedMessage, *, is_sent: bool) -> None:
     """Wake the message that waited for this one, and drop outdated items from those it overtook."""
-    statement = _expand_sql_fragments(_SQL.lock_others)
+    statement = _expand_sql_fragments(_SQL.lock_other_messages_to_recipient)
     params = _params_of(mail) | {"is_sent": is_sent}
     for other in fetch_all(conn, MailSendingStatus, statement, params):
         items = messages.without_outdated(other.items, mail.items)
         if other.attempts == 0:
-            conn.execute(_SQL.reschedule, {"id": other.id, "at": other.created_at})
+            conn.execute(_SQL.reschedule_message, {"id": other.id, "at": other.created_at})
         elif not items:
-            conn.execute(_SQL.reschedule, {"id": other.id, "at": None})
+            conn.execute(_SQL.reschedule_message, {"id": other.id, "at": None})
         elif items != other.items:
             _set_items_or_drop_message(conn, other.id, items)
 
@@ -208,14 +210,14 @@ def _transaction_on_indexes(conn: Connection[Any]) -> Iterator[None]:
 
 def delete_message(conn: Connection[Any], mail: QueuedMessage) -> None:
     """Delete a message that is no longer wanted."""
-    conn.execute(_SQL.drop, {"id": mail.id}, prepare=False)
+    conn.execute(_SQL.delete_message, {"id": mail.id}, prepare=False)
 
 
 def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of old messages, and of those of removed tenants."""
     return delete_batch(
         conn,
-        _SQL.forget_mail,
+        _SQL.delete_old_mail,
         keep=max(keep, GIVE_UP_ON_MAIL_AFTER),
         test_life=UNCLAIMED_TEST_MAIL_TTL,
     )
@@ -226,19 +228,19 @@ def delete_old_mail(conn: Connection[Any], *, keep: timedelta) -> bool:
 
 def read_send_failure_summary(conn: Connection[Any]) -> tuple[int, str | None]:
     """Return how many messages are being retried or failed recently, and the latest error."""
-    count, error = conn.execute(_SQL.read_failures).fetchone() or (0, None)
+    count, error = conn.execute(_SQL.read_send_failure_summary).fetchone() or (0, None)
     return count, error
 
 
 def was_any_mail_attempted(conn: Connection[Any]) -> bool:
     """Return whether any stored message has been sent, or has failed to send."""
-    return bool(fetch_value(conn, _SQL.was_tried))
+    return bool(fetch_value(conn, _SQL.was_any_mail_attempted))
 
 
 def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailSendingStatus:
     """Return the status of a test message, or raise NotFoundError."""
     if status := fetch_one(
-        conn, MailSendingStatus, _expand_sql_fragments(_SQL.read_test), {"id": id_}
+        conn, MailSendingStatus, _expand_sql_fragments(_SQL.read_test_message_status), {"id": id_}
     ):
         return status
     raise NotFoundError(f"There is no test message {id_}. No worker took it in time.")
@@ -247,7 +249,7 @@ def read_test_message_status(conn: Connection[Any], id_: UUID) -> MailSendingSta
 def list_unsent_messages(conn: Connection[Any], limit: int) -> list[MailSendingStatus]:
     """List the newest messages that wait or have failed, the operators' first, without tests."""
     return fetch_all(
-        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_unsent), {"limit": limit}
+        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_unsent_messages), {"limit": limit}
     )
 
 
@@ -256,13 +258,15 @@ def list_mail_about_incident(
 ) -> list[MailSendingStatus]:
     """List the earliest messages that mention an incident."""
     params = {"incident": str(incident_id), "tenant": tenant, "since": since, "limit": 200}
-    return fetch_all(conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_about), params)
+    return fetch_all(
+        conn, MailSendingStatus, _expand_sql_fragments(_SQL.list_mail_about_incident), params
+    )
 
 
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(
         is_unsent=sql.SQL(_SQL.is_unsent),
-        is_our_environment=sql.SQL(IS_ENVIRONMENT_ACCEPTED_SQL),
-        status=sql.SQL(_SQL.status),
+        is_environment_accepted=sql.SQL(IS_ENVIRONMENT_ACCEPTED_SQL),
+        status_columns=sql.SQL(_SQL.status_columns),
     )

@@ -66,20 +66,20 @@ def claim_due_notices(
     conn: Connection[Any], *, keep: timedelta = DEFAULT_RETENTION
 ) -> Sequence[EndpointNotice]:
     """Return the notices that are due, those about ended problems first, and mark them as sent."""
-    due = _claim_notices_by_query(conn, _SQL.end_notices)
-    for notice in _claim_notices_by_query(conn, _SQL.claim_recoveries):
+    due = _claim_notices_by_query(conn, _SQL.claim_notices_of_ended_problems)
+    for notice in _claim_notices_by_query(conn, _SQL.claim_recovery_notices):
         incident = get_incident(conn, cast("UUID", notice.incident_id))
         if incident.told_at or _has_left_many_dead_letters(conn, incident):
             account = accounts.read_account(conn, incident, keep=keep, for_customer=True)
             reason = "complete" if account.have_all_arrived else "incomplete"
             due.append(replace(notice, reason=reason, account=account))
-    due += _claim_notices_by_query(conn, _SQL.claim_failing)
-    due += _claim_notices_by_query(conn, _SQL.claim_reminders)
-    for notice in _claim_notices_by_query(conn, _SQL.claim_pauses):
+    due += _claim_notices_by_query(conn, _SQL.claim_failure_notices)
+    due += _claim_notices_by_query(conn, _SQL.claim_auto_pause_reminders)
+    for notice in _claim_notices_by_query(conn, _SQL.claim_pause_notices):
         is_off = notice.reason == SubscriptionState.OFF
         reason = notice.reason if is_off else PauseCause.from_stop_cause(notice.reason)
         due.append(replace(notice, reason=reason))
-    return due + _claim_notices_by_query(conn, _SQL.claim_certificates)
+    return due + _claim_notices_by_query(conn, _SQL.claim_certificate_notices)
 
 
 def _has_left_many_dead_letters(conn: Connection[Any], incident: Incident) -> bool:
@@ -156,7 +156,9 @@ def _record_notices_on_incidents(conn: Connection[Any], notices: Sequence[Endpoi
         for notice in notices
         if notice.incident_id and notice.kind in _INCIDENT_STEP_BY_NOTICE
     ]
-    conn.execute(_SQL.note_told, {"ids": encode_uuid_array(step.incident_id for step in steps)})
+    conn.execute(
+        _SQL.mark_incidents_notified, {"ids": encode_uuid_array(step.incident_id for step in steps)}
+    )
     append_incident_history(conn, steps)
 
 
@@ -195,7 +197,7 @@ def queue_notice_mail(
 
 def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID | None, str]:
     """Describe each incident's last failure. The error message is used only to choose a hint."""
-    rows = conn.execute(_SQL.read_causes, {"ids": encode_uuid_array(ids)})
+    rows = conn.execute(_SQL.read_last_failures, {"ids": encode_uuid_array(ids)})
     return {
         id_: (
             f"{describe_attempt_outcome(status, error)}."
@@ -208,16 +210,16 @@ def _describe_last_failures(conn: Connection[Any], ids: Sequence[UUID]) -> dict[
 
 def count_expiring_certs(conn: Connection[Any]) -> dict[int, int]:
     """For each warning period in days, count the client certificates that expire by its end."""
-    return dict(conn.execute(_SQL.count_certificates, _NOTICE_CLAIM_PARAMS).fetchall())
+    return dict(conn.execute(_SQL.count_expiring_certs, _NOTICE_CLAIM_PARAMS).fetchall())
 
 
 @cache
 def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     alerts = load_named_statements("health/alerts.sql")
     return sql.SQL(statement).format(
-        endpoint=sql.SQL(_SQL.endpoint),
-        recipients=sql.SQL(_SQL.recipients),
-        is_ours=sql.SQL(alerts.is_ours),
-        is_lasting=sql.SQL(alerts.is_lasting),
+        endpoint_columns=sql.SQL(_SQL.endpoint_columns),
+        recipients_column=sql.SQL(_SQL.recipients_column),
+        is_tracked_by_this_node=sql.SQL(alerts.is_tracked_by_this_node),
+        has_lasted_enough_to_report=sql.SQL(alerts.has_lasted_enough_to_report),
         is_still_failing=sql.SQL(alerts.is_still_failing),
     )

@@ -1,33 +1,39 @@
--- Finds the notices (messages to customers about their endpoints) that are due. Each claim_ statement marks its notices as sent,
--- returns the columns of an EndpointNotice, and runs under the lock of take_incidents in tracking.sql. Notices about incidents
--- are marked on the incident. Those about pauses and certificates are marked in webhook_notices.
+-- Finds the notices (messages to customers about their endpoints) that are due.
+-- Each claim_ statement marks its notices as sent, returns the columns of an EndpointNotice,
+-- and runs under the lock of try_lock_incidents in tracking.sql.
+-- Notices about incidents are marked on the incident.
+-- Those about pauses and certificates are marked in webhook_notices.
 
--- name: endpoint
-fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant, s.id AS subscription_id, s.name, s.endpoint_masked AS url,
+-- name: endpoint_columns
+fencepost_uuid7(fencepost_now()) AS id, nullif(s.tenant, '*') AS tenant,
+s.id AS subscription_id, s.name, s.endpoint_masked AS url,
 s.endpoint_origin AS origin
 
--- name: recipients
--- The tenant's other subscriptions, which get the notice about subscription s as an event. One that delivers in order gets only
--- the notices that it subscribes to: if its receiver rejected one, its later events would wait.
+-- name: recipients_column
+-- The tenant's other subscriptions, which get the notice about subscription s as an event.
+-- One that delivers in order gets only the notices that it subscribes to:
+-- if its receiver rejected one, its later events would wait.
 ARRAY(SELECT o.id FROM webhook_subscriptions o
        WHERE o.tenant = nullif(s.tenant, '*') AND o.id <> s.id AND o.state = 'active' AND o.removed_at IS NULL
          AND (NOT o.ordered OR 'fencepost.endpoint.' || n.kind LIKE ANY (o.tenant_patterns))
        ORDER BY (SELECT true FROM webhook_open_incidents f WHERE f.subscription_id = o.id) NULLS FIRST, o.id
        LIMIT %(max_told)s) AS recipients
 
--- name: claim_failing
--- An incident is told once, and again if it goes on after a stop of which the customer was told: they think that its events wait.
+-- name: claim_failure_notices
+-- Notify once per incident, and again if the failures continue after an announced pause has ended.
+-- Otherwise the customer would believe that their events are still waiting.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
       FROM webhook_incidents i
       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-     WHERE {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
+     WHERE {has_lasted_enough_to_report} AND {is_still_failing} AND (i.tenant IS NULL OR {is_tracked_by_this_node})
        AND (i.told_at IS NULL OR s.resumed_at IS NOT NULL)      -- implied below, but cheap enough to be tested first
        AND (i.told_at IS NULL
             OR (i.tenant IS NOT NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
                 AND s.resumed_at <= (SELECT fencepost_now() - %(tell_after)s)
-                AND (SELECT max(t.at) FROM webhook_incident_steps t WHERE t.incident_id = i.id AND t.kind = 'told') <= s.resumed_at))
+                AND (SELECT max(t.at) FROM webhook_incident_steps t
+                      WHERE t.incident_id = i.id AND t.kind = 'told') <= s.resumed_at))
      ORDER BY i.began_at
      LIMIT %(limit)s
 ),
@@ -35,13 +41,13 @@ told AS (
     UPDATE webhook_incidents i SET told_at = coalesce(i.told_at, fencepost_now()) FROM due WHERE i.id = due.id
     RETURNING i.*, 'failing' AS kind
 )
-SELECT {endpoint}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients}
+SELECT {endpoint_columns}, n.kind, 'failing' AS reason, n.began_at AS since, n.id AS incident_id, {recipients_column}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
 
--- name: claim_reminders
--- Return the due reminders that a subscription will soon be paused automatically, and mark them as sent. Each scheduled pause
--- time gets one reminder.
+-- name: claim_auto_pause_reminders
+-- Return the due reminders that a subscription will soon be paused automatically, and mark them as sent.
+-- Each scheduled pause time gets one reminder.
 WITH
 due AS MATERIALIZED (
     SELECT i.id
@@ -50,26 +56,31 @@ due AS MATERIALIZED (
      WHERE i.pauses_at - %(remind_before)s <= (SELECT fencepost_now())
        AND coalesce(i.reminded_at, '-infinity') < i.pauses_at - %(remind_before)s
        AND i.last_failure_at >= s.updated_at           -- an edit may have repaired it
-       AND i.told_at IS NOT NULL AND {is_lasting} AND {is_still_failing} AND (i.tenant IS NULL OR {is_ours})
+       AND i.told_at IS NOT NULL AND {has_lasted_enough_to_report} AND {is_still_failing}
+       AND (i.tenant IS NULL OR {is_tracked_by_this_node})
      LIMIT %(limit)s
 ),
 told AS (UPDATE webhook_incidents i SET reminded_at = fencepost_now() FROM due WHERE i.id = due.id RETURNING i.*)
-SELECT {endpoint}, 'reminder' AS kind, 'failing' AS reason, n.failing_since AS since, n.id AS incident_id, n.pauses_at AS due_at
+SELECT {endpoint_columns}, 'reminder' AS kind, 'failing' AS reason,
+       n.failing_since AS since, n.id AS incident_id, n.pauses_at AS due_at
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
 
--- name: claim_recoveries
--- Announce a recovery only once the incident is closed, because until then the failures can resume. The caller adds the account.
+-- name: claim_recovery_notices
+-- Announce a recovery only once the incident is closed, because until then the failures can resume.
+-- The caller adds the account.
 WITH
 told AS (
     UPDATE webhook_incidents i SET is_end_told = true
      WHERE i.id IN (SELECT i.id FROM webhook_incidents i
                       JOIN webhook_subscriptions s ON s.id = i.subscription_id
-                     WHERE i.closed_at IS NOT NULL AND NOT i.is_end_told AND (i.tenant IS NULL OR {is_ours})
+                     WHERE i.closed_at IS NOT NULL AND NOT i.is_end_told
+                       AND (i.tenant IS NULL OR {is_tracked_by_this_node})
                      ORDER BY i.closed_at LIMIT %(limit)s)
     RETURNING i.*
 )
-SELECT {endpoint}, 'recovered' AS kind, 'complete' AS reason, i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter,
+SELECT {endpoint_columns}, 'recovered' AS kind, 'complete' AS reason,
+       i.began_at AS since, i.id AS incident_id, s.filter IS NOT NULL AS has_filter,
        CASE WHEN s.off_at IS NOT NULL THEN 'off'
             WHEN s.state = 'paused' OR n.paused_reason IS NOT NULL THEN 'paused' END AS stopped_as
   FROM told i
@@ -77,33 +88,35 @@ SELECT {endpoint}, 'recovered' AS kind, 'complete' AS reason, i.began_at AS sinc
   LEFT JOIN webhook_tenants n ON n.id = s.tenant
  WHERE i.recovered_at IS NOT NULL AND NOT i.is_of_own_events
 
--- name: claim_pauses
+-- name: claim_pause_notices
 -- Return the notices of subscriptions that were paused or turned off, and mark them as sent.
 WITH
 told AS (
     INSERT INTO webhook_notices (subscription_id, kind, since)
     SELECT s.id, 'paused', s.paused_at
       FROM webhook_subscriptions s
-     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*' AND {is_ours}
-       -- A scalar subquery forces one index lookup per row. With stale statistics, NOT EXISTS could compare every pair of rows.
+     WHERE s.state = 'paused' AND s.removed_at IS NULL AND s.tenant <> '*' AND {is_tracked_by_this_node}
+       -- A scalar subquery forces one index lookup per row.
+       -- With stale statistics, NOT EXISTS could compare every pair of rows.
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = 'paused') IS NULL
      ORDER BY s.paused_at
      LIMIT %(limit)s
     RETURNING *
 )
-SELECT {endpoint}, n.kind, CASE WHEN s.off_at IS NULL THEN s.stop_cause ELSE 'off' END AS reason,
+SELECT {endpoint_columns}, n.kind, CASE WHEN s.off_at IS NULL THEN s.stop_cause ELSE 'off' END AS reason,
        greatest(n.since, s.tenant_since) AS since,
        (SELECT i.id FROM webhook_incidents i
          WHERE i.subscription_id = s.id AND i.opened_at IS NOT NULL AND i.recovered_at IS NULL AND i.settled_at IS NULL
-         ORDER BY i.id DESC LIMIT 1) AS incident_id, {recipients}
+         ORDER BY i.id DESC LIMIT 1) AS incident_id, {recipients_column}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
  WHERE s.stop_cause = ANY (CASE WHEN s.off_at IS NULL THEN %(told_pauses)s::text[] ELSE %(told_offs)s::text[] END)
 
--- name: end_notices
--- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced, and return a notice for each.
--- If the customer was told of an incident that is still open, a resume gets the reason 'withdrawn' and is not announced: the
--- incident's recovery will be, or that it goes on.
+-- name: claim_notices_of_ended_problems
+-- Delete the webhook_notices rows of pauses that have ended and of certificates that were replaced,
+-- and return a notice for each.
+-- If the customer was notified of an incident that is still open, a resume gets the reason 'withdrawn' and is not sent.
+-- They are notified later, either of the recovery or of further failures.
 WITH
 over AS (
     DELETE FROM webhook_notices n
@@ -113,17 +126,19 @@ over AS (
               FROM webhook_subscriptions s WHERE s.id = n.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
     RETURNING *
 )
-SELECT {endpoint}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_expiring' END AS kind, n.since,
-       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL AND s.stop_cause = ANY (%(told_pauses)s::text[])
+SELECT {endpoint_columns}, CASE n.kind WHEN 'paused' THEN 'resumed' ELSE 'certificate_expiring' END AS kind, n.since,
+       CASE WHEN n.kind = 'paused' AND s.state = 'active' AND s.removed_at IS NULL
+                 AND s.stop_cause = ANY (%(told_pauses)s::text[])
                  AND (SELECT true FROM webhook_incidents i
                        WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.told_at IS NOT NULL) IS NULL
             THEN 'manual' ELSE 'withdrawn' END AS reason
   FROM over n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id AND s.tenant <> '*'
 
--- name: claim_certificates
--- Notify once per certificate for each number of days before its expiry in "stages". The row in webhook_notices that records this
--- has the kind 'certificate DAYS', and holds the expiry time in its column since.
+-- name: claim_certificate_notices
+-- Notify once per certificate for each number of days before its expiry in "stages".
+-- The row in webhook_notices that records this has the kind 'certificate DAYS',
+-- and holds the expiry time in its column since.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 told AS (
@@ -133,30 +148,34 @@ told AS (
      CROSS JOIN LATERAL (
            SELECT 'certificate ' || min(days) AS kind FROM unnest(%(stages)s::integer[]) AS days
             WHERE s.certificate_expires_at <= (SELECT now FROM t) + days * interval '24 hours') stage
-     WHERE s.certificate_expires_at <= (SELECT now FROM t) + %(warning)s AND s.removed_at IS NULL AND {is_ours}
+     WHERE s.certificate_expires_at <= (SELECT now FROM t) + %(warning)s
+       AND s.removed_at IS NULL AND {is_tracked_by_this_node}
        AND (SELECT true FROM webhook_notices n WHERE n.subscription_id = s.id AND n.kind = stage.kind) IS NULL
      ORDER BY s.certificate_expires_at
      LIMIT %(limit)s
     RETURNING subscription_id, since, 'certificate_expiring' AS kind
 )
-SELECT {endpoint}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expired' END AS reason, t.now AS since,
-       s.certificate_subject AS subject, n.since AS due_at, {recipients}
+SELECT {endpoint_columns}, n.kind, CASE WHEN n.since > t.now THEN 'expiring' ELSE 'expired' END AS reason,
+       t.now AS since,
+       s.certificate_subject AS subject, n.since AS due_at, {recipients_column}
   FROM told n
   JOIN webhook_subscriptions s ON s.id = n.subscription_id
  CROSS JOIN t
 
--- name: note_told
+-- name: mark_incidents_notified
 UPDATE webhook_incidents SET told_at = fencepost_now() WHERE id = ANY (%(ids)s::uuid[]) AND told_at IS NULL
 
--- name: read_causes
+-- name: read_last_failures
 SELECT i.id, i.status, i.cause,
        (SELECT true FROM webhook_down_endpoints e WHERE e.incident_id = i.id) AS is_down,
-       (SELECT a.error_message FROM webhook_delivery_attempts a WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
+       (SELECT a.error_message FROM webhook_delivery_attempts a
+         WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq)
   FROM webhook_incidents i WHERE i.id = ANY (%(ids)s::uuid[])
 
--- name: count_certificates
+-- name: count_expiring_certs
 SELECT days, (SELECT count(*) FROM webhook_subscriptions s
-               WHERE s.certificate_expires_at <= (SELECT fencepost_now()) + days * interval '24 hours' AND s.removed_at IS NULL)
+               WHERE s.certificate_expires_at <= (SELECT fencepost_now()) + days * interval '24 hours'
+                 AND s.removed_at IS NULL)
   FROM unnest(%(stages)s::integer[]) AS days
 
 -- name: publish_notices

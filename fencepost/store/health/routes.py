@@ -17,8 +17,12 @@ from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 
 _SQL = load_named_statements("health/routes.sql")
-_IS_ANYONE_UNANSWERED = _SQL.is_anyone_unanswered.format(is_unanswered=_SQL.is_unanswered)
-_LIST_UNANSWERED = _SQL.list_unanswered.format(is_unanswered=_SQL.is_unanswered)
+_IS_ANYONE_UNANSWERED = _SQL.is_any_endpoint_or_route_unreachable.format(
+    is_failing_without_response=_SQL.is_failing_without_response
+)
+_LIST_UNANSWERED = _SQL.list_endpoints_without_response.format(
+    is_failing_without_response=_SQL.is_failing_without_response
+)
 
 _ERRORS: Final = {"errors": [*UNANSWERED_ERRORS, ErrorClass.TOKEN_UNAVAILABLE]}
 _TRAIL_ROWS_SEARCHED: Final = 20_000
@@ -27,7 +31,7 @@ _JUDGED_AFTER_FAILURE_FOR: Final = timedelta(minutes=6)
 
 def list_routes(conn: Connection[Any]) -> Sequence[Route]:
     """Return what this node knows of its routes."""
-    return fetch_all(conn, Route, _SQL.read_routes)
+    return fetch_all(conn, Route, _SQL.list_routes)
 
 
 def list_failing_routes(conn: Connection[Any]) -> list[Route]:
@@ -53,7 +57,7 @@ def update_routes(conn: Connection[Any], batch: Mapping[str, Any], now: datetime
 def _add_outcomes(
     conn: Connection[Any], batch: Mapping[str, Any], by_name: Mapping[str, Route]
 ) -> None:
-    rows = conn.execute(_SQL.read_outcomes, batch, prepare=False)
+    rows = conn.execute(_SQL.read_latest_request_outcomes, batch, prepare=False)
     for at, error, ip, by_proxy, is_new_connection, origin in rows:
         if error is None:
             for name in routes.list_routes_of_answer(origin or "", ip, by_proxy=by_proxy):
@@ -70,13 +74,13 @@ def _judge(conn: Connection[Any], route: Route, now: datetime) -> None:
         return
     failing = _list_unanswered(conn, route)
     if not route.failing_since and routes.count_customers(failing) >= routes.MIN_CUSTOMERS:
-        rows = conn.execute(_SQL.list_answered, {"rows": _TRAIL_ROWS_SEARCHED})
+        rows = conn.execute(_SQL.list_endpoints_with_response, {"rows": _TRAIL_ROWS_SEARCHED})
         if route.is_to_blame(failing, [TriedEndpoint(*row) for row in rows], now):
             route.failing_since = min(each.at for each in failing)
     if route.failing_since and failing:
         subs = encode_uuid_array(each.subscription_id for each in failing)
         conn.execute(_SQL.refund_attempts, {"subs": subs})
-        conn.execute(_SQL.withdraw_blame, {"subs": subs})
+        conn.execute(_SQL.remove_local_failures_from_incidents, {"subs": subs})
 
 
 def _list_unanswered(conn: Connection[Any], route: Route) -> list[TriedEndpoint]:

@@ -1,23 +1,25 @@
--- Reads the evidence for health/routes.py. Writers hold the lock of take_incidents in tracking.sql.
+-- Reads the evidence for health/routes.py. Writers hold the lock of try_lock_incidents in tracking.sql.
 
--- name: is_anyone_unanswered
-SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_unanswered})
+-- name: is_any_endpoint_or_route_unreachable
+SELECT EXISTS (SELECT FROM webhook_incidents i WHERE {is_failing_without_response})
     OR EXISTS (SELECT FROM webhook_routes r WHERE r.failing_since IS NOT NULL)
 
--- name: is_unanswered
+-- name: is_failing_without_response
 i.closed_at IS NULL AND i.failing_since IS NOT NULL AND i.status IS NULL AND i.cause = ANY (%(errors)s::text[])
 AND (i.last_refusal_at >= i.failing_since) IS NOT TRUE
 
--- name: read_routes
-SELECT r.name, r.answered_at, r.connected_at, r.failing_since, r.failed_at, r.recovered_at FROM webhook_routes r ORDER BY r.name
+-- name: list_routes
+SELECT r.name, r.answered_at, r.connected_at, r.failing_since, r.failed_at, r.recovered_at
+  FROM webhook_routes r ORDER BY r.name
 
--- name: read_outcomes
--- The latest request of each kind in a batch of the trail. "error" is NULL for an answer. A "symptom" is the error behind a
--- missing OAuth2 token, or behind a failure that a worker has taken as ours.
+-- name: read_latest_request_outcomes
+-- The latest request of each kind in a batch of the trail. The column error is NULL if there was a response.
+-- A "symptom" is the underlying error of a failed OAuth2 token request, or of a failure recorded as local_error.
 SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
        (SELECT (SELECT s.endpoint_origin FROM webhook_subscriptions s WHERE s.id = d.subscription_id)
           FROM webhook_deliveries d WHERE d.id = o.delivery_id)
-  FROM (SELECT CASE WHEN a.http_status_code IS NULL THEN coalesce(a.detail ->> 'symptom', a.detail ->> 'class', '') END AS error,
+  FROM (SELECT CASE WHEN a.http_status_code IS NULL
+                    THEN coalesce(a.detail ->> 'symptom', a.detail ->> 'class', '') END AS error,
                a.detail ->> 'ip' AS ip, a.detail ? 'proxy' IS TRUE AS by_proxy,
                a.detail -> 'reused' IS DISTINCT FROM 'true' AS is_new_connection,
                max(a.created_at - coalesce(a.latency_ms, 0) * interval '1 millisecond') AS at,
@@ -27,8 +29,8 @@ SELECT o.at, o.error, o.ip, o.by_proxy, o.is_new_connection,
            AND a.state IN ('FAILED', 'DELIVERED')
          GROUP BY 1, 2, 3, 4) o
 
--- name: list_unanswered
--- The endpoints that have begun to fail since a time, without an answer. Each is dated by the start of its request.
+-- name: list_endpoints_without_response
+-- The endpoints that began to fail without a response since a given time. Each is dated by the start of its request.
 -- Customers may share a token server, so all of those count as one host.
 SELECT coalesce(a.detail ->> 'symptom', i.cause), a.detail ->> 'ip', a.detail ? 'proxy' IS TRUE,
        i.subscription_id, coalesce(i.tenant, i.subscription_id::text),
@@ -40,13 +42,14 @@ SELECT coalesce(a.detail ->> 'symptom', i.cause), a.detail ->> 'ip', a.detail ? 
        SELECT a.detail, a.latency_ms FROM webhook_delivery_attempts a
         WHERE a.delivery_id = i.last_failure_id AND a.seq = i.last_failure_seq OFFSET 0) a
  CROSS JOIN LATERAL (SELECT i.failing_since - coalesce(a.latency_ms, 0) * interval '1 millisecond' AS at) b
- WHERE {is_unanswered} AND i.paused_at IS NULL
+ WHERE {is_failing_without_response} AND i.paused_at IS NULL
    AND i.failing_since >= coalesce(%(since)s::timestamptz, '-infinity')
 
--- name: list_answered
--- Each endpoint's latest answer among the newest rows of the trail.
+-- name: list_endpoints_with_response
+-- Each endpoint's latest response among the newest rows of the trail.
 SELECT s.id, coalesce(nullif(s.tenant, '*'), s.id::text), s.endpoint_origin, o.at
-  FROM (SELECT (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = a.delivery_id) AS id, max(a.created_at) AS at
+  FROM (SELECT (SELECT d.subscription_id FROM webhook_deliveries d WHERE d.id = a.delivery_id) AS id,
+               max(a.created_at) AS at
           FROM (SELECT a.delivery_id, a.http_status_code, a.created_at FROM webhook_delivery_attempts a
                  WHERE a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
                  ORDER BY a.written_in DESC LIMIT %(rows)s) a
@@ -55,7 +58,7 @@ SELECT s.id, coalesce(nullif(s.tenant, '*'), s.id::text), s.endpoint_origin, o.a
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
 
 -- name: refund_attempts
--- Gives these endpoints' unfinished deliveries back the attempts and the time that they have used since the failures began.
+-- Refund the attempts and retry time that these endpoints' unfinished deliveries have used since the failures began.
 WITH used AS MATERIALIZED (
     SELECT d.place, a.attempts, a.since
       FROM webhook_incidents i
@@ -72,13 +75,15 @@ WITH used AS MATERIALIZED (
 )
 UPDATE webhook_deliveries d
    SET budget_start = greatest(d.budget_start,
-                               least(d.budget_start + u.attempts, d.attempt_count - (d.current_state = 'ATTEMPTED')::int)),
+                               least(d.budget_start + u.attempts,
+                                     d.attempt_count - (d.current_state = 'ATTEMPTED')::int)),
        first_attempt_at = d.first_attempt_at + (d.updated_at - u.since)
   FROM used u
  WHERE d.ctid = u.place
 
--- name: withdraw_blame
--- Deletes these endpoints' records. An incident that was told, or had opened before, stays without the failures.
+-- name: remove_local_failures_from_incidents
+-- Delete these endpoints' incidents, because the failures were on our side.
+-- An incident that was already announced, or had opened earlier, is kept without these failures.
 WITH deleted AS (
     DELETE FROM webhook_incidents i
      WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
@@ -91,14 +96,16 @@ relapses AS (
        AND s.incident_id = i.id AND s.kind = 'relapsed' AND s.at >= i.failing_since
 )
 UPDATE webhook_incidents i
-   SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL, pauses_at = NULL, review_at = fencepost_now(),
+   SET failing_since = NULL, streak = 0, outage_since = NULL, down_since = NULL,
+       pauses_at = NULL, review_at = fencepost_now(),
        minutes = '[]', failed = 0, delivered = 0, dead = 0,
        -- A worker of 0.5.0 saves no before_streak, so one from before the last success is ignored.
        (cause, status, last_failure_id, last_failure_seq, last_failure_at, succeeding_since, recovered_at, relapses) = (
            SELECT b.cause, b.status, b.last_failure_id, b.last_failure_seq, b.last_failure_at, b.succeeding_since,
                   b.recovered_at, b.relapses
-             FROM jsonb_populate_record(i, CASE WHEN (i.before_streak ->> 'last_success_at')::timestamptz = i.last_success_at
-                                                THEN i.before_streak ELSE '{}' END) b)
+             FROM jsonb_populate_record(
+                      i, CASE WHEN (i.before_streak ->> 'last_success_at')::timestamptz = i.last_success_at
+                              THEN i.before_streak ELSE '{}' END) b)
  WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL AND i.id NOT IN (SELECT id FROM deleted)
 
 -- name: write_routes

@@ -53,8 +53,8 @@ from fencepost.subscriptions.states import ChangeCause
 
 _SQL = load_named_statements("health/tracking.sql")
 _ROLLUP_SQL = load_named_statements("statistics/rollups.sql")
-_READ_BATCH = _SQL.read_batch.format(**dict(_ROLLUP_SQL))
-_PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing, ChangeCause.FAILING)
+_READ_BATCH = _SQL.read_next_batch_bounds.format(**dict(_ROLLUP_SQL))
+_PAUSE_FAILING = with_automatic_stop(_SQL.pause_failing_subscriptions, ChangeCause.FAILING)
 
 TRAIL_ROWS_PER_BATCH = 50_000
 """Trail rows per batch. A batch may be larger, because it never splits a transaction."""
@@ -111,7 +111,7 @@ class _TrailBatch(NamedTuple):
 
 
 class _SettlingFacts(NamedTuple):
-    """The columns that ``list_to_settle`` adds to an incident."""
+    """The columns that ``list_incidents_to_settle`` adds to an incident."""
 
     lacks_deliveries: bool
     was_off: bool
@@ -123,15 +123,19 @@ class _SettlingFacts(NamedTuple):
 
 def try_lock_incidents(conn: Connection[Any]) -> bool:
     """Take the incident and notice lock for this transaction. Return False if it is held."""
-    return bool(fetch_value(conn, _SQL.take_incidents))
+    return bool(fetch_value(conn, _SQL.try_lock_incidents))
 
 
 def update_incidents(
     conn: Connection[Any], *, worker_id: str, rows: int | None = None
 ) -> IncidentUpdateResult:
     """Apply the next batch of attempt outcomes to the incidents, and timeouts once caught up."""
-    conn.execute(_ROLLUP_SQL.pin_plan)
-    conn.execute(_SQL.restart_after_restore.format(is_restored=_ROLLUP_SQL.is_restored))
+    conn.execute(_ROLLUP_SQL.force_index_scans_and_hash_joins)
+    conn.execute(
+        _SQL.restart_after_restore.format(
+            is_from_another_cluster=_ROLLUP_SQL.is_from_another_cluster
+        )
+    )
     batch = conn.execute(_READ_BATCH, {"rows": rows or TRAIL_ROWS_PER_BATCH})
     ((upto, pending, stop, last_stop, now, has_news),) = batch
     is_caught_up = stop is None
@@ -142,10 +146,12 @@ def update_incidents(
         "causes": _RECEIVER_FAULT_CODES,
     }
     outcomes, discards, resent = _read_trail(conn, params) if has_news else _TrailBatch({}, [], [])
-    conn.execute(_SQL.unpin_plan)
+    conn.execute(_SQL.reset_planner_settings)
     _reopen_after_off(conn, outcomes, now)
     if is_caught_up:
-        for id_ in fetch_column(conn, _expand_sql_fragments(_SQL.list_to_review), {"now": now}):
+        for id_ in fetch_column(
+            conn, _expand_sql_fragments(_SQL.list_subscriptions_to_review), {"now": now}
+        ):
             outcomes.setdefault(id_, [])
     as_of = now if is_caught_up else None
     if not outcomes:
@@ -167,7 +173,7 @@ def update_incidents(
 
 def _read_trail(conn: Connection[Any], params: Mapping[str, Any]) -> _TrailBatch:
     with conn.cursor(binary=True) as cur:
-        rows = cur.execute(_SQL.read_outcomes, params, prepare=False).fetchall()
+        rows = cur.execute(_SQL.read_new_attempt_outcomes, params, prepare=False).fetchall()
     outcomes: dict[UUID, list[AttemptOutcome]] = {}
     discards = []
     resent: list[UUID] = []
@@ -191,7 +197,9 @@ def _reopen_after_off(
 ) -> None:
     """Reopen incidents, and add to ``outcomes`` a success that came while one was closed."""
     params = {"now": now, "subs": encode_uuid_array(outcomes)}
-    for sub, succeeded_at in conn.execute(_expand_sql_fragments(_SQL.reopen_after_off), params):
+    for sub, succeeded_at in conn.execute(
+        _expand_sql_fragments(_SQL.reopen_incidents_after_off), params
+    ):
         later = outcomes.get(sub, [])
         if succeeded_at and all(succeeded_at < each.at for each in later[:1]):
             outcomes[sub] = [AttemptOutcome(sub, succeeded_at, 1, None), *later]
@@ -203,9 +211,9 @@ def _apply_outcomes_to_incidents(
     """Apply outcomes and return the changed incidents, as of ``now`` or else the last outcome."""
     params = {"subs": encode_uuid_array(outcomes)}
     with conn.cursor(row_factory=args_row(SubscriptionSnapshot), binary=True) as cur:
-        endpoints = cur.execute(_expand_sql_fragments(_SQL.read_endpoints), params).fetchall()
+        endpoints = cur.execute(_expand_sql_fragments(_SQL.read_endpoint_states), params).fetchall()
     open_incidents = fetch_incidents_by_query(
-        conn, _expand_sql_fragments(_SQL.read_current), params
+        conn, _expand_sql_fragments(_SQL.read_current_incidents), params
     )
     current = {incident.subscription_id: incident for incident in open_incidents}
     without_incident = {id_: outcomes[id_] for id_ in outcomes.keys() - current}
@@ -241,7 +249,7 @@ def _read_successes_before_failure(
             "times": encode_timestamp_array(first_failure_at.values()),
             "recent": incidents.FAILURE_RATE_WINDOW,
         }
-        for id_, start, delivered in conn.execute(_SQL.read_earlier_minutes, params):
+        for id_, start, delivered in conn.execute(_SQL.read_successes_before_failure, params):
             minutes[id_].append(MinuteOutcomeCounts(start, 0, delivered, 0))
     return minutes
 
@@ -254,7 +262,7 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
     if never_opened_ids := [
         record.id for record in records if record.closed_at and not record.opened_at
     ]:
-        conn.execute(_SQL.delete_records, {"ids": encode_uuid_array(never_opened_ids)})
+        conn.execute(_SQL.delete_incidents, {"ids": encode_uuid_array(never_opened_ids)})
     if to_save := [record for record in records if record.opened_at or not record.closed_at]:
         import msgspec  # noqa: PLC0415 - uses 2 MB; json would hold the GIL far longer
 
@@ -262,7 +270,7 @@ def _save_incidents(conn: Connection[Any], records: Sequence[Incident]) -> None:
             {name: getattr(record, name) for name in INCIDENT_COLUMN_NAMES} for record in to_save
         ]
         params = {"records": msgspec.json.encode(rows).decode()}
-        conn.execute(_expand_sql_fragments(_SQL.write_records), params)
+        conn.execute(_expand_sql_fragments(_SQL.upsert_incidents), params)
         append_incident_history(conn, [step for record in to_save for step in record.steps])
 
 
@@ -275,7 +283,7 @@ def append_incident_history(conn: Connection[Any], steps: Collection[IncidentHis
             "kinds": encode_text_array(step.kind for step in steps),
             "notes": encode_text_array(step.note for step in steps),
         }
-        conn.execute(_SQL.add_steps, params)
+        conn.execute(_SQL.append_incident_history, params)
 
 
 def _pause_failing_subscriptions(
@@ -317,7 +325,7 @@ def _settle_incidents(
     """
     params = {"subs": encode_uuid_array(subs), "settled_after": settled_after}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
-        rows = cur.execute(_expand_sql_fragments(_SQL.list_to_settle), params).fetchall()
+        rows = cur.execute(_expand_sql_fragments(_SQL.list_incidents_to_settle), params).fetchall()
     changed = []
     for row in rows:
         facts = _SettlingFacts(*map(row.pop, _SettlingFacts._fields))
@@ -359,7 +367,9 @@ def _has_events_to_fetch(conn: Connection[Any], incident: Incident, *, is_thorou
 
 def list_spread_incidents(conn: Connection[Any]) -> Sequence[Incident]:
     """Return the recovered incidents that cannot be settled without asking the other nodes."""
-    return fetch_incidents_by_query(conn, _expand_sql_fragments(_SQL.list_spread), {})
+    return fetch_incidents_by_query(
+        conn, _expand_sql_fragments(_SQL.list_incidents_spanning_nodes), {}
+    )
 
 
 def settle_unwatched_incidents(
@@ -370,9 +380,9 @@ def settle_unwatched_incidents(
     ``clear_elsewhere`` are the spread incidents for which no other node has events.
     """
     now = read_database_time(conn)
-    conn.execute(_SQL.settle_superseded)
+    conn.execute(_SQL.settle_superseded_incidents)
     settled_after = now - _RECHECK_SETTLED_FOR
-    subs = fetch_column(conn, _SQL.list_unwatched, {"settled_after": settled_after})
+    subs = fetch_column(conn, _SQL.list_subscriptions_to_recheck, {"settled_after": settled_after})
     if subs := [*subs, *(each.subscription_id for each in clear_elsewhere)]:
         clear = {each.id for each in clear_elsewhere}
         _settle_incidents(
@@ -389,7 +399,7 @@ def list_settled_too_early(conn: Connection[Any]) -> list[UUID]:
 def unsettle_incidents(conn: Connection[Any], ids: Sequence[UUID]) -> None:
     """Take back that incidents are settled. Needs the incidents' lock."""
     if ids:
-        conn.execute(_SQL.unsettle, {"ids": encode_uuid_array(ids)})
+        conn.execute(_SQL.unsettle_incidents, {"ids": encode_uuid_array(ids)})
 
 
 def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
@@ -398,14 +408,14 @@ def review_incidents_after_move(conn: Connection[Any], tenant: str) -> None:
     They may have been settled before the tenant's dead letters arrived on this node.
     """
     conn.execute(_SQL.add_replay_steps, {"tenant": tenant})
-    subs = fetch_column(conn, _SQL.list_of_moved_tenant, {"tenant": tenant})
+    subs = fetch_column(conn, _SQL.list_tenant_subscriptions_with_incidents, {"tenant": tenant})
     ever = datetime.fromtimestamp(0, UTC)
     _settle_incidents(conn, subs, read_database_time(conn), settled_after=ever)
 
 
 def delete_old_incidents(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of old incidents, and of those of removed tenants."""
-    return delete_batch(conn, _SQL.forget_incidents, keep=keep)
+    return delete_batch(conn, _SQL.delete_old_incidents, keep=keep)
 
 
 @cache
@@ -419,10 +429,14 @@ def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
     return sql.SQL(statement).format(
         columns=sql.SQL(", ").join(map(sql.Identifier, INCIDENT_COLUMN_NAMES)),
         assignments=sql.SQL(", ").join(assignments),
-        is_ours=sql.SQL(load_named_statements("health/alerts.sql").is_ours),
+        is_tracked_by_this_node=sql.SQL(
+            load_named_statements("health/alerts.sql").is_tracked_by_this_node
+        ),
         state=sql.SQL(load_named_statements("configuration/subscriptions.sql").state),
-        is_newest=sql.SQL(_SQL.is_newest),
-        is_spread=sql.SQL(_SQL.is_spread),
-        stopped_at=sql.SQL(_SQL.stopped_at),
-        lacks_deliveries=account_conditions.fragments("i.subscription_id")["lacks_deliveries"],
+        is_newest_incident=sql.SQL(_SQL.is_newest_incident),
+        may_span_nodes=sql.SQL(_SQL.may_span_nodes),
+        subscription_stopped_at=sql.SQL(_SQL.subscription_stopped_at),
+        has_missing_deliveries=account_conditions.fragments("i.subscription_id")[
+            "has_missing_deliveries"
+        ],
     )

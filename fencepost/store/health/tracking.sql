@@ -1,26 +1,29 @@
--- Updates the incidents from the trail. Writers hold the lock of take_incidents.
+-- Updates the incidents from the trail. Writers hold the lock of try_lock_incidents.
 
--- name: take_incidents
--- Take the lock on updating incidents in a statement of its own, so that later statements see what the previous lock holder
--- committed.
+-- name: try_lock_incidents
+-- Take the lock on updating incidents in a statement of its own,
+-- so that later statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock('webhook_notices'::regclass::oid::integer, 0)
 
 -- name: restart_after_restore
--- After a restore from another cluster, start over with this cluster's transaction ids. They will repeat those of restored rows, so
--- begun_at keeps those rows from being read again.
-UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now() WHERE {is_restored}
+-- After a restore from another cluster, start over with this cluster's transaction ids.
+-- They will repeat those of restored rows, so begun_at keeps those rows from being read again.
+UPDATE webhook_incident_progress p SET upto = DEFAULT, pending = DEFAULT, begun_at = fencepost_now()
+ WHERE {is_from_another_cluster}
 
--- name: read_batch
+-- name: read_next_batch_bounds
 -- Return how far the trail has been read, and where the next batch stops.
-SELECT p.upto, p.pending, {batch_stop}, {last_stop}, fencepost_now() AS now,
-       -- Without news, read_outcomes would do nothing, and planning it takes milliseconds.
+SELECT p.upto, p.pending, {batch_end_xid}, {last_batch_end_xid}, fencepost_now() AS now,
+       -- Without new trail rows, skip read_new_attempt_outcomes: planning it takes milliseconds.
        pg_snapshot_xmax(pg_current_snapshot())::text::bigint > p.upto + 100 OR cardinality(p.pending) > 0
-       OR (SELECT true FROM webhook_delivery_attempts a WHERE a.written_in >= p.upto ORDER BY a.written_in LIMIT 1) IS TRUE AS has_news
+       OR (SELECT true FROM webhook_delivery_attempts a
+            WHERE a.written_in >= p.upto ORDER BY a.written_in LIMIT 1) IS TRUE AS has_news
   FROM webhook_incident_progress p
 
--- name: read_outcomes
--- Read each new trail row once, by its transaction id, as statistics/rollups.py explains. Discards are returned with a count of
--- 0 attempts, and with who discarded how many. Successes name the deliveries that somebody had sent again.
+-- name: read_new_attempt_outcomes
+-- Read each new trail row once, by its transaction id, as statistics/rollups.py explains.
+-- A row for discards has 0 attempts, the actor, and the number discarded.
+-- A row for successes lists the deliveries that had been replayed.
 WITH
 reach AS MATERIALIZED (
     SELECT least(%(stop)s, pg_snapshot_xmax(s)::text::bigint) AS upto,
@@ -39,31 +42,36 @@ ends AS MATERIALIZED (
        AND a.created_at >= (SELECT coalesce(p.begun_at, '-infinity') FROM webhook_incident_progress p)
 ),
 progress AS (
-    -- Save how far the trail was read only if there were outcomes or that point has advanced far, to avoid writes to an idle
-    -- database.
+    -- Save how far the trail was read only if there were outcomes or that point has advanced far,
+    -- to avoid writes to an idle database.
     UPDATE webhook_incident_progress p SET upto = r.upto, pending = r.pending
       FROM reach r
      WHERE EXISTS (SELECT FROM ends) OR r.upto > p.upto + 100 OR r.upto = %(stop)s
 ),
 failures AS MATERIALIZED (
     SELECT d.subscription_id, e.*, coalesce(e.detail ->> 'class', 'failed') AS cause, n.state = 'DLQ' AS is_dead,
-           d.event_type LIKE 'fencepost.%%' AS is_own, n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
+           d.event_type LIKE 'fencepost.%%' AS is_own,
+           n.state = 'DLQ' AND n.detail ->> 'reason' <> 'budget_spent' AS is_rejected,
            (SELECT (p.detail -> 'attempt')::int <= d.budget_start + 1 FROM webhook_delivery_attempts p
              WHERE p.delivery_id = e.delivery_id AND p.seq = e.seq - 1) IS TRUE AS is_first,
            (SELECT p.created_at FROM webhook_delivery_attempts p
-             WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED' ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since
+             WHERE p.delivery_id = e.delivery_id AND p.state = 'ATTEMPTED'
+             ORDER BY p.delivery_id, p.seq LIMIT 1) AS tried_since
       FROM ends e
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_type, d.budget_start FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
+           SELECT d.subscription_id, d.event_type, d.budget_start FROM webhook_deliveries d
+            WHERE d.id = e.delivery_id OFFSET 0) d
      CROSS JOIN LATERAL (
-           SELECT n.state, n.detail FROM webhook_delivery_attempts n WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
+           SELECT n.state, n.detail FROM webhook_delivery_attempts n
+            WHERE n.delivery_id = e.delivery_id AND n.seq = e.seq + 1 OFFSET 0) n
      WHERE e.state = 'FAILED' AND NOT fencepost_is_test(d.event_type)
        -- Ignore failures caused by a worker that stalled or aborted the request: they say nothing about the endpoint.
        AND e.detail ->> 'code' IS DISTINCT FROM 'aborted' AND n.detail ->> 'reason' IS DISTINCT FROM 'stalled'
        AND coalesce(e.detail ->> 'class', 'failed') = ANY (%(causes)s::text[])
 ),
 watched AS MATERIALIZED (
-    SELECT w.id, (SELECT s.filter IS NOT NULL OR s.transform IS NOT NULL FROM webhook_subscriptions s WHERE s.id = w.id) AS has_expression
+    SELECT w.id, (SELECT s.filter IS NOT NULL OR s.transform IS NOT NULL FROM webhook_subscriptions s
+                   WHERE s.id = w.id) AS has_expression
       FROM (SELECT f.subscription_id AS id FROM failures f
             UNION
             SELECT i.subscription_id FROM webhook_incidents i
@@ -71,165 +79,187 @@ watched AS MATERIALIZED (
 ),
 others AS MATERIALIZED (
     SELECT d.subscription_id, d.event_id, d.lane, e.delivery_id, e.at, e.state = 'DELIVERED' AS is_success,
-           CASE WHEN NOT e.detail ? 'condition' THEN e.detail ->> 'operator' END AS actor,   -- a filter's discard is nobody's
-           CASE WHEN e.detail ? 'operator' THEN (SELECT v.erased_at <= e.at FROM webhook_events v WHERE v.id = d.event_id) END IS TRUE AS is_erased
+           -- A discard by a filter has no actor.
+           CASE WHEN NOT e.detail ? 'condition' THEN e.detail ->> 'operator' END AS actor,
+           CASE WHEN e.detail ? 'operator'
+                THEN (SELECT v.erased_at <= e.at FROM webhook_events v WHERE v.id = d.event_id) END IS TRUE AS is_erased
       FROM ends e
      CROSS JOIN LATERAL (
-           SELECT d.subscription_id, d.event_id, d.event_type, d.lane FROM webhook_deliveries d WHERE d.id = e.delivery_id OFFSET 0) d
+           SELECT d.subscription_id, d.event_id, d.event_type, d.lane FROM webhook_deliveries d
+            WHERE d.id = e.delivery_id OFFSET 0) d
      WHERE e.state <> 'FAILED' AND NOT fencepost_is_test(d.event_type) AND EXISTS (SELECT FROM watched)
 )
-SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status, f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
+SELECT f.subscription_id, f.at, 1::bigint, f.delivery_id, f.cause, f.status,
+       f.seq, f.is_dead, f.is_own, f.is_rejected, f.is_first,
        f.tried_since, NULL, false, 0::bigint, NULL
   FROM failures f
 UNION ALL
 SELECT o.subscription_id, max(o.at), count(*) FILTER (WHERE o.is_success),
-       -- The newest delivery that went through its subscription's filter or transformation. Events addressed to one subscription
-       -- are skipped, because they bypass its filter. The id is wrapped in an array, because uuid has no max().
+       -- The newest delivery that went through its subscription's filter or transformation.
+       -- Events addressed to one subscription are skipped, because they bypass its filter.
+       -- The id is wrapped in an array, because uuid has no max().
        (max(ARRAY[o.delivery_id]) FILTER (
-            WHERE w.has_expression AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
+            WHERE w.has_expression
+              AND (SELECT v.only_subscription_id FROM webhook_events v WHERE v.id = o.event_id) IS NULL))[1],
        NULL, NULL, 0, false, false, false, false, NULL, o.actor, o.is_erased, count(o.actor),
        array_agg(o.delivery_id) FILTER (WHERE o.is_success AND o.lane = 1)
   FROM others o JOIN watched w ON w.id = o.subscription_id
  GROUP BY o.subscription_id, o.is_success, o.actor, o.is_erased, date_bin('1 second', o.at, 'epoch')
 
--- name: unpin_plan
+-- name: reset_planner_settings
 SELECT set_config(name, NULL, true) FROM unnest('{enable_nestloop, enable_mergejoin, enable_sort}'::text[]) AS name
 
--- name: reopen_after_off
--- An incident that ended when its endpoint was turned off goes on if that was turned on since, however briefly, or if requests that
--- were in flight have ended. The rules close it again if the endpoint is off. A worker of 0.5.0 may have read
--- successes from the trail meanwhile, so return the time of the latest.
+-- name: reopen_incidents_after_off
+-- Reopen an incident that was closed when its endpoint was turned off.
+-- This applies if the endpoint was turned on since, however briefly, or if requests that were in flight have ended.
+-- The rules close it again if the endpoint is off.
+-- A worker of 0.5.0 may have read successes from the trail meanwhile, so return the time of the latest.
 UPDATE webhook_incidents i SET closed_at = NULL, ended_by = NULL, is_end_told = false, review_at = %(now)s
  WHERE i.ended_by = 'off' AND i.settled_at IS NULL
    AND (SELECT s.removed_at IS NULL AND (s.off_at IS DISTINCT FROM i.closed_at OR s.id = ANY (%(subs)s::uuid[]))
           FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
-   AND {is_newest}
+   AND {is_newest_incident}
 RETURNING i.subscription_id,
           (SELECT max(d.updated_at)
-             FROM (SELECT * FROM webhook_deliveries d WHERE d.subscription_id = i.subscription_id ORDER BY d.id DESC LIMIT 100) d
+             FROM (SELECT * FROM webhook_deliveries d
+                    WHERE d.subscription_id = i.subscription_id ORDER BY d.id DESC LIMIT 100) d
             WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
               AND d.updated_at > greatest(i.paused_at, i.last_success_at))
 
--- name: settle_superseded
--- A worker of 0.5.0 begins a new incident when an endpoint fails after it was off. That one's account takes over.
+-- name: settle_superseded_incidents
+-- A worker of 0.5.0 opens a new incident when an endpoint fails after it was off.
+-- The new incident accounts for the missing events, so the old one is settled.
 UPDATE webhook_incidents i SET settled_at = i.closed_at
  WHERE i.ended_by = 'off' AND i.settled_at IS NULL
-   AND (SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1)
+   AND (SELECT true FROM webhook_incidents n
+         WHERE n.subscription_id = i.subscription_id AND n.id > i.id AND n.opened_at IS NOT NULL LIMIT 1)
 
--- name: is_newest
+-- name: is_newest_incident
 (SELECT true FROM webhook_incidents n WHERE n.subscription_id = i.subscription_id AND n.id > i.id LIMIT 1) IS NULL
 
--- name: list_to_review
--- The subscriptions whose open incident may have changed without an attempt: by time passing (review_at), a change of state or an
--- edit. A removal settles closed incidents too.
+-- name: list_subscriptions_to_review
+-- The subscriptions whose open incident may have changed without an attempt:
+-- by time passing (review_at), a change of state or an edit.
+-- A removal settles closed incidents too.
 SELECT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
   LEFT JOIN webhook_tenants n ON n.id = s.tenant
  WHERE i.closed_at IS NULL
    AND (i.review_at <= %(now)s
-        OR {stopped_at} IS DISTINCT FROM i.paused_at
+        OR {subscription_stopped_at} IS DISTINCT FROM i.paused_at
         OR greatest(s.resumed_at, n.resumed_at) IS DISTINCT FROM i.resumed_at
         OR nullif(s.tenant, '*') IS DISTINCT FROM i.tenant)
 UNION
 SELECT i.subscription_id FROM webhook_incidents i
- WHERE i.settled_at IS NULL AND (SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = i.subscription_id) IS NOT NULL
+ WHERE i.settled_at IS NULL
+   AND (SELECT s.removed_at FROM webhook_subscriptions s WHERE s.id = i.subscription_id) IS NOT NULL
 
--- name: stopped_at
+-- name: subscription_stopped_at
 coalesce(s.removed_at, s.off_at, CASE WHEN s.state = 'paused' THEN s.paused_at END)
 
--- name: read_endpoints
--- In a fleet, only a tenant's own node tracks its incidents. A subscription without a single tenant has separate incidents on every
--- node.
-SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause, {stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
+-- name: read_endpoint_states
+-- In a fleet, only a tenant's own node tracks its incidents.
+-- A subscription without a single tenant has separate incidents on every node.
+SELECT s.id, nullif(s.tenant, '*') AS tenant, {state}, s.stop_cause,
+       {subscription_stopped_at}, greatest(s.resumed_at, n.resumed_at) AS resumed_at,
        s.filter IS NOT NULL OR s.transform IS NOT NULL AS has_expression, s.updated_at AS edited_at,
        greatest((SELECT max(h.released_at) FROM webhook_sending_holds h),
-                (SELECT r.noted_at FROM webhook_releases r WHERE r.subscription_id = s.id AND r.reason = 'local_error')) AS blocked_until
+                (SELECT r.noted_at FROM webhook_releases r
+                  WHERE r.subscription_id = s.id AND r.reason = 'local_error')) AS blocked_until
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = o.id OFFSET 0) s
   LEFT JOIN LATERAL (SELECT n.resumed_at FROM webhook_tenants n WHERE n.id = s.tenant OFFSET 0) n ON true
- WHERE coalesce(s.tenant, '*') = '*' OR {is_ours}
+ WHERE coalesce(s.tenant, '*') = '*' OR {is_tracked_by_this_node}
     OR (SELECT i.tenant IS NULL FROM webhook_incidents i WHERE i.subscription_id = s.id AND i.closed_at IS NULL)
 
--- name: read_current
+-- name: read_current_incidents
 SELECT {columns} FROM webhook_incidents i WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND i.closed_at IS NULL
 
--- name: read_earlier_minutes
+-- name: read_successes_before_failure
 SELECT o.id, extract(epoch FROM r.starts_at)::bigint, r.delivered
   FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[]) AS o(id, at)
  CROSS JOIN LATERAL (
        SELECT r.starts_at, r.delivered FROM webhook_rollups r
         WHERE r.subscription_id = o.id AND r.minutes = 1
-          AND r.starts_at >= date_bin('1 minute', o.at - %(recent)s, 'epoch') AND r.starts_at < date_bin('1 minute', o.at, 'epoch')
+          AND r.starts_at >= date_bin('1 minute', o.at - %(recent)s, 'epoch')
+          AND r.starts_at < date_bin('1 minute', o.at, 'epoch')
        OFFSET 0) r
  ORDER BY r.starts_at
 
--- name: delete_records
+-- name: delete_incidents
 DELETE FROM webhook_incidents WHERE id = ANY (%(ids)s::uuid[])
 
--- name: write_records
+-- name: upsert_incidents
 -- Rows are written in the given order, so that a subscription's incident is closed before its next one is inserted.
 INSERT INTO webhook_incidents ({columns})
 SELECT {columns} FROM jsonb_populate_recordset(NULL::webhook_incidents, %(records)s)
     ON CONFLICT (id) DO UPDATE SET {assignments}
 
--- name: add_steps
+-- name: append_incident_history
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT * FROM unnest(%(ids)s::uuid[], %(times)s::timestamptz[], %(kinds)s::text[], %(notes)s::text[])
     ON CONFLICT DO NOTHING
 
 -- name: add_discard_steps
--- Note discards on each incident whose history they belong to. An operator's token may have the name of a customer's, so they are
--- the customer's only if the tenant was discarding at that moment.
+-- Add discards to the history of each incident that they belong to.
+-- An operator's token may have the same name as a customer's.
+-- So a discard is attributed to the customer only if the tenant has a matching action at that time.
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note, actor, is_by_customer)
 SELECT i.id, g.at, CASE WHEN g.is_erased THEN 'erased' ELSE 'discarded' END, g.number::text, g.actor,
        ((SELECT true FROM (SELECT * FROM webhook_discards b WHERE b.tenant = i.tenant ORDER BY b.id DESC LIMIT 100) b
           WHERE b.started_by = g.actor AND b.started_at <= g.at AND (b.finished_at < g.at) IS NOT TRUE LIMIT 1)
-        OR (SELECT true FROM (SELECT * FROM webhook_operator_actions o WHERE o.tenant = i.tenant ORDER BY o.id DESC LIMIT 1000) o
+        OR (SELECT true
+              FROM (SELECT * FROM webhook_operator_actions o WHERE o.tenant = i.tenant ORDER BY o.id DESC LIMIT 1000) o
              WHERE o.actor = g.actor AND o.action = 'delivery.discard' AND o.outcome = 'done'
                AND o.created_at BETWEEN g.at - interval '1 second' AND g.at + interval '1 second' LIMIT 1)) IS TRUE
-  FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(actors)s::text[], %(are_erased)s::boolean[], %(numbers)s::bigint[])
+  FROM unnest(%(subs)s::uuid[], %(times)s::timestamptz[], %(actors)s::text[],
+              %(are_erased)s::boolean[], %(numbers)s::bigint[])
        AS g(subscription_id, at, actor, is_erased, number)
   JOIN webhook_incidents i ON i.subscription_id = g.subscription_id AND g.at >= i.began_at
  WHERE i.closed_at IS NULL OR i.settled_at IS NULL OR g.at <= i.closed_at
     ON CONFLICT DO NOTHING
 
 -- name: add_resent_steps
--- Note the arrivals that an incident's account cannot find by their bulk replay: those that were replayed one by one, or whose
--- replay stayed on another node.
+-- Note the arrivals that an incident's account cannot find by their bulk replay:
+-- those that were replayed one by one, or whose replay stayed on another node.
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT i.id, max(d.updated_at), 'resent', array_agg(d.id)::text
   FROM unnest(%(ids)s::uuid[]) AS o(id)
- CROSS JOIN LATERAL (SELECT d.id, d.subscription_id, d.replay_id, d.updated_at FROM webhook_deliveries d WHERE d.id = o.id OFFSET 0) d
+ CROSS JOIN LATERAL (
+       SELECT d.id, d.subscription_id, d.replay_id, d.updated_at FROM webhook_deliveries d WHERE d.id = o.id OFFSET 0) d
   JOIN webhook_incidents i ON i.subscription_id = d.subscription_id AND d.updated_at >= i.began_at
  WHERE (i.closed_at IS NULL OR i.settled_at IS NULL OR d.updated_at <= i.closed_at)
    AND (d.replay_id > fencepost_uuid7_floor(i.began_at)) IS NOT TRUE
  GROUP BY i.id
     ON CONFLICT DO NOTHING
 
--- name: list_to_settle
--- The incidents whose trouble is over, each with what decides whether it is settled. Until its end is told, the newest is looked at
--- even if it is settled, because the endpoint may lack something again.
-SELECT i.*, {lacks_deliveries} AS lacks_deliveries, s.off_periods IS NOT NULL AS was_off, s.off_at IS NOT NULL AS is_off, s.removed_at,
-       nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned, {is_spread} AS is_spread
+-- name: list_incidents_to_settle
+-- The incidents that recovered or were turned off, with the facts that decide whether they are settled.
+-- The newest is checked even if settled, until its end is announced, because deliveries may be missing again.
+SELECT i.*, {has_missing_deliveries} AS lacks_deliveries, s.off_periods IS NOT NULL AS was_off,
+       s.off_at IS NOT NULL AS is_off, s.removed_at,
+       nullif(s.tenant, '*') IS DISTINCT FROM i.tenant AS is_reassigned, {may_span_nodes} AS is_spread
   FROM (SELECT {columns} FROM webhook_incidents i
          WHERE i.subscription_id = ANY (%(subs)s::uuid[]) AND (i.recovered_at IS NOT NULL OR i.ended_by = 'off')
            AND (i.settled_at IS NULL
-                OR (i.recovered_at IS NOT NULL AND (i.settled_at > %(settled_after)s OR NOT i.is_end_told) AND {is_newest}))) i
+                OR (i.recovered_at IS NOT NULL AND (i.settled_at > %(settled_after)s OR NOT i.is_end_told)
+                    AND {is_newest_incident}))) i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
 
--- name: is_spread
+-- name: may_span_nodes
 -- Whether other nodes may have held or passed by events while subscription s was stopped in incident i.
 (i.tenant IS NULL AND s.resumed_at >= i.began_at AND (SELECT count(*) > 1 FROM webhook_nodes)) IS TRUE
 
--- name: list_spread
+-- name: list_incidents_spanning_nodes
 SELECT {columns} FROM webhook_incidents i
  WHERE i.settled_at IS NULL AND i.recovered_at IS NOT NULL
-   AND (SELECT {is_spread} FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
+   AND (SELECT {may_span_nodes} FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 
--- name: list_unwatched
--- The subscriptions whose incidents may have become settled without a new trail row: they were given to a tenant, or
--- what passed them by was given up, erased or deleted. A worker of 0.5.0 settles without looking at that, so look again.
+-- name: list_subscriptions_to_recheck
+-- The subscriptions whose incidents may have become settled without a new trail row.
+-- Either they were assigned to a tenant, or the events that they missed while off were given up, erased or deleted.
+-- A worker of 0.5.0 ignores those events when it settles, so recently settled incidents are checked again.
 SELECT DISTINCT i.subscription_id
   FROM webhook_incidents i
   JOIN webhook_subscriptions s ON s.id = i.subscription_id
@@ -237,29 +267,32 @@ SELECT DISTINCT i.subscription_id
     OR (s.off_periods IS NOT NULL AND i.recovered_at IS NOT NULL AND (i.settled_at <= %(settled_after)s) IS NOT TRUE)
 
 -- name: list_settled_after_off
--- A source can hand over an event long after it was published, and it then passes by an endpoint that was off at that time.
+-- An event can be relayed long after it was published, and then passes by an endpoint that was off at that time.
 SELECT {columns} FROM webhook_incidents i
  WHERE EXISTS (SELECT FROM webhook_source_marks) AND i.settled_at IS NOT NULL AND i.recovered_at IS NOT NULL
-   AND (SELECT s.off_periods IS NOT NULL AND s.removed_at IS NULL AND nullif(s.tenant, '*') IS NOT DISTINCT FROM i.tenant
+   AND (SELECT s.off_periods IS NOT NULL AND s.removed_at IS NULL
+               AND nullif(s.tenant, '*') IS NOT DISTINCT FROM i.tenant
           FROM webhook_subscriptions s WHERE s.id = i.subscription_id)
 
--- name: unsettle
--- Its end is told again, which corrects the last e-mail.
+-- name: unsettle_incidents
+-- The incident's end is announced again, which corrects the last e-mail.
 UPDATE webhook_incidents SET settled_at = NULL, is_end_told = false WHERE id = ANY (%(ids)s::uuid[])
 
--- name: list_of_moved_tenant
+-- name: list_tenant_subscriptions_with_incidents
 SELECT DISTINCT i.subscription_id FROM webhook_incidents i WHERE i.tenant = %(tenant)s
 
 -- name: add_replay_steps
 INSERT INTO webhook_incident_steps (incident_id, at, kind, note)
 SELECT i.id, min(d.updated_at), 'replayed', d.replay_id::text
   FROM webhook_incidents i
-  JOIN webhook_deliveries d ON d.subscription_id = i.subscription_id AND d.replay_id >= fencepost_uuid7_floor(i.began_at - interval '1 hour')
- WHERE i.tenant = %(tenant)s AND d.updated_at >= i.began_at AND (d.updated_at <= greatest(i.settled_at, i.closed_at) OR i.settled_at IS NULL)
+  JOIN webhook_deliveries d
+    ON d.subscription_id = i.subscription_id AND d.replay_id >= fencepost_uuid7_floor(i.began_at - interval '1 hour')
+ WHERE i.tenant = %(tenant)s AND d.updated_at >= i.began_at
+   AND (d.updated_at <= greatest(i.settled_at, i.closed_at) OR i.settled_at IS NULL)
  GROUP BY i.id, d.replay_id
     ON CONFLICT DO NOTHING
 
--- name: pause_failing
+-- name: pause_failing_subscriptions
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 to_stop (id, reason, judged_resumed_at) AS (
@@ -269,9 +302,9 @@ to_stop (id, reason, judged_resumed_at) AS (
 {stop_automatically}
 SELECT id FROM paused
 
--- name: forget_incidents
--- An incident is kept until it is settled, unless its subscription has been off or removed all that time. Also delete the
--- incidents of removed tenants.
+-- name: delete_old_incidents
+-- An incident is kept until it is settled, unless its subscription has been off or removed all that time.
+-- Also delete the incidents of removed tenants.
 DELETE FROM webhook_incidents
  WHERE id = ANY (ARRAY(
        SELECT i.id FROM webhook_incidents i

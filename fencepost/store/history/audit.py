@@ -82,7 +82,7 @@ def write_audit_entry(
         "affected": affected,
         "outcome": outcome,
     }
-    conn.execute(_SQL.log_action, entry | asdict(CURRENT_HTTP_REQUEST.get()))
+    conn.execute(_SQL.write_audit_entry, entry | asdict(CURRENT_HTTP_REQUEST.get()))
 
 
 def log_single_object_action(
@@ -102,8 +102,10 @@ def read_replay_rate_limit_wait(
     Call this after logging a replay and before committing. It takes a lock, so that concurrent
     replays are counted one after another.
     """
-    conn.execute(_SQL.lock_replays, {"tenant": tenant})
-    return fetch_value(conn, _SQL.read_replay_wait, {"tenant": tenant, "maximum": maximum})
+    conn.execute(_SQL.lock_replay_rate_limit, {"tenant": tenant})
+    return fetch_value(
+        conn, _SQL.read_replay_rate_limit_wait, {"tenant": tenant, "maximum": maximum}
+    )
 
 
 def list_actions(
@@ -117,15 +119,15 @@ def list_actions(
     """List audit log entries, newest first. See ``fetch_page`` for the paging arguments."""
     scope = scope or AuditLogFilter()
     conditions = {
-        _SQL.of_actor: scope.actor,
-        _SQL.of_action: scope.action,
-        _SQL.on_target: scope.target,
-        _SQL.with_outcome: scope.outcome,
-        _SQL.since: scope.since,
-        _SQL.until: scope.until,
+        _SQL.actor_condition: scope.actor,
+        _SQL.action_condition: scope.action,
+        _SQL.target_condition: scope.target,
+        _SQL.outcome_condition: scope.outcome,
+        _SQL.since_condition: scope.since,
+        _SQL.until_condition: scope.until,
     }
     active_conditions = [
-        _SQL.everything,
+        _SQL.no_condition,
         *(each for each, value in conditions.items() if value is not None),
     ]
     return fetch_page(

@@ -1,6 +1,6 @@
 -- The audit log.
 
--- name: log_action
+-- name: write_audit_entry
 INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome, request_id, address)
 VALUES (%(actor)s, %(action)s, %(target)s, %(params)s, %(affected)s, %(outcome)s, %(request_id)s, %(address)s)
 
@@ -11,31 +11,31 @@ SELECT id, actor, action, target, params, affected, outcome, request_id, address
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: everything
+-- name: no_condition
 true
 
--- name: of_actor
+-- name: actor_condition
 actor = %(actor)s
 
--- name: of_action
+-- name: action_condition
 (action = %(action)s OR starts_with(action, %(action)s || '.'))
 
--- name: on_target
+-- name: target_condition
 target = %(target)s
 
--- name: with_outcome
+-- name: outcome_condition
 outcome = %(outcome)s
 
--- name: since
+-- name: since_condition
 created_at >= coalesce(%(since_at)s::timestamptz, fencepost_now() - %(since_ago)s::interval)
 
--- name: until
+-- name: until_condition
 created_at < coalesce(%(until_at)s::timestamptz, fencepost_now() - %(until_ago)s::interval)
 
--- name: lock_replays
+-- name: lock_replay_rate_limit
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_replays ' || %(tenant)s, 0))
 
--- name: read_replay_wait
+-- name: read_replay_rate_limit_wait
 SELECT created_at + interval '1 hour' - fencepost_now()
   FROM webhook_operator_actions
  WHERE tenant = %(tenant)s AND action IN ('delivery.replay', 'replay.start') AND outcome = 'done'

@@ -92,11 +92,13 @@ def poll_trail_since_xid(
 def _fetch_trail_changes(
     conn: Connection[Any], upto: int, pending: list[int], *, by_tenant: bool = False
 ) -> TrailPollResult:
-    conn.execute(_SQL.pin_plan)
+    conn.execute(_SQL.force_index_scans)
     params = {
         "upto": upto,
         "pending": pending,
         "maximum": MAX_ROWS_PER_POLL,
         "by_tenant": by_tenant,
     }
-    return cast("TrailPollResult", fetch_one(conn, TrailPollResult, _SQL.read_changes, params))
+    return cast(
+        "TrailPollResult", fetch_one(conn, TrailPollResult, _SQL.fetch_trail_changes, params)
+    )

@@ -1,12 +1,13 @@
 -- Finds new trail rows by transaction id, as statistics/rollups.py does, but without writing anything.
 
--- name: pin_plan
+-- name: force_index_scans
 -- Disable sequential scans, so that the planner uses the index on written_in even if the statistics are stale.
 SELECT set_config(name, 'off', true) FROM unnest('{enable_seqscan, jit}'::text[]) AS name
 
--- name: read_changes
--- One snapshot yields both the new trail rows and the transaction id at which the next poll starts. The upper bound on written_in
--- excludes rows restored from another cluster, whose transaction ids may lie in the future.
+-- name: fetch_trail_changes
+-- One snapshot yields both the new trail rows and the transaction id at which the next poll starts.
+-- The upper bound on written_in excludes rows restored from another cluster,
+-- whose transaction ids may lie in the future.
 WITH
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
 new AS MATERIALIZED (
@@ -35,7 +36,8 @@ SELECT s.now, pg_snapshot_xmin(s.snapshot)::text::bigint AS mark,
        ARRAY(SELECT x::text::bigint FROM pg_snapshot_xip(s.snapshot) AS x) AS pending,
        n.rows, n.died, n.left_queue,
        EXISTS (TABLE fenced) AS fenced,
-       (SELECT coalesce(json_object_agg(tenant, ARRAY[died, left_queue]) FILTER (WHERE tenant IS NOT NULL), '{}') FROM owned) AS tenants
+       (SELECT coalesce(json_object_agg(tenant, ARRAY[died, left_queue]) FILTER (WHERE tenant IS NOT NULL), '{}')
+          FROM owned) AS tenants
   FROM s
  CROSS JOIN (SELECT count(*) AS rows,
                     count(*) FILTER (WHERE n.state = 'DLQ') - count(*) FILTER (WHERE n.state = 'DISCARDED') AS died,

@@ -57,7 +57,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.text import format_timestamp
 
 _SQL = load_named_statements("history/deliveries.sql")
-_DELIVERY_COLUMNS_SQL: sql.Composable = sql.SQL(_SQL.columns).format(
+_DELIVERY_COLUMNS_SQL: sql.Composable = sql.SQL(_SQL.delivery_columns).format(
     is_deferred=sql.SQL(lists.IS_STILL_DEFERRED_SQL)
 )
 
@@ -113,7 +113,7 @@ def list_deliveries(
         remaining_filter = replace(scope, tenant=())
         parts |= {"column": sql.SQL("tenant"), "type": sql.SQL("text")}
     conditions, params = filter_to_sql(remaining_filter)
-    statement = _SQL.list_deliveries_of_many if merged_values else _SQL.list_deliveries
+    statement = _SQL.list_for_several_subs_or_tenants if merged_values else _SQL.list_deliveries
     return fetch_page(
         conn,
         sql.SQL(statement),
@@ -136,7 +136,7 @@ def reload_and_match_deliveries(
 ) -> list[tuple[Delivery, bool]]:
     """Reload the deliveries that still exist, in order, each with whether it matches ``scope``."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
-    query = sql.SQL(_SQL.refresh_deliveries).format(
+    query = sql.SQL(_SQL.reload_and_match_deliveries).format(
         columns=_DELIVERY_COLUMNS_SQL, conditions=conditions
     )
     with conn.cursor(row_factory=kwargs_row(_delivery_with_match_flag)) as cur:
@@ -166,7 +166,7 @@ def list_event_deliveries(
 ) -> list[Delivery]:
     """List an event's deliveries in creation order, or with the worst failures first."""
     params = {"event_id": event_id, "limit": limit, "failures_first": failures_first}
-    query = sql.SQL(_SQL.list_of_event).format(columns=_DELIVERY_COLUMNS_SQL)
+    query = sql.SQL(_SQL.list_event_deliveries).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, params).fetchall()
 
@@ -175,7 +175,7 @@ def list_deliveries_of_events(
     conn: Connection[Any], ids: Sequence[UUID], *, maximum: int
 ) -> list[Delivery]:
     """List up to ``maximum`` deliveries for each of these events, oldest first."""
-    query = sql.SQL(_SQL.list_of_events).format(columns=_DELIVERY_COLUMNS_SQL)
+    query = sql.SQL(_SQL.list_deliveries_of_events).format(columns=_DELIVERY_COLUMNS_SQL)
     with conn.cursor(row_factory=kwargs_row(_delivery_from_row)) as cur:
         return cur.execute(query, {"ids": list(ids), "maximum": maximum}).fetchall()
 
@@ -187,7 +187,7 @@ def read_trail(conn: Connection[Any], delivery_id: UUID) -> list[TrailRow]:
 
 def read_fenced_writes(conn: Connection[Any], delivery_id: UUID) -> list[FencedWrite]:
     """Return the stale writes to a delivery that fencing refused, oldest first."""
-    return fetch_all(conn, FencedWrite, _SQL.read_fenced, {"id": delivery_id})
+    return fetch_all(conn, FencedWrite, _SQL.read_fenced_writes, {"id": delivery_id})
 
 
 def seal_response(
@@ -208,7 +208,7 @@ def read_decrypted_response(
     conn: Connection[Any], endpoint_keyring: Keyring, delivery_id: UUID, attempt: int
 ) -> Mapping[str, Any] | None:
     """Decrypt the response to an attempt, or return None if it was not stored."""
-    sealed = fetch_value(conn, _SQL.read_response, {"id": delivery_id, "attempt": attempt})
+    sealed = fetch_value(conn, _SQL.read_sealed_response, {"id": delivery_id, "attempt": attempt})
     if sealed is None:
         return None
     text = endpoint_keyring.unseal_with_context(
@@ -220,7 +220,11 @@ def read_decrypted_response(
 def count_deliveries_by_state(conn: Connection[Any], sub: UUID | None = None) -> dict[State, int]:
     """Return exact counts for every state. Without ``sub``, this reads the whole table."""
     counts = dict.fromkeys(State, 0)
-    query = _SQL.count_by_state if sub is None else _SQL.count_by_state_of
+    query = (
+        _SQL.count_deliveries_by_state
+        if sub is None
+        else _SQL.count_subscription_deliveries_by_state
+    )
     for state, count in conn.execute(query, {"sub": sub}):
         counts[State(state)] = count
     return counts
@@ -231,7 +235,7 @@ def count_deliveries_up_to_cap(
 ) -> int:
     """Count the matching deliveries. A result of ``cap + 1`` means "more than ``cap``"."""
     conditions, params = filter_to_sql(resolve_relative_times(conn, scope))
-    query = sql.SQL(_SQL.count_capped).format(conditions=conditions)
+    query = sql.SQL(_SQL.count_deliveries_up_to_cap).format(conditions=conditions)
     return cast("int", fetch_value(conn, query, params | {"maximum": cap + 1}))
 
 
@@ -262,7 +266,9 @@ def count_within_scan_limit(
     bound = lists.last_row_to_scan_condition(
         is_by_entry=scope.is_sorted_by_dlq_time, ascending=False
     )
-    query = sql.SQL(_SQL.count_within).format(conditions=conditions, bound=bound, order=order)
+    query = sql.SQL(_SQL.count_within_scan_limit).format(
+        conditions=conditions, bound=bound, order=order
+    )
     params |= {"maximum": cap + 1, "reach_id": scan_end.id, "reach_at": scan_end.at}
     count = cast("int", fetch_value(conn, query, params))
     return CappedCount(count, is_whole=count > cap)
@@ -282,8 +288,8 @@ def replay_delivery(
     """
     require_transaction(conn)
     reason = validate_action_reason(reason)
-    replay_ctes = sql.SQL(_SQL.replay_moves).format(guard=sql.SQL(_SQL.any_row))
-    query = sql.SQL(_SQL.replay_delivery).format(moves=replay_ctes)
+    replay_ctes = sql.SQL(_SQL.replay_ctes).format(guard=sql.SQL(_SQL.no_condition))
+    query = sql.SQL(_SQL.replay_delivery).format(ctes=replay_ctes)
     params = {"id": delivery_id, "actor": actor, "reason": reason, "replay_id": None}
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, params).fetchone()
@@ -329,8 +335,8 @@ def discard_delivery(
     """
     require_transaction(conn)
     reason = validate_action_reason(reason)
-    discard_ctes = sql.SQL(_SQL.discard_moves).format(guard=sql.SQL(_SQL.any_row))
-    query = sql.SQL(_SQL.discard_delivery).format(moves=discard_ctes)
+    discard_ctes = sql.SQL(_SQL.discard_ctes).format(guard=sql.SQL(_SQL.no_condition))
+    query = sql.SQL(_SQL.discard_delivery).format(ctes=discard_ctes)
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, {"id": delivery_id} | discard_sql_params(actor, reason)).fetchone()
     if row is None:
@@ -348,7 +354,7 @@ def discard_delivery(
 
 
 def discard_sql_params(actor: str | None, reason: str | None) -> dict[str, str | None]:
-    """Return the parameters of the ``discard_moves`` statement."""
+    """Return the parameters of the ``discard_ctes`` statement."""
     dead_reason = "discarded" if reason is None else f"discarded: {reason}"
     return {"actor": actor, "reason": reason, "dead_reason": dead_reason}
 
@@ -419,18 +425,20 @@ def search_exact_then_substring(
     }
     results = SearchResults(
         by_prefix=hits,
-        in_names=[] if start else fetch_all(conn, SearchHit, _SQL.inside_names, params),
-        has_more_names=not start and bool(fetch_value(conn, _SQL.has_more_names, params)),
+        in_names=[]
+        if start
+        else fetch_all(conn, SearchHit, _SQL.search_names_by_substring, params),
+        has_more_names=not start and bool(fetch_value(conn, _SQL.has_unsearched_names, params)),
     )
     if not _PRINTABLE_ASCII_PATTERN.fullmatch(text):
         return results
-    events = fetch_all(conn, SearchHit, _SQL.inside_events, params)
-    types = [row[0] for row in conn.execute(_SQL.inside_types, params)]
+    events = fetch_all(conn, SearchHit, _SQL.search_keys_by_substring, params)
+    types = [row[0] for row in conn.execute(_SQL.search_types_by_substring, params)]
     next_event: UUID | None
     if len(events) == MAX_SEARCH_HITS:
         next_event = _event_id_minus_one(events[-1])
     else:
-        next_event = fetch_value(conn, _SQL.first_unsearched, params)
+        next_event = fetch_value(conn, _SQL.find_first_unsearched_event, params)
     return replace(results, in_keys=events, types=types, next_event=next_event)
 
 
@@ -493,12 +501,15 @@ def _exact_and_prefix_hits(
         # fanned out between the two searches would be missed.
         params["waiting"] = find_in_outbox_by_ref(conn, keyring, text, tenant)
         params["hashes"] = list(hash_ref(conn, keyring, text))
-        exact += fetch_all(conn, SearchHit, _SQL.by_ref, params)
+        exact += fetch_all(conn, SearchHit, _SQL.search_by_reference, params)
     ids = _UUID_PATTERN.findall(text) if "/" in text else ()
     id_prefix = ids[-1] if ids else text
     if bounds := lists.id_range_of_prefix(id_prefix):
         exact += fetch_all(
-            conn, SearchHit, _SQL.by_id, params | {"low": bounds[0], "high": bounds[1]}
+            conn,
+            SearchHit,
+            _SQL.search_by_id_prefix,
+            params | {"low": bounds[0], "high": bounds[1]},
         )
     if exact and not text.isascii() and conn.info.parameter_status("server_encoding") != "UTF8":
         # Return the exact matches now: the next queries send the text itself, and could fail on
@@ -506,8 +517,8 @@ def _exact_and_prefix_hits(
         return exact, []
     hits: list[SearchHit] = []
     if _PRINTABLE_ASCII_PATTERN.fullmatch(text):
-        hits += fetch_all(conn, SearchHit, _SQL.by_key, params)
-    hits += fetch_all(conn, SearchHit, _SQL.by_name, params)
+        hits += fetch_all(conn, SearchHit, _SQL.search_by_idempotency_key, params)
+    hits += fetch_all(conn, SearchHit, _SQL.search_by_name_prefix, params)
     exact += [hit for hit in hits if text in (hit.label, hit.id)]
     unique = {(hit.kind, hit.id): hit for hit in exact}
     prefix_hits = hits if len(text) >= MIN_SEARCH_PREFIX_LENGTH else []
@@ -534,8 +545,8 @@ def find_last_row_to_scan(
         return None
     conditions, params = filter_to_sql(_indexed_part_of_filter(scope))
     at = "d.dead_at" if scope.is_sorted_by_dlq_time else "NULL::timestamptz"
-    query = sql.SQL(_SQL.find_reach).format(
-        at=sql.SQL(at), found=conditions, keyset=keyset, order=order
+    query = sql.SQL(_SQL.find_last_row_to_scan).format(
+        at=sql.SQL(at), conditions=conditions, keyset=keyset, order=order
     )
     rows = max_rows_to_scan(scope)
     return fetch_one(conn, KeysetPosition, query, {**params, **place, "reach": rows - 1})

@@ -1,10 +1,12 @@
--- Lists use keyset pagination and sort by time only: an index on duration or attempts would be rewritten by every attempt. Each
--- lookup of a search reads one index range. Replays and discards write state and trail in one statement. They change only
--- deliveries that are not leased, so instead of a fencing token they are guarded by the state that is read under the row lock.
+-- Lists use keyset pagination and sort by time only:
+-- an index on duration or attempts would be rewritten by every attempt.
+-- Each lookup of a search reads one index range. Replays and discards write state and trail in one statement.
+-- They change only deliveries that are not leased,
+-- so instead of a fencing token they are guarded by the state that is read under the row lock.
 
--- name: columns
--- A delivery's columns, with the lease and a discard's reason hidden from tenants. The tenants' view cannot hide them, because
--- partial indexes and writes need the plain columns.
+-- name: delivery_columns
+-- A delivery's columns, with the lease and a discard's reason hidden from tenants.
+-- The tenants' view cannot hide them, because partial indexes and writes need the plain columns.
 d.id, d.event_id, d.event_type, d.subscription_id, d.current_state, d.seq, d.attempt_count, d.max_attempts,
 d.budget_start, d.last_status, webhook_error(d.last_error, d.last_status) AS last_error,
 CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS next_attempt_at,
@@ -26,7 +28,7 @@ SELECT {columns}
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: list_deliveries_of_many
+-- name: list_for_several_subs_or_tenants
 -- Takes the newest rows of each subscription or tenant from its index range, then merges them.
 SELECT d.*
   FROM unnest(%(each)s::{type}[]) AS of(value)
@@ -39,15 +41,15 @@ SELECT d.*
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: find_reach
+-- name: find_last_row_to_scan
 -- Find the last row that one page of a list may scan.
 SELECT d.id, {at} AS at
   FROM webhook_deliveries d
- WHERE {found} AND {keyset}
+ WHERE {conditions} AND {keyset}
  ORDER BY {order}
 OFFSET %(reach)s LIMIT 1
 
--- name: refresh_deliveries
+-- name: reload_and_match_deliveries
 SELECT {columns}, ({conditions}) IS TRUE AS matches
   FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS shown(id, place)
   JOIN webhook_deliveries d ON d.id = shown.id
@@ -56,7 +58,7 @@ SELECT {columns}, ({conditions}) IS TRUE AS matches
 -- name: get_delivery
 SELECT {columns} FROM webhook_deliveries d WHERE d.id = %(id)s
 
--- name: list_of_event
+-- name: list_event_deliveries
 SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
  ORDER BY CASE WHEN NOT %(failures_first)s THEN 0
                WHEN d.current_state = 'DELIVERED' OR d.discarded_at IS NOT NULL THEN 3
@@ -65,7 +67,7 @@ SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = %(event_id)s
                ELSE 2 END, d.id
  LIMIT %(limit)s
 
--- name: list_of_events
+-- name: list_deliveries_of_events
 SELECT d.*
   FROM unnest(%(ids)s::uuid[]) AS e(id)
  CROSS JOIN LATERAL (SELECT * FROM (SELECT {columns} FROM webhook_deliveries d WHERE d.event_id = e.id OFFSET 0) d
@@ -78,33 +80,35 @@ SELECT a.seq, a.state, a.created_at, a.worker_id, a.fencing_token, a.http_status
  WHERE a.delivery_id = %(id)s
  ORDER BY a.seq
 
--- name: read_fenced
+-- name: read_fenced_writes
 SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, f.noted_at, f.detail
   FROM webhook_fenced_writes f
  WHERE f.delivery_id = %(id)s
  ORDER BY f.noted_at, f.id
 
--- name: read_response
+-- name: read_sealed_response
 SELECT r.sealed FROM webhook_responses r WHERE r.delivery_id = %(id)s AND r.attempt = %(attempt)s
 
--- name: count_by_state
+-- name: count_deliveries_by_state
 SELECT d.current_state, count(*) FROM webhook_deliveries d GROUP BY d.current_state
 
--- name: count_by_state_of
+-- name: count_subscription_deliveries_by_state
 SELECT d.current_state, count(*)
   FROM webhook_deliveries d
  WHERE d.subscription_id = %(sub)s
  GROUP BY d.current_state
 
--- name: count_capped
+-- name: count_deliveries_up_to_cap
 SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT %(maximum)s) c
 
--- name: count_within
-SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(maximum)s) c
+-- name: count_within_scan_limit
+SELECT count(*)
+  FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(maximum)s) c
 
--- name: by_id
+-- name: search_by_id_prefix
 (SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at, d.tenant
-   FROM webhook_deliveries d WHERE d.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s)
+   FROM webhook_deliveries d
+  WHERE d.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR d.tenant = %(tenant)s)
   ORDER BY d.id DESC LIMIT %(limit)s)
 UNION ALL
 (SELECT 'event', e.id::text, e.event_type, e.created_at, e.tenant
@@ -112,34 +116,38 @@ UNION ALL
   ORDER BY e.id DESC LIMIT %(limit)s)
 UNION ALL
 (SELECT 'replay', r.id::text, coalesce(r.reason, ''), r.created_at, r.tenant
-   FROM webhook_replays r WHERE r.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR r.tenant = %(tenant)s)
+   FROM webhook_replays r
+  WHERE r.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR r.tenant = %(tenant)s)
   ORDER BY r.id DESC LIMIT %(limit)s)
 UNION ALL
 (SELECT 'subscription', s.id::text, s.name, s.created_at, s.tenant
-   FROM webhook_subscriptions s WHERE s.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
+   FROM webhook_subscriptions s
+  WHERE s.id BETWEEN %(low)s AND %(high)s AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)
   ORDER BY s.id DESC LIMIT %(limit)s)
 
--- name: by_key
--- Idempotency keys are printable ASCII and sort in byte order, so a prefix search is an index range even in a generic plan.
+-- name: search_by_idempotency_key
+-- Idempotency keys are printable ASCII and sort in byte order,
+-- so a prefix search is an index range even in a generic plan.
 (SELECT 'event' AS kind, k.event_id::text AS id, k.key AS label,
         (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id) AS at, NULL AS tenant, true AS is_by_key
    FROM webhook_idempotency_keys k
   WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND %(tenant)s::text IS NULL
   ORDER BY k.key LIMIT %(limit)s)
 UNION ALL
-(SELECT 'event', k.event_id::text, k.key, (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id), k.tenant, true
+(SELECT 'event', k.event_id::text, k.key, (SELECT e.created_at FROM webhook_events e WHERE e.id = k.event_id),
+        k.tenant, true
    FROM webhook_tenant_idempotency_keys k
   WHERE k.key >= %(text)s AND k.key < %(text)s || chr(127) AND (%(tenant)s::text IS NULL OR k.tenant = %(tenant)s)
   ORDER BY k.key LIMIT %(limit)s)
  ORDER BY label LIMIT %(limit)s
 
--- name: by_ref
+-- name: search_by_reference
 SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS at, e.tenant
   FROM webhook_events e
  WHERE e.id = ANY (%(waiting)s::uuid[] || ARRAY(
        SELECT h.event_id
          FROM unnest(%(hashes)s::uuid[]) AS of(hash)
-        CROSS JOIN webhook_buckets_in_use b   -- the index is in order only within each
+        CROSS JOIN webhook_buckets_in_use b   -- the index is in order only within each bucket
         CROSS JOIN LATERAL (
               SELECT h.event_id FROM webhook_hashed_references h
                WHERE h.bucket = b.bucket AND (%(tenant)s::text IS NULL OR h.tenant = %(tenant)s)
@@ -148,7 +156,7 @@ SELECT 'event' AS kind, e.id::text AS id, e.event_type AS label, e.created_at AS
  ORDER BY e.id DESC
  LIMIT %(limit)s
 
--- name: by_name
+-- name: search_by_name_prefix
 (SELECT 'tenant' AS kind, t.id, t.id AS label, t.created_at AS at, t.id AS tenant
    FROM webhook_tenants t
   WHERE starts_with(t.id, %(text)s) AND (%(tenant)s::text IS NULL OR t.id = %(tenant)s)
@@ -164,8 +172,8 @@ UNION ALL
    FROM webhook_workers w WHERE starts_with(w.worker_id, %(text)s) AND %(tenant)s::text IS NULL
   ORDER BY w.started_at DESC LIMIT %(limit)s)
 
--- name: inside_names
--- No index supports a substring search, so this statement and inside_events scan a limited number of rows.
+-- name: search_names_by_substring
+-- No index supports a substring search, so this statement and search_keys_by_substring scan a limited number of rows.
 (SELECT 'tenant' AS kind, t.id, t.id AS label, t.created_at AS at, t.id AS tenant
    FROM (SELECT id, created_at FROM webhook_tenants ORDER BY id LIMIT %(names)s) t
   WHERE strpos(lower(t.id), lower(%(text)s)) > 0
@@ -176,29 +184,30 @@ UNION ALL
   WHERE strpos(lower(s.name), lower(%(text)s)) > 0 AND s.removed_at IS NULL
   ORDER BY s.name LIMIT %(limit)s)
 
--- name: has_more_names
-SELECT EXISTS (SELECT FROM webhook_tenants OFFSET %(names)s) OR EXISTS (SELECT FROM webhook_subscriptions OFFSET %(names)s)
+-- name: has_unsearched_names
+SELECT EXISTS (SELECT FROM webhook_tenants OFFSET %(names)s)
+    OR EXISTS (SELECT FROM webhook_subscriptions OFFSET %(names)s)
 
--- name: inside_events
+-- name: search_keys_by_substring
 SELECT 'event' AS kind, e.id::text AS id, e.idempotency_key AS label, e.created_at AS at, e.tenant
   FROM (SELECT id, idempotency_key, created_at, tenant FROM webhook_events
          WHERE id <= %(start)s ORDER BY id DESC LIMIT %(events)s) e
  WHERE strpos(lower(e.idempotency_key COLLATE "C"), lower(%(text)s)) > 0
  ORDER BY e.id DESC LIMIT %(limit)s
 
--- name: inside_types
+-- name: search_types_by_substring
 SELECT t.name
   FROM ((SELECT event_type AS name FROM webhook_events WHERE id <= %(start)s ORDER BY id DESC LIMIT %(events)s)
         UNION (SELECT name FROM webhook_event_types LIMIT %(names)s) OFFSET 0) t
  WHERE strpos(lower(t.name), lower(%(text)s)) > 0
  ORDER BY t.name LIMIT %(limit)s
 
--- name: first_unsearched
+-- name: find_first_unsearched_event
 SELECT (SELECT id FROM webhook_events WHERE id <= %(start)s ORDER BY id DESC OFFSET %(events)s LIMIT 1)
 
--- name: replay_moves
--- CTEs that replay the eligible deliveries in the caller's CTE "picked". The CTE "judged" lists every locked delivery, with the
--- obstacle that kept it from being replayed, if any.
+-- name: replay_ctes
+-- CTEs that replay the eligible deliveries in the caller's CTE "picked".
+-- The CTE "judged" lists every locked delivery, with the obstacle that kept it from being replayed, if any.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
     SELECT l.*, p.place, l.seq <> p.seq AS has_moved
@@ -207,7 +216,8 @@ found AS MATERIALIZED (
            SELECT d.id, d.current_state AS from_state, d.seq, d.subscription_id, d.event_id, d.next_attempt_at,
                   CASE WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for END AS waited_for,
                   -- A hold stops the retry schedule at the delivery's own due time.
-                  coalesce(CASE WHEN d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until THEN d.deferred_from END,
+                  coalesce(CASE WHEN d.deferred_for = 'hold' AND d.next_attempt_at = d.deferred_until
+                                THEN d.deferred_from END,
                            d.next_attempt_at) AS counted_to
              FROM webhook_deliveries d
             WHERE d.id = p.id AND {guard}
@@ -216,7 +226,8 @@ found AS MATERIALIZED (
 judged AS MATERIALIZED (
     SELECT f.id, f.from_state, f.place, f.counted_to, f.waited_for, s.max_attempts, s.ordered, s.retry_preset,
            r.detail ->> 'operator' AS replayed_by, r.created_at AS replayed_at,
-           -- has_moved: the row changed while we waited for its lock, so it is newer than the snapshot that the joins see.
+           -- has_moved: the row changed while we waited for its lock,
+           -- so it is newer than the snapshot that the joins see.
            CASE WHEN f.has_moved THEN 'moved'
                 WHEN f.from_state NOT IN ('RETRIED', 'DLQ', 'DELIVERED') THEN 'state'
                 WHEN s.removed_at IS NOT NULL OR s.id IS NULL THEN 'removed'
@@ -238,18 +249,22 @@ moved AS (
     UPDATE webhook_deliveries d
        SET current_state = 'RETRIED', seq = d.seq + 2,
            next_attempt_at = t.now + j.place * interval '1 microsecond',   -- stagger the due times to keep the order
-           -- Sending a waiting retry now keeps its remaining attempts and its lane. A finished delivery gets a new set of attempts,
-           -- in the lane for replays. Under three-days an early retry is an extra one, so that the days are not cut short.
+           -- Sending a waiting retry now keeps its remaining attempts and its lane.
+           -- A finished delivery gets a new set of attempts, in the lane for replays.
+           -- Under three-days an early retry is an extra one, so that the days are not cut short.
            budget_start = CASE WHEN j.from_state <> 'RETRIED' THEN d.attempt_count
                                WHEN j.retry_preset = 'three-days' AND j.counted_to > t.now
                                THEN least(d.attempt_count, d.budget_start + 1)
                                ELSE d.budget_start END,
-           first_attempt_at = CASE WHEN j.from_state = 'RETRIED' THEN d.first_attempt_at + greatest(t.now - j.counted_to, '0') END,
-           max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts WHEN fencepost_is_test(d.event_type) THEN 1
+           first_attempt_at = CASE WHEN j.from_state = 'RETRIED'
+                                   THEN d.first_attempt_at + greatest(t.now - j.counted_to, '0') END,
+           max_attempts = CASE WHEN j.from_state = 'RETRIED' THEN d.max_attempts
+                               WHEN fencepost_is_test(d.event_type) THEN 1
                                ELSE j.max_attempts END,
            expiries = CASE WHEN j.from_state = 'RETRIED' THEN d.expiries ELSE 0 END,
            lane = CASE WHEN j.from_state = 'RETRIED' THEN d.lane ELSE 1 END,
-           is_ordered = d.is_ordered OR j.ordered,     -- an ordered subscription sends it at its original place in the order
+           -- An ordered subscription sends it at its original place in the order.
+           is_ordered = d.is_ordered OR j.ordered,
            dead_at = NULL, dead_reason = NULL, discarded_at = NULL,
            replay_id = coalesce(%(replay_id)s, d.replay_id),
            moved_in = pg_current_xact_id(), updated_at = t.now
@@ -271,10 +286,10 @@ trail AS (
 )
 
 -- name: replay_delivery
-WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = %(id)s), {moves}
+WITH picked AS MATERIALIZED (SELECT d.id, d.seq, 0 AS place FROM webhook_deliveries d WHERE d.id = %(id)s), {ctes}
 SELECT j.from_state, j.obstacle, j.replayed_by, j.replayed_at FROM judged j
 
--- name: discard_moves
+-- name: discard_ctes
 -- CTEs that discard the deliveries in the caller's CTE "picked" that are neither leased nor delivered.
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 judged AS MATERIALIZED (
@@ -310,8 +325,8 @@ trail AS (
 )
 
 -- name: discard_delivery
-WITH picked AS MATERIALIZED (SELECT %(id)s::uuid AS id), {moves}
+WITH picked AS MATERIALIZED (SELECT %(id)s::uuid AS id), {ctes}
 SELECT j.from_state, j.obstacle FROM judged j
 
--- name: any_row
+-- name: no_condition
 true

@@ -69,14 +69,16 @@ def list_events(
 ) -> Page[LoggedEvent]:
     """Return a page of the log, newest first."""
     params: dict[str, Any] = {"tenant": scope.tenant, "since": scope.since, "until": scope.until}
-    bounds = {"since": _SQL.since, "until": _SQL.until}
+    bounds = {"since": _SQL.since_condition, "until": _SQL.until_condition}
     period = [sql.SQL(bound) for name, bound in bounds.items() if params[name]]
     conditions: list[sql.Composable] = [
-        sql.SQL(_SQL.of_tenant if scope.tenant else _SQL.everything)
+        sql.SQL(_SQL.tenant_condition if scope.tenant else _SQL.no_condition)
     ]
     if text := scope.q:
-        of_tenant = _SQL.key_of_tenant if scope.tenant else _SQL.everything
-        conditions.append(sql.SQL(_SQL.search).format(of_tenant=sql.SQL(of_tenant)))
+        of_tenant = _SQL.key_tenant_condition if scope.tenant else _SQL.no_condition
+        conditions.append(
+            sql.SQL(_SQL.search_condition).format(tenant_condition=sql.SQL(of_tenant))
+        )
         params["low"], params["high"] = id_range_of_prefix(text) or (None, None)
         # Search idempotency keys only for ASCII text: all keys are ASCII, and the database's
         # encoding might reject other characters.
@@ -87,17 +89,19 @@ def list_events(
     scanned_conditions: list[sql.Composable] = []
     if scope.type:
         params["type"] = glob_to_sql_like(scope.type)
-        scanned_conditions.append(sql.SQL(_SQL.of_type))
+        scanned_conditions.append(sql.SQL(_SQL.event_type_condition))
     if scope.passed_by:
         params["passed_by"] = scope.passed_by
         scanned_conditions.append(HAS_PASSED_BY)
     all_conditions = sql.SQL(" AND ").join([indexed_conditions, *scanned_conditions])
-    misdated = sql.SQL(" AND ").join([sql.SQL(_SQL.misdated), *conditions, *scanned_conditions])
+    misdated = sql.SQL(" AND ").join(
+        [sql.SQL(_SQL.is_misdated_in_period), *conditions, *scanned_conditions]
+    )
 
     def find_last_row_to_scan(
         *, keyset: sql.Composable, order: sql.Composable, place: Mapping[str, Any]
     ) -> KeysetPosition | None:
-        query = sql.SQL(_SQL.find_reach).format(
+        query = sql.SQL(_SQL.find_last_row_to_scan).format(
             conditions=indexed_conditions, keyset=keyset, order=order
         )
         return fetch_one(
@@ -136,7 +140,7 @@ def build_logged_events(
     for delivery in list_deliveries_of_events(conn, ids, maximum=MAX_DELIVERIES_SHOWN_PER_EVENT):
         deliveries[delivery.event_id].append(delivery)
     params = {"ids": ids, "maximum": MAX_DELIVERIES_SHOWN_PER_EVENT}
-    for id_, sub, *rest in conn.execute(_SQL.list_filtered, params):
+    for id_, sub, *rest in conn.execute(_SQL.list_filter_exclusions, params):
         # A subscription whose filter rejected the event may have got it from a later backfill.
         if all(each.subscription_id != sub for each in deliveries[id_]):
             filtered[id_].append(FilterRejection(sub, *rest))
@@ -178,4 +182,4 @@ def _read_no_delivery_reasons(conn: Connection[Any], rows: Sequence[Event]) -> d
         "types": [event.event_type for event in rows],
         "times": [event.created_at for event in rows],
     }
-    return dict(conn.execute(_SQL.explain_unsent, params).fetchall())
+    return dict(conn.execute(_SQL.read_no_delivery_reasons, params).fetchall())

@@ -1,54 +1,58 @@
 -- Lists events, with or without deliveries.
 
 -- name: list_events
-SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s
+SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e
+ WHERE {keyset} ORDER BY {order} LIMIT %(limit)s
 
 -- name: list_events_of_period
 SELECT * FROM (
-    (SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e WHERE {keyset} ORDER BY {order} LIMIT %(limit)s)
+    (SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {conditions}) e
+      WHERE {keyset} ORDER BY {order} LIMIT %(limit)s)
     UNION ALL
     SELECT * FROM (SELECT {columns} FROM webhook_events e WHERE {misdated}) e WHERE {keyset}) e
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: find_reach
+-- name: find_last_row_to_scan
 SELECT e.id FROM webhook_events e WHERE {conditions} AND {keyset} ORDER BY {order} OFFSET %(reach)s LIMIT 1
 
--- name: of_type
+-- name: event_type_condition
 e.event_type LIKE %(type)s
 
--- name: everything
+-- name: no_condition
 true
 
--- name: of_tenant
+-- name: tenant_condition
 e.tenant = %(tenant)s
 
--- name: since
+-- name: since_condition
 -- The time in an event's id comes from the producer's clock, so allow an hour of difference from the database's.
 e.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch')) AND e.created_at >= %(since)s
 
--- name: until
+-- name: until_condition
 e.id < fencepost_uuid7_floor(%(until)s + interval '1 hour') AND e.created_at < %(until)s
 
--- name: misdated
--- The period's events that "since" and "until" miss.
+-- name: is_misdated_in_period
+-- The period's events that since_condition and until_condition miss, because the time in their id is too far off.
 e.id = ANY (ARRAY(SELECT m.id FROM webhook_misdated_events(%(since)s, %(until)s) m
-                   WHERE m.created_at IS DISTINCT FROM %(until)s AND (%(tenant)s::text IS NULL OR m.tenant = %(tenant)s)))
+                   WHERE m.created_at IS DISTINCT FROM %(until)s
+                     AND (%(tenant)s::text IS NULL OR m.tenant = %(tenant)s)))
 
--- name: search
+-- name: search_condition
 e.id = ANY (%(waiting)s::uuid[] || ARRAY(
     SELECT k.event_id FROM webhook_idempotency_keys k WHERE k.key = %(key)s
     UNION ALL
-    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(key)s AND {of_tenant}
+    SELECT k.event_id FROM webhook_tenant_idempotency_keys k WHERE k.key = %(key)s AND {tenant_condition}
     UNION ALL
-    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(hashes)s::uuid[]) AND {of_tenant}
+    SELECT k.event_id FROM webhook_reference_hashes k WHERE k.hash = ANY (%(hashes)s::uuid[]) AND {tenant_condition}
     UNION ALL
-   (SELECT i.id FROM webhook_events i WHERE i.id BETWEEN %(low)s::uuid AND %(high)s::uuid ORDER BY i.id DESC LIMIT 1000)))
+   (SELECT i.id FROM webhook_events i
+     WHERE i.id BETWEEN %(low)s::uuid AND %(high)s::uuid ORDER BY i.id DESC LIMIT 1000)))
 
--- name: key_of_tenant
+-- name: key_tenant_condition
 k.tenant = %(tenant)s
 
--- name: list_filtered
+-- name: list_filter_exclusions
 SELECT i.id, f.*
   FROM unnest(%(ids)s::uuid[]) AS i(id)
  CROSS JOIN LATERAL (
@@ -56,22 +60,27 @@ SELECT i.id, f.*
          FROM webhook_filtered f JOIN webhook_subscriptions s ON s.id = f.subscription_id
         WHERE f.event_id = i.id ORDER BY f.subscription_id LIMIT %(maximum)s) f
 
--- name: explain_unsent
--- Return why each event has no delivery. If a matching subscription existed when the event was published, and the event type was
--- ever private (hidden from some or all tenants), assume that it was private then.
+-- name: read_no_delivery_reasons
+-- Return why each event has no delivery.
+-- If a matching subscription existed when the event was published,
+-- and the event type was ever private (hidden from some or all tenants), assume that it was private then.
 SELECT e.id,
        CASE WHEN e.event_type = ANY (webhook_closed_types(e.tenant, e.event_type)) THEN 'private_type'
-            WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type) THEN 'private_type'
+            WHEN s.wants_it AND (SELECT true FROM webhook_once_private_types p WHERE p.name = e.event_type)
+            THEN 'private_type'
             WHEN s.was_off THEN 'turned_off'
             WHEN s.count > 0 THEN 'not_subscribed'
             ELSE 'no_endpoint' END
-  FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[]) AS e(id, tenant, event_type, created_at)
+  FROM unnest(%(ids)s::uuid[], %(tenants)s::text[], %(types)s::text[], %(times)s::timestamptz[])
+       AS e(id, tenant, event_type, created_at)
  CROSS JOIN LATERAL (
        SELECT count(*), bool_or(s.tenant = e.tenant AND e.event_type LIKE ANY (s.tenant_patterns)) AS wants_it,
               bool_or(CASE WHEN s.was_off THEN e.event_type LIKE ANY (fencepost_patterns(s.event_types)) END) AS was_off
          FROM (SELECT s.tenant, s.tenant_patterns, s.event_types,
-                      coalesce((SELECT f.was -> 'patterns' ? '(off)' FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place)
-                                 WHERE (f.was -> 'until')::numeric > extract(epoch FROM e.created_at) ORDER BY f.place LIMIT 1),
+                      coalesce((SELECT f.was -> 'patterns' ? '(off)'
+                                  FROM jsonb_array_elements(s.former_types) WITH ORDINALITY AS f(was, place)
+                                 WHERE (f.was -> 'until')::numeric > extract(epoch FROM e.created_at)
+                                 ORDER BY f.place LIMIT 1),
                                s.off_at IS NOT NULL) AS was_off
                  FROM webhook_subscriptions s
                 WHERE (s.tenant = e.tenant OR s.tenant = '*' OR (s.tenant IS NULL AND e.tenant IS NULL))

@@ -32,7 +32,7 @@ from fencepost.store.queries import (
 )
 
 _SQL = load_named_statements("history/events.sql")
-EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.columns)
+EVENT_COLUMNS_SQL: Final = sql.SQL(_SQL.event_columns)
 
 MAX_OUTBOX_EVENTS_SEARCHED: Final = 500
 """How many of the newest events in the outbox a search decrypts, since they have no hashes yet."""
@@ -120,7 +120,7 @@ def read_relayed_at(conn: Connection[Any], event_id: UUID) -> datetime | None:
 
 def read_payload_check_failure(conn: Connection[Any], event_id: UUID) -> str | None:
     """Return why an event's payload failed the check against its type's schema, if it did."""
-    row = conn.execute(_SQL.read_finding, {"id": event_id}).fetchone()
+    row = conn.execute(_SQL.read_payload_check_failure, {"id": event_id}).fetchone()
     return None if row is None else str(row[0])
 
 
@@ -129,7 +129,10 @@ def list_payload_check_failures(
 ) -> list[PayloadCheckFailure]:
     """Return the failed schema checks of an event type's payloads, newest first."""
     return fetch_all(
-        conn, PayloadCheckFailure, _SQL.list_findings, {"type": event_type, "limit": limit}
+        conn,
+        PayloadCheckFailure,
+        _SQL.list_payload_check_failures,
+        {"type": event_type, "limit": limit},
     )
 
 
@@ -162,7 +165,7 @@ def read_decrypted_refs(conn: Connection[Any], keyring: Keyring, event_id: UUID)
 def read_stored_refs(conn: Connection[Any], event_ids: Collection[UUID]) -> dict[UUID, StoredRefs]:
     """Return the references, not yet decrypted, of those events that have any."""
     params = {"ids": encode_uuid_array(event_ids)}
-    rows = fetch_all(conn, StoredRefs, _SQL.read_many_refs, params) if event_ids else []
+    rows = fetch_all(conn, StoredRefs, _SQL.read_stored_refs, params) if event_ids else []
     return {row.event_id: row for row in rows}
 
 
@@ -207,7 +210,9 @@ def read_refs_by_event(
 def _decrypt_refs_of_events(
     conn: Connection[Any], keyring: Keyring, event_ids: Iterable[UUID]
 ) -> Iterator[tuple[UUID, Mapping[str, str], str | None]]:
-    for id_, clear, sealed, key in conn.execute(_SQL.read_labels, {"ids": list(event_ids)}):
+    for id_, clear, sealed, key in conn.execute(
+        _SQL.read_refs_and_idempotency_keys, {"ids": list(event_ids)}
+    ):
         refs: Mapping[str, str] = {}
         with suppress(KeyUnavailableError, UndecryptableError):
             refs = StoredRefs(id_, clear, sealed).decrypt(keyring)
@@ -283,12 +288,12 @@ def index_refs_for_search(
     Return whether more may be waiting. Needs a transaction.
     """
     params = {"ids": encode_uuid_array(event_ids), "batch": _REF_REINDEX_BATCH_SIZE}
-    rows = fetch_all(conn, StoredRefs, _SQL.read_unhashed, params)
+    rows = fetch_all(conn, StoredRefs, _SQL.read_refs_to_index, params)
     if rows:
         index = RefsIndexUpdate.from_stored_refs(
             rows, keyring, get_or_create_ref_hash_key(conn, keyring)
         )
-        conn.execute(_SQL.index_refs, index.sql_params())
+        conn.execute(_SQL.index_refs_for_search, index.sql_params())
     return len(rows) >= _REF_REINDEX_BATCH_SIZE
 
 
@@ -319,7 +324,7 @@ def find_in_outbox_by_ref(
     """Return the events with this reference, among the newest that await fan-out."""
     event_ids = []
     params = {"maximum": MAX_OUTBOX_EVENTS_SEARCHED, "tenant": tenant}
-    for row in fetch_all(conn, StoredRefs, _SQL.read_waiting_refs, params):
+    for row in fetch_all(conn, StoredRefs, _SQL.read_refs_in_outbox, params):
         with suppress(KeyUnavailableError, UndecryptableError):
             if _normalize_search_term(text) in _search_terms_of_refs(row.decrypt(keyring)):
                 event_ids.append(row.event_id)
@@ -345,7 +350,7 @@ def _hash_search_term(key: RefHashKey, term: str) -> bytes:
 
 def _read_ref_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHashKey]:
     keys = []
-    for id_, sealed in conn.execute(_SQL.read_hash_keys):
+    for id_, sealed in conn.execute(_SQL.read_ref_hash_keys):
         with suppress(KeyUnavailableError, UndecryptableError):
             keys.append(
                 RefHashKey(
@@ -358,5 +363,5 @@ def _read_ref_hash_keys(conn: Connection[Any], keyring: Keyring) -> list[RefHash
 def _add_ref_hash_key(conn: Connection[Any], keyring: Keyring) -> RefHashKey:
     key = RefHashKey(uuid4(), secrets.token_bytes(KEY_BYTES))
     sealed = keyring.seal_with_context(key.secret, context=("reference-key", str(key.id)))
-    conn.execute(_SQL.add_hash_key, {"id": key.id, "sealed": sealed})
+    conn.execute(_SQL.add_ref_hash_key, {"id": key.id, "sealed": sealed})
     return key

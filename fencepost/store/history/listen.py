@@ -107,10 +107,12 @@ def read_new_events(
 
     Raises InvalidInputError if the position is too old, or from before the database was restored.
     """
-    now, xmax, running, *_ = conn.execute(_SQL.look).fetchall()[0]
+    now, xmax, running, *_ = conn.execute(_SQL.read_snapshot_and_force_index).fetchall()[0]
     if position is not None:
         _check_position_is_usable(position, now, xmax)
-    last = fetch_value(conn, _SQL.listen, {"upto": position and position.upto, "xmax": xmax})
+    last = fetch_value(
+        conn, _SQL.register_listener, {"upto": position and position.upto, "xmax": xmax}
+    )
     if position is None:
         return PolledEvents([], ListenPosition(0, {}, now, now), last or 0, running)
     last = last or position.upto - 1
@@ -126,7 +128,12 @@ def read_new_events(
         "test_prefix": TEST_EVENT_TYPE_PREFIX,
         "limit": MAX_EVENTS_PER_POLL,
     }
-    events = fetch_all(conn, CommittedEvent, _SQL.read_new.format(wanted=_SQL.wanted), params)
+    events = fetch_all(
+        conn,
+        CommittedEvent,
+        _SQL.read_new_events.format(event_filter_condition=_SQL.event_filter_condition),
+        params,
+    )
     return PolledEvents(events, replace(position, polled_at=now), last, running)
 
 

@@ -27,4 +27,4 @@ def delete_old(
     params = {"keep": keep, "after": after, "rows": rows}
     with conn.transaction():
         set_short_lock_timeout(conn)
-        return fetch_value(conn, getattr(_SQL, kind), params)
+        return fetch_value(conn, getattr(_SQL, f"delete_old_{kind}"), params)

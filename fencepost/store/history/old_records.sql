@@ -1,13 +1,13 @@
 -- migrations/schema/access.sql has these functions.
 
--- name: replays
+-- name: delete_old_replays
 SELECT webhook_prune_replays(%(keep)s, %(after)s, %(rows)s::integer)
 
--- name: discards
+-- name: delete_old_discards
 SELECT webhook_prune_discards(%(keep)s, %(after)s, %(rows)s::integer)
 
--- name: tokens
+-- name: delete_old_tokens
 SELECT webhook_prune_tokens(%(keep)s, %(after)s, %(rows)s::integer)
 
--- name: actions
+-- name: delete_old_actions
 SELECT webhook_prune_actions(%(keep)s, %(after)s, %(rows)s::integer)

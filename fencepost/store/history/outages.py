@@ -30,9 +30,11 @@ def find_endpoint_outage_start(
     read_each_node = nodes or sequential_node_reader(conn)
     params: dict[str, object] = {"sub": sub, "sample": FAILED_DELIVERY_SAMPLE_SIZE}
     params["failure"] = latest_time(
-        read_each_node(lambda node: fetch_value(node, _SQL.last_failure, params))
+        read_each_node(lambda node: fetch_value(node, _SQL.read_last_failure_time, params))
     )
-    node_rows = read_each_node(lambda node: node.execute(_SQL.last_success, params).fetchone())
+    node_rows = read_each_node(
+        lambda node: node.execute(_SQL.read_last_success_time, params).fetchone()
+    )
     rows = [row for row in node_rows if row]
     if not rows:
         raise NotFoundError("There is no such subscription.")
@@ -48,7 +50,7 @@ def _find_backlog_start(
     start = last_success_at
     is_first_sample = True
     while oldest_created_at := fetch_value(
-        conn, _SQL.received_earlier, params | {"success": last_success_at, "edge": start}
+        conn, _SQL.find_backlog_start, params | {"success": last_success_at, "edge": start}
     ):
         start = oldest_created_at
         if not is_first_sample:
@@ -68,7 +70,9 @@ def find_tenant_outage_start(
     """
     params = {"tenant": tenant, "maximum": _MAX_SUBSCRIPTIONS_CHECKED}
     read_each_node = nodes or sequential_node_reader(conn)
-    ids_by_node = read_each_node(lambda node: fetch_column(node, _SQL.suspects, params))
+    ids_by_node = read_each_node(
+        lambda node: fetch_column(node, _SQL.list_failing_subscriptions, params)
+    )
     subs = {sub for node_ids in ids_by_node for sub in node_ids}
     if not subs:
         raise InvalidInputError("from", "No delivery has failed. Choose another period.")

@@ -1,7 +1,8 @@
 -- Where a subscription's latest outage began. Each statement reads a limited number of deliveries.
 
--- name: suspects
--- The tenant's subscriptions that have been failing the longest, plus the one that failed last, which may have recovered.
+-- name: list_failing_subscriptions
+-- The tenant's subscriptions that have been failing the longest,
+-- plus the one that failed last, which may have recovered.
 (SELECT s.id
    FROM webhook_subscriptions s JOIN webhook_open_incidents f ON f.subscription_id = s.id
   WHERE s.tenant = %(tenant)s
@@ -11,7 +12,7 @@ UNION
   WHERE d.tenant = %(tenant)s AND d.last_error IS NOT NULL
   ORDER BY d.id DESC LIMIT 1)
 
--- name: last_failure
+-- name: read_last_failure_time
 SELECT greatest(
     (SELECT max(d.dead_at) FROM webhook_deliveries d WHERE d.subscription_id = %(sub)s AND d.dead_at IS NOT NULL),
     (SELECT max(n.at)
@@ -19,9 +20,10 @@ SELECT greatest(
               WHERE d.subscription_id = %(sub)s AND d.last_error IS NOT NULL
               ORDER BY d.id DESC LIMIT %(sample)s) n))
 
--- name: last_success
--- The start of the last minute or hour with a success before the subscription's latest failure. A request that times out can fail
--- after the receiver has recovered, so successes less than one request deadline before that failure do not count.
+-- name: read_last_success_time
+-- The start of the last minute or hour with a success before the subscription's latest failure.
+-- A request that times out can fail after the receiver has recovered,
+-- so successes less than one request deadline before that failure do not count.
 WITH failure AS MATERIALIZED (SELECT coalesce(%(failure)s::timestamptz, fencepost_now()) AS at)
 SELECT max(r.starts_at), s.created_at
   FROM webhook_subscriptions s
@@ -35,9 +37,9 @@ SELECT max(r.starts_at), s.created_at
  WHERE s.id = %(sub)s
  GROUP BY s.created_at
 
--- name: received_earlier
--- Reads the last few failed deliveries created before the time "edge". Returns the creation time of the oldest of them that
--- failed after the time "success".
+-- name: find_backlog_start
+-- Reads the last few failed deliveries created before the time "edge".
+-- Returns the creation time of the oldest of them that failed after the time "success".
 SELECT min(n.created_at)
   FROM (SELECT d.created_at, coalesce(d.dead_at, d.updated_at) AS failed_at FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s AND d.last_error IS NOT NULL

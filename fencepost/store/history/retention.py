@@ -50,7 +50,7 @@ def delete_expired_events(
     with conn.transaction():
         set_short_lock_timeout(conn)
         try:
-            is_our_turn = conn.execute(_SQL.lock_pass).rowcount > 0
+            is_our_turn = conn.execute(_SQL.try_lock_due_pass).rowcount > 0
         except psycopg.errors.LockNotAvailable:
             raise psycopg.Rollback from None
         if not is_our_turn:
@@ -70,7 +70,7 @@ def _expire_or_skip_event(conn: Connection[Any], keep: timedelta) -> DeletedRowC
     except psycopg.Error as error:
         if not may_smaller_batch_help(conn, error):
             raise
-        skipped = conn.execute(_SQL.skip_event, {"keep": keep}).fetchone()
+        skipped = conn.execute(_SQL.skip_next_event, {"keep": keep}).fetchone()
         if skipped is None:
             raise
         record_database_refusals(conn, "expire", {skipped[0]: error})
@@ -97,7 +97,9 @@ def delete_expired_trails(
     """
     with conn.transaction():
         set_short_lock_timeout(conn)
-        return fetch_value(conn, _SQL.expire_trail, {"keep": keep, "size": size}) is not None
+        return (
+            fetch_value(conn, _SQL.delete_expired_trails, {"keep": keep, "size": size}) is not None
+        )
 
 
 def read_retention_lag(conn: Connection[Any], keep: timedelta) -> timedelta:

@@ -1,7 +1,8 @@
 -- The functions called here are in migrations/schema/retention.sql.
 
--- name: lock_pass
--- Gives way to another worker, but waits for a backfill's batch: a long backfill would otherwise take most turns.
+-- name: try_lock_due_pass
+-- Return no row if another worker is running retention.
+-- Wait for a backfill's batch, though, or a long backfill would starve retention.
 SELECT FROM webhook_retention
  WHERE due_at <= fencepost_now()
    AND (SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_expire_events ' || current_schema(), 0)))
@@ -10,11 +11,11 @@ SELECT FROM webhook_retention
 -- name: expire_events
 SELECT events, deliveries, is_over FROM webhook_expire_events(%(keep)s, %(size)s::int)
 
--- name: expire_trail
+-- name: delete_expired_trails
 SELECT webhook_expire_trail(%(keep)s, 10 * %(size)s::int)
 
--- name: skip_event
--- Moves the pass past its next event, if it has one.
+-- name: skip_next_event
+-- Advance the retention pass beyond its next expired event, if there is one.
 UPDATE webhook_retention SET last_id = e.id
   FROM (SELECT id FROM webhook_events WHERE id > (SELECT last_id FROM webhook_retention) ORDER BY id LIMIT 1) e
  WHERE e.id < fencepost_uuid7_floor(fencepost_now() - %(keep)s)
@@ -32,14 +33,14 @@ SELECT EXISTS (
 SELECT greatest(interval '0', unseen.lag, kept.lag)
   FROM webhook_retention r
  CROSS JOIN LATERAL (SELECT fencepost_now() - coalesce(r.keep, %(keep)s) AS border) b
-  -- Until the first batch after an upgrade, nothing says which old events earlier passes had to keep. So the lag is at
-  -- most the time for which that batch has been due.
+  -- Until the first batch after an upgrade, it is unknown which old events earlier passes had to keep.
+  -- So the lag is at most the time for which that batch has been due.
   LEFT JOIN LATERAL (
        SELECT e.id, least(b.border - e.created_at, CASE WHEN r.keep IS NULL THEN fencepost_now() - r.due_at END) AS lag
          FROM webhook_events e
         WHERE e.id > greatest(r.last_id, r.passed_id)
         ORDER BY e.id LIMIT 1) unseen ON unseen.id < fencepost_uuid7_floor(b.border)
-  -- Only a full pass finds out which kept events can go now, so those ahead of it are as late as it is.
+  -- Only a full pass rechecks the events that were kept. Their lag is at most the time that this pass is overdue.
   LEFT JOIN LATERAL (
        SELECT least(b.border - e.created_at, fencepost_now() - r.full_due_at) AS lag
          FROM webhook_events e

@@ -14,7 +14,7 @@ from fencepost.store.lists import fetch_all, fetch_value
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("history/row_timelines.sql")
-_READ_MARKS: Final = _SQL.read_marks.format(read_trail_starts=_SQL.read_trail_starts)
+_READ_MARKS: Final = _SQL.read_timeline_marks.format(read_trail_starts=_SQL.read_trail_starts)
 
 FENCED_STATE: Final = "FENCED"
 MAX_TRAIL_ROWS_DRAWN: Final = 80
@@ -46,4 +46,4 @@ def read_trail_starts(conn: Connection[Any], ids: Sequence[UUID]) -> dict[UUID, 
 
 def count_fenced_writes(conn: Connection[Any], ids: Sequence[UUID]) -> int:
     """Count the fenced writes to these deliveries. Such a write changes no delivery row."""
-    return fetch_value(conn, _SQL.count_fenced, {"ids": list(ids)}) or 0
+    return fetch_value(conn, _SQL.count_fenced_writes, {"ids": list(ids)}) or 0

@@ -1,12 +1,13 @@
 -- Reads the small timeline that a delivery list draws in each of its rows.
 
--- name: read_marks
+-- name: read_timeline_marks
 -- The redundant ANY condition lets the planner prune partitions, if the trail is partitioned by day.
 SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
   FROM (SELECT a.*
           FROM unnest(%(ids)s::uuid[]) AS o(id)
          CROSS JOIN LATERAL (
-               SELECT a.delivery_id, a.seq, a.state::text, a.created_at AS at, a.http_status_code AS status, a.latency_ms
+               SELECT a.delivery_id, a.seq, a.state::text, a.created_at AS at,
+                      a.http_status_code AS status, a.latency_ms
                  FROM webhook_delivery_attempts a
                 WHERE a.delivery_id = o.id AND a.delivery_id = ANY (%(ids)s)
                 ORDER BY a.seq DESC
@@ -25,7 +26,8 @@ SELECT m.delivery_id, m.seq, m.state, m.at, m.status, m.latency_ms
 SELECT a.delivery_id, a.created_at AS at
   FROM unnest(%(ids)s::uuid[]) AS o(id)
  CROSS JOIN LATERAL (
-       SELECT a.delivery_id, a.created_at FROM webhook_delivery_attempts a WHERE a.delivery_id = o.id AND a.seq = 1 LIMIT 1) a
+       SELECT a.delivery_id, a.created_at FROM webhook_delivery_attempts a
+        WHERE a.delivery_id = o.id AND a.seq = 1 LIMIT 1) a
 
--- name: count_fenced
+-- name: count_fenced_writes
 SELECT count(*) FROM webhook_fenced_writes f WHERE f.delivery_id = ANY (%(ids)s)

@@ -113,8 +113,8 @@ def _read_trail_page(
 ) -> tuple[list[TrailRow], PagePlaceInTrail]:
     first = max(1, end - limit)
     params = {"id": delivery.id, "first": first, "end": end}
-    rows = fetch_all(conn, TrailRow, _SQL.read_excerpt, params)
-    ((origin, attempts),) = conn.execute(_SQL.read_before, params)
+    rows = fetch_all(conn, TrailRow, _SQL.read_trail_page, params)
+    ((origin, attempts),) = conn.execute(_SQL.summarize_earlier_trail_pages, params)
     is_last = bool(rows) and rows[-1].seq >= delivery.seq
     position = PagePlaceInTrail(origin or delivery.created_at, attempts=attempts, is_last=is_last)
     return rows, position
@@ -130,7 +130,7 @@ def _read_sending_conditions(conn: Connection[Any], delivery: Delivery) -> Sendi
         "tenant": subscription.tenant,
     }
     with conn.cursor(row_factory=dict_row) as cur:
-        row = cur.execute(_SQL.read_context, params).fetchone() or {}
+        row = cur.execute(_SQL.read_sending_conditions, params).fetchone() or {}
     is_due = delivery.current_state in WAITING and delivery.next_attempt_at <= row["now"]
     may_be_slowed = is_due and not (delivery.is_test or delivery.deferred_for)
     slowdowns = read_endpoint_slowdowns(conn, [subscription.id]) if may_be_slowed else {}
@@ -156,10 +156,10 @@ def read_timelines(
         for row in cur.execute(_SQL.read_trails, {"ids": ids, "maximum": MAX_TRAIL_ROWS_IN_LISTS}):
             trails[row.pop("delivery_id")].append(TrailRow(**row))
     fenced: dict[UUID, list[FencedWrite]] = defaultdict(list)
-    for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_of_many, {"ids": ids}):
+    for write in fetch_all(conn, FencedWrite, _SQL.read_fenced_writes, {"ids": ids}):
         fenced[write.delivery_id].append(write)
     subs = list({row.subscription_id for row in included})
-    pauses = conn.execute(_SQL.list_paused, {"subs": subs}).fetchall()
+    pauses = conn.execute(_SQL.list_paused_subscriptions, {"subs": subs}).fetchall()
     paused = {id_ for id_, _ in pauses}
     paused_for_tests = {id_ for id_, is_tenant_paused in pauses if is_tenant_paused}
     return {
@@ -236,14 +236,16 @@ def decrypt_response(
 
 def read_attempt_receiver_ip(conn: Connection[Any], delivery_id: UUID, attempt: int) -> str | None:
     """Return the IP address that an attempt reached. A bound request's trail rows omit it."""
-    return fetch_value(conn, _SQL.read_address, {"id": delivery_id, "attempt": attempt})
+    return fetch_value(conn, _SQL.read_attempt_receiver_ip, {"id": delivery_id, "attempt": attempt})
 
 
 def read_attempt_trail_rows(
     conn: Connection[Any], delivery_id: UUID, attempt: int
 ) -> list[TrailRow]:
     """Return an attempt's trail rows, from its claim to its outcome, or raise NotFoundError."""
-    rows = fetch_all(conn, TrailRow, _SQL.read_attempt, {"id": delivery_id, "attempt": attempt})
+    rows = fetch_all(
+        conn, TrailRow, _SQL.read_attempt_trail_rows, {"id": delivery_id, "attempt": attempt}
+    )
     if not rows:
         raise NotFoundError(f"Delivery {delivery_id} has no attempt {attempt}.")
     return rows

@@ -96,9 +96,9 @@ class RuleViolation:
 
 def verify_deliveries(conn: Connection[Any], batch: IdBatch) -> list[RuleViolation]:
     """Check deliveries against their trails, and each trail row against the previous one."""
-    between = _SQL.all_between if batch.is_whole else _SQL.some_between
+    between = _SQL.id_range_condition if batch.is_whole else _SQL.id_list_condition
     query = (
-        _SQL.deliveries
+        _SQL.verify_deliveries
         .replace("{trail_ids}", between.replace("{id}", "a.delivery_id"))
         .replace("{delivery_ids}", between.replace("{id}", "d.id"))
         .replace("{rules}", _union_of_rules_sql(InvariantScope.DELIVERY))
@@ -116,17 +116,19 @@ def verify_events(
     conn: Connection[Any], batch: IdBatch, *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
 ) -> list[RuleViolation]:
     """Check that events have the deliveries they should have."""
-    between = _SQL.all_between if batch.is_whole else _SQL.some_between
+    between = _SQL.id_range_condition if batch.is_whole else _SQL.id_list_condition
     event_ids = between.replace("{id}", "e.id")
     query = (
-        _SQL.events
+        _SQL.verify_events
         .replace("{rules}", _union_of_rules_sql(InvariantScope.EVENT))
         .replace("{event_ids}", event_ids)
         .replace("{event_ids_in_outbox}", between.replace("{id}", "o.event_id"))
         .replace("{event_ids_of_deliveries}", between.replace("{id}", "d.event_id"))
     )  # fmt: skip
     params = _id_batch_sql_params(batch)
-    types = fetch_column(conn, _SQL.kinds_of_events.replace("{event_ids}", event_ids), params)
+    types = fetch_column(
+        conn, _SQL.list_event_types_in_batch.replace("{event_ids}", event_ids), params
+    )
     params |= {"types": types, "grace": grace}
     return _find_violations(conn, query, params)
 
@@ -234,7 +236,7 @@ def verify_database(
         total = estimates[table]
         batches = batcher.batches_of_table(_table_identifier(table), start)
         if is_sample and maximum is not None and total > maximum:
-            sample = sql.SQL(_SQL.some_ids).format(table=_table_identifier(table))
+            sample = sql.SQL(_SQL.sample_ids).format(table=_table_identifier(table))
             batches = batcher.batches_of_ids(
                 _fetch_ids_by_query(conn, sample, percent=100 * maximum / total)
             )
@@ -247,7 +249,7 @@ def verify_database(
     if since is not None:
         batcher = _BatchVerifier(conn, verify_deliveries, rest)
         older_ids = _fetch_ids_by_query(
-            conn, sql.SQL(_SQL.older_that_moved), since=since, after=start
+            conn, sql.SQL(_SQL.list_older_changed_deliveries), since=since, after=start
         )
         for batch in batcher.batches_of_ids(older_ids):
             result.add_violations(batcher.check_batch(batch))
@@ -272,7 +274,7 @@ class _BatchVerifier:
 
     def batches_of_table(self, table: sql.Identifier, after: UUID) -> Iterator[IdBatch]:
         """Yield batches of all ids above ``after``. The last batch has no upper bound."""
-        query = sql.SQL(_SQL.next_ids).format(table=table)
+        query = sql.SQL(_SQL.list_next_ids).format(table=table)
         while after != _MAX_UUID:
             maximum = self._batch_size
             ids = _fetch_ids_by_query(self._conn, query, after=after, maximum=maximum)
@@ -311,7 +313,7 @@ class _BatchVerifier:
 
 def _estimate_row_count(conn: Connection[Any], table: str, after: UUID) -> int:
     """Estimate the number of rows above an id."""
-    text = _SQL.estimate if after == _MIN_UUID else _SQL.estimate_after
+    text = _SQL.estimate_row_count if after == _MIN_UUID else _SQL.estimate_row_count_after_id
     query = sql.SQL(text).format(table=_table_identifier(table), after=sql.Literal(after))
     (plan,) = fetch_column(conn, query)
     return int(plan[0]["Plan"]["Plan Rows"])

@@ -1,15 +1,17 @@
--- The invariants that stored data must satisfy. A rule's first comment line is shown to users, and its query returns the
--- violations. Each batch of deliveries or events is checked in one read-only statement with one snapshot, so concurrent changes
--- cause no false alarms. Slowness is not a violation; `fencepost doctor` reports that.
+-- The invariants that stored data must satisfy.
+-- A rule's first comment line is shown to users, and its query returns the violations.
+-- Each batch of deliveries or events is checked in one read-only statement with one snapshot,
+-- so concurrent changes cause no false alarms.
+-- Slowness is not a violation; `fencepost doctor` reports that.
 
--- name: all_between
+-- name: id_range_condition
 {id} > %(after)s AND {id} <= %(last)s
 
--- name: some_between
+-- name: id_list_condition
 -- The id range is redundant, but lets the planner prune partitions.
 {id} > %(after)s AND {id} <= %(last)s AND {id} = ANY (%(ids)s::uuid[])
 
--- name: deliveries
+-- name: verify_deliveries
 -- The full join finds both deliveries without a trail and trails without a delivery. It also rules out a nested loop,
 -- whatever the planner estimates.
 WITH
@@ -137,17 +139,18 @@ SELECT c.delivery_id, c.current_state, c.event_id
    AND NOT EXISTS (SELECT FROM webhook_payloads p WHERE p.event_id = c.event_id)
    AND NOT EXISTS (SELECT FROM webhook_events e WHERE e.id = c.event_id AND e.erased_at IS NOT NULL)
 
--- name: kinds_of_events
+-- name: list_event_types_in_batch
 SELECT DISTINCT e.event_type FROM webhook_events e WHERE {event_ids}
 
--- name: events
+-- name: verify_events
 -- Limit every table to the batch's range of event ids. Otherwise the planner would scan whole tables.
 WITH
 -- Match subscriptions without calling webhook_recipients, so that a bug in that function would be detected.
 without_tenant AS MATERIALIZED (
     SELECT k.event_type, s.id, s.tenant
       FROM unnest(%(types)s::text[]) AS k(event_type)
-      JOIN webhook_subscriptions s ON s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')]
+      JOIN webhook_subscriptions s
+        ON s.removed_at IS NULL AND s.event_type_patterns @> ARRAY[replace(k.event_type, '_', '\_')]
     UNION
     SELECT k.event_type, s.id, s.tenant
       FROM webhook_subscriptions s
@@ -160,13 +163,15 @@ e AS MATERIALIZED (
      WHERE {event_ids}
 ),
 waiting AS MATERIALIZED (SELECT o.event_id FROM webhook_outboxes o WHERE {event_ids_in_outbox}),
-met AS MATERIALIZED (SELECT d.event_id, d.subscription_id, d.tenant FROM webhook_deliveries d WHERE {event_ids_of_deliveries})
+met AS MATERIALIZED (
+    SELECT d.event_id, d.subscription_id, d.tenant FROM webhook_deliveries d WHERE {event_ids_of_deliveries}
+)
 {rules}
 
 -- name: event_met
 -- a fanned-out event has a delivery for every matching subscription, unless a filter left it out
--- Skips subscriptions that changed after the event, and event types that were ever private (hidden from some or all tenants):
--- which subscriptions matched at the time is unknown.
+-- Skips subscriptions that changed after the event, and event types that were ever private (hidden from some or all
+-- tenants): which subscriptions matched at the time is unknown.
 SELECT e.id AS event_id, e.subscription_id
   FROM (SELECT e.*, m.id AS subscription_id
           FROM e
@@ -180,10 +185,12 @@ SELECT e.id AS event_id, e.subscription_id
  WHERE e.only_subscription_id IS NULL
    AND ((SELECT greatest(s.updated_at, s.tenant_since) FROM webhook_subscriptions s WHERE s.id = e.subscription_id)
         <= e.created_at - %(grace)s::interval
-        -- If the subscription was replicated to this node late, it should have the events published since the owner node set its
-        -- event types.
-        OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l WHERE l.subscription_id = e.subscription_id)
-           AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s WHERE s.id = e.subscription_id) IS NOT TRUE
+        -- If the subscription was replicated to this node late,
+        -- it should have the events published since the owner node set its event types.
+        OR (SELECT l.since <= e.created_at FROM webhook_late_subscriptions l
+             WHERE l.subscription_id = e.subscription_id)
+           AND (SELECT s.types_since > e.created_at FROM webhook_subscriptions s
+                 WHERE s.id = e.subscription_id) IS NOT TRUE
            AND (SELECT true FROM webhook_backfill_events b WHERE b.id = e.id))
    AND NOT EXISTS (SELECT FROM met d WHERE d.event_id = e.id AND d.subscription_id = e.subscription_id)
    AND NOT EXISTS (SELECT FROM waiting o WHERE o.event_id = e.id)
@@ -191,11 +198,13 @@ SELECT e.id AS event_id, e.subscription_id
 
 -- name: event_tenants
 -- no delivery crosses from one tenant to another
--- A subscription that was assigned to a tenant after its creation keeps its earlier deliveries, which belong to no tenant.
+-- A subscription that was assigned to a tenant after its creation keeps its earlier deliveries,
+-- which belong to no tenant.
 SELECT e.id AS event_id, d.subscription_id, e.tenant AS of_event, s.tenant AS of_subscription, d.tenant AS of_delivery
   FROM e
   JOIN met d ON d.event_id = e.id
- CROSS JOIN LATERAL (SELECT s.tenant, s.tenant_since FROM webhook_subscriptions s WHERE s.id = d.subscription_id OFFSET 0) s
+ CROSS JOIN LATERAL (
+       SELECT s.tenant, s.tenant_since FROM webhook_subscriptions s WHERE s.id = d.subscription_id OFFSET 0) s
  WHERE CASE WHEN s.tenant = '*' OR e.tenant IS NULL AND e.created_at <= s.tenant_since + %(grace)s::interval
             THEN d.tenant IS NOT NULL
             ELSE s.tenant IS DISTINCT FROM e.tenant OR d.tenant IS DISTINCT FROM e.tenant END
@@ -226,14 +235,17 @@ SELECT d.id AS delivery_id, d.worker_id, d.lease_expires_at
 
 -- name: whole_limits
 -- no subscription has more in flight than its limit or its order allows
--- Deliveries that were leased before the subscription's last change may exceed its current limit. Tests are outside the order.
+-- Deliveries that were leased before the subscription's last change may exceed its current limit.
+-- Tests are outside the order.
 SELECT d.subscription_id, count(*) AS in_flight,
-       least(s.max_in_flight, CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END) AS allowed
+       least(s.max_in_flight,
+             CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END) AS allowed
   FROM webhook_deliveries d
   JOIN webhook_subscriptions s ON s.id = d.subscription_id
  WHERE d.worker_id IS NOT NULL AND s.removed_at IS NULL AND (s.ordered OR s.max_in_flight IS NOT NULL)
  GROUP BY d.subscription_id, s.id
-HAVING count(*) > least(s.max_in_flight, CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END)
+HAVING count(*) > least(s.max_in_flight,
+                        CASE WHEN s.ordered THEN 1 + count(*) FILTER (WHERE fencepost_is_test(d.event_type)) END)
    AND min(d.updated_at) >= s.updated_at + %(grace)s::interval
 
 -- name: whole_refused
@@ -245,7 +257,8 @@ SELECT f.delivery_id, f.worker_id, f.fencing_token, f.would_write, a.seq, a.stat
          FROM webhook_delivery_attempts a
         WHERE a.delivery_id = f.delivery_id AND a.worker_id = f.worker_id AND a.fencing_token = f.fencing_token
           AND a.state IN ('DELIVERED', 'FAILED', 'RELEASED')
-          -- A failover that loses commits can issue the same fencing token again, for a new lease after the write was fenced.
+          -- A failover that loses commits can issue the same fencing token again,
+          -- for a new lease after the write was fenced.
           AND NOT EXISTS (SELECT FROM webhook_delivery_attempts l
                            WHERE l.delivery_id = f.delivery_id AND l.fencing_token = f.fencing_token
                              AND l.state = 'LEASED' AND l.created_at > f.noted_at)
@@ -271,21 +284,22 @@ SELECT r.id, r.eligible, r.discarded, r.skipped, NULL
   FROM webhook_discards r
  WHERE r.state = 'DONE' AND r.discarded + r.skipped <> r.eligible
 
--- name: next_ids
+-- name: list_next_ids
 SELECT d.id FROM {table} d WHERE d.id > %(after)s ORDER BY d.id LIMIT %(maximum)s
 
--- name: some_ids
+-- name: sample_ids
 SELECT d.id FROM {table} d TABLESAMPLE SYSTEM (%(percent)s) ORDER BY d.id
 
--- name: estimate
+-- name: estimate_row_count
 -- The planner's estimate is good enough, and counting would read the whole table.
 EXPLAIN (FORMAT JSON) SELECT FROM {table} d
 
--- name: estimate_after
+-- name: estimate_row_count_after_id
 EXPLAIN (FORMAT JSON) SELECT FROM {table} d WHERE d.id > {after}
 
--- name: older_that_moved
--- Find the older deliveries that changed recently. The trail's time index is used, so the age of the deliveries does not matter.
+-- name: list_older_changed_deliveries
+-- Find the older deliveries that changed recently.
+-- The trail's time index is used, so the age of the deliveries does not matter.
 SELECT DISTINCT a.delivery_id AS id
   FROM webhook_delivery_attempts a
  WHERE a.created_at >= %(since)s AND a.delivery_id <= %(after)s

@@ -1,10 +1,11 @@
 -- name: list_bloated_indexes
--- An entry takes 12 bytes and its columns; one whose width the role cannot see counts as 32. For a partial index, the
--- number of entries is only known as of the last vacuum or analyze. Partitions count as their parent, which has the grants.
+-- An index entry takes 12 bytes plus its columns. A column whose width the role cannot see counts as 32 bytes.
+-- For a partial index, the number of entries is only known as of the last vacuum or analyze.
+-- Partitions count as their parent, which has the grants.
 SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::bigint AS bytes,
        bool_and(CASE WHEN current_setting('server_version_num')::int < %(first_version)s THEN false
                      ELSE has_table_privilege(coalesce(pg_partition_root(t.oid), t.oid), 'MAINTAIN') END
-                -- Otherwise copies could pile up on a table that is too busy to drop them.
+                -- Skip a table with an unfinished index: copies could pile up if it is too busy to drop them.
                 AND t.oid NOT IN (SELECT u.table_id FROM webhook_unfinished_indexes u)) AS may_rebuild
   FROM pg_index x
   JOIN pg_class i ON i.oid = x.indexrelid
@@ -20,7 +21,8 @@ SELECT format('%%I.%%I', current_schema(), root.relname) AS name, sum(s.bytes)::
    AND CASE WHEN s.bytes > %(slack)s THEN s.bytes > %(slack)s + %(factor)s * s.entries * (
             SELECT 12 + 8 * ceil(sum(coalesce(nullif(a.attlen, -1), (
                        SELECT max(p.avg_width) FROM pg_stats p
-                        WHERE (p.schemaname, p.tablename, p.attname) = (current_schema(), t.relname, a.attname)), 32)) / 8.0)
+                        WHERE (p.schemaname, p.tablename, p.attname)
+                              = (current_schema(), t.relname, a.attname)), 32)) / 8.0)
               FROM pg_attribute a WHERE a.attrelid = i.oid) END
  GROUP BY root.relname
  ORDER BY bytes DESC, name
@@ -41,7 +43,7 @@ SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() A
 SELECT webhook_drop_unfinished_index()
 
 -- name: try_lock_rebuilds
--- A rebuild waits for older transactions. That blocks no query, but it keeps vacuum from the table.
+-- A rebuild waits for older transactions. That blocks no query, but it blocks vacuum on the table.
 SELECT pg_try_advisory_lock(hashtextextended('webhook_rebuild_index', 0)),
        set_config('lock_timeout', '10min', false), set_config('max_parallel_maintenance_workers', '0', false)
 

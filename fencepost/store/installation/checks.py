@@ -64,7 +64,9 @@ class SealedEndpointUrl:
 
 def read_postgres_server_info(conn: Connection[Any]) -> PostgresServerInfo:
     """Return the server's version, clock and durability settings."""
-    return cast("PostgresServerInfo", fetch_one(conn, PostgresServerInfo, _SQL.read_server))
+    return cast(
+        "PostgresServerInfo", fetch_one(conn, PostgresServerInfo, _SQL.read_postgres_server_info)
+    )
 
 
 def list_disabled_triggers(conn: Connection[Any]) -> list[str]:
@@ -79,32 +81,32 @@ def list_tables_without_primary_key(conn: Connection[Any]) -> list[str]:
 
 def read_worker_heartbeats(conn: Connection[Any]) -> list[WorkerHeartbeat]:
     """List the workers that have not shut down, latest heartbeat first."""
-    return fetch_all(conn, WorkerHeartbeat, _SQL.read_workers)
+    return fetch_all(conn, WorkerHeartbeat, _SQL.read_worker_heartbeats)
 
 
 def is_any_worker_alive(conn: Connection[Any]) -> bool:
     """Return whether any worker has a recent heartbeat."""
-    return bool(fetch_value(conn, _SQL.is_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
+    return bool(fetch_value(conn, _SQL.is_any_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
 
 
 def oldest_outbox_event_age(conn: Connection[Any]) -> float | None:
     """Return the age in seconds of the oldest event in the outbox, if any."""
-    return cast("float | None", fetch_value(conn, _SQL.oldest_in_outbox))
+    return cast("float | None", fetch_value(conn, _SQL.oldest_outbox_event_age))
 
 
 def can_see_all_transactions(conn: Connection[Any]) -> bool:
     """Return whether this role can see when other roles' transactions began."""
-    return bool(fetch_value(conn, _SQL.sees_transactions))
+    return bool(fetch_value(conn, _SQL.can_see_all_transactions))
 
 
 def oldest_transaction_age(conn: Connection[Any]) -> float:
     """Return the oldest transaction's age in seconds. See also ``can_see_all_transactions``."""
-    return cast("float", fetch_value(conn, _SQL.oldest_transaction))
+    return cast("float", fetch_value(conn, _SQL.oldest_transaction_age))
 
 
 def oldest_expired_lease_age(conn: Connection[Any]) -> float | None:
     """Return the seconds since the oldest unreaped lease expired, if there is one."""
-    return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease))
+    return cast("float | None", fetch_value(conn, _SQL.oldest_expired_lease_age))
 
 
 def read_sealed_endpoint_urls(
@@ -112,12 +114,12 @@ def read_sealed_endpoint_urls(
 ) -> list[SealedEndpointUrl]:
     """Read the sealed URLs of subscriptions that were not removed."""
     with conn.cursor(row_factory=class_row(SealedEndpointUrl), binary=True) as cur:
-        return cur.execute(_SQL.read_sealed_endpoints, {"maximum": maximum}).fetchall()
+        return cur.execute(_SQL.read_sealed_endpoint_urls, {"maximum": maximum}).fetchall()
 
 
 def list_waiting_payload_key_ids(conn: Connection[Any], *, maximum: int = 1000) -> list[str]:
     """List the encryption keys that the payloads of a sample of the waiting deliveries need."""
-    return fetch_column(conn, _SQL.waiting_key_ids, {"maximum": maximum})
+    return fetch_column(conn, _SQL.list_waiting_payload_key_ids, {"maximum": maximum})
 
 
 # Bloat, replication and connectivity
@@ -161,19 +163,19 @@ class DeliveriesByNetworkError:
 
 def list_tenant_ip_url_origins(conn: Connection[Any]) -> list[str]:
     """Return the origins of tenants' endpoints whose host may be an IP address or loopback."""
-    return [origin for (origin,) in conn.execute(_SQL.list_tenant_addresses)]
+    return [origin for (origin,) in conn.execute(_SQL.list_tenant_ip_url_origins)]
 
 
 def list_expiring_certificates(
     conn: Connection[Any],
 ) -> list[tuple[str, str | None, datetime, bool]]:
     """List certificates with under 30 days left, as (subscription, tenant, expiry, has expired)."""
-    return conn.execute(_SQL.expiring_certificates).fetchall()
+    return conn.execute(_SQL.list_expiring_certificates).fetchall()
 
 
 def list_non_fencepost_tables(conn: Connection[Any]) -> list[str]:
     """Return the names of up to three tables in our schema that are not ours."""
-    return [name for (name,) in conn.execute(_SQL.other_tables)]
+    return [name for (name,) in conn.execute(_SQL.list_non_fencepost_tables)]
 
 
 def describe_shared_schema(conn: Connection[Any]) -> str | None:
@@ -189,7 +191,9 @@ def describe_shared_schema(conn: Connection[Any]) -> str | None:
 
 def list_under_vacuumed_tables(conn: Connection[Any]) -> list[UnderVacuumedTable]:
     """List tables whose dead rows exceed half the live rows plus ``MAX_DEAD_TUPLES``."""
-    return fetch_all(conn, UnderVacuumedTable, _SQL.crowded_tables, {"maximum": MAX_DEAD_TUPLES})
+    return fetch_all(
+        conn, UnderVacuumedTable, _SQL.list_under_vacuumed_tables, {"maximum": MAX_DEAD_TUPLES}
+    )
 
 
 def list_bloated_indexes(conn: Connection[Any]) -> list[bloat.BloatedIndex]:
@@ -200,7 +204,8 @@ def list_bloated_indexes(conn: Connection[Any]) -> list[bloat.BloatedIndex]:
 def read_standby_status(conn: Connection[Any]) -> StandbyReplicationStatus:
     """Return whether this server is a standby, and whether commits wait for one."""
     return cast(
-        "StandbyReplicationStatus", fetch_one(conn, StandbyReplicationStatus, _SQL.read_replication)
+        "StandbyReplicationStatus",
+        fetch_one(conn, StandbyReplicationStatus, _SQL.read_standby_status),
     )
 
 
@@ -218,27 +223,27 @@ def list_fleet_triggers(conn: Connection[Any]) -> list[str]:
 
 def has_no_wal_retention_limit(conn: Connection[Any]) -> bool:
     """Return whether a replication slot may retain any amount of WAL."""
-    return bool(fetch_value(conn, _SQL.keeps_all_wal))
+    return bool(fetch_value(conn, _SQL.has_no_wal_retention_limit))
 
 
 def read_worker_key_checksums(conn: Connection[Any]) -> list[list[str]]:
     """Return the checksums of each recent worker's encryption keys."""
-    return fetch_column(conn, _SQL.read_worker_keys)
+    return fetch_column(conn, _SQL.read_worker_key_checksums)
 
 
 def count_by_network_error(conn: Connection[Any]) -> list[DeliveriesByNetworkError]:
     """Group the last hour's deliveries by network error, most frequent first."""
-    return fetch_all(conn, DeliveriesByNetworkError, _SQL.read_ways_out)
+    return fetch_all(conn, DeliveriesByNetworkError, _SQL.count_by_network_error)
 
 
 def read_wal_position(primary: Connection[Any]) -> str:
     """Return a WAL position that covers everything committed so far."""
-    return cast("str", fetch_value(primary, _SQL.read_position))
+    return cast("str", fetch_value(primary, _SQL.read_wal_position))
 
 
 def has_standby_replayed_to(standby: Connection[Any], position: str) -> bool:
     """Return whether a standby has replayed up to a position. Always False once promoted."""
-    return bool(fetch_value(standby, _SQL.has_reached, {"position": position}))
+    return bool(fetch_value(standby, _SQL.has_standby_replayed_to, {"position": position}))
 
 
 def list_other_installations(conn: Connection[Any]) -> list[str]:

@@ -2,7 +2,7 @@
 -- operators paste them into a session with a different search_path.
 
 
--- name: read_server
+-- name: read_postgres_server_info
 SELECT current_setting('server_version_num')::int AS version,
        extract(epoch FROM clock_timestamp())::float8 AS clock,
        current_setting('synchronous_commit') AS synchronous_commit,
@@ -25,38 +25,38 @@ SELECT c.relname::text
    AND NOT c.relispartition AND NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary)
  ORDER BY 1;
 
--- name: read_workers
+-- name: read_worker_heartbeats
 SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds, clock_ahead
   FROM webhook_workers
  WHERE state <> 'stopped'
  ORDER BY beat_at DESC;
 
--- name: oldest_in_outbox
+-- name: oldest_outbox_event_age
 -- The lowest id is the oldest event, unless transactions committed out of order.
 SELECT extract(epoch FROM fencepost_now() - created_at)::float8
   FROM webhook_outboxes
  ORDER BY id
  LIMIT 1;
 
--- name: oldest_expired_lease
+-- name: oldest_expired_lease_age
 SELECT extract(epoch FROM fencepost_now() - min(lease_expires_at))::float8
   FROM webhook_deliveries
  WHERE worker_id IS NOT NULL AND lease_expires_at < fencepost_now();
 
--- name: expiring_certificates
+-- name: list_expiring_certificates
 SELECT name, tenant, certificate_expires_at, certificate_expires_at <= fencepost_now()
   FROM webhook_subscriptions
  WHERE removed_at IS NULL AND certificate_expires_at < fencepost_now() + interval '30 days'
  ORDER BY certificate_expires_at, id;
 
--- name: read_sealed_endpoints
+-- name: read_sealed_endpoint_urls
 SELECT id, name, endpoint_sealed
   FROM webhook_subscriptions
  WHERE removed_at IS NULL
  ORDER BY id
  LIMIT %(maximum)s;
 
--- name: waiting_key_ids
+-- name: list_waiting_payload_key_ids
 -- A sample of the waiting deliveries is enough, because a missing key blocks every payload that it sealed.
 SELECT DISTINCT p.key_id
   FROM (SELECT event_id FROM webhook_deliveries
@@ -65,14 +65,14 @@ SELECT DISTINCT p.key_id
   JOIN webhook_payloads p ON p.event_id = d.event_id
  ORDER BY 1;
 
--- name: is_worker_alive
+-- name: is_any_worker_alive
 SELECT EXISTS (SELECT FROM webhook_workers
                 WHERE state <> 'stopped' AND beat_at > fencepost_now() - %(silence)s::interval);
 
--- name: sees_transactions
+-- name: can_see_all_transactions
 SELECT pg_has_role('pg_read_all_stats', 'USAGE');
 
--- name: oldest_transaction
+-- name: oldest_transaction_age
 -- The age of the oldest transaction. Ignores autovacuum, which keeps no dead rows from being removed. Includes prepared
 -- transactions, which have no connection and are visible without pg_read_all_stats.
 SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::float8
@@ -82,14 +82,14 @@ SELECT coalesce(extract(epoch FROM clock_timestamp() - min(x.begun_at)), 0)::flo
         UNION ALL
         SELECT p.prepared FROM pg_prepared_xacts p WHERE p.database = current_database()) x;
 
--- name: read_position
+-- name: read_wal_position
 SELECT pg_current_wal_flush_lsn()::text;
 
--- name: has_reached
+-- name: has_standby_replayed_to
 -- A promoted standby never counts as caught up: it is on its own WAL timeline, so its position is not comparable.
 SELECT pg_is_in_recovery() AND pg_last_wal_replay_lsn() >= %(position)s::pg_lsn;
 
--- name: other_tables
+-- name: list_non_fencepost_tables
 -- Ignores tables that belong to extensions such as PostGIS.
 SELECT format('%I.%I', n.nspname, c.relname)
   FROM pg_class c
@@ -100,26 +100,27 @@ SELECT format('%I.%I', n.nspname, c.relname)
  LIMIT 3;
 
 -- name: is_migrated_by_django
--- Django drops no table that it does not know.
+-- Django's migrations never drop tables that have no model.
 SELECT to_regclass('django_migrations') IS NOT NULL AND to_regclass('alembic_version') IS NULL;
 
--- name: crowded_tables
--- Autovacuum starts at 1 percent dead rows for deliveries and 20 percent for most other tables, so 50 percent means that it is far
--- behind.
+-- name: list_under_vacuumed_tables
+-- Autovacuum starts at 1 percent dead rows for deliveries and 20 percent for most other tables,
+-- so 50 percent means that it is far behind.
 SELECT format('%%I.%%I', s.schemaname, s.relname) AS name, s.n_dead_tup AS dead, s.n_live_tup AS live
   FROM pg_stat_user_tables s
  WHERE s.schemaname = current_schema() AND s.relname LIKE 'webhook%%'
    AND s.n_dead_tup > %(maximum)s + s.n_live_tup / 2
  ORDER BY s.n_dead_tup DESC;
 
--- name: read_replication
--- Any role can count the standbys, even without the right to see their details. A fleet's nodes also replicate, but are not
--- standbys, so they are excluded.
+-- name: read_standby_status
+-- Any role can count the standbys, even without the right to see their details.
+-- A fleet's nodes also replicate, but are not standbys, so they are excluded.
 SELECT pg_is_in_recovery() AS is_standby,
        current_setting('synchronous_standby_names') AS waits_for,
        (SELECT count(*) FROM pg_stat_replication s
-         WHERE NOT EXISTS (SELECT FROM pg_replication_slots r WHERE r.active_pid = s.pid AND r.slot_name ~ '^fencepost_.+_[0-9a-f]{8}$'
-                                                                AND r.slot_type = 'logical')) AS standbys;
+         WHERE NOT EXISTS (SELECT FROM pg_replication_slots r
+                            WHERE r.active_pid = s.pid AND r.slot_name ~ '^fencepost_.+_[0-9a-f]{8}$'
+                              AND r.slot_type = 'logical')) AS standbys;
 
 -- name: list_stalled_slots
 SELECT r.slot_name::text AS name, k.bytes
@@ -134,18 +135,20 @@ SELECT r.slot_name::text AS name, k.bytes
 SELECT c.relname || '.' || t.tgname
   FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid
  WHERE starts_with(t.tgname, 'webhook_fleet_') AND c.relnamespace = current_schema()::regnamespace
-   AND CASE WHEN t.tgname IN ('webhook_fleet_guard', 'webhook_fleet_admit', 'webhook_fleet_note') THEN t.tgenabled IN ('O', 'A')
+   AND CASE WHEN t.tgname IN ('webhook_fleet_guard', 'webhook_fleet_admit', 'webhook_fleet_note')
+            THEN t.tgenabled IN ('O', 'A')
             WHEN t.tgname = 'webhook_fleet_place' THEN t.tgenabled = 'A'
             ELSE t.tgenabled = 'R' END;
 
--- name: keeps_all_wal
+-- name: has_no_wal_retention_limit
 SELECT current_setting('max_slot_wal_keep_size') = '-1';
 
--- name: read_worker_keys
+-- name: read_worker_key_checksums
 SELECT key_checks FROM webhook_worker_keys() WHERE key_checks IS NOT NULL;
 
--- name: read_ways_out
-SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) AS deliveries, min(s.name) AS subscription,
+-- name: count_by_network_error
+SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error,
+       count(*) AS deliveries, min(s.name) AS subscription,
        (d.last_error = 'address_forbidden' AND s.tenant <> '*') IS TRUE AS is_blocked_for_tenants
   FROM (SELECT d.subscription_id, d.last_error, d.last_status
           FROM webhook_deliveries d
@@ -157,7 +160,7 @@ SELECT CASE WHEN d.last_status IS NULL THEN d.last_error END AS error, count(*) 
  GROUP BY 1, 4
  ORDER BY 2 DESC;
 
--- name: list_tenant_addresses
+-- name: list_tenant_ip_url_origins
 SELECT DISTINCT endpoint_origin FROM webhook_subscriptions
  WHERE tenant <> '*' AND removed_at IS NULL AND endpoint_origin ~ '//([[]|[0-9.:]+$)|localhost|loopback'
  ORDER BY 1;

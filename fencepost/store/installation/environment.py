@@ -18,7 +18,7 @@ from fencepost.store.queries import load_named_statements
 
 _SQL: Final = load_named_statements("installation/environment.sql")
 
-IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_ours
+IS_ENVIRONMENT_ACCEPTED_SQL: Final = _SQL.is_environment_accepted
 ENVIRONMENT_MISMATCH_ADVICE: Final = (
     "if this is the same installation, run: fencepost environment confirm;"
     " if it is a copy: fencepost environment detach"
@@ -90,19 +90,22 @@ def explain_environment_mismatch(name: str, names: Sequence[str]) -> str:
 
 def record_environment_if_accepted(conn: Connection[Any], name: str) -> Sequence[str]:
     """Record an environment name if the database accepts it, and return all accepted names."""
-    return fetch_value(conn, _SQL.join, {"name": name}) or ()
+    return fetch_value(conn, _SQL.record_environment_if_accepted, {"name": name}) or ()
 
 
 def read_accepted_environments(conn: Connection[Any], name: str) -> AcceptedEnvironments | None:
     """Return the accepted environments, or None if a restore has not written them yet."""
     return fetch_one(
-        conn, AcceptedEnvironments, _SQL.read, {"name": name, "silence": WORKER_HEARTBEAT_TIMEOUT}
+        conn,
+        AcceptedEnvironments,
+        _SQL.read_accepted_environments,
+        {"name": name, "silence": WORKER_HEARTBEAT_TIMEOUT},
     )
 
 
 def count_subscriptions_and_unsent(conn: Connection[Any]) -> SubscriptionAndUnsentCounts:
     """Count the subscriptions and what waits to be sent."""
-    return fetch_all(conn, SubscriptionAndUnsentCounts, _SQL.count_outbound)[0]
+    return fetch_all(conn, SubscriptionAndUnsentCounts, _SQL.count_subscriptions_and_unsent)[0]
 
 
 def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> None:
@@ -110,10 +113,10 @@ def accept_environment(conn: Connection[Any], name: str, *, is_only: bool) -> No
 
     With ``is_only``, no other name stays accepted. It needs the owner role.
     """
-    conn.execute(_SQL.confirm, {"name": name, "is_only": is_only})
+    conn.execute(_SQL.accept_environment, {"name": name, "is_only": is_only})
 
 
 def isolate_cloned_database(conn: Connection[Any], name: str) -> None:
     """Stop a copied database from contacting customers, and assign it to environment ``name``."""
-    conn.execute(_SQL.detach)
+    conn.execute(_SQL.isolate_cloned_database)
     accept_environment(conn, name, is_only=True)

@@ -1,32 +1,35 @@
 -- Which environments (values of FENCEPOST_ENVIRONMENT) may send from this database.
 
--- name: is_ours
--- Whether the database accepts the worker's environment. Every statement that claims work checks this, because a restore can
--- replace the database under a running worker.
-(%(environment)s::text IS NULL OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
+-- name: is_environment_accepted
+-- Whether the database accepts the worker's environment.
+-- Every statement that claims work checks this, because a restore can replace the database under a running worker.
+(%(environment)s::text IS NULL
+ OR EXISTS (SELECT FROM webhook_environment e WHERE e.is_only_row AND %(environment)s = ANY (e.names)))
 
--- name: join
+-- name: record_environment_if_accepted
 SELECT webhook_join_environment(%(name)s)
 
--- name: read
+-- name: read_accepted_environments
 SELECT %(name)s::text AS name, e.* FROM webhook_read_environment(%(name)s, %(silence)s) e
 
--- name: confirm
+-- name: accept_environment
 UPDATE webhook_environment e
    SET names = CASE WHEN %(is_only)s THEN '{}' ELSE array_remove(e.names, %(name)s) END || %(name)s::text,
        is_open = e.is_open AND NOT %(is_only)s
 
--- name: count_outbound
+-- name: count_subscriptions_and_unsent
 SELECT (SELECT count(*) FROM webhook_subscriptions WHERE removed_at IS NULL) AS subscriptions,
        (SELECT count(*) FROM webhook_outboxes) AS events,
        (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
        + (SELECT count(*) FROM webhook_deliveries WHERE worker_id IS NOT NULL) AS deliveries,
        (SELECT count(*) FROM webhook_mail WHERE next_attempt_at IS NOT NULL) AS mails
 
--- name: detach
--- Stops a clone of the database from contacting customers. Its subscriptions are removed instead of paused, because one click
--- would undo a pause. Workers then move their waiting deliveries to the DLQ.
-UPDATE webhook_subscriptions SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
+-- name: isolate_cloned_database
+-- Stops a clone of the database from contacting customers.
+-- Its subscriptions are removed instead of paused, because one click would undo a pause.
+-- Workers then move their waiting deliveries to the DLQ.
+UPDATE webhook_subscriptions
+   SET removed_at = fencepost_now(), config_version = config_version + 1, updated_at = fencepost_now()
  WHERE removed_at IS NULL;
 DELETE FROM webhook_signing_secrets;
 UPDATE webhook_tenants SET contacts = DEFAULT WHERE contacts <> '{}';

@@ -92,8 +92,8 @@ def restore_object_ownership(
     Each change locks its table, so each has its own transaction. Publishing works in between.
     """
     misowned = list_misowned_objects(objects)
-    # Change the owner of fencepost_schema_version last, because list_objects uses that owner to
-    # tell Fencepost's functions from the application's.
+    # Change the owner of fencepost_schema_version last, because list_installed_objects uses
+    # that owner to tell Fencepost's functions from the application's.
     misowned.sort(
         key=lambda obj: (_ALTER_OWNER_KIND_ORDER.index(obj.kind), obj.name == ALEMBIC_VERSION_TABLE)
     )
@@ -147,7 +147,7 @@ def list_readers_missing_select(
 ) -> list[str]:
     """Return the roles that may read new tables by default privileges, but cannot read ours."""
     tables = [each.oid for each in objects if each.kind == "TABLE"]
-    return fetch_column(conn, _SQL.list_locked_out_readers, {"tables": tables})
+    return fetch_column(conn, _SQL.list_readers_missing_select, {"tables": tables})
 
 
 @cache
@@ -174,7 +174,7 @@ def _read_grants_in_database(
     functions = {each.oid: each for each in objects if each.kind == "FUNCTION"}
     relations = {each.oid: each for each in objects if each.kind in {"TABLE", "VIEW", "SEQUENCE"}}
     params = {"functions": list(functions), "relations": list(relations)}
-    for oid, role, privilege, column in conn.execute(_SQL.list_grants, params):
+    for oid, role, privilege, column in conn.execute(_SQL.read_grants_in_database, params):
         by_oid = functions if privilege == "EXECUTE" else relations
         yield Grant(by_oid[oid], role, privilege, column)
 

@@ -1,6 +1,6 @@
 -- Who has which rights on Fencepost's objects. Every role may read this from the system catalogue.
 
--- name: list_grants
+-- name: read_grants_in_database
 -- A function without an access list is open to PUBLIC.
 SELECT o.oid, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END, a.privilege_type, o.column_name
   FROM (SELECT c.oid, c.relowner AS owner, c.relacl AS acl, NULL AS column_name
@@ -28,14 +28,15 @@ SELECT l.oid::regrole::text AS name,
  GROUP BY l.oid
  ORDER BY 1
 
--- name: list_locked_out_readers
--- The roles that default privileges let read new tables, but that cannot read Fencepost's. Default privileges cover only the
--- tables that one role creates, and fencepost_owner creates ours.
+-- name: list_readers_missing_select
+-- The roles that default privileges let read new tables, but that cannot read Fencepost's.
+-- Default privileges cover only the tables that one role creates, and fencepost_owner creates ours.
 SELECT a.grantee::regrole::text
   FROM pg_default_acl d
  CROSS JOIN LATERAL aclexplode(d.defaclacl) a
  WHERE d.defaclobjtype = 'r' AND a.grantee NOT IN (0, d.defaclrole)
  GROUP BY a.grantee
 HAVING bool_and(a.privilege_type = 'SELECT')
-   AND EXISTS (SELECT FROM unnest(%(tables)s::oid[]) AS t(oid) WHERE NOT has_table_privilege(a.grantee, t.oid, 'SELECT'))
+   AND EXISTS (SELECT FROM unnest(%(tables)s::oid[]) AS t(oid)
+                WHERE NOT has_table_privilege(a.grantee, t.oid, 'SELECT'))
  ORDER BY 1

@@ -62,7 +62,7 @@ def list_installed_objects(conn: Connection[Any], schema: str, revision: str) ->
         "relations": list(_object_names_at_revision(revision, of_functions=False)),
         "functions": list(_object_names_at_revision(revision, of_functions=True)),
     }
-    return fetch_all(conn, SchemaObject, _SQL.list_objects, params)
+    return fetch_all(conn, SchemaObject, _SQL.list_installed_objects, params)
 
 
 def list_name_clashes(
@@ -72,7 +72,9 @@ def list_name_clashes(
     needed_names = _object_names_at_revision(target, of_functions=False)
     current_names = _object_names_at_revision(current or "", of_functions=False)
     new_names = needed_names - current_names
-    return fetch_column(conn, _SQL.list_clashes, {"schema": schema, "relations": list(new_names)})
+    return fetch_column(
+        conn, _SQL.list_name_clashes, {"schema": schema, "relations": list(new_names)}
+    )
 
 
 def _object_names_at_revision(revision: str, *, of_functions: bool) -> set[str]:

@@ -1,6 +1,6 @@
 -- Fencepost's objects in the system catalogue, which every role may read.
 
--- name: list_objects
+-- name: list_installed_objects
 WITH
 schemas AS (SELECT n.oid, n.nspname FROM pg_namespace n WHERE n.nspname IN (%(schema)s, %(views)s)),
 named AS (
@@ -27,11 +27,12 @@ found AS (
       FROM pg_proc p JOIN schemas n ON n.oid = p.pronamespace
      WHERE p.proowner = to_regrole('fencepost_owner')
         OR (p.proname = ANY (%(functions)s)
-            -- Skip another role's function that overloads one of our names. Taking ownership of it could let it run with our
-            -- rights.
+            -- Skip another role's function that overloads one of our names.
+            -- Taking ownership of it could let it run with our rights.
             AND (p.proowner IN (SELECT t.relowner FROM named t WHERE t.relname = 'fencepost_schema_version')
                  OR NOT EXISTS (SELECT FROM pg_proc o
-                                 WHERE o.proname = p.proname AND o.pronamespace = p.pronamespace AND o.proowner <> p.proowner)))
+                                 WHERE o.proname = p.proname AND o.pronamespace = p.pronamespace
+                                   AND o.proowner <> p.proowner)))
     UNION ALL
     SELECT s.oid, 'STATISTICS', s.stxnamespace, s.stxname, '', s.stxowner, false
       FROM pg_statistic_ext s JOIN named t ON t.oid = s.stxrelid
@@ -42,8 +43,9 @@ SELECT f.oid, f.kind, f.name::text, quote_ident(n.nspname) || '.' || quote_ident
   FROM found f JOIN schemas n ON n.oid = f.namespace
  ORDER BY address
 
--- name: list_clashes
+-- name: list_name_clashes
 SELECT c.relname::text
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
- WHERE n.nspname = %(schema)s AND c.relname = ANY (%(relations)s) AND c.relowner IS DISTINCT FROM to_regrole('fencepost_owner')
+ WHERE n.nspname = %(schema)s AND c.relname = ANY (%(relations)s)
+   AND c.relowner IS DISTINCT FROM to_regrole('fencepost_owner')
  ORDER BY 1

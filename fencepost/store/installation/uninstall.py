@@ -36,7 +36,10 @@ class UnsentAndWorkerCounts(NamedTuple):
 def count_unsent_and_workers(conn: Connection[Any]) -> UnsentAndWorkerCounts:
     """Count the undelivered events and deliveries, and the running workers."""
     return fetch_all(
-        conn, UnsentAndWorkerCounts, _SQL.count_contents, {"silence": WORKER_HEARTBEAT_TIMEOUT}
+        conn,
+        UnsentAndWorkerCounts,
+        _SQL.count_unsent_and_workers,
+        {"silence": WORKER_HEARTBEAT_TIMEOUT},
     )[0]
 
 
@@ -57,7 +60,7 @@ def require_installation_unused(conn: Connection[Any], schema: str) -> None:
             f"sources have refused rows ({activity.refused_rows:,}); retry or discard them, or lose"
             " them with --force; see: fencepost source list"
         )
-    if callers := fetch_column(conn, _SQL.list_callers, {"schema": schema}):
+    if callers := fetch_column(conn, _SQL.list_functions_that_publish, {"schema": schema}):
         raise ConflictError(
             f"these functions publish and would fail: {', '.join(callers)}; change them first, or"
             " add --force"
@@ -71,7 +74,7 @@ def drop_installed_objects(
 
     def check_and_drop_objects() -> None:
         if not is_forced:
-            conn.execute(_SQL.stop_publishing)
+            conn.execute(_SQL.lock_tables_against_writes)
             require_installation_unused(conn, schema)
         for kind in OBJECT_KIND_DROP_ORDER:
             addresses = (one.address for one in objects if one.kind == kind and not one.is_identity)

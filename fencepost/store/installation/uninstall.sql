@@ -1,25 +1,28 @@
 -- What uninstalling would lose or break.
 
--- name: count_contents
+-- name: count_unsent_and_workers
 SELECT (SELECT count(*) FROM webhook_outboxes) AS waiting_events,
        count(*) FILTER (WHERE d.next_attempt_at IS NOT NULL) AS waiting_deliveries,
        count(*) FILTER (WHERE d.dead_at IS NOT NULL AND d.discarded_at IS NULL) AS dead_letters,
        (SELECT count(*) FROM webhook_source_refusals WHERE state <> 'discarded') AS refused_rows,
-       (SELECT count(*) FROM webhook_workers w WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s) AS workers
+       (SELECT count(*) FROM webhook_workers w
+         WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s) AS workers
   FROM webhook_deliveries d
  WHERE (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL) OR d.worker_id IS NOT NULL OR d.dead_at IS NOT NULL
 
--- name: stop_publishing
+-- name: lock_tables_against_writes
 LOCK TABLE webhook_events, webhook_deliveries, webhook_source_refusals IN SHARE MODE
 
 -- name: list_sources
-SELECT s.name, EXISTS (SELECT FROM webhook_source_erasures q WHERE q.source = s.name) FROM webhook_sources s ORDER BY s.name
+SELECT s.name, EXISTS (SELECT FROM webhook_source_erasures q WHERE q.source = s.name)
+  FROM webhook_sources s ORDER BY s.name
 
--- name: list_callers
--- Find the application's functions that publish by searching their text, because PostgreSQL records no dependencies for a
--- function's body.
+-- name: list_functions_that_publish
+-- Find the application's functions that publish by searching their text,
+-- because PostgreSQL records no dependencies for a function's body.
 SELECT p.pronamespace::regnamespace || '.' || quote_ident(p.proname)
   FROM pg_proc p
  WHERE p.proname !~ '^(webhook_publish|fencepost_)' AND p.proowner <> 'fencepost_owner'::regrole
-   AND (p.prosrc ~* '(^|[^.\w"])"?webhook_publish' OR strpos(replace(p.prosrc, '"', ''), %(schema)s || '.webhook_publish') > 0)
+   AND (p.prosrc ~* '(^|[^.\w"])"?webhook_publish'
+        OR strpos(replace(p.prosrc, '"', ''), %(schema)s || '.webhook_publish') > 0)
  ORDER BY 1

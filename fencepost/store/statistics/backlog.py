@@ -328,22 +328,22 @@ def read_backlog(
 ) -> BacklogCounts:
     """Return the backlog. Counts stop one above ``cap``, by default ``MAX_ROWS_COUNTED``."""
     maximum = (cap or MAX_ROWS_COUNTED) + 1
-    condition = _SQL.everything if sub is None else _SQL.of_one
+    condition = _SQL.no_condition if sub is None else _SQL.subscription_condition
     scope = time_index_scope = sql.SQL(condition).format()
-    lanes = sql.SQL(_SQL.busy_lanes)
+    lanes = sql.SQL(_SQL.non_empty_lanes_subquery)
     lane = sql.SQL("lane")
-    events = _SQL.all_events
+    events = _SQL.outbox_subquery
     if tenant is not None:
-        lanes = sql.SQL(_SQL.tenant_lanes)
+        lanes = sql.SQL(_SQL.tenant_lanes_subquery)
         lane = sql.SQL("tenant")
-        events = _SQL.events_of_tenant
-        time_index_scope = sql.SQL(_SQL.of_tenant).format(scope=scope)
-        scope = sql.SQL(_SQL.of_many).format()
+        events = _SQL.tenant_outbox_subquery
+        time_index_scope = sql.SQL(_SQL.tenant_condition).format(scope=scope)
+        scope = sql.SQL(_SQL.tenant_subscriptions_condition).format()
     query = sql.SQL(_SQL.read_backlog).format(
         lanes=lanes.format(scope=scope),
         scope=scope,
-        by_time=time_index_scope,
-        events=sql.SQL(_SQL.events_of_one if sub else events),
+        time_index_scope=time_index_scope,
+        events=sql.SQL(_SQL.subscription_outbox_subquery if sub else events),
         **_lane_fragments(lane, scope),
     )
     params = {
@@ -367,7 +367,8 @@ def count_or_estimate_backlog(conn: Connection[Any]) -> BacklogCounts:
     if not capped_fields:
         return backlog
     percent = cast(
-        "float", fetch_value(conn, _SQL.sample_percent, {"pages": BACKLOG_SAMPLE_TABLE_PAGES})
+        "float",
+        fetch_value(conn, _SQL.read_percent_to_sample, {"pages": BACKLOG_SAMPLE_TABLE_PAGES}),
     )
     with conn.cursor(row_factory=dict_row) as cur:
         query = _SQL.sample_backlog.format(is_deferred=IS_DEFERRED_SQL)
@@ -383,7 +384,7 @@ def read_subscription_backlogs(
     conn: Connection[Any], subs: Collection[UUID], *, tenant: str | None = None
 ) -> Mapping[UUID, SubscriptionBacklog]:
     """Return the backlog of each subscription. Pass ``tenant`` if the request is bound to one."""
-    query = _fill_lanes_into_sql(_SQL.read_backlogs, tenant)
+    query = _fill_lanes_into_sql(_SQL.read_subscription_backlogs, tenant)
     params = {
         "subs": encode_uuid_array(subs),
         "tenant": tenant,
@@ -397,19 +398,23 @@ def _fill_lanes_into_sql(statement: str, tenant: str | None) -> sql.Composed:
     """Fill in the lanes to scan. The per-tenant index has the tenant in place of the lane."""
     lane = sql.SQL("lane" if tenant is None else "tenant")
     lanes = sql.SQL("0, 1, 2" if tenant is None else "%(tenant)s::text")
-    return sql.SQL(statement).format(lanes=lanes, **_lane_fragments(lane, sql.SQL(_SQL.of_each)))
+    return sql.SQL(statement).format(
+        lanes=lanes, **_lane_fragments(lane, sql.SQL(_SQL.outer_subscription_condition))
+    )
 
 
 def _lane_fragments(lane: sql.SQL, scope: sql.Composable) -> dict[str, sql.Composable]:
     """Return the fragments that tell retries from deferred deliveries."""
     is_deferred = sql.SQL(IS_DEFERRED_SQL)
-    is_later = sql.SQL(_SQL.is_later).format(lane=lane)
+    is_later = sql.SQL(_SQL.is_due_later).format(lane=lane)
     count = sql.SQL(_SQL.count_deferred)
     return {
         "lane": lane,
-        "is_later": is_later,
-        "is_down": sql.SQL(_SQL.is_down).format(is_deferred=is_deferred),
-        "sleepers": sql.SQL(_SQL.sleepers).format(is_deferred=is_deferred, is_later=is_later),
+        "is_due_later": is_later,
+        "is_endpoint_down": sql.SQL(_SQL.is_endpoint_down).format(is_deferred=is_deferred),
+        "due_later_subquery": sql.SQL(_SQL.due_later_subquery).format(
+            is_deferred=is_deferred, is_due_later=is_later
+        ),
         "count_down": count.format(is_deferred=is_deferred, scope=scope, reason="endpoint"),
         "count_on_hold": count.format(is_deferred=is_deferred, scope=scope, reason="hold"),
     }
@@ -419,10 +424,10 @@ def count_due_by_subscription(
     conn: Connection[Any], *, tenant: str | None = None
 ) -> Sequence[DueDeliveryCount]:
     """List the subscriptions with due deliveries, largest capped count first."""
-    lanes = _SQL.busy_lanes if tenant is None else _SQL.tenant_lanes
+    lanes = _SQL.non_empty_lanes_subquery if tenant is None else _SQL.tenant_lanes_subquery
     lane_column = sql.SQL("lane") if tenant is None else sql.SQL("tenant")
-    query = sql.SQL(_SQL.count_waiting).format(
-        lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.everything)), lane=lane_column
+    query = sql.SQL(_SQL.count_due_by_subscription).format(
+        lanes=sql.SQL(lanes).format(scope=sql.SQL(_SQL.no_condition)), lane=lane_column
     )
     subs = list(read_rollup_ids_for_scope(conn, None, tenant))
     params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
@@ -438,7 +443,9 @@ def read_failure_streaks(
         "newest": LAST_RESULT_SCAN_LIMIT,
         "rollups": _LAST_SUCCESS_SCAN_LIMIT,
     }
-    return {row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_streaks, params)}
+    return {
+        row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_failure_streaks, params)
+    }
 
 
 def read_last_failures(
@@ -461,7 +468,7 @@ def read_subscription_health(
     rows = fetch_all(
         conn,
         SubscriptionHealth,
-        _SQL.read_health,
+        _SQL.read_subscription_health,
         {"subs": encode_uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
     )
     return {row.id: row for row in rows}
@@ -469,7 +476,9 @@ def read_subscription_health(
 
 def has_running_workers(conn: Connection[Any]) -> bool:
     """Return whether any worker is running. This also works for a request bound to a tenant."""
-    return bool(fetch_value(conn, _SQL.has_workers, {"silent_after": WORKER_HEARTBEAT_TIMEOUT}))
+    return bool(
+        fetch_value(conn, _SQL.has_running_workers, {"silent_after": WORKER_HEARTBEAT_TIMEOUT})
+    )
 
 
 def count_fenced_writes(
@@ -483,7 +492,7 @@ def count_fenced_writes(
         "lately": RECENT_FAILURE_WINDOW,
     }
     fenced_writes = cast(
-        "FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced, params)
+        "FencedWriteCount", fetch_one(conn, FencedWriteCount, _SQL.count_fenced_writes, params)
     )
     # The query reads a limited number of fenced writes, and only then filters them by subscription
     # or tenant. If it reached the limit, the count may be too low, so consult the rollups too.
@@ -513,21 +522,21 @@ def count_by_http_status(
         "until": window.until,
         "maximum": HTTP_STATUS_SAMPLE_SIZE,
     }
-    return fetch_all(conn, HttpStatusCount, _SQL.count_statuses, params)
+    return fetch_all(conn, HttpStatusCount, _SQL.count_by_http_status, params)
 
 
 def tenants_of_subscriptions(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
     """Return the tenants of these subscriptions, once each and in the same order."""
     if not subs:
         return []
-    return fetch_column(conn, _SQL.list_affected, {"subs": encode_uuid_array(subs)})
+    return fetch_column(conn, _SQL.list_tenants_of_subscriptions, {"subs": encode_uuid_array(subs)})
 
 
 def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, str]:
     """Return the host of each subscription's URL."""
     if not subs:
         return {}
-    rows = conn.execute(_SQL.list_origins, {"subs": encode_uuid_array(subs)})
+    rows = conn.execute(_SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)})
     return {id_: urlsplit(origin).hostname or origin for id_, origin, _ in rows}
 
 
@@ -548,7 +557,7 @@ def count_outages(conn: Connection[Any]) -> OutageCounts:
 
 def is_dlq_recount_due(conn: Connection[Any]) -> bool:
     """Return whether the dead letters are due for a recount."""
-    return bool(fetch_value(conn, _SQL.is_due))
+    return bool(fetch_value(conn, _SQL.is_dlq_recount_due))
 
 
 class RecountPosition(NamedTuple):
@@ -570,19 +579,21 @@ def recount_dead_letters(
     Return where to go on, or None at the end. Unlike a running total, a full count cannot drift,
     and it only reads the dead letter index.
     """
-    if not (fetch_value(conn, _SQL.take_count) and (position or is_dlq_recount_due(conn))):
+    if not (
+        fetch_value(conn, _SQL.try_lock_dlq_recount) and (position or is_dlq_recount_due(conn))
+    ):
         return None
     if position is None:
         now = read_database_time(conn)
         before_all = DeadLetterTally(UUID(int=0), "", -1, 0, now, now)
         position = RecountPosition(now, before_all)
     params = {**position._asdict(), **asdict(position.group), "rows": rows}
-    conn.execute(_SQL.pin_plan)
-    unfinished = conn.execute(_SQL.recount, params, prepare=False).fetchone()
+    conn.execute(_SQL.force_index_only_scan)
+    unfinished = conn.execute(_SQL.recount_dead_letters, params, prepare=False).fetchone()
     if unfinished is None:
-        conn.execute(_SQL.note_counted, params)
+        conn.execute(_SQL.finish_dlq_recount, params)
         return None
-    ((spent,),) = conn.execute(_SQL.note_partly_counted, params)
+    ((spent,),) = conn.execute(_SQL.extend_dlq_recount, params)
     return RecountPosition(position.as_of, DeadLetterTally(*unfinished), spent)
 
 
@@ -612,7 +623,7 @@ def read_dead_letter_groups(
             params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
             bound = lists.last_row_to_scan_condition(is_by_entry=True, ascending=False)
             conditions = sql.SQL("{} AND {}").format(conditions, bound)
-    statement = _SQL.of_latest if as_of is None else _SQL.of_tally
+    statement = _SQL.group_newest_dead_letters if as_of is None else _SQL.read_cached_dlq_groups
     query = sql.SQL(statement).format(conditions=conditions)
     with conn.cursor(row_factory=dict_row) as cur:
         params |= {
@@ -625,7 +636,8 @@ def read_dead_letter_groups(
             is_complete_count = row.pop("is_all")
         ids = [row["sample_id"] for row in rows[:maximum]]
         samples = {
-            row.pop("id"): row for row in cur.execute(_SQL.describe, {"ids": ids}).fetchall()
+            row.pop("id"): row
+            for row in cur.execute(_SQL.read_dlq_group_samples, {"ids": ids}).fetchall()
         }
     groups = [
         DeadGroup(**row, **samples[row["sample_id"]])
@@ -656,13 +668,13 @@ def read_ranked_failure_causes(
         sub=scope.sub if len(scope.sub) == 1 else (),
         tenant=scope.tenant if len(scope.tenant) == 1 else (),
     )
-    query = sql.SQL(_SQL.count_retrying).format(
+    query = sql.SQL(_SQL.count_retrying_by_error).format(
         indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
     )
     rows = conn.execute(query, params | {"newest": RETRYING_DELIVERY_SCAN_LIMIT}).fetchall()
     oldest_ids = encode_uuid_array(id_ for *_, id_, _ in rows if id_)
     first_attempt_times = dict(
-        conn.execute(_SQL.read_first_attempts, {"ids": oldest_ids}).fetchall()
+        conn.execute(_SQL.read_first_attempt_times, {"ids": oldest_ids}).fetchall()
     )
     retrying = [
         DeadLetterTally(
@@ -677,7 +689,7 @@ def read_ranked_failure_causes(
     ]
     subs = {tally.subscription_id for tally in (*dead.tallies, *retrying)}
     origin_rows = conn.execute(
-        _SQL.list_origins, {"subs": encode_uuid_array(subs)}, binary=True
+        _SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)}, binary=True
     ).fetchall()
     origins = {id_: origin for id_, origin, _ in origin_rows}
     removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
@@ -699,7 +711,7 @@ def count_dead_letters(conn: Connection[Any]) -> tuple[int, datetime | None]:
     if as_of is None:
         dead_letters = DeliveryFilter(state=(State.DLQ,), discarded=False)
         return count_deliveries_up_to_cap(conn, dead_letters, DLQ_SIZE_CACHE_THRESHOLD), None
-    return int(fetch_value(conn, _SQL.count_counted) or 0), as_of
+    return int(fetch_value(conn, _SQL.sum_cached_dlq_counts) or 0), as_of
 
 
 def read_last_dlq_entry_time(
@@ -707,7 +719,9 @@ def read_last_dlq_entry_time(
 ) -> datetime | None:
     """Return the minute (the hour, for old data) of the latest entry into the DLQ."""
     return fetch_value(
-        conn, _SQL.read_last_entry, {"subs": list(read_rollup_ids_for_scope(conn, None, tenant))}
+        conn,
+        _SQL.read_last_dlq_entry_time,
+        {"subs": list(read_rollup_ids_for_scope(conn, None, tenant))},
     )
 
 
@@ -719,9 +733,13 @@ def _can_use_cached_counts(scope: DeliveryFilter) -> bool:
 
 def _dlq_cache_filter_to_sql(scope: DeliveryFilter) -> tuple[sql.Composed, dict[str, Any]]:
     """Translate a delivery filter to SQL conditions on the cached counts of dead letter groups."""
-    values_by_condition = {_SQL.of_sub: scope.sub, _SQL.of_err: scope.err, _SQL.of_code: scope.code}
+    values_by_condition = {
+        _SQL.dlq_group_subscription_condition: scope.sub,
+        _SQL.dlq_group_error_condition: scope.err,
+        _SQL.dlq_group_status_condition: scope.code,
+    }
     conditions = [
-        _SQL.everything,
+        _SQL.no_condition,
         *(condition for condition, values in values_by_condition.items() if values),
     ]
     params = {
@@ -738,5 +756,5 @@ def _read_dlq_counts_cached_at(
     conn: Connection[Any], conditions: sql.Composed, params: Mapping[str, Any]
 ) -> datetime | None:
     """Return the time of the cached count, if that exceeds ``DLQ_SIZE_CACHE_THRESHOLD``."""
-    query = sql.SQL(_SQL.read_counted).format(conditions=conditions)
+    query = sql.SQL(_SQL.read_dlq_counts_cached_at).format(conditions=conditions)
     return fetch_value(conn, query, {**params, "few": DLQ_SIZE_CACHE_THRESHOLD})

@@ -1,23 +1,24 @@
 -- Dead letter groups (by subscription, error class and status), last failures and backlog counts. Every capped
 -- count has an ORDER BY that matches an index; without it the planner may scan the table.
 
--- name: is_due
+-- name: is_dlq_recount_due
 SELECT due_at <= fencepost_now() FROM webhook_dead_groups_counted
 
--- name: take_count
+-- name: try_lock_dlq_recount
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_dead_groups', 0))
 
--- name: pin_plan
--- Force an index-only scan for the recount of dead letters: it takes a third of the time even if half the rows are dead letters. Use no
--- parallel workers, because the count is not urgent and sending needs the cores.
+-- name: force_index_only_scan
+-- Force an index-only scan for the recount of dead letters:
+-- it takes a third of the time even if half the rows are dead letters.
+-- Use no parallel workers, because the count is not urgent and sending needs the cores.
 -- A sort would read past the end of the batch.
 SELECT set_config('enable_seqscan', 'off', true), set_config('max_parallel_workers_per_gather', '0', true),
        set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
        set_config('jit', 'off', true)
 
--- name: recount
+-- name: recount_dead_letters
 -- Counts the next dead letters into webhook_dead_groups. Groups that have not changed are not rewritten.
--- The last group of a full batch may go on, so it is returned instead, and the next batch adds to it.
+-- The last group of a full batch may be incomplete, so it is returned instead, and the next batch adds to it.
 WITH
 batch AS MATERIALIZED (
     SELECT subscription_id, error, status, count(*) AS count, min(dead_at) AS first_at, max(dead_at) AS last_at
@@ -31,7 +32,8 @@ batch AS MATERIALIZED (
      GROUP BY 1, 2, 3
 ),
 counted AS MATERIALIZED (
-    SELECT subscription_id, error, status, sum(count)::bigint AS count, min(first_at) AS first_at, max(last_at) AS last_at
+    SELECT subscription_id, error, status, sum(count)::bigint AS count,
+           min(first_at) AS first_at, max(last_at) AS last_at
       FROM (SELECT * FROM batch
             UNION ALL
             SELECT %(subscription_id)s, %(error)s, %(status)s, %(count)s, %(first_at)s, %(last_at)s
@@ -59,27 +61,27 @@ written AS (
 )
 SELECT * FROM unfinished
 
--- name: note_partly_counted
--- Other workers start over only if this one stops counting.
+-- name: extend_dlq_recount
+-- Postpone the next recount, so that another worker starts over only if this one stops counting.
 UPDATE webhook_dead_groups_counted SET due_at = fencepost_now() + interval '1 minute'
 RETURNING %(spent)s + (clock_timestamp() - transaction_timestamp())
 
--- name: note_counted
+-- name: finish_dlq_recount
 -- Schedule the next recount so that counting takes at most a fiftieth of the time, and at least ten seconds from now.
 UPDATE webhook_dead_groups_counted
    SET as_of = %(as_of)s,
        due_at = fencepost_now()
                 + greatest(interval '10 seconds', 50 * (%(spent)s + (clock_timestamp() - transaction_timestamp())))
 
--- name: read_counted
+-- name: read_dlq_counts_cached_at
 SELECT t.as_of
   FROM webhook_dead_groups_counted t
  WHERE (SELECT sum(c.count) FROM webhook_dead_groups c WHERE {conditions}) > %(few)s
 
--- name: count_counted
+-- name: sum_cached_dlq_counts
 SELECT sum(count) FROM webhook_dead_groups
 
--- name: read_last_entry
+-- name: read_last_dlq_entry_time
 SELECT max(r.starts_at)
   FROM unnest(%(subs)s::uuid[]) AS o(id)
  CROSS JOIN unnest('{1,60}'::integer[]) AS l(minutes)
@@ -89,22 +91,23 @@ SELECT max(r.starts_at)
         ORDER BY r.starts_at DESC
         LIMIT 1) r
 
--- name: everything
+-- name: no_condition
 true
 
--- name: of_sub
+-- name: dlq_group_subscription_condition
 c.subscription_id = ANY (%(f_sub)s)
 
--- name: of_err
+-- name: dlq_group_error_condition
 c.error = ANY (%(f_err)s) AND (c.error <> 'http_5xx' OR coalesce((c.status <> 0) = %(f_answered)s::boolean, true))
 
--- name: of_code
+-- name: dlq_group_status_condition
 EXISTS (SELECT FROM unnest(%(f_code_low)s::bigint[], %(f_code_high)s::bigint[]) AS r(low, high)
          WHERE c.status BETWEEN r.low AND r.high)
 
--- name: of_tally
--- The largest dead letter groups by their cached counts. For the groups that are displayed, the first and last dead letter are read
--- from the index, and a group that has none left is dropped.
+-- name: read_cached_dlq_groups
+-- The largest dead letter groups by their cached counts.
+-- For the groups that are displayed, the first and last dead letter are read from the index,
+-- and a group that has none left is dropped.
 WITH
 largest AS MATERIALIZED (
     SELECT c.*, row_number() OVER () AS rank
@@ -131,13 +134,15 @@ shown AS MATERIALIZED (
      LIMIT %(shown)s
 )
 SELECT c.subscription_id, webhook_error(c.error, c.status) AS error, c.status, c.count,
-       coalesce(s.first_at, c.first_at) AS first_at, coalesce(s.last_at, c.last_at) AS last_at, s.id AS sample_id, true AS is_all
+       coalesce(s.first_at, c.first_at) AS first_at, coalesce(s.last_at, c.last_at) AS last_at,
+       s.id AS sample_id, true AS is_all
   FROM largest c
   LEFT JOIN shown s ON s.rank = c.rank
- WHERE s.id IS NOT NULL OR (c.first_at IS NOT NULL AND c.rank > (SELECT rank FROM shown ORDER BY rank OFFSET %(shown)s - 1))
+ WHERE s.id IS NOT NULL
+       OR (c.first_at IS NOT NULL AND c.rank > (SELECT rank FROM shown ORDER BY rank OFFSET %(shown)s - 1))
  ORDER BY c.rank
 
--- name: of_latest
+-- name: group_newest_dead_letters
 -- Counts the newest dead letters by group, without using the cached counts.
 SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) AS first_at, max(d.dead_at) AS last_at,
        (array_agg(d.id ORDER BY d.dead_at DESC, d.id DESC))[1] AS sample_id,
@@ -152,10 +157,12 @@ SELECT d.subscription_id, d.error, d.status, count(*) AS count, min(d.dead_at) A
  ORDER BY count DESC, d.subscription_id, d.error, d.status
  LIMIT %(maximum)s
 
--- name: describe
--- For the example delivery of each dead letter group: its last error message, and whether its subscription still exists. The
--- trail lookup repeats the list of ids so that the planner can prune the trail's daily partitions.
-SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed, f.error_message AS said
+-- name: read_dlq_group_samples
+-- For the example delivery of each dead letter group:
+-- its last error message, and whether its subscription still exists.
+-- The trail lookup repeats the list of ids so that the planner can prune the trail's daily partitions.
+SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id IS NULL AS is_removed,
+       f.error_message AS said
   FROM webhook_deliveries d
   LEFT JOIN webhook_subscriptions s ON s.id = d.subscription_id
   LEFT JOIN LATERAL (
@@ -166,7 +173,7 @@ SELECT d.id, d.tenant, s.name AS subscription, s.removed_at IS NOT NULL OR s.id 
         LIMIT 1) f ON true
  WHERE d.id = ANY (%(ids)s)
 
--- name: list_affected
+-- name: list_tenants_of_subscriptions
 SELECT s.tenant
   FROM unnest(%(subs)s::uuid[]) WITH ORDINALITY AS o(id, place)
   JOIN webhook_subscriptions s ON s.id = o.id
@@ -174,18 +181,18 @@ SELECT s.tenant
  GROUP BY s.tenant
  ORDER BY min(o.place)
 
--- name: of_one
+-- name: subscription_condition
 d.subscription_id = %(sub)s
 
--- name: of_many
--- A tenant's deliveries, without those from before their subscription had a tenant. The coalesce keeps the condition on d.tenant
--- from affecting the choice of index.
+-- name: tenant_subscriptions_condition
+-- A tenant's deliveries, without those from before their subscription had a tenant.
+-- The coalesce keeps the condition on d.tenant from affecting the choice of index.
 d.subscription_id = ANY (%(subs)s::uuid[]) AND coalesce(d.tenant, '') <> ''
 
--- name: of_tenant
+-- name: tenant_condition
 d.tenant = %(tenant)s AND {scope}
 
--- name: busy_lanes
+-- name: non_empty_lanes_subquery
 -- A skip scan over the non-empty lanes. The column head is the due time of a lane's first delivery.
 (SELECT d.subscription_id, d.lane, d.next_attempt_at AS head
    FROM webhook_deliveries d
@@ -203,39 +210,43 @@ SELECT following.*
         ORDER BY d.subscription_id, d.lane, d.next_attempt_at
         LIMIT 1) following
 
--- name: tenant_lanes
--- The per-tenant counterpart of busy_lanes. The per-tenant index has the tenant in place of the lane, so this returns one row for
--- each subscription, with the tenant in the column lane.
+-- name: tenant_lanes_subquery
+-- The per-tenant counterpart of non_empty_lanes_subquery.
+-- The per-tenant index has the tenant in place of the lane,
+-- so this returns one row for each subscription, with the tenant in the column lane.
 SELECT s.id AS subscription_id, %(tenant)s::text AS lane, d.next_attempt_at AS head
   FROM unnest(%(subs)s::uuid[]) AS s(id)
  CROSS JOIN LATERAL (
        SELECT d.next_attempt_at FROM webhook_deliveries d
-        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = s.id AND d.tenant = %(tenant)s
+        WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+          AND d.subscription_id = s.id AND d.tenant = %(tenant)s
         ORDER BY d.next_attempt_at
         LIMIT 1) d
 
--- name: is_down
+-- name: is_endpoint_down
 -- Whether deliveries of lane l's subscription wait for their endpoint.
 (SELECT true FROM webhook_deliveries d
   WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = l.subscription_id
   ORDER BY d.event_type COLLATE "C" LIMIT 1) IS NOT NULL
 
--- name: is_later
+-- name: is_due_later
 -- Delivery d is in lane l and not due yet. The range ends before those that are on hold.
 d.worker_id IS NULL AND d.subscription_id = l.subscription_id AND d.{lane} = l.lane
 AND d.next_attempt_at > t.now AND d.next_attempt_at < t.now + interval '500 days'
 
--- name: sleepers
--- Lane l's deliveries that are neither due nor deferred. Nearly all of a down endpoint's are deferred, and only the
--- table says which, so no more than l.reach of them are read.
-(SELECT FROM webhook_deliveries d WHERE NOT l.is_down AND {is_later} ORDER BY d.next_attempt_at LIMIT %(maximum)s)
+-- name: due_later_subquery
+-- Lane l's deliveries that are neither due nor deferred.
+-- Nearly all of a down endpoint's deliveries are deferred, and the index does not show which.
+-- So at most l.reach of them are read from the table.
+(SELECT FROM webhook_deliveries d WHERE NOT l.is_down AND {is_due_later} ORDER BY d.next_attempt_at LIMIT %(maximum)s)
 UNION ALL
 SELECT
-  FROM (SELECT d.* FROM webhook_deliveries d WHERE l.is_down AND {is_later} ORDER BY d.next_attempt_at LIMIT l.reach) d
+  FROM (SELECT d.* FROM webhook_deliveries d
+         WHERE l.is_down AND {is_due_later} ORDER BY d.next_attempt_at LIMIT l.reach) d
  WHERE ({is_deferred}) IS NOT TRUE
 
 -- name: count_deferred
--- One whose last request is due counts as waiting instead.
+-- A delivery whose last request is due counts as waiting instead.
 SELECT count(*)
   FROM (SELECT
           FROM (SELECT d.next_attempt_at FROM webhook_deliveries d
@@ -245,17 +256,17 @@ SELECT count(*)
          WHERE d.next_attempt_at > t.now
          LIMIT %(maximum)s) c
 
--- name: of_each
+-- name: outer_subscription_condition
 d.subscription_id = o.id
 
--- name: all_events
+-- name: outbox_subquery
 SELECT FROM webhook_outboxes o ORDER BY o.id LIMIT %(maximum)s
 
--- name: events_of_tenant
+-- name: tenant_outbox_subquery
 SELECT FROM webhook_tenant_outbox o WHERE o.tenant = %(tenant)s ORDER BY o.id LIMIT %(maximum)s
 
--- name: events_of_one
--- Those of the oldest events whose type the subscription takes. Its filter may still drop them.
+-- name: subscription_outbox_subquery
+-- The oldest events in the outbox that match the subscription's event types. Its filter may still drop them.
 SELECT
   FROM webhook_subscriptions s
  CROSS JOIN LATERAL (
@@ -268,22 +279,25 @@ SELECT
  WHERE s.id = %(sub)s AND s.removed_at IS NULL AND s.created_at <= e.created_at
    AND (s.tenant IS NOT NULL OR o.tenant IS NULL) AND coalesce(s.tenant = %(tenant)s, %(tenant)s::text IS NULL)
    AND coalesce(s.id = e.only_subscription_id,
-                e.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns) AND e.event_type NOT LIKE 'fencepost.%%')
+                e.event_type LIKE ANY (s.event_type_patterns || s.tenant_patterns)
+                AND e.event_type NOT LIKE 'fencepost.%%')
 
 -- name: read_backlog
--- Counts the backlog lane by lane. A lane is indexed by due time, so its due and its not yet due deliveries are each one range.
+-- Counts the backlog lane by lane.
+-- A lane is indexed by due time, so its due and its not yet due deliveries are each one range.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
 deferred AS MATERIALIZED (SELECT ({count_down}) AS down, ({count_on_hold}) AS on_hold FROM t),
 marked AS MATERIALIZED (
     SELECT l.*, 1 + %(maximum)s / greatest(1, count(*) FILTER (WHERE l.is_down) OVER ()) AS reach
-      FROM (SELECT l.*, (SELECT down > 0 FROM deferred) AND {is_down} AS is_down FROM lane l OFFSET 0) l
+      FROM (SELECT l.*, (SELECT down > 0 FROM deferred) AND {is_endpoint_down} AS is_down FROM lane l OFFSET 0) l
 ),
 -- The lanes that have a due delivery.
 place AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, l.head, t.now,
-           (SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+           (SELECT s.state = 'paused'
+                   OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
               FROM webhook_subscriptions s
              WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS TRUE AS is_paused
       FROM lane l
@@ -303,11 +317,13 @@ due AS NOT MATERIALIZED (
 SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
        (SELECT count(*) FROM (SELECT FROM due WHERE is_paused LIMIT %(maximum)s) c) AS held,
        (SELECT min(p.head) FROM place p WHERE NOT p.is_paused) AS oldest_due_at,
-       (SELECT count(*) FROM (SELECT FROM marked l CROSS JOIN LATERAL ({sleepers}) d LIMIT %(maximum)s) c) AS sleeping,
+       (SELECT count(*)
+          FROM (SELECT FROM marked l CROSS JOIN LATERAL ({due_later_subquery}) d LIMIT %(maximum)s) c) AS sleeping,
        (SELECT down FROM deferred), (SELECT on_hold FROM deferred),
        (SELECT count(*) FROM ({events}) c) AS in_outbox,
        (SELECT min(CASE WHEN l.head > t.now AND (SELECT on_hold = 0 FROM deferred) THEN l.head ELSE (
-                   SELECT d.next_attempt_at FROM webhook_deliveries d WHERE {is_later} ORDER BY d.next_attempt_at LIMIT 1) END)
+                   SELECT d.next_attempt_at FROM webhook_deliveries d
+                    WHERE {is_due_later} ORDER BY d.next_attempt_at LIMIT 1) END)
           FROM marked l WHERE NOT l.is_down) AS next_due_at,
        (SELECT count(*)
           FROM (SELECT
@@ -325,20 +341,21 @@ SELECT (SELECT count(*) FROM (SELECT FROM due LIMIT %(maximum)s) c) AS waiting,
        (SELECT count(*)
           FROM (SELECT
                   FROM webhook_deliveries d
-                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {by_time}
+                 WHERE d.dead_at >= t.now - %(lately)s AND d.discarded_at IS NULL AND {time_index_scope}
                  ORDER BY d.dead_at DESC
                  LIMIT %(max_dead)s) c) AS dead_lately,
        -- The oldest dead letter that is not discarded, searched for among the oldest few only.
        (SELECT min(d.dead_at) FILTER (WHERE d.discarded_at IS NULL)
           FROM (SELECT d.dead_at, d.discarded_at
                   FROM webhook_deliveries d
-                 WHERE d.dead_at IS NOT NULL AND {by_time}
+                 WHERE d.dead_at IS NOT NULL AND {time_index_scope}
                  ORDER BY d.dead_at
                  LIMIT %(few)s) d) AS oldest_dead_at
   FROM t
 
--- name: sample_percent
-SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer / greatest(1, pg_relation_size('webhook_deliveries')))::real
+-- name: read_percent_to_sample
+SELECT least(100, 100.0 * %(pages)s * current_setting('block_size')::integer
+             / greatest(1, pg_relation_size('webhook_deliveries')))::real
 
 -- name: sample_backlog
 -- Sample the same pages every time, so that the estimate changes only when the backlog does.
@@ -347,17 +364,19 @@ SELECT coalesce(sum(d.due), 0) AS waiting, coalesce(sum(d.due) FILTER (WHERE s.i
        coalesce(sum(d.later) FILTER (WHERE d.reason IS NULL), 0) AS sleeping,
        coalesce(sum(d.later) FILTER (WHERE d.reason = 'endpoint'), 0) AS down,
        coalesce(sum(d.later) FILTER (WHERE d.reason = 'hold'), 0) AS on_hold, coalesce(sum(d.in_flight), 0) AS in_flight
-  FROM (SELECT d.subscription_id, CASE WHEN {is_deferred} THEN d.deferred_for END AS reason, count(d.worker_id) AS in_flight,
+  FROM (SELECT d.subscription_id, CASE WHEN {is_deferred} THEN d.deferred_for END AS reason,
+               count(d.worker_id) AS in_flight,
                count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at <= (SELECT now FROM t)) AS due,
                count(*) FILTER (WHERE d.worker_id IS NULL AND d.next_attempt_at > (SELECT now FROM t)) AS later
           FROM webhook_deliveries d TABLESAMPLE SYSTEM (%(percent)s) REPEATABLE (0)
          WHERE d.next_attempt_at IS NOT NULL
          GROUP BY 1, 2) d
   LEFT JOIN LATERAL (
-       SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_paused
+       SELECT s.state = 'paused'
+              OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_paused
          FROM webhook_subscriptions s WHERE s.id = d.subscription_id AND s.removed_at IS NULL OFFSET 0) s ON true
 
--- name: read_backlogs
+-- name: read_subscription_backlogs
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS dead,
        ({count_down}) AS down, ({count_on_hold}) AS on_hold
@@ -378,9 +397,9 @@ SELECT o.id, waiting.count AS waiting, sleeping.count AS sleeping, dead.count AS
  CROSS JOIN LATERAL (
        SELECT count(*)
          FROM (SELECT
-                 FROM (SELECT l.*, {is_down} AS is_down, %(maximum)s AS reach
+                 FROM (SELECT l.*, {is_endpoint_down} AS is_down, %(maximum)s AS reach
                          FROM (SELECT o.id AS subscription_id, unnest(ARRAY[{lanes}]) AS lane) l OFFSET 0) l
-                CROSS JOIN LATERAL ({sleepers}) d
+                CROSS JOIN LATERAL ({due_later_subquery}) d
                 LIMIT %(maximum)s) c) sleeping
  CROSS JOIN LATERAL (
        SELECT count(*)
@@ -413,9 +432,9 @@ SELECT o.id, f.delivery_id, f.attempt, f.status, f.error, f.at
         ORDER BY coalesce(d.dead_at, d.updated_at) DESC, d.dead_at IS NULL, d.id DESC
         LIMIT 1) f
 
--- name: read_health
--- The time of the last response is not indexed, so search the newest deliveries. While the endpoint fails, those may all be unsent,
--- so also check the newest failed delivery.
+-- name: read_subscription_health
+-- The time of the last response is not indexed, so search the newest deliveries.
+-- While the endpoint fails, those may all be unsent, so also check the newest failed delivery.
 SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.paused_at AS tenant_paused_at,
        f.began_at AS failing_since, a.id AS delivery_id, a.last_status AS status, a.updated_at AS at,
        webhook_error(a.last_error, a.last_status) AS error, s.updated_at AS changed_at
@@ -430,15 +449,16 @@ SELECT s.id, CASE WHEN s.state = 'paused' THEN s.paused_at END AS paused_at, n.p
                  WHERE d.subscription_id = s.id AND d.last_error IS NOT NULL AND f.began_at IS NOT NULL
                    AND NOT fencepost_is_test(d.event_type)
                  ORDER BY d.id DESC LIMIT 1)) d
-        WHERE d.current_state IN ('DELIVERED', 'RETRIED', 'DLQ') AND d.attempt_count > d.budget_start AND d.discarded_at IS NULL
+        WHERE d.current_state IN ('DELIVERED', 'RETRIED', 'DLQ')
+          AND d.attempt_count > d.budget_start AND d.discarded_at IS NULL
           AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.updated_at DESC, d.id DESC
         LIMIT 1) a ON true
  WHERE s.id = ANY (%(subs)s)
 
--- name: read_streaks
--- The time of the last success is not indexed. It is exact if the success is among the newest deliveries; otherwise the rollups give
--- its minute or hour.
+-- name: read_failure_streaks
+-- The time of the last success is not indexed.
+-- It is exact if the success is among the newest deliveries; otherwise the rollups give its minute or hour.
 SELECT o.id, f.began_at AS failing_since,
        CASE WHEN f.began_at IS NOT NULL THEN (
            SELECT coalesce(d.dead_at, d.updated_at) FROM webhook_deliveries d
@@ -465,9 +485,9 @@ SELECT o.id, f.began_at AS failing_since,
                 WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)
                 LIMIT 5) d) recent
 
--- name: count_waiting
--- Counts each subscription's due deliveries. The counts are capped and so often tie; then the subscription whose delivery has
--- been due for longest comes first.
+-- name: count_due_by_subscription
+-- Counts each subscription's due deliveries.
+-- The counts are capped and so often tie; then the subscription whose delivery has been due for longest comes first.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes})
@@ -484,10 +504,11 @@ SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.nex
  GROUP BY l.subscription_id
  ORDER BY count DESC, since, l.subscription_id
 
--- name: count_retrying
--- Group the deliveries that are being retried by subscription and error. Search all waiting deliveries if there are few, and
--- otherwise the newest failed ones. Failures from before a replay are ignored. Errors on the worker's side (local_error) and
--- expired leases always count, because they may have used no attempt.
+-- name: count_retrying_by_error
+-- Group the deliveries that are being retried by subscription and error.
+-- Search all waiting deliveries if there are few, and otherwise the newest failed ones.
+-- Failures from before a replay are ignored.
+-- Errors on the worker's side (local_error) and expired leases always count, because they may have used no attempt.
 WITH
 waiting AS MATERIALIZED (
     SELECT d.* FROM webhook_deliveries d
@@ -498,36 +519,41 @@ waiting AS MATERIALIZED (
 failed AS MATERIALIZED (
     SELECT * FROM waiting WHERE last_error IS NOT NULL AND (SELECT count(*) FROM waiting) < %(newest)s
     UNION ALL
-    SELECT * FROM (SELECT d.* FROM webhook_deliveries d WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s) d
+    SELECT * FROM (SELECT d.* FROM webhook_deliveries d
+                    WHERE d.last_error IS NOT NULL AND {indexed} ORDER BY d.id DESC LIMIT %(newest)s) d
      WHERE (SELECT count(*) FROM waiting) = %(newest)s
 )
-SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error, coalesce(d.last_status, 0) AS status, count(*) AS count,
-       min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at) ELSE d.updated_at END) AS first_at,
+SELECT d.subscription_id, webhook_error(d.last_error, d.last_status) AS error,
+       coalesce(d.last_status, 0) AS status, count(*) AS count,
+       min(CASE WHEN d.budget_start = 0 THEN coalesce(d.first_attempt_at, d.updated_at)
+                ELSE d.updated_at END) AS first_at,
        max(d.updated_at) AS last_at, (array_agg(d.id ORDER BY d.id) FILTER (WHERE d.budget_start = 0))[1] AS oldest_id,
        (SELECT count(*) FROM failed) < %(newest)s AS is_all
   FROM failed d
  WHERE {conditions} AND (d.attempt_count > d.budget_start OR d.last_error IN ('local_error', 'lease_expired'))
  GROUP BY 1, 2, 3
 
--- name: read_first_attempts
--- Read the first attempts from the trail, because first_attempt_at moves forward while a delivery is overdue. The ids are listed so
--- that the planner can prune the trail's partitions.
+-- name: read_first_attempt_times
+-- Read the first attempts from the trail, because first_attempt_at moves forward while a delivery is overdue.
+-- The ids are listed so that the planner can prune the trail's partitions.
 SELECT a.delivery_id, min(a.created_at) FROM webhook_delivery_attempts a
  WHERE a.delivery_id = ANY (%(ids)s) AND a.state = 'ATTEMPTED'
  GROUP BY a.delivery_id
 
--- name: list_origins
+-- name: list_endpoint_origins
 SELECT s.id, s.endpoint_origin, s.removed_at IS NOT NULL FROM webhook_subscriptions s WHERE s.id = ANY (%(subs)s)
 
 -- name: count_outages
-SELECT (SELECT count(*) FROM webhook_down_endpoints) AS down_endpoints, count(*) AS holds, min(h.started_at) AS held_since
+SELECT (SELECT count(*) FROM webhook_down_endpoints) AS down_endpoints,
+       count(*) AS holds, min(h.started_at) AS held_since
   FROM webhook_sending_holds h WHERE h.released_at IS NULL
 
--- name: has_workers
+-- name: has_running_workers
 SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
 
--- name: count_statuses
-SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, NULL) END AS error
+-- name: count_by_http_status
+SELECT d.last_status AS status, count(*),
+       CASE WHEN d.last_status IS NULL THEN webhook_error(d.last_error, NULL) END AS error
   FROM (SELECT d.last_status, d.last_error
           FROM webhook_deliveries d
          WHERE d.subscription_id = %(sub)s
@@ -538,7 +564,7 @@ SELECT d.last_status AS status, count(*), CASE WHEN d.last_status IS NULL THEN w
  GROUP BY 1, 3
  ORDER BY count(*) DESC, 1, 3
 
--- name: count_fenced
+-- name: count_fenced_writes
 SELECT count(*) AS count, max(f.noted_at) AS last_at, (array_agg(f.delivery_id ORDER BY f.noted_at DESC))[1] AS last_id
   FROM (SELECT f.noted_at, f.delivery_id
           FROM webhook_fenced_writes f

@@ -1,14 +1,14 @@
 -- No index has the event type, so this reads the newest deliveries by id.
 
--- name: columns
+-- name: delivery_columns
 d.id, d.subscription_id, d.event_type COLLATE "C" AS event_type, d.current_state, d.attempt_count, d.last_error,
 d.created_at, d.updated_at, d.discarded_at
 
 -- name: sample_types
--- A row for each streak, and one without a subscription for each type's last arrival.
+-- Return a row for each failure streak, and a row without a subscription for each event type's last success.
 WITH
 t AS MATERIALIZED (SELECT fencepost_uuid7_floor(fencepost_now() - %(lately)s) AS first_id),
--- One endpoint among thousands hardly shows in the newest deliveries, so those at which few types fail are read too.
+-- Also sample the endpoints at which few types fail: one among thousands hardly appears in the newest deliveries.
 suspects AS (
     SELECT d.subscription_id
       FROM (SELECT d.subscription_id, d.event_type FROM webhook_deliveries d
@@ -27,10 +27,12 @@ sample AS (
     SELECT d.*
       FROM suspects s
      CROSS JOIN LATERAL (
-           -- A range, so that only the subscription's index has this order. A limit that the planner cannot see avoids a sort.
+           -- With BETWEEN, only the subscription's index has this order.
+           -- Hiding the limit from the planner avoids a sort.
            SELECT {columns} FROM webhook_deliveries d
             WHERE d.subscription_id BETWEEN s.subscription_id AND s.subscription_id
-            ORDER BY d.subscription_id DESC, d.id DESC LIMIT (SELECT %(of_suspects)s / greatest(count(*), 1) FROM suspects)) d
+            ORDER BY d.subscription_id DESC, d.id DESC
+            LIMIT (SELECT %(of_suspects)s / greatest(count(*), 1) FROM suspects)) d
      WHERE d.id >= (SELECT first_id FROM t)
 ),
 outcomes AS MATERIALIZED (
@@ -45,7 +47,8 @@ numbered AS (
     SELECT o.*,
            count(*) FILTER (WHERE o.is_first_try) OVER (PARTITION BY o.subscription_id ORDER BY o.id) AS run,
            count(*) FILTER (WHERE o.is_first_try) OVER (PARTITION BY o.subscription_id) AS last_run,
-           max(o.updated_at) FILTER (WHERE o.has_arrived) OVER (PARTITION BY o.subscription_id, o.event_type) AS arrived_at
+           max(o.updated_at) FILTER (WHERE o.has_arrived)
+               OVER (PARTITION BY o.subscription_id, o.event_type) AS arrived_at
       FROM outcomes o
      WHERE (o.subscription_id IN (SELECT f.subscription_id FROM outcomes f WHERE NOT f.has_arrived)) IS TRUE
 ),

@@ -88,12 +88,14 @@ class RollupTimeCoverage:
 def read_rollup_coverage(conn: Connection[Any], subs: Iterable[UUID] = ()) -> RollupTimeCoverage:
     """Return the time range that the rollups cover. A tenant's session must pass ``subs``."""
     params = {"everything": ALL_SUBSCRIPTIONS_ID, "subs": encode_uuid_array(subs)}
-    return cast("RollupTimeCoverage", fetch_one(conn, RollupTimeCoverage, _SQL.read_reach, params))
+    return cast(
+        "RollupTimeCoverage", fetch_one(conn, RollupTimeCoverage, _SQL.read_rollup_coverage, params)
+    )
 
 
 def read_rolled_up_until(conn: Connection[Any]) -> datetime:
     """Return the time up to which the rollups are complete. It lags while workers are down."""
-    return cast("datetime", fetch_value(conn, _SQL.read_as_of))
+    return cast("datetime", fetch_value(conn, _SQL.read_rolled_up_until))
 
 
 def read_rollup_checksum(
@@ -101,17 +103,18 @@ def read_rollup_checksum(
 ) -> int:
     """Return a cheap checksum that changes whenever the statistics of a time window do."""
     params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
-    column = _SQL.written_in if tenant is None else _SQL.activity
+    column = _SQL.checksum_column if tenant is None else _SQL.tenant_checksum_column
     return cast(
-        "int", fetch_value(conn, _fill_rollup_query_template(_SQL.read_pulse, column), params)
+        "int",
+        fetch_value(conn, _fill_rollup_query_template(_SQL.read_rollup_checksum, column), params),
     )
 
 
 def read_all_time_counters(conn: Connection[Any]) -> DeliveryMetrics:
     """Return the all-time counters, which never decrease, without durations."""
-    return fetch_all(conn, DeliveryMetrics, _SQL.read_totals, {"everything": ALL_SUBSCRIPTIONS_ID})[
-        0
-    ]
+    return fetch_all(
+        conn, DeliveryMetrics, _SQL.read_all_time_counters, {"everything": ALL_SUBSCRIPTIONS_ID}
+    )[0]
 
 
 def read_counters_and_histograms(
@@ -124,7 +127,9 @@ def read_counters_and_histograms(
 ) -> DeliveryMetrics:
     """Return the counters and duration histograms of a time window."""
     params = _rollup_window_sql_params(conn, read_rollup_ids_for_scope(conn, sub, tenant), window)
-    return _query_grouped_metrics(conn, _SQL.together, params, of).get(True, DeliveryMetrics())
+    return _query_grouped_metrics(conn, _SQL.single_group_key, params, of).get(
+        True, DeliveryMetrics()
+    )
 
 
 def read_metrics_by_subscription(
@@ -140,7 +145,7 @@ def read_metrics_by_subscription(
     params = _rollup_window_sql_params(
         conn, _query_rollup_ids(conn, subscription_ids, tenant), window
     )
-    sums = _query_grouped_metrics(conn, _SQL.by_subscription, params, of)
+    sums = _query_grouped_metrics(conn, _SQL.subscription_group_key, params, of)
     return {sub: sums.get(sub, DeliveryMetrics()) for sub in subscription_ids}
 
 
@@ -168,7 +173,7 @@ def read_metrics_time_series(
     sources = read_rollup_ids_for_scope(conn, sub, tenant)
     params = _rollup_window_sql_params(conn, sources, window, lengths)
     sums = _query_grouped_metrics(
-        conn, _SQL.by_time, params | {"step": step, "begins_at": begins_at}, of
+        conn, _SQL.time_group_key, params | {"step": step, "begins_at": begins_at}, of
     )
     total = DeliveryMetrics.sum_of(sums.values())
     step_count = -((begins_at - window.until) // step)  # ceiling division
@@ -185,7 +190,7 @@ def read_series_by_subscription(
     )
     steps = {"begins_at": window.since, "seconds": step.total_seconds()}
     sums = _query_grouped_metrics(
-        conn, _SQL.by_subscription_and_time, params | steps, NO_DURATIONS_OR_DLQ_REASONS
+        conn, _SQL.subscription_and_time_group_key, params | steps, NO_DURATIONS_OR_DLQ_REASONS
     )
     series: dict[tuple[UUID, int], DeliveryMetrics] = {}
     for key, counters in sums.items():
@@ -208,7 +213,9 @@ def _query_rollup_ids(
     if tenant is None:
         ids = [ALL_SUBSCRIPTIONS_ID] if subs is None else subs
         return dict.fromkeys(ids)
-    return dict(conn.execute(_SQL.read_sources, {"tenant": tenant, "subs": subs}).fetchall())
+    return dict(
+        conn.execute(_SQL.list_tenant_rollup_ids, {"tenant": tenant, "subs": subs}).fetchall()
+    )
 
 
 def _rollup_window_sql_params(
@@ -253,7 +260,9 @@ def _substitute_half_hour_sums(
     """Replace the middle of a range of minute rollups with half-hour sums, where those exist."""
     summed_range = cast(
         "TimeWindow",
-        fetch_one(conn, TimeWindow, _SQL.read_halves, {"kept": MINUTE_ROLLUP_RETENTION}),
+        fetch_one(
+            conn, TimeWindow, _SQL.read_half_hour_sum_range, {"kept": MINUTE_ROLLUP_RETENTION}
+        ),
     )
     first = max(summed_range.since, figures.round_up_to_period(minutes.since, HALF_HOUR))
     last = min(summed_range.until, figures.round_down_to_period(minutes.until, HALF_HOUR))
@@ -267,10 +276,15 @@ def _substitute_half_hour_sums(
 def _fill_rollup_query_template(
     text: LiteralString, columns: LiteralString, key: LiteralString = "", cells: str = ""
 ) -> bytes:
-    rows = sql.SQL(load_named_statements("statistics/rollups.sql").rows).format(
-        columns=sql.SQL(columns)
-    )
-    parts = {"runs": _SQL.runs, "sums": _SQL.sums, "key": key, "cells": cells}
+    rows = sql.SQL(
+        load_named_statements("statistics/rollups.sql").rollups_in_range_subquery
+    ).format(columns=sql.SQL(columns))
+    parts = {
+        "period_ranges_join": _SQL.period_ranges_join,
+        "counter_sum_columns": _SQL.counter_sum_columns,
+        "key": key,
+        "cells": cells,
+    }
     fragments = {name: sql.SQL(part) for name, part in parts.items()}
     return sql.SQL(text).format(rows=rows, **fragments).as_bytes()
 
@@ -282,12 +296,12 @@ def _query_grouped_metrics(
     of: Collection[DurationKind] | None,
 ) -> dict[Any, DeliveryMetrics]:
     if of is None:
-        query = _fill_rollup_query_template(_SQL.read_counters, _SQL.counters, key)
+        query = _fill_rollup_query_template(_SQL.read_counters, _SQL.counter_columns, key)
         with conn.cursor(row_factory=dict_row, binary=True) as cur:
             return {row.pop("key"): DeliveryMetrics(**row) for row in cur.execute(query, params)}
-    cells = _SQL.some_cells if of else _SQL.reasons_alone
+    cells = _SQL.chosen_histograms_subquery if of else _SQL.dlq_reasons_subquery
     if ALL_DURATION_KINDS.issubset(of):
-        cells = _SQL.all_cells
+        cells = _SQL.all_histograms_subquery
     low = int(min(of, default=0))
     high = int(max(of, default=0))
     cells_sql = sql.SQL(cells).format(
@@ -296,7 +310,9 @@ def _query_grouped_metrics(
         low=low,
         high=high,
     )
-    query = _fill_rollup_query_template(_SQL.read_figures, "r.*", key, cells_sql.as_string())
+    query = _fill_rollup_query_template(
+        _SQL.read_counters_and_histograms, "r.*", key, cells_sql.as_string()
+    )
     arguments = {**params, "measures": [int(measure) for measure in of]}
     with conn.cursor(row_factory=dict_row, binary=True) as cur:
         rows = cur.execute(query, arguments).fetchall()
@@ -390,7 +406,7 @@ def _count_deliveries_by_state(
     tenants = () if tenant is None else (tenant,)
     scope = DeliveryFilter(sub=subs, tenant=tenants)
     conditions, params = filter_to_sql(scope)
-    within = sql.SQL(_SQL.within).format(conditions=conditions)
+    within = sql.SQL(_SQL.is_created_in_window).format(conditions=conditions)
 
     def run_count_query(
         query: LiteralString, part: TimeWindow, scope: sql.Composed = within
@@ -403,10 +419,10 @@ def _count_deliveries_by_state(
 
     middle = TimeWindow(figures.round_up_to_period(window.since, MINUTE), hours.until)
     if middle.since >= middle.until:
-        return to_state_counter(run_count_query(_SQL.count_made, window, conditions))
-    counts = to_state_counter(run_count_query(_SQL.count_undelivered, middle))
+        return to_state_counter(run_count_query(_SQL.count_deliveries_by_state, window, conditions))
+    counts = to_state_counter(run_count_query(_SQL.count_undelivered_by_state, middle))
     ((total,),) = run_count_query(
-        _SQL.count_all, TimeWindow(middle.since, min(hours.since, hours.until))
+        _SQL.count_deliveries_in_window, TimeWindow(middle.since, min(hours.since, hours.until))
     )
     if hours.since < hours.until:
         total += read_counters_and_histograms(
@@ -414,5 +430,7 @@ def _count_deliveries_by_state(
         ).received
     counts[State.DELIVERED] = total - counts.total()
     for part in (TimeWindow(window.since, middle.since), TimeWindow(middle.until, window.until)):
-        counts.update(to_state_counter(run_count_query(_SQL.count_made, part, conditions)))
+        counts.update(
+            to_state_counter(run_count_query(_SQL.count_deliveries_by_state, part, conditions))
+        )
     return counts

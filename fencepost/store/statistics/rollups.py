@@ -111,20 +111,23 @@ class RollupBatchResult:
 
 def read_time_since_rollup(conn: Connection[Any]) -> timedelta:
     """Return the time since any worker last updated the rollups."""
-    idle = fetch_value(conn, _SQL.read_idle_time)
+    idle = fetch_value(conn, _SQL.read_time_since_rollup)
     return timedelta.max if idle is None else idle
 
 
 def try_lock_rollups(conn: Connection[Any]) -> bool:
     """Take the rollup lock for this transaction. Return False if another worker holds it."""
-    return bool(fetch_value(conn, _SQL.take_rollup))
+    return bool(fetch_value(conn, _SQL.try_lock_rollups))
 
 
 def read_rollup_progress(conn: Connection[Any]) -> RollupProgress:
     """Return how much of the trail has been counted into the rollups."""
     params = {"kept": MINUTE_ROLLUP_RETENTION, "everything": ALL_SUBSCRIPTIONS_ID}
     progress = fetch_one(
-        conn, RollupProgress, _SQL.read_progress.format(is_restored=_SQL.is_restored), params
+        conn,
+        RollupProgress,
+        _SQL.read_rollup_progress.format(is_from_another_cluster=_SQL.is_from_another_cluster),
+        params,
     )
     if progress is None:
         raise LookupError("webhook_rollup_progress is empty")
@@ -141,9 +144,11 @@ def roll_up_new_trail_rows(
     progress = read_rollup_progress(conn)
     # Force index scans. Planner statistics are stale during a backlog, and a plan made for an empty
     # trail would scan the whole table.
-    conn.execute(_SQL.pin_plan)
-    conn.execute(_SQL.note_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False)
-    stop = fetch_value(conn, _fill_rollup_sql_template("read_stop"), {"rows": rows})
+    conn.execute(_SQL.force_index_scans_and_hash_joins)
+    conn.execute(
+        _SQL.record_published_event_types, {"batch": EVENT_TYPE_SCAN_BATCH_SIZE}, prepare=False
+    )
+    stop = fetch_value(conn, _fill_rollup_sql_template("read_batch_end_xid"), {"rows": rows})
     params = {
         "upto": progress.upto,
         "stop": _MAX_XID if progress.is_restored else stop,
@@ -151,7 +156,9 @@ def roll_up_new_trail_rows(
         "begun_at": progress.begun_at,
     }
     with conn.cursor(row_factory=class_row(RollupBatchResult)) as cur:
-        result = cur.execute(_fill_rollup_sql_template("roll_up"), params, prepare=False).fetchone()
+        result = cur.execute(
+            _fill_rollup_sql_template("roll_up_new_trail_rows"), params, prepare=False
+        ).fetchone()
     if result is None:
         raise LookupError("webhook_rollup_progress is empty")
     if progress.is_restored:
@@ -169,15 +176,17 @@ def compact_minutes_to_hours(conn: Connection[Any], *, before: datetime, keep: t
 
     After the last batch, hourly rollups that are older than ``keep`` are deleted.
     """
-    conn.execute(_SQL.pin_plan)
+    conn.execute(_SQL.force_index_scans_and_hash_joins)
     params = {"before": before, "batch": COMPACTION_BATCH_SIZE}
-    compacted_count = fetch_value(conn, _fill_rollup_sql_template("fold_minutes"), params) or 0
+    compacted_count = (
+        fetch_value(conn, _fill_rollup_sql_template("compact_minutes_to_hours"), params) or 0
+    )
     if compacted_count == COMPACTION_BATCH_SIZE:
         return False
     params = {"before": before - keep, "batch": EXPIRED_ROLLUPS_PER_BATCH}
-    if fetch_value(conn, _fill_rollup_sql_template("forget_hours"), params):
+    if fetch_value(conn, _fill_rollup_sql_template("delete_expired_rollups"), params):
         return False
-    conn.execute(_SQL.note_folded, {"upto": before})
+    conn.execute(_SQL.mark_minutes_compacted, {"upto": before})
     return True
 
 
@@ -186,9 +195,9 @@ def write_sums_ending_with_day(conn: Connection[Any], day: datetime) -> None:
 
     Readers use the sums only after the last batch.
     """
-    conn.execute(_SQL.pin_plan)
+    conn.execute(_SQL.force_index_scans_and_hash_joins)
     batch = {"day": day, "batch": SUBSCRIPTIONS_PER_SUM}
-    subs = list(fetch_column(conn, _fill_rollup_sql_template("list_to_sum"), batch))
+    subs = list(fetch_column(conn, _fill_rollup_sql_template("list_subscriptions_to_sum"), batch))
     is_last = len(subs) < SUBSCRIPTIONS_PER_SUM
     if is_last:
         subs.append(ALL_SUBSCRIPTIONS_ID)
@@ -197,21 +206,23 @@ def write_sums_ending_with_day(conn: Connection[Any], day: datetime) -> None:
         if round_down_to_period(until, length) == until:
             params = {"part": part // MINUTE, "length": length // MINUTE, "subs": subs}
             conn.execute(
-                _fill_rollup_sql_template("sum_up"),
+                _fill_rollup_sql_template("write_period_sums"),
                 {**params, "since": until - length, "until": until},
             )
     if is_last:
-        conn.execute(_SQL.note_summed, {"upto": until})
+        conn.execute(_SQL.mark_day_summed, {"upto": until})
     else:
-        conn.execute(_SQL.note_partly_summed, {"day": day, "id": subs[-1]})
+        conn.execute(_SQL.mark_day_partly_summed, {"day": day, "id": subs[-1]})
 
 
 def write_half_hour_sums(conn: Connection[Any]) -> None:
     """Sum the rollups of all subscriptions by half hour, so that a day is 48 rows, not 1,440."""
-    conn.execute(_SQL.pin_plan)
-    ((since, until),) = conn.execute(_fill_rollup_sql_template("take_halves"))
+    conn.execute(_SQL.force_index_scans_and_hash_joins)
+    ((since, until),) = conn.execute(_fill_rollup_sql_template("claim_half_hours_to_sum"))
     params = {"part": 1, "length": figures.HALF_HOUR // MINUTE, "subs": [ALL_SUBSCRIPTIONS_ID]}
-    conn.execute(_fill_rollup_sql_template("sum_up"), {**params, "since": since, "until": until})
+    conn.execute(
+        _fill_rollup_sql_template("write_period_sums"), {**params, "since": since, "until": until}
+    )
 
 
 @cache
@@ -234,19 +245,19 @@ def _fill_rollup_sql_template(name: str) -> sql.Composed:
         ),
         "total": int(DurationKind.TOTAL),
         "width": BUCKETS_PER_DURATION_KIND,
-        "cell": sql.SQL(_SQL.cell).format(
+        "histogram_cell_number": sql.SQL(_SQL.histogram_cell_number).format(
             width=BUCKETS_PER_DURATION_KIND,
             last=OVERFLOW_BUCKET,
             log_gamma=LN_OF_BUCKET_GROWTH_FACTOR,
             smallest=FIRST_BUCKET_MAX_MS / 1000,
         ),
-        "everything": ALL_SUBSCRIPTIONS_ID,
+        "all_subscriptions_id": ALL_SUBSCRIPTIONS_ID,
         "lengths": [length // MINUTE for length in ROLLUP_PERIOD_LENGTHS],
-        "rows": sql.SQL(_SQL.rows).format(columns=sql.SQL("r.*")),
-        "batch_stop": sql.SQL(_SQL.batch_stop),
-        "last_stop": sql.SQL(_SQL.last_stop),
-        "add": sql.SQL(_SQL.add),
-        "is_our_failure": sql.SQL(_SQL.is_our_failure),
+        "rows": sql.SQL(_SQL.rollups_in_range_subquery).format(columns=sql.SQL("r.*")),
+        "batch_end_xid": sql.SQL(_SQL.batch_end_xid),
+        "last_batch_end_xid": sql.SQL(_SQL.last_batch_end_xid),
+        "add_on_conflict_clause": sql.SQL(_SQL.add_on_conflict_clause),
+        "is_local_error": sql.SQL(_SQL.is_local_error),
         "is_brought_forward": is_brought_forward_sql("a"),
     }
     return sql.SQL(dict(_SQL)[name]).format(**parts)

@@ -1,27 +1,30 @@
--- Statements that write rollups need the lock from take_rollup. rollups.py explains why each trail row is counted exactly once.
+-- Statements that write rollups need the lock from try_lock_rollups.
+-- rollups.py explains why each trail row is counted exactly once.
 
--- name: read_idle_time
+-- name: read_time_since_rollup
 SELECT fencepost_now() - p.ran_at FROM webhook_rollup_progress p
 
--- name: take_rollup
--- The lock is taken in a statement of its own, so that the following statements see what the previous lock holder committed.
+-- name: try_lock_rollups
+-- The lock is taken in a statement of its own,
+-- so that the following statements see what the previous lock holder committed.
 SELECT pg_try_advisory_xact_lock(hashtextextended('webhook_rollup', 0)) AS is_ours
 
--- name: is_restored
--- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id that it
--- would count (upto), or the id of an uncounted trail row, is ahead of this cluster's current transaction id.
+-- name: is_from_another_cluster
+-- Whether p, the row of webhook_rollup_progress, was restored from a cluster with higher transaction ids: the next id
+-- that it would count (upto), or the id of an uncounted trail row, is ahead of this cluster's current transaction id.
 (p.upto > pg_snapshot_xmax(pg_current_snapshot())::text::bigint
  OR (SELECT a.created_at >= coalesce(p.begun_at, '-infinity') FROM webhook_delivery_attempts a
       WHERE a.written_in >= pg_snapshot_xmax(pg_current_snapshot())::text::bigint
         AND a.written_in IS DISTINCT FROM pg_current_xact_id_if_assigned()::text::bigint
       ORDER BY a.written_in DESC LIMIT 1) IS TRUE)
 
--- name: read_progress
+-- name: read_rollup_progress
 -- noted_in is the row's xmin, extended from its 32 bits to a full transaction id.
-SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
+SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest,
+       n.newest - ((n.newest - p.xmin::text::bigint) & 4294967295) AS noted_in,
        CASE WHEN e.edge > p.folded_upto THEN e.edge END AS fold_before,
        CASE WHEN d.day <= p.folded_upto - interval '24 hours' THEN d.day END AS whole_day,
-       p.halves_upto < p.as_of - interval '31 minutes' AS has_whole_half, {is_restored} AS is_restored
+       p.halves_upto < p.as_of - interval '31 minutes' AS has_whole_half, {is_from_another_cluster} AS is_restored
   FROM webhook_rollup_progress p
  CROSS JOIN (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS newest) n
  CROSS JOIN LATERAL (SELECT date_bin('1 hour', fencepost_now() - %(kept)s, 'epoch') AS edge) e
@@ -31,37 +34,39 @@ SELECT p.upto, p.pending, p.begun_at, p.ran_at, n.newest, n.newest - ((n.newest 
         ORDER BY r.starts_at
         LIMIT 1) d ON true
 
--- name: batch_stop
+-- name: batch_end_xid
 -- The transaction id just after the one that wrote the last row of a batch of the trail, which begins at p.upto.
 -- It is NULL if all remaining rows fit in the batch.
 (SELECT a.written_in + 1 FROM webhook_delivery_attempts a
   WHERE a.written_in >= p.upto AND a.written_in < pg_snapshot_xmax(pg_current_snapshot())::text::bigint
   ORDER BY a.written_in OFFSET %(rows)s LIMIT 1)
 
--- name: last_stop
--- The last batch stops a little beyond the present. Rows that were restored from another cluster may lie further on.
+-- name: last_batch_end_xid
+-- The last batch ends a little beyond the current transaction id.
+-- Rows that were restored from another cluster may have higher ids.
 pg_snapshot_xmax(pg_current_snapshot())::text::bigint + 10000
 
--- name: read_stop
-SELECT coalesce({batch_stop}, {last_stop}) FROM webhook_rollup_progress p
+-- name: read_batch_end_xid
+SELECT coalesce({batch_end_xid}, {last_batch_end_xid}) FROM webhook_rollup_progress p
 
--- name: pin_plan
--- Force index scans, hash joins and hash aggregates for roll_up, regardless of statistics; lateral lookups still loop. Raise work_mem,
--- because a batch needs about 15 MB and would spill to disk with the default of 4 MB.
+-- name: force_index_scans_and_hash_joins
+-- Force index scans, hash joins and hash aggregates for roll_up_new_trail_rows, regardless of statistics;
+-- lateral lookups still loop.
+-- Raise work_mem, because a batch needs about 15 MB and would spill to disk with the default of 4 MB.
 SELECT set_config(name, 'off', true), set_config('work_mem', '32MB', true)
   FROM unnest('{enable_seqscan, enable_nestloop, enable_mergejoin, enable_sort, jit}'::text[]) AS name
 
 -- name: restart_after_restore
--- After counting the trail rows restored from another cluster, continue with this cluster's transaction ids. New ids will repeat
--- those of restored rows, so advance begun_at, the time before which no row is counted, to keep the restored rows from counting
--- twice.
+-- After counting the trail rows restored from another cluster, continue with this cluster's transaction ids.
+-- New ids will repeat those of restored rows,
+-- so advance begun_at, the time before which no row is counted, to keep the restored rows from counting twice.
 UPDATE webhook_rollup_progress p
    SET upto = %(noted_in)s, pending = '{}',
        begun_at = greatest(p.begun_at, %(ran_at)s, (
            SELECT max(a.created_at) + interval '1 microsecond' FROM webhook_delivery_attempts a
             WHERE a.written_in >= %(upto)s OR a.written_in = ANY (%(pending)s::bigint[])))
 
--- name: roll_up
+-- name: roll_up_new_trail_rows
 WITH
 -- Take this statement's snapshot, which tells which transactions are still running and must be counted by a later run.
 s AS MATERIALIZED (SELECT fencepost_now() AS now, pg_current_snapshot() AS snapshot),
@@ -71,14 +76,16 @@ reach AS MATERIALIZED (
                   WHERE x::text::bigint < %(stop)s) AS pending
       FROM s
 ),
--- The deliveries with new trail rows. Most trails are "plain": the five rows of a success at the first attempt, or the first few of
--- those. A plain trail is counted from its five timestamps here, which saves the joins that other trails need.
+-- The deliveries with new trail rows.
+-- Most trails are "plain": the five rows of a success at the first attempt, or the first few of those.
+-- A plain trail is counted from its five timestamps here, which saves the joins that other trails need.
 touched AS MATERIALIZED (
     SELECT a.delivery_id, min(a.seq) AS first_seq, max(a.seq) AS last_seq, count(*) AS rows,
            bool_or(a.state IN ('DELIVERED', 'DLQ')) AS finished,
-           count(*) FILTER (WHERE CASE a.seq WHEN 1 THEN a.detail -> 'backfill' IS NULL WHEN 2 THEN a.state = 'ENCRYPTED'
-                                             WHEN 3 THEN a.state = 'LEASED' WHEN 4 THEN a.state = 'ATTEMPTED'
-                                             WHEN 5 THEN a.state = 'DELIVERED' END) > max(a.seq) - min(a.seq) AS is_plain,
+           count(*) FILTER (
+               WHERE CASE a.seq WHEN 1 THEN a.detail -> 'backfill' IS NULL WHEN 2 THEN a.state = 'ENCRYPTED'
+                                WHEN 3 THEN a.state = 'LEASED' WHEN 4 THEN a.state = 'ATTEMPTED'
+                                WHEN 5 THEN a.state = 'DELIVERED' END) > max(a.seq) - min(a.seq) AS is_plain,
            min(a.created_at) FILTER (WHERE a.seq = 1) AS at1, min(a.created_at) FILTER (WHERE a.seq = 2) AS at2,
            min(a.created_at) FILTER (WHERE a.seq = 3) AS at3, min(a.created_at) FILTER (WHERE a.seq = 4) AS at4,
            min(a.created_at) FILTER (WHERE a.seq = 5) AS at5,
@@ -95,8 +102,8 @@ new_fenced AS MATERIALIZED (
             OR f.written_in = ANY (%(pending)s::bigint[]))
        AND f.noted_at >= %(begun_at)s
 ),
--- Find each delivery's subscription by one index lookup, regardless of the planner's estimate. Test events and alerts are not customer
--- traffic and are left out.
+-- Find each delivery's subscription by one index lookup, regardless of the planner's estimate.
+-- Test events and alerts are not customer traffic and are left out.
 concerned AS NOT MATERIALIZED (
     SELECT i.*, d.subscription_id
       FROM touched i
@@ -104,10 +111,12 @@ concerned AS NOT MATERIALIZED (
            SELECT d.subscription_id FROM webhook_deliveries d
             WHERE d.id = i.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
--- Histogram counts for plain trails (successes at the first attempt): the time from each new row's predecessor to that row, and
--- the total time. If the predecessor or the first row is not among the new rows, its time is read from the trail.
+-- Histogram counts for plain trails (successes at the first attempt):
+-- the time from each new row's predecessor to that row, and the total time.
+-- If the predecessor or the first row is not among the new rows, its time is read from the trail.
 plain AS MATERIALIZED (
-    SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute, {cell} AS cell, count(*) AS count
+    SELECT c.subscription_id, date_bin('1 minute', g.finish, 'epoch') AS minute,
+           {histogram_cell_number} AS cell, count(*) AS count
       FROM concerned c
       LEFT JOIN LATERAL (
            SELECT * FROM (
@@ -126,17 +135,18 @@ plain AS MATERIALIZED (
      WHERE c.is_plain AND g.finish >= %(begun_at)s AND g.begin IS NOT NULL
      GROUP BY 1, 2, 3
 ),
--- For trails that depart from a success at the first attempt, such as those with a failure: their new rows, and the earlier rows
--- needed to compute durations.
+-- For trails that depart from a success at the first attempt, such as those with a failure:
+-- their new rows, and the earlier rows needed to compute durations.
 told AS MATERIALIZED (
     SELECT c.subscription_id, c.delivery_id, a.*
       FROM concerned c
      CROSS JOIN LATERAL (
            SELECT a.seq, a.created_at,
-                  -- These two get names of their own, so that they count as no failure and no replay.
-                  CASE WHEN {is_our_failure} THEN 'our_failure' WHEN {is_brought_forward} THEN 'brought_forward'
+                  -- Rename these two kinds of row, so that they are not counted as failures or replays.
+                  CASE WHEN {is_local_error} THEN 'our_failure' WHEN {is_brought_forward} THEN 'brought_forward'
                        ELSE a.state END AS state,
-                  (a.written_in >= %(upto)s AND a.written_in < %(stop)s) OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
+                  (a.written_in >= %(upto)s AND a.written_in < %(stop)s)
+                  OR a.written_in = ANY (%(pending)s::bigint[]) AS is_new,
                   -- Extract the one field of "detail" that the statistics need from each kind of trail row.
                   a.detail ->> CASE a.state WHEN 'LEASED' THEN 'waited_for' WHEN 'ATTEMPTED' THEN 'attempt'
                                             WHEN 'REPLAYED' THEN 'waited_for' WHEN 'DISCARDED' THEN 'waited_for'
@@ -161,8 +171,8 @@ finish AS MATERIALIZED (
     SELECT p.* FROM pair p
      WHERE p.state = 'DELIVERED' OR (p.state = 'DLQ' AND p.last_state <> 'DISCARDED')
 ),
--- The durations to count: from each new trail row's predecessor to that row, split by timeline.SEGMENT_KIND_RULES, and the total time of
--- finished deliveries.
+-- The durations to count: from each new trail row's predecessor to that row,
+-- split by timeline.SEGMENT_KIND_RULES, and the total time of finished deliveries.
 span AS (
     SELECT p.subscription_id, p.minute,
            CASE WHEN r.measure = {waiting} THEN CASE p.note {waits} END ELSE r.measure END AS measure,
@@ -183,7 +193,7 @@ span AS (
 cell AS MATERIALIZED (
     SELECT * FROM plain
     UNION ALL
-    SELECT g.subscription_id, g.minute, {cell}, count(*) FROM span g GROUP BY 1, 2, 3
+    SELECT g.subscription_id, g.minute, {histogram_cell_number}, count(*) FROM span g GROUP BY 1, 2, 3
     UNION ALL
     SELECT f.subscription_id, f.minute,
            CASE CASE WHEN f.last_state IN ('FAILED', 'our_failure') THEN f.last_note ELSE f.note END {reasons} END,
@@ -194,23 +204,26 @@ cell AS MATERIALIZED (
 ),
 happened AS (
     SELECT p.subscription_id, p.minute, p.state,
-           -- The attempt that a replay asked for is neither a first attempt nor a retry. Nor is one that failed on our side.
+           -- The attempt that a replay asked for is neither a first attempt nor a retry.
+           -- Nor is one that failed on our side.
            CASE WHEN p.last_state = 'ATTEMPTED' AND p.state <> 'our_failure'
                  AND (p.seq <= 5 OR (SELECT a.state FROM webhook_delivery_attempts a
-                                      WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
+                                      WHERE a.delivery_id = p.delivery_id
+                                        AND a.seq < p.seq - 1 AND a.state IN ('ATTEMPTED', 'REPLAYED')
                                         AND ({is_brought_forward}) IS NOT TRUE
                                       ORDER BY a.seq DESC LIMIT 1) IS DISTINCT FROM 'REPLAYED')
                 THEN coalesce(p.last_note, '1') <> '1'
                      AND (SELECT true FROM webhook_delivery_attempts a
                            WHERE a.delivery_id = p.delivery_id AND a.seq < p.seq - 1
-                             AND a.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_our_failure}) IS NOT TRUE
+                             AND a.state IN ('FAILED', 'LEASE_EXPIRED', 'DELIVERED') AND ({is_local_error}) IS NOT TRUE
                            LIMIT 1) IS TRUE END AS was_retry,
            p.last_state = 'DISCARDED' AS by_operator, count(*) AS count
       FROM pair p
      GROUP BY 1, 2, 3, 4, 5
     UNION ALL
     SELECT p.subscription_id, p.minute,
-           CASE p.cell / {width} WHEN {ingest} THEN 'ENCRYPTED' WHEN {preparing} THEN 'ATTEMPTED' WHEN {in_flight} THEN 'DELIVERED' END,
+           CASE p.cell / {width} WHEN {ingest} THEN 'ENCRYPTED'
+                WHEN {preparing} THEN 'ATTEMPTED' WHEN {in_flight} THEN 'DELIVERED' END,
            CASE p.cell / {width} WHEN {in_flight} THEN false END, false, p.count
       FROM plain p
     UNION ALL
@@ -221,7 +234,7 @@ happened AS (
             WHERE d.id = f.delivery_id AND d.event_type NOT LIKE 'fencepost.%%' OFFSET 0) d
 ),
 counted AS MATERIALIZED (
-    SELECT coalesce(h.subscription_id, {everything}) AS subscription_id, h.minute,
+    SELECT coalesce(h.subscription_id, {all_subscriptions_id}) AS subscription_id, h.minute,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'ENCRYPTED'), 0) AS received,
            coalesce(sum(h.count) FILTER (WHERE h.state = 'ATTEMPTED'), 0) AS attempts,
            coalesce(sum(h.count) FILTER (WHERE h.was_retry IS NOT NULL), 0) AS ended,
@@ -237,12 +250,13 @@ counted AS MATERIALIZED (
       FROM happened h
      GROUP BY GROUPING SETS ((h.subscription_id, h.minute), (h.minute))
 ),
--- Add the new histogram counts (cells) to those that the minute's rollup already has. The rollup lock rules out a concurrent writer.
+-- Add the new histogram counts (cells) to those that the minute's rollup already has.
+-- The rollup lock rules out a concurrent writer.
 merged AS (
     SELECT m.subscription_id, m.minute, m.cell, sum(m.count) AS count
       FROM (SELECT c.subscription_id, c.minute, c.cell, c.count FROM cell c
             UNION ALL
-            SELECT {everything}, c.minute, c.cell, c.count FROM cell c
+            SELECT {all_subscriptions_id}, c.minute, c.cell, c.count FROM cell c
             UNION ALL
             SELECT k.subscription_id, k.minute, u.cell, u.count
               FROM counted k
@@ -268,7 +282,7 @@ written AS (
            coalesce(p.cells, '{{}}'), coalesce(p.counts, '{{}}')
       FROM counted c
       LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.minute = c.minute
-    {add}
+    {add_on_conflict_clause}
 ),
 progress AS (
     UPDATE webhook_rollup_progress p
@@ -278,16 +292,16 @@ progress AS (
 )
 SELECT (SELECT coalesce(sum(rows), 0)::bigint FROM touched) AS rows, r.upto < %(stop)s AS is_caught_up FROM reach r
 
--- name: is_our_failure
+-- name: is_local_error
 a.state = 'FAILED' AND a.detail ->> 'class' = 'local_error'
 
--- name: cell
+-- name: histogram_cell_number
 g.measure * {width}
 + least({last}, ceil(ln(greatest(1, date_part('epoch', g.finish - g.begin) / {smallest})) / {log_gamma}))::integer
 
--- name: add
--- If the rollup exists, add to its counters but replace its histogram arrays (cells, counts): the statement that includes this
--- clause has already merged them with the old ones.
+-- name: add_on_conflict_clause
+-- If the rollup exists, add to its counters but replace its histogram arrays (cells, counts):
+-- the statement that includes this clause has already merged them with the old ones.
 ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
    SET received = r.received + EXCLUDED.received, attempts = r.attempts + EXCLUDED.attempts,
        ended = r.ended + EXCLUDED.ended, retries = r.retries + EXCLUDED.retries,
@@ -297,8 +311,9 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        replayed = r.replayed + EXCLUDED.replayed, discarded = r.discarded + EXCLUDED.discarded,
        fenced = r.fenced + EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
--- name: fold_minutes
--- Compact a batch of old minute rollups into hourly ones. Subscriptions are found through their old rollups, so idle ones cost nothing.
+-- name: compact_minutes_to_hours
+-- Compact a batch of old minute rollups into hourly ones.
+-- Subscriptions are found through their old rollups, so idle ones cost nothing.
 -- One subscription is finished before the next begins, so an hour is rarely written twice.
 WITH
 whose AS MATERIALIZED (
@@ -360,10 +375,10 @@ written AS (
            coalesce(p.cells, '{{}}'), coalesce(p.counts, '{{}}')
       FROM counted c
       LEFT JOIN packed p ON p.subscription_id = c.subscription_id AND p.hour = c.hour
-    {add}
+    {add_on_conflict_clause}
 ),
--- If trail rows that were counted late have changed an hour of a day that was already summed, have the sums of days and longer
--- periods redone from that day on.
+-- If trail rows that were counted late have changed an hour of a day that was already summed,
+-- have the sums of days and longer periods redone from that day on.
 late AS (
     UPDATE webhook_rollup_progress p SET summed_upto = date_bin('24 hours', c.first, 'epoch')
       FROM (SELECT min(c.hour) AS first FROM counted c) c
@@ -371,11 +386,11 @@ late AS (
 )
 SELECT count(*) FROM old
 
--- name: forget_hours
+-- name: delete_expired_rollups
 -- Delete a batch of expired hourly rollups. The sum of a longer period is deleted once the whole period has expired;
 -- until then, readers use the period's remaining hourly rollups.
 WITH
-whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {everything}),
+whose AS (SELECT s.id FROM webhook_subscriptions s UNION ALL SELECT {all_subscriptions_id}),
 hours AS (
     DELETE FROM webhook_rollups WHERE ctid = ANY (ARRAY(
         SELECT r.ctid FROM whose w
@@ -398,9 +413,9 @@ sums AS (
 )
 SELECT %(batch)s IN ((SELECT count(*) FROM hours), (SELECT count(*) FROM sums)) AS has_more
 
--- name: rows
--- One subscription's rollups of one period length that start in a time range. Minutes and hours are in webhook_rollups, and all other
--- lengths in webhook_rollup_sums.
+-- name: rollups_in_range_subquery
+-- One subscription's rollups of one period length that start in a time range.
+-- Minutes and hours are in webhook_rollups, and all other lengths in webhook_rollup_sums.
 SELECT {columns} FROM webhook_rollups r
  WHERE s.minutes IN (1, 60) AND r.subscription_id = o.id AND r.minutes = s.minutes
    AND r.starts_at >= s.since AND r.starts_at < s.until
@@ -410,7 +425,7 @@ SELECT {columns} FROM webhook_rollup_sums r
    AND r.starts_at >= s.since AND r.starts_at < s.until
 OFFSET 0
 
--- name: sum_up
+-- name: write_period_sums
 -- Sum shorter periods into longer ones, replacing earlier sums.
 WITH
 whose AS (SELECT unnest(%(subs)s::uuid[]) AS id),
@@ -429,7 +444,8 @@ counted AS MATERIALIZED (
      GROUP BY p.subscription_id, p.period
 ),
 packed AS (
-    SELECT m.subscription_id, m.period, array_agg(m.cell ORDER BY m.cell) AS cells, array_agg(m.count ORDER BY m.cell) AS counts
+    SELECT m.subscription_id, m.period, array_agg(m.cell ORDER BY m.cell) AS cells,
+           array_agg(m.count ORDER BY m.cell) AS counts
       FROM (SELECT p.subscription_id, p.period, u.cell, sum(u.count)::bigint AS count
               FROM part p
              CROSS JOIN LATERAL (SELECT unnest(p.cells) AS cell, unnest(p.counts) AS count) u
@@ -439,7 +455,8 @@ packed AS (
 INSERT INTO webhook_rollup_sums
        (subscription_id, minutes, starts_at, received, attempts, ended, retries, delivered, first_delivered,
         failed, lease_expiries, dead, replayed, discarded, fenced, cells, counts)
-SELECT c.subscription_id, %(length)s, c.period, c.received, c.attempts, c.ended, c.retries, c.delivered, c.first_delivered,
+SELECT c.subscription_id, %(length)s, c.period, c.received, c.attempts, c.ended,
+       c.retries, c.delivered, c.first_delivered,
        c.failed, c.lease_expiries, c.dead, c.replayed, c.discarded, c.fenced,
        coalesce(p.cells, '{{}}'), coalesce(p.counts, '{{}}')
   FROM counted c
@@ -450,24 +467,25 @@ ON CONFLICT (subscription_id, minutes, starts_at) DO UPDATE
        lease_expiries = EXCLUDED.lease_expiries, dead = EXCLUDED.dead, replayed = EXCLUDED.replayed,
        discarded = EXCLUDED.discarded, fenced = EXCLUDED.fenced, cells = EXCLUDED.cells, counts = EXCLUDED.counts
 
--- name: list_to_sum
+-- name: list_subscriptions_to_sum
 -- The next subscriptions whose day is to be summed. "summing" holds the day and the folded_upto for which summed_id
 -- is valid. So the day starts over after a compaction, which may have changed its hours.
 SELECT s.id FROM webhook_subscriptions s
  WHERE s.id > coalesce((SELECT p.summed_id FROM webhook_rollup_progress p
-                         WHERE p.summing = ARRAY[%(day)s, p.folded_upto]), {everything})
+                         WHERE p.summing = ARRAY[%(day)s, p.folded_upto]), {all_subscriptions_id})
  ORDER BY s.id
  LIMIT %(batch)s
 
--- name: note_partly_summed
+-- name: mark_day_partly_summed
 UPDATE webhook_rollup_progress SET summing = ARRAY[%(day)s, folded_upto], summed_id = %(id)s
 
--- name: note_summed
+-- name: mark_day_summed
 UPDATE webhook_rollup_progress SET summed_upto = %(upto)s, summing = NULL, summed_id = NULL
 
--- name: take_halves
--- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours. The range
--- ends at least a minute before the rollups last caught up (as_of), because most trail rows are counted within a minute.
+-- name: claim_half_hours_to_sum
+-- Return the range of half hours to sum next, and delete the half-hour sums whose minutes were compacted into hours.
+-- The range ends at least a minute before the rollups last caught up (as_of),
+-- because most trail rows are counted within a minute.
 WITH
 due AS MATERIALIZED (
     SELECT greatest(p.halves_upto, p.folded_upto) AS since, p.folded_upto,
@@ -476,22 +494,25 @@ due AS MATERIALIZED (
 ),
 gone AS (
     DELETE FROM webhook_rollup_sums r
-     WHERE r.subscription_id = {everything} AND r.minutes = 30 AND r.starts_at < (SELECT folded_upto FROM due)
+     WHERE r.subscription_id = {all_subscriptions_id} AND r.minutes = 30 AND r.starts_at < (SELECT folded_upto FROM due)
 )
 UPDATE webhook_rollup_progress SET halves_upto = due.until FROM due RETURNING due.since, due.until
 
--- name: note_folded
+-- name: mark_minutes_compacted
 UPDATE webhook_rollup_progress SET folded_upto = %(upto)s
 
--- name: note_types
--- Record when each event type was last published. This reads the events themselves, because an event that no subscription gets
--- has no trail. Several scans follow each other, each further behind the present (lag), to find the events that committed late.
+-- name: record_published_event_types
+-- Record when each event type was last published.
+-- This reads the events themselves, because an event that no subscription gets has no trail.
+-- Several scans follow each other, each further behind the present (lag), to find the events that committed late.
 WITH
 passes AS MATERIALIZED (
-    SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop FROM webhook_type_passes p
+    SELECT p.lag, p.last_id, fencepost_uuid7(fencepost_now() - p.lag + interval '1 millisecond') AS stop
+      FROM webhook_type_passes p
 ),
 seen AS MATERIALIZED (
-    SELECT p.lag, e.event_type, max(e.created_at) AS at, (max(ARRAY[e.id]))[1] AS last_id   -- PostgreSQL has no max(uuid)
+    -- PostgreSQL has no max(uuid).
+    SELECT p.lag, e.event_type, max(e.created_at) AS at, (max(ARRAY[e.id]))[1] AS last_id
       FROM passes p
      CROSS JOIN LATERAL (
            SELECT e.id, e.event_type, e.created_at FROM webhook_events e

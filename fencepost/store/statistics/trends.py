@@ -56,7 +56,9 @@ def read_backlog_trend(
 ) -> BacklogTrend:
     """Return the number of unfinished deliveries, and how it is changing."""
     scope, params = _sub_and_tenant_filter_sql(sub, tenant)
-    query = sql.SQL(_SQL.count_unfinished).format(scope=scope, lane=_lane_or_tenant_column(tenant))
+    query = sql.SQL(_SQL.count_unfinished_deliveries).format(
+        scope=scope, lane=_lane_or_tenant_column(tenant)
+    )
     size = cast("int", fetch_value(conn, query, params | {"maximum": MAX_BACKLOG_COUNTED + 1}))
     if not size:
         return BacklogTrend(0)
@@ -86,12 +88,18 @@ def list_overdue_deliveries(
     replays. With ``tenant``, replays are included, because the per-tenant index has no lanes.
     """
     scope, params = _sub_and_tenant_filter_sql(sub, None)
-    lanes = _BACKLOG_SQL_FILE.busy_lanes if tenant is None else _BACKLOG_SQL_FILE.tenant_lanes
-    lane_condition = _SQL.live_lane if is_live and tenant is None else "true"
-    query = sql.SQL(_SQL.list_overdue).format(
+    lanes = (
+        _BACKLOG_SQL_FILE.non_empty_lanes_subquery
+        if tenant is None
+        else _BACKLOG_SQL_FILE.tenant_lanes_subquery
+    )
+    lane_condition = _SQL.is_live_lane if is_live and tenant is None else "true"
+    query = sql.SQL(_SQL.list_overdue_deliveries).format(
         lanes=sql.SQL(lanes).format(scope=scope),
-        due=sql.SQL(_SQL.due).format(lane=_lane_or_tenant_column(tenant)),
-        wanted=sql.SQL(lane_condition),
+        due_deliveries_subquery=sql.SQL(_SQL.due_deliveries_subquery).format(
+            lane=_lane_or_tenant_column(tenant)
+        ),
+        lane_condition=sql.SQL(lane_condition),
     )
     subs = list(read_rollup_ids_for_scope(conn, sub, tenant))
     params |= {"subs": subs, "tenant": tenant, "is_live": is_live, "limit": limit}
@@ -108,7 +116,7 @@ def merge_overdue_deliveries(
 
 def read_oldest_outbox_event(conn: Connection[Any]) -> OldestOutboxEvent | None:
     """Return the oldest event in the outbox, ignoring Fencepost's own alerts and test events."""
-    return fetch_one(conn, OldestOutboxEvent, _SQL.read_outbox_head)
+    return fetch_one(conn, OldestOutboxEvent, _SQL.read_oldest_outbox_event)
 
 
 def _sub_and_tenant_filter_sql(

@@ -1,6 +1,6 @@
 -- Every capped read has an ORDER BY that matches an index; without it the planner may scan the table.
 
--- name: count_unfinished
+-- name: count_unfinished_deliveries
 SELECT (SELECT count(*)
           FROM (SELECT FROM webhook_deliveries d
                  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND {scope}
@@ -12,8 +12,9 @@ SELECT (SELECT count(*)
                  ORDER BY d.subscription_id, d.id
                  LIMIT %(maximum)s) c)
 
--- name: list_overdue
--- The N most overdue deliveries are in the N lanes whose first deliveries are most overdue, so only those lanes are read.
+-- name: list_overdue_deliveries
+-- The N most overdue deliveries are in the N lanes whose first deliveries are most overdue,
+-- so only those lanes are read.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 lane AS ({lanes}),
@@ -21,22 +22,23 @@ head AS MATERIALIZED (
     SELECT l.subscription_id, l.lane, t.now
       FROM lane l
      CROSS JOIN t
-     CROSS JOIN LATERAL ({due} LIMIT 1) d
-     WHERE (SELECT s.state = 'paused' OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
+     CROSS JOIN LATERAL ({due_deliveries_subquery} LIMIT 1) d
+     WHERE (SELECT s.state = 'paused'
+                   OR (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL
               FROM webhook_subscriptions s
              WHERE s.id = l.subscription_id AND s.removed_at IS NULL) IS NOT TRUE
-       AND {wanted}
+       AND {lane_condition}
      ORDER BY d.next_attempt_at
      LIMIT %(limit)s
 )
 SELECT d.*
   FROM head l
  CROSS JOIN t
- CROSS JOIN LATERAL ({due} LIMIT %(limit)s) d
+ CROSS JOIN LATERAL ({due_deliveries_subquery} LIMIT %(limit)s) d
  ORDER BY d.next_attempt_at, d.id
  LIMIT %(limit)s
 
--- name: due
+-- name: due_deliveries_subquery
 SELECT d.id, d.subscription_id, d.tenant, d.event_type, d.attempt_count, d.next_attempt_at
   FROM webhook_deliveries d
  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
@@ -44,10 +46,10 @@ SELECT d.id, d.subscription_id, d.tenant, d.event_type, d.attempt_count, d.next_
    AND (NOT %(is_live)s OR d.event_type NOT LIKE 'fencepost.%%')
  ORDER BY d.next_attempt_at
 
--- name: live_lane
+-- name: is_live_lane
 l.lane = 0
 
--- name: read_outbox_head
+-- name: read_oldest_outbox_event
 SELECT o.event_id, o.created_at
   FROM webhook_outboxes o
   JOIN webhook_events e ON e.id = o.event_id AND e.event_type NOT LIKE 'fencepost.%'
