@@ -1,4 +1,4 @@
-"""Why a delivery stands where it stands, and what comes next, as a colleague would say it."""
+"""The text that explains a delivery's state, its failures and delays, and its next step."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def dead(reason: str, **more: Any) -> dict[str, Any]:
     return {"dead_reason": reason, **more}
 
 
-def test_a_success_says_when_and_that_it_is_over() -> None:
+def test_success_is_explained_with_status_attempt_and_elapsed_time() -> None:
     told = explained(fenced_out(), 99_999, of={"last_status": 200})
     assert told.state == "orders answered 200 on attempt 2, 31.42 s after it was received."
     assert told.next == "Nothing more, unless it is replayed."
 
 
-def test_the_first_try_that_works_has_no_causes() -> None:
+def test_success_on_the_first_attempt_lists_no_causes() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1, waited_for="worker").add(30, "ATTEMPTED", "a", 1)
     trail.add(99, "DELIVERED", "a", 1, status=204)
     assert explained(trail, 5_000).causes == ()
@@ -86,7 +86,7 @@ def test_a_due_delivery_says_what_it_waits_for(more: dict[str, Any], says: str) 
     assert told.next.endswith(says)
 
 
-def test_a_held_one_says_why_and_until_when() -> None:
+def test_paused_delivery_shows_the_pause_reason_and_waits_for_a_resume() -> None:
     more = {"state": "paused", "paused_reason": "theirs is down"}
     told = explained(failed_once(), 60_000, of={"next_attempt_at": at(15_130)}, **more)
     assert told.state.endswith("It is held: its subscription is paused (theirs is down).")
@@ -100,7 +100,9 @@ def test_a_held_one_says_why_and_until_when() -> None:
     ("more", "says"),
     [({"removed_at": ORIGIN}, "its subscription is removed"), ({"is_erased": True}, "is erased")],
 )
-def test_what_cannot_be_sent_any_more_says_so(more: dict[str, Any], says: str) -> None:
+def test_explanation_names_a_removed_subscription_or_erased_payload(
+    more: dict[str, Any], says: str
+) -> None:
     waiting = explained(failed_once(), 60_000, **more)
     assert waiting.next.startswith("A worker makes it a dead letter")
     assert says in waiting.next
@@ -109,7 +111,7 @@ def test_what_cannot_be_sent_any_more_says_so(more: dict[str, Any], says: str) -
     assert why_not_sendable(circumstances(0, **more)) is not None
 
 
-def test_one_in_a_workers_hands_says_whose_and_for_how_long() -> None:
+def test_leased_delivery_names_its_worker_and_lease_expiry() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1)
     of = {"worker_id": "a", "lease_expires_at": at(30_020)}
     told = explained(trail, 20, of=of)
@@ -131,14 +133,14 @@ def test_one_in_a_workers_hands_says_whose_and_for_how_long() -> None:
         ("something_new", "It was dead-lettered: something_new"),
     ],
 )
-def test_a_dead_letter_says_why(reason: str, says: str) -> None:
+def test_dead_letter_is_explained_by_its_reason(reason: str, says: str) -> None:
     trail = failed_once().add(20_000, "FAILED", "a", 2).add(20_000, "DLQ", "a", 2, reason=reason)
     told = explained(trail, 90_000, of=dead(reason, last_status=503))
     assert says in told.state
     assert told.next == "It stays a dead letter until it is replayed or discarded."
 
 
-def test_a_discarded_one_is_not_offered_again() -> None:
+def test_discarded_delivery_names_operator_and_reason_and_has_no_next_step() -> None:
     trail = failed_once().add(500, "DISCARDED", "cli al", operator="al", reason="old")
     trail.add(500, "DLQ", "cli al", reason="discarded: old")
     told = explained(trail, 900, of=dead("discarded: old", discarded_at=at(500)))
@@ -155,7 +157,7 @@ def test_every_state_has_an_explanation() -> None:
         assert told.next.endswith(".")
 
 
-def test_an_expiry_names_the_old_holder_and_what_became_of_it() -> None:
+def test_lease_expiry_names_the_worker_and_its_fenced_write() -> None:
     trail = fenced_out()
     refused = list(describe_failures_and_delays(trail.build(99_999, late(33_200, "a1", 41))))
     assert refused[0] == (
@@ -170,7 +172,7 @@ def test_an_expiry_names_the_old_holder_and_what_became_of_it() -> None:
     assert "never reported back" in next(describe_failures_and_delays(trail.build(99_999)))
 
 
-def test_many_expiries_are_counted() -> None:
+def test_lease_expiries_after_the_third_are_summarized() -> None:
     trail = taken_in()
     for token in range(1, 6):
         start = token * 100
@@ -182,7 +184,7 @@ def test_many_expiries_are_counted() -> None:
     assert not any("more than once" in cause for cause in told), "nothing was sent"
 
 
-def test_a_refused_success_names_its_status_once():
+def test_200_that_counts_as_a_failure_names_its_status_once():
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
     kind = {"class": "bad_response"}
     trail.add(99, "FAILED", "a", 1, status=200, said="200 OK, but it says no", **kind)
@@ -211,7 +213,7 @@ def test_failures_of_one_kind_are_one_cause() -> None:
     assert "attempt 4 had no recorded response" in told[2]
 
 
-def test_attempts_are_named_as_people_do() -> None:
+def test_attempt_numbers_are_written_as_ranges_or_lists() -> None:
     def of(*numbers: int) -> str:
         trail = taken_in()
         for number in range(1, max(numbers) + 1):
@@ -240,7 +242,7 @@ def test_attempts_are_named_as_people_do() -> None:
         ("paused", "It waited 5 s for its subscription to be resumed"),
     ],
 )
-def test_a_long_wait_says_what_for(waited_for: str, says: str) -> None:
+def test_only_a_long_wait_is_listed_with_its_reason(waited_for: str, says: str) -> None:
     trail = taken_in().add(5_012, "LEASED", "a", 1, waited_for=waited_for)
     assert [
         cause
@@ -251,7 +253,7 @@ def test_a_long_wait_says_what_for(waited_for: str, says: str) -> None:
     assert list(describe_failures_and_delays(short.build(901))) == []
 
 
-def test_what_waits_for_a_key_says_for_which_and_since_when() -> None:
+def test_wait_for_a_missing_key_names_the_key_and_start_time() -> None:
     trail = failed_once()
     for token in (3, 4):
         trail.add(token * 20_000, "LEASED", "a", token)
@@ -264,7 +266,7 @@ def test_what_waits_for_a_key_says_for_which_and_since_when() -> None:
     assert told.next == "Attempt 2 is due. No worker can claim deliveries: no keys."
 
 
-def test_releases_and_replays_are_told() -> None:
+def test_releases_and_replays_are_listed_as_causes() -> None:
     trail = taken_in()
     for token in (1, 2):
         trail.add(token * 100, "LEASED", "a", token)

@@ -1,3 +1,5 @@
+"""Parsing, validating and serializing DeliveryFilter."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
@@ -69,7 +71,7 @@ def test_every_parameter_is_read_and_written_back() -> None:
     assert DeliveryFilter.from_json(found.to_json()) == found
 
 
-def test_the_same_values_in_another_order_are_the_same_filter() -> None:
+def test_order_of_values_affects_neither_equality_nor_fingerprint() -> None:
     one = read(state=["dlq", "retried"], sub=[OTHER, SUB])
     other = read(sub=[SUB, OTHER, SUB], state=["retried", "dlq"])
     assert one == other
@@ -121,7 +123,9 @@ def test_the_same_values_in_another_order_are_the_same_filter() -> None:
         ("sort", "id;drop table"),
     ],
 )
-def test_a_bad_value_or_name_is_refused_by_its_name(name: str, value: str) -> None:
+def test_invalid_parameter_is_rejected_by_name_without_echoing_its_value(
+    name: str, value: str
+) -> None:
     with pytest.raises(InvalidInputError) as caught:
         DeliveryFilter.from_params({name: [value]})
     assert caught.value.field == name
@@ -129,29 +133,29 @@ def test_a_bad_value_or_name_is_refused_by_its_name(name: str, value: str) -> No
 
 
 @pytest.mark.parametrize("name", ["from", "to", "q", "replay", "worker", "min_attempts"])
-def test_a_single_parameter_is_given_once(name: str) -> None:
+def test_single_valued_parameter_cannot_be_repeated(name: str) -> None:
     with pytest.raises(InvalidInputError, match="too often"):
         DeliveryFilter.from_params({name: ["1", "2"]})
 
 
-def test_a_repeatable_one_has_a_limit_too() -> None:
+def test_repeatable_parameter_rejects_too_many_values() -> None:
     with pytest.raises(InvalidInputError, match="too often"):
         read(code=["503"] * (MAX_VALUES_PER_FILTER + 1))
 
 
-def test_a_page_passes_over_what_it_does_not_know_and_what_is_empty() -> None:
+def test_known_only_ignores_unknown_and_empty_parameters() -> None:
     found = DeliveryFilter.from_params(
         {"tab": ["x"], "sub": [""], "state": ["", "dlq"], "q": [""]}, known_only=True
     )
     assert found == DeliveryFilter(state=(State.DLQ,))
 
 
-def test_an_api_refuses_an_empty_scope_lest_it_mean_everything() -> None:
+def test_empty_subscription_parameter_is_rejected() -> None:
     with pytest.raises(InvalidInputError):
         read(sub="")
 
 
-def test_names_of_the_list_itself_are_passed_over_when_told() -> None:
+def test_paging_parameters_are_ignored_when_allowed() -> None:
     params = {"limit": ["50"], "after": ["x"], "state": ["dlq"]}
     also = ("limit", "after", "before")
     assert DeliveryFilter.from_params(params, also=also) == DeliveryFilter(state=(State.DLQ,))
@@ -171,7 +175,7 @@ def test_a_range_that_ends_before_it_begins_is_refused(since: str, until: str) -
     assert caught.value.field == "from"
 
 
-def test_more_attempts_at_least_than_at_most_are_refused() -> None:
+def test_min_attempts_above_max_attempts_is_rejected() -> None:
     with pytest.raises(InvalidInputError):
         read(min_attempts="3", max_attempts="2")
 
@@ -190,12 +194,12 @@ def test_a_moment_without_an_offset_is_utc(text: str, moment: datetime) -> None:
 
 
 @pytest.mark.parametrize("text", ["2026-11-30T19:00 02:00", "2026-11-30 22:45:00.000 05:45"])
-def test_an_offset_counts_though_its_plus_became_a_space(text: str) -> None:
-    """As it does in ``/deliveries?from=2026-11-30T19:00+02:00``."""
+def test_utc_offset_is_parsed_when_its_plus_was_decoded_as_a_space(text: str) -> None:
+    """URL decoding does that to ``/deliveries?from=2026-11-30T19:00+02:00``."""
     assert read(from_=text).since == NOW
 
 
-def test_relative_bounds_are_pinned_to_a_clock() -> None:
+def test_relative_times_can_be_made_absolute() -> None:
     found = read(from_="-24h", to="-90s")
     assert found.has_relative_time
     pinned = found.with_absolute_times(NOW)
@@ -207,7 +211,7 @@ def test_relative_bounds_are_pinned_to_a_clock() -> None:
     assert found.to_params() == {"from": ["-1d"], "to": ["-90s"]}
 
 
-def test_dead_letters_alone_are_listed_by_entry() -> None:
+def test_only_a_dlq_only_filter_sorts_by_dlq_time() -> None:
     assert read(state="dlq").is_sorted_by_dlq_time
     assert not read(state=["dlq", "retried"]).is_sorted_by_dlq_time
     assert not read().is_sorted_by_dlq_time
@@ -232,18 +236,18 @@ def test_a_filter_in_json_is_an_object(data: object) -> None:
     ("name", "value"),
     [("state", None), ("state", []), ("state", {"a": 1}), ("sub", [None]), ("discarded", True)],
 )
-def test_its_values_are_strings_or_lists_of_them(name: str, value: object) -> None:
+def test_json_filter_rejects_empty_and_wrongly_typed_values(name: str, value: object) -> None:
     with pytest.raises(InvalidInputError) as caught:
         DeliveryFilter.from_json({name: value})
     assert caught.value.field == name
 
 
-def test_in_json_a_value_may_stand_alone_and_a_number_be_one() -> None:
+def test_json_filter_accepts_scalars_and_numbers() -> None:
     found = DeliveryFilter.from_json({"state": "dlq", "code": [503], "min_attempts": 2})
     assert found == read(state="dlq", code="503", min_attempts="2")
 
 
-def test_a_filter_says_itself_in_words() -> None:
+def test_describe_returns_readable_text() -> None:
     assert read(state="dlq", err=["dns", "tls"]).describe() == "state dlq, err dns or tls"
 
 
@@ -253,7 +257,7 @@ def test_a_filter_says_itself_in_words() -> None:
         st.lists(st.text(), max_size=3),
     )
 )
-def test_no_query_string_is_a_defect(params: dict[str, list[str]]) -> None:
+def test_any_query_string_round_trips_or_raises_invalid_input(params: dict[str, list[str]]) -> None:
     for known_only in (True, False):
         try:
             found = DeliveryFilter.from_params(params, known_only=known_only)
@@ -262,6 +266,6 @@ def test_no_query_string_is_a_defect(params: dict[str, list[str]]) -> None:
         assert DeliveryFilter.from_params(found.to_params()) == found
 
 
-def test_a_state_may_be_written_as_answers_have_it():
+def test_state_is_accepted_in_upper_or_lower_case():
     both = DeliveryFilter.from_params({"state": ["DELIVERED", "delivered"]})
     assert both.to_params() == {"state": ["delivered"]}

@@ -1,4 +1,4 @@
-"""An answer that repeats a credential loses it, in every spelling, and stays readable."""
+"""Credentials that a response echoes are masked in every encoding; the rest stays readable."""
 
 import base64
 import gzip
@@ -42,7 +42,7 @@ SPELLINGS = {
 
 @pytest.mark.parametrize("spell", SPELLINGS.values(), ids=SPELLINGS)
 @pytest.mark.parametrize("secret", [KEY, 'Old/Se c"ret+&<x>=\\77', "a%41&amp;b\\n/é9", "p@ss/1"])
-def test_each_spelling_is_masked(secret, spell):
+def test_credential_is_masked_in_every_encoding(secret, spell):
     assert CredentialMask([secret]).mask_text(f"got [{spell(secret)}] é") == "got [***] é"
 
 
@@ -75,7 +75,7 @@ def test_each_kind_of_credential_is_masked(url, headers, answer, shown):
     assert mask_for(url, **headers).mask_text(answer) == shown
 
 
-def test_harmless_values_leave_an_answer_as_it_is():
+def test_non_secret_request_values_are_not_masked():
     headers = {
         "Accept": "application/json",
         "X-Version": "1",
@@ -113,7 +113,7 @@ def test_a_compressed_body_is_masked_inside(coding, pack, unpack):
 
 
 @pytest.mark.parametrize("codings", [["br"], ["identity, gzip"], ["identity", "gzip"]])
-def test_a_body_that_cannot_be_searched_is_kept_only_without_credentials(codings):
+def test_undecodable_body_is_dropped_if_the_request_had_credentials(codings):
     headers = tuple(("Content-Encoding", each) for each in codings)
     reply = AttemptResult(400, headers=headers, body=b"\x0b\x02\x80")
     assert CredentialMask([KEY]).mask_response(reply).body == b""

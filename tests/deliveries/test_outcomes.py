@@ -1,4 +1,4 @@
-"""What a reply means."""
+"""Classifying an attempt's result as delivered, retried or rejected, and escaping its text."""
 
 import pytest
 from hypothesis import example, given
@@ -29,7 +29,7 @@ def test_every_2xx_is_delivered(status: int) -> None:
     )
 
 
-def test_a_2xx_is_delivered_whatever_its_body_did() -> None:
+def test_2xx_is_delivered_even_with_a_truncated_body() -> None:
     reply = AttemptResult(200, message="the body was cut off", body=b"error")
     assert classify_attempt_result(reply) == ClassifiedAttempt(
         DELIVERED, None, "the body was cut off", 200
@@ -38,7 +38,7 @@ def test_a_2xx_is_delivered_whatever_its_body_did() -> None:
 
 @pytest.mark.bad_input(111)
 @pytest.mark.parametrize("status", [408, 425, 429])
-def test_three_4xx_are_tried_again(status: int) -> None:
+def test_408_425_and_429_are_retried(status: int) -> None:
     assert judged(status) == (RETRY, ErrorClass.HTTP_4XX)
 
 
@@ -46,7 +46,7 @@ def test_three_4xx_are_tried_again(status: int) -> None:
 @pytest.mark.parametrize(
     "status", [400, 401, 403, 404, 405, 407, 409, 413, 415, 422, 426, 428, 499]
 )
-def test_other_4xx_are_not(status: int) -> None:
+def test_other_4xx_are_not_retried(status: int) -> None:
     assert judged(status) == (REJECT, ErrorClass.HTTP_4XX)
 
 
@@ -64,7 +64,7 @@ def test_no_3xx_is_tried_again(status: int) -> None:
 
 @pytest.mark.bad_input(113)
 @pytest.mark.parametrize("status", [100, 101, 103, 199, 600, 999])
-def test_what_is_no_final_status_of_http_is_a_bad_response(status: int) -> None:
+def test_status_outside_200_to_599_is_a_retried_bad_response(status: int) -> None:
     assert judged(status) == (RETRY, ErrorClass.BAD_RESPONSE)
 
 
@@ -78,13 +78,13 @@ def test_failures_without_a_status_are_tried_again(error: ErrorClass) -> None:
 
 
 @pytest.mark.parametrize("error", [ErrorClass.INVALID_URL, ErrorClass.INVALID_HEADER])
-def test_what_cannot_be_sent_as_written_is_not(error: ErrorClass) -> None:
+def test_invalid_url_or_header_is_not_retried(error: ErrorClass) -> None:
     assert classify_attempt_result(AttemptResult(None, error, "why")) == ClassifiedAttempt(
         REJECT, error, "why", None
     )
 
 
-def test_a_subscription_overrides_the_lists() -> None:
+def test_subscription_can_override_which_statuses_are_retried() -> None:
     assert classify_attempt_result(AttemptResult(404), retry_statuses=[404]).verdict is RETRY
     assert classify_attempt_result(AttemptResult(302), retry_statuses=[302]).verdict is RETRY
     assert classify_attempt_result(AttemptResult(500), no_retry_statuses=[500]).verdict is REJECT
@@ -172,11 +172,11 @@ def test_a_failure_says_its_status_and_where_a_redirect_led() -> None:
         ("\x80\xa0", r"\x80\xa0"),
     ],
 )
-def test_what_does_not_print_is_shown_escaped(text: str, cleaned: str) -> None:
+def test_unprintable_characters_are_escaped(text: str, cleaned: str) -> None:
     assert escape_and_truncate(text) == cleaned
 
 
-def test_long_text_is_cut_and_says_so() -> None:
+def test_long_text_is_truncated_with_an_ellipsis() -> None:
     assert escape_and_truncate("a" * 500) == "a" * 500
     assert escape_and_truncate("a" * 501) == "a" * 499 + "…"
     assert escape_and_truncate("\x00" * 10, limit=9) == r"\x00\x00…"
@@ -188,7 +188,7 @@ def test_bytes_are_shown_without_guessing_their_encoding() -> None:
 
 @given(st.text(), st.integers(2, 600))
 @example("\ud800\x00" * 400, 500)
-def test_clean_text_can_be_stored(text: str, limit: int) -> None:
+def test_escaped_text_is_printable_bounded_and_valid_utf_8(text: str, limit: int) -> None:
     cleaned = escape_and_truncate(text, limit=limit)
     assert cleaned.isprintable()
     assert len(cleaned) <= limit

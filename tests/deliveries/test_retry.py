@@ -1,4 +1,4 @@
-"""When a delivery is tried again."""
+"""Retry delays: backoff, jitter, presets and the Retry-After header."""
 
 from datetime import UTC, datetime, timedelta
 from random import Random
@@ -26,14 +26,14 @@ def test_the_default_doubles_from_15_seconds_to_an_hour(attempt: int, step: int)
     assert RetryPolicy().delay_before_jitter(attempt) == seconds(step)
 
 
-def test_a_cap_at_or_below_the_base_is_the_step() -> None:
+def test_delay_equals_the_cap_when_the_base_is_not_below_it() -> None:
     assert RetryPolicy(base=HOUR, cap=HOUR).delay_before_jitter(1) == HOUR
     assert RetryPolicy(base=HOUR, cap=HOUR).delay_before_jitter(2) == HOUR
     assert RetryPolicy(base=2 * HOUR, cap=HOUR).delay_before_jitter(1) == HOUR
 
 
 @given(st.integers(1, 10_000), durations, durations, st.integers())
-def test_jitter_takes_between_nothing_and_half(
+def test_jitter_shortens_a_delay_by_at_most_half(
     attempt: int, base: timedelta, cap: timedelta, seed: int
 ) -> None:
     policy = RetryPolicy(base=base, cap=cap)
@@ -43,12 +43,12 @@ def test_jitter_takes_between_nothing_and_half(
 
 
 @given(st.integers(1, 10_000), durations, durations)
-def test_steps_never_shrink(attempt: int, base: timedelta, cap: timedelta) -> None:
+def test_delay_before_jitter_never_decreases(attempt: int, base: timedelta, cap: timedelta) -> None:
     policy = RetryPolicy(base=base, cap=cap)
     assert policy.delay_before_jitter(attempt) <= policy.delay_before_jitter(attempt + 1)
 
 
-def test_jitter_spreads_what_failed_together() -> None:
+def test_jitter_spreads_simultaneous_retries_evenly() -> None:
     random = Random(7)
     delays = [RetryPolicy().delay_with_jitter(3, random) for _ in range(3000)]
     per_second = [
@@ -98,7 +98,7 @@ def test_attempts_are_counted_from_one() -> None:
         RetryPolicy().delay_before_jitter(0)
 
 
-def test_a_budget_of_five_has_four_waits() -> None:
+def test_five_attempts_have_four_delays() -> None:
     policy, random = RetryPolicy(max_attempts=5), Random(1)
     waits = [
         policy.next_delay_unless_exhausted(attempt, NOW, NOW, random) for attempt in range(1, 7)
@@ -107,7 +107,7 @@ def test_a_budget_of_five_has_four_waits() -> None:
     assert RetryPolicy(max_attempts=1).next_delay_unless_exhausted(1, NOW, NOW, random) is None
 
 
-def test_what_the_receiver_asks_for_is_a_floor() -> None:
+def test_retry_after_is_the_minimum_delay() -> None:
     policy, random = RetryPolicy(), Random(1)
     assert policy.next_delay_unless_exhausted(1, NOW, NOW, random, seconds(120)) == seconds(120)
     short = policy.next_delay_unless_exhausted(1, NOW, NOW, random, seconds(1))
@@ -115,7 +115,7 @@ def test_what_the_receiver_asks_for_is_a_floor() -> None:
     assert short >= seconds(7.5)
 
 
-def test_three_days_end_with_an_attempt_at_their_end() -> None:
+def test_three_days_preset_schedules_its_last_attempt_at_72_hours() -> None:
     policy = RetryPolicy(max_attempts=24, preset="three-days")
     random = Random(1)
     late = NOW + timedelta(hours=72) - seconds(20)
@@ -128,7 +128,7 @@ def test_three_days_end_with_an_attempt_at_their_end() -> None:
 
 
 @given(st.integers())
-def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> None:
+def test_three_days_preset_has_enough_attempts_for_72_hours(seed: int) -> None:
     preset = RETRY_PRESETS["three-days"]
     policy, random = (
         RetryPolicy(max_attempts=preset.max_attempts, preset="three-days"),
@@ -166,7 +166,7 @@ def test_three_days_are_never_cut_short_by_the_number_of_attempts(seed: int) -> 
         ("Wednesday, 30-Nov-76 12:00:00 GMT", 86400),  # 50 years ahead: still the future
     ],
 )
-def test_readable_values_are_read_and_clamped(text: str, expected: int) -> None:
+def test_valid_retry_after_is_parsed_and_capped_at_a_day(text: str, expected: int) -> None:
     assert parse_retry_after(text, NOW) == seconds(expected)
 
 
@@ -203,7 +203,7 @@ def test_readable_values_are_read_and_clamped(text: str, expected: int) -> None:
         "Mon, 30 Nov 0000 12:01:30 GMT",
     ],
 )
-def test_unreadable_and_past_values_are_ignored(text: str | None) -> None:
+def test_invalid_or_past_retry_after_is_ignored(text: str | None) -> None:
     assert parse_retry_after(text, NOW) is None
 
 
@@ -212,6 +212,6 @@ def test_unreadable_and_past_values_are_ignored(text: str | None) -> None:
     st.one_of(st.text(), st.from_regex(r"[A-Za-z]{3}, \d\d [A-Za-z]{3} \d{4} \d\d:\d\d:\d\d GMT"))
 )
 @example("\ud800")
-def test_no_value_makes_it_raise(text: str) -> None:
+def test_parse_retry_after_never_raises(text: str) -> None:
     floor = parse_retry_after(text, NOW)
     assert floor is None or timedelta(0) <= floor <= timedelta(hours=24)

@@ -1,4 +1,4 @@
-"""The time between two rows is divided without a gap, by a table that knows every state."""
+"""Splitting the time between two trail rows into segments, for every state."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_every_state_has_its_rules() -> None:
     due=st.none() | MOMENTS,
     waited_for=st.none() | st.sampled_from(WaitReason),
 )
-def test_the_parts_follow_each_other_and_fill_the_time(
+def test_segments_cover_the_time_between_rows_without_gaps(
     state: State, end: datetime, due: datetime | None, waited_for: WaitReason | None
 ) -> None:
     found = split_time_between_rows(state, begin=BEGIN, end=end, due=due, waited_for=waited_for)
@@ -69,7 +69,7 @@ def test_the_parts_follow_each_other_and_fill_the_time(
         (11, 10, ["sleeping"]),
     ],
 )
-def test_a_wait_begins_when_it_falls_due(
+def test_sleeping_segment_ends_and_waiting_begins_at_the_due_time(
     due_after: int | None, end_after: int, kinds: list[str]
 ) -> None:
     def later(seconds: int) -> datetime:
@@ -84,7 +84,7 @@ def test_a_wait_begins_when_it_falls_due(
         assert [one.kind for one in found] == [wait if k == "waiting" else k for k in kinds]
 
 
-def test_a_clock_that_went_backwards_leaves_one_stretch() -> None:
+def test_clock_that_went_backwards_yields_a_single_segment() -> None:
     end = BEGIN - timedelta(seconds=1)
     found = split_time_between_rows(State.LEASED, begin=BEGIN, end=end, due=None, waited_for=None)
     assert found == ((SegmentKind.PREPARING, BEGIN, end),)

@@ -1,3 +1,5 @@
+"""Replaying and discarding a single delivery, and the audit entries that both write."""
+
 from __future__ import annotations
 
 import threading
@@ -52,7 +54,7 @@ def row_of(db: Connection[Any], delivery_id: UUID) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("end", "count"), [(bury, 1), (deliver, 1)])
-def test_a_replay_gives_what_has_ended_a_fresh_budget(
+def test_replay_gives_a_finished_delivery_a_new_set_of_attempts(
     db: Connection[Any], sub: UUID, end: Callable[..., None], count: int
 ) -> None:
     (made,) = make_deliveries(db, sub)
@@ -82,7 +84,9 @@ def test_a_replay_gives_what_has_ended_a_fresh_budget(
     assert get_delivery(db, made).attempt_count == count + 1
 
 
-def test_send_now_keeps_budget_and_lane(db: Connection[Any], sub: UUID) -> None:
+def test_replay_of_a_waiting_retry_keeps_its_attempts_and_lane(
+    db: Connection[Any], sub: UUID
+) -> None:
     (made,) = make_deliveries(db, sub)
     fail(db, [made], delay=3600)
     before = row_of(db, made)
@@ -97,7 +101,7 @@ def test_send_now_keeps_budget_and_lane(db: Connection[Any], sub: UUID) -> None:
 
 
 @pytest.mark.parametrize("move", [lease, attempt, None])
-def test_what_is_on_its_way_is_not_replayed(
+def test_new_or_leased_delivery_cannot_be_replayed(
     db: Connection[Any], sub: UUID, move: Callable[..., object] | None
 ) -> None:
     (made,) = make_deliveries(db, sub)
@@ -111,7 +115,9 @@ def test_what_is_on_its_way_is_not_replayed(
     assert trail(db, made) == rows
 
 
-def test_pressed_twice_it_is_replayed_once_and_says_by_whom(db: Connection[Any], sub: UUID) -> None:
+def test_second_replay_is_a_conflict_that_names_the_first_operator(
+    db: Connection[Any], sub: UUID
+) -> None:
     (made,) = make_deliveries(db, sub)
     bury(db, [made])
     replay(db, made)
@@ -124,7 +130,7 @@ def test_pressed_twice_it_is_replayed_once_and_says_by_whom(db: Connection[Any],
     assert replay(db, made).current_state is State.RETRIED
 
 
-def test_one_that_is_due_by_itself_can_be_sent_now(db: Connection[Any], sub: UUID) -> None:
+def test_retry_that_is_already_due_can_be_replayed(db: Connection[Any], sub: UUID) -> None:
     (made,) = make_deliveries(db, sub)
     fail(db, [made], delay=0)
     assert replay(db, made).current_state is State.RETRIED
@@ -143,7 +149,7 @@ def test_one_that_is_due_by_itself_can_be_sent_now(db: Connection[Any], sub: UUI
         ),
     ],
 )
-def test_what_cannot_be_sent_is_not_replayed(
+def test_replay_is_rejected_for_a_removed_subscription_or_erased_payload(
     db: Connection[Any], sub: UUID, damage: str, words: str
 ) -> None:
     (made,) = make_deliveries(db, sub)
@@ -176,7 +182,7 @@ def test_a_discarded_delivery_is_dead_and_says_why(
 
 
 @pytest.mark.parametrize("move", [lease, attempt, deliver])
-def test_what_a_worker_holds_or_delivered_is_not_discarded(
+def test_leased_or_delivered_delivery_cannot_be_discarded(
     db: Connection[Any], sub: UUID, move: Callable[..., object]
 ) -> None:
     (made,) = make_deliveries(db, sub)
@@ -188,7 +194,9 @@ def test_what_a_worker_holds_or_delivered_is_not_discarded(
     assert row_of(db, made) == before
 
 
-def test_it_is_discarded_once_and_can_be_replayed_after_all(db: Connection[Any], sub: UUID) -> None:
+def test_discarded_delivery_can_be_replayed_but_not_discarded_again(
+    db: Connection[Any], sub: UUID
+) -> None:
     (made,) = make_deliveries(db, sub)
     discard(db, made)
     with pytest.raises(ConflictError, match="discarded already"):
@@ -206,7 +214,9 @@ def test_an_unknown_delivery_is_not_found(db: Connection[Any], act: Callable[...
 
 
 @pytest.mark.parametrize("reason", ["x" * 301, "a\0b", "\ud800", 7])
-def test_a_reason_is_one_line(db: Connection[Any], sub: UUID, reason: Any) -> None:
+def test_reason_is_validated_and_collapsed_to_one_line(
+    db: Connection[Any], sub: UUID, reason: Any
+) -> None:
     (made,) = make_deliveries(db, sub)
     with pytest.raises(InvalidInputError) as caught:
         deliveries.discard_delivery(db, made, actor=ACTOR, reason=reason)
@@ -215,7 +225,7 @@ def test_a_reason_is_one_line(db: Connection[Any], sub: UUID, reason: Any) -> No
     assert found.dead_reason == "discarded: two lines"
 
 
-def test_every_action_is_logged_once_and_none_that_was_refused(
+def test_successful_actions_are_audited_once_and_conflicts_are_not(
     db: Connection[Any], sub: UUID
 ) -> None:
     (made,) = make_deliveries(db, sub)
@@ -240,14 +250,14 @@ def test_every_action_is_logged_once_and_none_that_was_refused(
     assert list_actions(db, limit=2, before=older.prev).rows == page.rows
 
 
-def test_a_change_and_its_log_need_one_transaction(db_url: str) -> None:
+def test_replay_and_discard_require_a_transaction(db_url: str) -> None:
     with psycopg.connect(db_url, autocommit=True) as conn:
         for act in (deliveries.replay_delivery, deliveries.discard_delivery):
             with pytest.raises(NotInTransactionError):
                 act(conn, uuid4(), actor=ACTOR)
 
 
-def test_two_operators_at_once_replay_a_delivery_once(superuser_url: str) -> None:
+def test_concurrent_replays_requeue_a_delivery_once(superuser_url: str) -> None:
     with psycopg.connect(superuser_url) as setup:
         (made,) = make_deliveries(setup, make_subscription(setup))
         bury(setup, [made])

@@ -1,4 +1,4 @@
-"""The table of moves says what the contract says."""
+"""Invariants of the table of delivery state transitions."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ def test_every_held_state_can_expire_so_that_no_crash_strands_a_delivery() -> No
         assert {Cause.EXPIRE, Cause.ABANDON} <= causes_from(held)
 
 
-def test_a_move_always_writes_its_new_state_last() -> None:
+def test_transition_writes_its_new_state_as_the_last_trail_row() -> None:
     assert all(found.rows[-1] is found.to for found in TRANSITIONS.values())
 
 
 def test_one_pair_of_states_always_writes_the_same_number_of_rows() -> None:
-    # The database judges a move by its pair and the step of seq.
+    # The database validates a transition by its two states and the increase of seq.
     rows: dict[tuple[State, State], set[int]] = {}
     for (origin, _), found in TRANSITIONS.items():
         rows.setdefault((origin, found.to), set()).add(len(found.rows))
@@ -60,13 +60,13 @@ def test_one_pair_of_states_always_writes_the_same_number_of_rows() -> None:
     assert legal_moves() == {pair: counts.pop() for pair, counts in rows.items()}
 
 
-def test_what_is_not_in_the_table_is_refused() -> None:
+def test_unlisted_transition_raises_key_error() -> None:
     for state, cause in set(product(State, Cause)) - set(TRANSITIONS):
         with pytest.raises(KeyError):
             move(state, cause)
 
 
-def test_the_diagram_shows_every_move() -> None:
+def test_diagram_shows_every_transition() -> None:
     diagram = as_mermaid()
     for (origin, cause), found in TRANSITIONS.items():
         assert any(

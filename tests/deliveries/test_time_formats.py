@@ -1,4 +1,4 @@
-"""How moments are written for people."""
+"""Formatting timestamps for display."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta, timezone
 from fencepost.text import format_timestamp
 
 
-def test_a_moment_is_written_in_utc_wherever_it_was_read() -> None:
+def test_timestamp_is_formatted_in_utc() -> None:
     at = datetime(2026, 11, 30, 22, 38, 20, 123_999, tzinfo=timezone(timedelta(hours=5.75)))
     assert format_timestamp(at) == "2026-11-30 16:53:20.123Z"
 

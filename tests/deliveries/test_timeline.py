@@ -27,7 +27,7 @@ def told(timeline: Timeline) -> list[tuple[Any, ...]]:
     ]
 
 
-def test_the_seeds_delivery_failed_slept_and_was_delivered() -> None:
+def test_retried_then_delivered_trail_yields_the_expected_segments() -> None:
     trail = Trail().add(0, "RECEIVED", "web-1").add(4, "ENCRYPTED")
     trail.add(12, "LEASED", "wrk-402", 1).add(15, "ATTEMPTED", "wrk-402", 1)
     trail.add(120, "FAILED", "wrk-402", 1)
@@ -54,7 +54,7 @@ def test_the_seeds_delivery_failed_slept_and_was_delivered() -> None:
     assert timeline.segments[4].worker_id is None
 
 
-def test_a_fenced_out_worker_gets_a_lane_of_its_own_after_the_lease_it_lost() -> None:
+def test_fenced_write_gets_a_segment_outside_the_total_time() -> None:
     timeline = fenced_out().build(99_999, late(33_200, "a1", 41))
 
     assert told(timeline)[3:6] == [
@@ -64,10 +64,10 @@ def test_a_fenced_out_worker_gets_a_lane_of_its_own_after_the_lease_it_lost() ->
     ]
     lane = timeline.segments[4]
     assert (lane.worker_id, lane.fencing_token, lane.attempt, lane.seq) == ("a1", 41, 1, 5)
-    assert timeline.total_ms == 31_420, "what a stale worker did is beside the delivery's time"
+    assert timeline.total_ms == 31_420, "a fenced segment does not count towards the total"
 
 
-def test_refused_writes_of_two_workers_each_stand_under_their_own_lease() -> None:
+def test_each_fenced_segment_starts_when_its_own_lease_expired() -> None:
     trail = taken_in()
     for start, worker, token in ((100, "a", 1), (1_100, "b", 2)):
         trail.add(start, "LEASED", worker, token).add(start + 10, "ATTEMPTED", worker, token)
@@ -84,7 +84,7 @@ def test_refused_writes_of_two_workers_each_stand_under_their_own_lease() -> Non
     assert [write.worker_id for write in timeline.fenced] == ["a", "b"]
 
 
-def test_a_refused_write_without_a_known_lease_takes_no_time() -> None:
+def test_fenced_write_without_a_known_lease_has_zero_duration() -> None:
     timeline = taken_in().build(50, late(40, "ghost", 7))
     assert told(timeline)[-1] == ("fenced", 40, 0, "DELIVERED")
 
@@ -105,7 +105,7 @@ def test_a_worker_killed_before_its_request_was_only_preparing() -> None:
         (6_500, [("sleeping", 1_000, 5_000, None, False), ("waiting", 6_000, 500, None, True)]),
     ],
 )
-def test_an_open_delivery_runs_until_now(
+def test_last_segment_of_an_unfinished_delivery_ends_now(
     now: int, expected: list[tuple[str, int, int, str | None, bool]]
 ) -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
@@ -117,19 +117,19 @@ def test_an_open_delivery_runs_until_now(
     ] == expected
 
 
-def test_the_moment_in_due_at_wins_over_the_delay() -> None:
+def test_due_at_takes_precedence_over_delay_ms() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "RELEASED", "a", 1, reason="draining")
     trail.add(30, "RETRIED", "a", 1, delay_ms=9_999, due_at="2026-11-30T16:53:20.531+00:00")
     assert trail.build(10_000).segments[3].duration_ms == 500
 
 
-def test_a_row_that_does_not_say_when_it_is_due_leaves_it_to_the_delivery() -> None:
+def test_row_without_a_due_time_uses_that_of_the_delivery() -> None:
     rows = taken_in().rows
     timeline = build_timeline(rows, delivery=delivery(rows, at(500)), fenced=(), now=at(700))
     assert told(timeline)[1:] == [("sleeping", 12, 488, None), ("waiting", 500, 200, None)]
 
 
-def test_a_pause_is_told_from_a_wait_for_a_worker() -> None:
+def test_wait_during_a_pause_is_a_held_segment() -> None:
     trail = taken_in()
     assert trail.build(500).segments[-1].kind is SegmentKind.WAITING
     assert trail.build(500, is_paused=True).segments[-1].kind is SegmentKind.HELD
@@ -138,7 +138,7 @@ def test_a_pause_is_told_from_a_wait_for_a_worker() -> None:
     assert kinds == [SegmentKind.INGEST, SegmentKind.HELD, SegmentKind.PREPARING]
 
 
-def test_a_wait_says_what_it_waited_for_once_it_is_over() -> None:
+def test_waiting_segment_gets_its_reason_once_leased() -> None:
     trail = taken_in()
     assert trail.build(500).segments[-1].waited_for is None
     trail.add(900, "LEASED", "a", 1, waited_for="rate").add(910, "ATTEMPTED", "a", 1)
@@ -159,8 +159,8 @@ def test_every_segment_knows_the_rows_that_began_and_ended_it() -> None:
 
 
 @pytest.mark.parametrize("cut", range(2, 9))
-def test_two_parts_of_a_trail_make_the_segments_of_the_whole(cut: int) -> None:
-    """The older part has the row that begins the newer one: what it ends is told there."""
+def test_two_pages_of_a_trail_yield_the_segments_of_the_whole_trail(cut: int) -> None:
+    """The pages share one row. The segment that this row ends belongs to the older page."""
     trail = fenced_out()
     whole = trail.build(99_999)
     attempts = sum(row.state == State.ATTEMPTED for row in trail.rows[: cut - 1])
@@ -170,7 +170,7 @@ def test_two_parts_of_a_trail_make_the_segments_of_the_whole(cut: int) -> None:
     assert older.total_ms + newer.total_ms == whole.total_ms
 
 
-def test_a_part_leaves_out_late_writes_to_leases_that_it_does_not_show() -> None:
+def test_page_omits_fenced_writes_of_leases_on_other_pages() -> None:
     trail, write = fenced_out(), late(33_200, "a1", 41)
     excerpt = PagePlaceInTrail(ORIGIN, 1, is_last=True)
     rows = trail.rows[6:]
@@ -205,7 +205,7 @@ def test_a_dead_letter_is_parked_until_its_replay() -> None:
     ]
 
 
-def test_a_delivered_one_that_is_replayed_was_parked_in_between() -> None:
+def test_time_between_delivery_and_replay_is_a_parked_segment() -> None:
     trail = taken_in().add(20, "LEASED", "a", 1).add(30, "ATTEMPTED", "a", 1)
     trail.add(40, "DELIVERED", "a", 1)
     assert trail.build(9_999).total_ms == 40
@@ -246,7 +246,7 @@ def trails(draw: st.DrawFn) -> Trail:
 
 @pytest.mark.slow
 @given(trail=trails(), now=st.floats(0, 200_000))
-def test_every_legal_trail_adds_up(trail: Trail, now: float) -> None:
+def test_segments_of_any_legal_trail_add_up_to_the_total(trail: Trail, now: float) -> None:
     last = max(row.created_at for row in trail.rows)
     now = max(now, (last - ORIGIN) / timedelta(milliseconds=1))
     stale = [late(now, row.worker_id or "", row.fencing_token or 0)

@@ -1,4 +1,4 @@
-"""A timeline reads like the one an engineer would have written by hand."""
+"""Formatting a delivery's trail as lines of text."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def row(
     )
 
 
-def test_the_first_seeds_timeline() -> None:
+def test_retried_then_delivered_trail_is_formatted_line_by_line() -> None:
     url = "https://api.client.example/webhook"
     rows = [
         row(0, "RECEIVED", "gw-us-east-1a", node="gw-us-east-1a"),
@@ -76,7 +76,7 @@ def test_the_first_seeds_timeline() -> None:
     ]
 
 
-def test_a_refused_write_stands_where_it_arrived() -> None:
+def test_fenced_writes_are_listed_in_time_order() -> None:
     rows = [row(0, "RECEIVED", "n"), row(500, "DELIVERED", "b", 2, status=204, latency=3)]
     early = FencedWrite(UUID(int=1), "a", 1, "FAILED", ORIGIN + timedelta(seconds=0.2), None)
     after = FencedWrite(UUID(int=1), "c", 1, "heartbeat", ORIGIN + timedelta(seconds=9), None)
@@ -94,7 +94,7 @@ def test_a_refused_write_stands_where_it_arrived() -> None:
     assert "lost its lease" in format_trail(rows, (after,))[2]
 
 
-def test_no_rows_are_no_story() -> None:
+def test_empty_trail_has_no_lines() -> None:
     assert format_trail((), ()) == []
 
 
@@ -142,7 +142,9 @@ def test_no_rows_are_no_story() -> None:
         ),
     ],
 )
-def test_each_row_in_words(given_row: TrailRow, words: str) -> None:
+def test_each_kind_of_trail_row_has_the_expected_description(
+    given_row: TrailRow, words: str
+) -> None:
     assert describe_trail_row(given_row, before=row(0, "FAILED")) == words
 
 
@@ -153,12 +155,12 @@ def test_only_a_retry_after_a_failure_is_called_backoff() -> None:
 
 
 @pytest.mark.parametrize("state", [*State, *Fact])
-def test_every_state_has_words_even_without_detail(state: str) -> None:
+def test_every_state_has_a_description_even_without_detail(state: str) -> None:
     assert describe_trail_row(row(0, state))
 
 
 @given(text=st.text())
-def test_nothing_in_a_row_breaks_its_line_or_drives_the_terminal(text: str) -> None:
+def test_formatted_row_has_no_line_breaks_or_terminal_controls(text: str) -> None:
     line = format_trail_row(row(0, "FAILED", text, error=text, failure=text), ORIGIN)
     assert line.splitlines() == [line]
     assert line.encode()
@@ -175,7 +177,7 @@ def test_nothing_in_a_row_breaks_its_line_or_drives_the_terminal(text: str) -> N
         (timedelta(milliseconds=-20), "-00:00.020"),
     ],
 )
-def test_offsets(offset: timedelta, words: str) -> None:
+def test_time_offset_shows_days_and_hours_only_from_one_hour(offset: timedelta, words: str) -> None:
     assert format_time_offset(offset) == words
 
 
@@ -190,5 +192,5 @@ def test_offsets(offset: timedelta, words: str) -> None:
         (273_600_000, "3 d 04 h"),
     ],
 )
-def test_durations(ms: float, words: str) -> None:
+def test_duration_is_formatted_in_units_that_fit_its_size(ms: float, words: str) -> None:
     assert format_duration(ms) == words

@@ -1,4 +1,4 @@
-"""The lines of attempts: one each, however many are written together."""
+"""AttemptLogBuffer writes one log line per attempt, in batches."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from fencepost.worker.send import AttemptLogBuffer, SentAttemptContext
 
 @pytest.fixture
 def written() -> Iterator[io.StringIO]:
-    """What the log of a worker has by now."""
+    """Capture the worker's log output."""
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(SingleLineFormatter())
@@ -64,7 +64,7 @@ def test_each_attempt_is_a_line_with_its_own_time_and_level(written: io.StringIO
     assert " token=8 cause=RETRY status=None error=timeout " in second
 
 
-def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringIO) -> None:
+def test_attempt_is_logged_once_on_flush_without_its_payload(written: io.StringIO) -> None:
     log = AttemptLogBuffer()
     log.buffer_attempt(*ended(1, Cause.SUCCEED))
     assert not written.getvalue()
@@ -75,6 +75,6 @@ def test_nothing_is_written_before_it_is_asked_for_nor_twice(written: io.StringI
     assert "secret" not in once
 
 
-def test_other_records_are_formatted_as_they_come(written: io.StringIO) -> None:
+def test_ordinary_log_records_are_written_without_a_flush(written: io.StringIO) -> None:
     logging.getLogger("fencepost.worker.send").warning("worker.odd reason=%s", "none")
     assert written.getvalue().endswith(" level=warning msg=worker.odd reason=none\n")

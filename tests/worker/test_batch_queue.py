@@ -1,4 +1,4 @@
-"""What is laid down one by one is taken together, and nobody is kept waiting for that."""
+"""BatchQueue collects items into batches, without delaying urgent ones."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def take(tray: BatchQueue[int], maximum: int = 100) -> tuple[list[int], bool]:
     return tray.take_batch(maximum=maximum, within=LONG), time.monotonic() - began < LONG / 2
 
 
-def test_what_cannot_wait_is_taken_at_once_with_all_that_lies_there() -> None:
+def test_urgent_item_releases_the_whole_batch_immediately() -> None:
     tray = BatchQueue[int](enough=10, linger=LONG)
     tray.put(1, can_wait=True)
     tray.put(2, can_wait=False)
@@ -34,7 +34,7 @@ def test_what_cannot_wait_is_taken_at_once_with_all_that_lies_there() -> None:
     assert take(tray) == ([1, 2, 3], True)
 
 
-def test_what_can_wait_is_joined_by_others_until_they_are_enough() -> None:
+def test_batch_is_returned_once_it_has_enough_items() -> None:
     tray = BatchQueue[int](enough=3, linger=LONG)
     tray.put(1, can_wait=True)
     others = [meanwhile(partial(tray.put, number, can_wait=True)) for number in (2, 2)]
@@ -44,7 +44,7 @@ def test_what_can_wait_is_joined_by_others_until_they_are_enough() -> None:
     assert (batch, was_prompt) == ([1, 2, 2], True)
 
 
-def test_it_is_taken_at_once_when_one_comes_that_cannot_wait() -> None:
+def test_urgent_item_from_another_thread_ends_the_wait() -> None:
     tray = BatchQueue[int](enough=100, linger=LONG)
     tray.put(1, can_wait=True)
     other = meanwhile(lambda: tray.put(2, can_wait=False))
@@ -53,24 +53,24 @@ def test_it_is_taken_at_once_when_one_comes_that_cannot_wait() -> None:
     assert (batch, was_prompt) == ([1, 2], True)
 
 
-def test_it_waits_for_others_no_longer_than_it_may() -> None:
+def test_partial_batch_is_returned_after_the_linger_time() -> None:
     tray = BatchQueue[int](enough=100, linger=0.01)
     tray.put(1, can_wait=True)
     assert take(tray) == ([1], True)
 
 
-def test_the_first_one_wakes_whoever_waits_with_empty_hands() -> None:
+def test_first_item_wakes_a_waiting_consumer() -> None:
     tray = BatchQueue[int](enough=100, linger=0.01)
     first = meanwhile(lambda: tray.put(1, can_wait=True))
     assert take(tray) == ([1], True)
     first.join()
 
 
-def test_nothing_is_taken_when_nothing_comes() -> None:
+def test_empty_queue_returns_an_empty_batch() -> None:
     assert BatchQueue[int]().take_batch(maximum=5, within=0) == []
 
 
-def test_a_batch_has_a_largest_size_and_what_is_left_comes_next() -> None:
+def test_items_over_the_maximum_go_into_the_next_batch() -> None:
     tray = BatchQueue[int](enough=2)
     for number in range(5):
         tray.put(number, can_wait=True)
@@ -78,7 +78,7 @@ def test_a_batch_has_a_largest_size_and_what_is_left_comes_next() -> None:
 
 
 @pytest.mark.parametrize("can_wait", [True, False])
-def test_none_is_lost_and_none_comes_twice_however_many_lay_them_down(*, can_wait: bool) -> None:
+def test_items_of_concurrent_producers_arrive_once_and_in_order(*, can_wait: bool) -> None:
     tray, each = BatchQueue[int](enough=50, linger=0.001), 2000
 
     def lay(first: int) -> None:
@@ -95,16 +95,16 @@ def test_none_is_lost_and_none_comes_twice_however_many_lay_them_down(*, can_wai
         assert was_prompt
         taken += batch
     assert sorted(taken) == list(range(3 * each))
-    for place in range(3):  # in the order in which each laid them down
+    for place in range(3):  # each producer's items keep their order
         own = [number for number in taken if number // each == place]
         assert own == sorted(own)
 
 
-def test_a_ring_for_what_was_taken_already_wakes_nobody() -> None:
+def test_stale_wake_up_does_not_end_the_next_wait() -> None:
     tray = BatchQueue[int](enough=2, linger=LONG)
     tray.put(1, can_wait=True)
     other = threading.Timer(0.05, partial(tray.put, 2, can_wait=True))
-    other.start()  # it rings while the first one is made to wait
+    other.start()  # signals the consumer while the first item lingers
     assert take(tray) == ([1, 2], True)
     other.join()
     began = time.monotonic()

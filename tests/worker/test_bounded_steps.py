@@ -54,7 +54,7 @@ def start_discard(records, sub):
         bulk.start_action(records.conn, Discard, draft.id, actor="a", reason="r")
 
 
-def test_expired_records_go_in_batches(records, link, monkeypatch):
+def test_expired_records_are_deleted_in_batches(records, link, monkeypatch):
     monkeypatch.setattr(pruning, "ROWS_PER_BATCH", 2)
     records.conn.execute(
         "INSERT INTO webhook_answers SELECT '', int4send(n), NULL, now() - n * interval '1 year'"
@@ -86,7 +86,7 @@ def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, li
     assert stored == records.value(f"{times} WHERE discarded_at IS NULL")
 
 
-def test_a_recount_misses_none_that_died_at_the_same_time(records):
+def test_recount_includes_dead_letters_with_equal_timestamps(records):
     stop_time(records.conn, records.value("SELECT now() + interval '1 hour'"))
     records.dead(records.subscription().id, 3)
     position = backlog.recount_dead_letters(records.conn, rows=2)
@@ -164,7 +164,9 @@ def test_a_discard_that_timed_out_walks_the_table_in_parts(records, link, monkey
 
 
 @pytest.mark.parametrize("seconds_since_event", [0, 60])
-def test_a_replay_rests_only_for_live_traffic(records, replay_step, seconds_since_event):
+def test_bulk_replay_waits_between_batches_only_under_live_traffic(
+    records, replay_step, seconds_since_event
+):
     began = records.value("SELECT now()")
     records.dead(records.subscription().id, 1)
     with records.conn.transaction():

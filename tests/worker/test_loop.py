@@ -1,4 +1,4 @@
-"""A loop outlives its step's faults, and ends when it is told to."""
+"""StepLoopThread repeats its step, survives exceptions, and stops on request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fencepost.worker.loop import MAX_BACKOFF_SECONDS, StepLoopThread, jittered_
 LIMIT = 10.0
 
 
-def test_it_calls_again_at_once_while_there_is_more() -> None:
+def test_step_is_repeated_immediately_while_it_returns_zero() -> None:
     calls, done = [], threading.Event()
 
     def step() -> float:
@@ -49,7 +49,7 @@ def test_a_wake_up_ends_a_wait_even_when_it_came_during_the_step() -> None:
 
 
 @pytest.mark.slow
-def test_it_outlives_an_outage_and_a_defect() -> None:
+def test_loop_survives_a_database_outage_and_an_unexpected_exception() -> None:
     faults = [DatabaseUnavailableError("away"), ZeroDivisionError("ours")]
     recovered = threading.Event()
 
@@ -66,7 +66,7 @@ def test_it_outlives_an_outage_and_a_defect() -> None:
     assert loop.join(LIMIT)
 
 
-def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
+def test_wake_ups_do_not_shorten_the_backoff_after_a_failure() -> None:
     calls, failed = [], threading.Event()
 
     def step() -> float:
@@ -84,7 +84,7 @@ def test_a_call_to_hurry_does_not_make_a_failing_loop_spin() -> None:
     assert len(calls) <= 2
 
 
-def test_pauses_grow_up_to_the_longest() -> None:
+def test_backoff_grows_up_to_its_maximum() -> None:
     pauses = [jittered_backoff_seconds(failures, random.Random(1)) for failures in (1, 2, 3, 60)]
     assert pauses == sorted(pauses)
     assert MAX_BACKOFF_SECONDS / 2 <= pauses[-1] <= MAX_BACKOFF_SECONDS

@@ -1,4 +1,4 @@
-"""What a service manager hears of a worker."""
+"""The notifications and watchdog pings that a worker sends to systemd."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fencepost.worker.worker import SystemdNotifier, SystemdWatchdogStep
 
 @pytest.fixture
 def manager(tmp_path: Path) -> Iterator[socket.socket]:
-    """The end at which a service manager listens."""
+    """A socket that stands in for systemd's notification socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         sock.bind(str(tmp_path / "notify"))
         sock.setblocking(False)
@@ -36,7 +36,7 @@ def environ(manager: socket.socket, **more: str) -> dict[str, str]:
     return {"NOTIFY_SOCKET": manager.getsockname(), **more}
 
 
-def test_lines_arrive_together(manager: socket.socket) -> None:
+def test_notification_lines_are_sent_in_one_datagram(manager: socket.socket) -> None:
     SystemdNotifier(environ(manager)).notify("READY=1", "STATUS=Delivering")
     assert heard(manager) == ["READY=1\nSTATUS=Delivering"]
 
@@ -52,20 +52,20 @@ def test_an_abstract_address_works() -> None:
 
 
 @pytest.mark.parametrize("told", [{}, {"NOTIFY_SOCKET": "/nowhere/at/all"}])
-def test_nobody_has_to_listen(told: dict[str, str]) -> None:
+def test_notify_tolerates_an_unset_or_missing_socket(told: dict[str, str]) -> None:
     service = SystemdNotifier(told)
     service.notify("READY=1")
     assert service.watchdog_seconds == 0
 
 
-def test_a_watchdog_of_another_process_is_not_ours() -> None:
+def test_watchdog_for_another_pid_is_ignored() -> None:
     told = {"WATCHDOG_USEC": "60000000"}
     assert SystemdNotifier(told).watchdog_seconds == 60
     assert SystemdNotifier({**told, "WATCHDOG_PID": str(os.getpid())}).watchdog_seconds == 60
     assert SystemdNotifier({**told, "WATCHDOG_PID": "1"}).watchdog_seconds == 0
 
 
-def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
+def test_watchdog_pings_stop_while_a_loop_hangs(manager: socket.socket) -> None:
     now = [1_000.0]
     first, second = (StepLoopThread(name, lambda: 0.0, rng=random.Random(1)) for name in ("a", "b"))
     service = SystemdNotifier(environ(manager, WATCHDOG_USEC="60000000"))
@@ -78,13 +78,13 @@ def test_a_loop_that_hangs_is_not_vouched_for(manager: socket.socket) -> None:
     for _ in range(5):
         first.turns += 1
         now[0] += watchdog()
-    assert len(heard(manager)) == 3  # for half of the time that the manager waits
+    assert len(heard(manager)) == 3  # pings continue for half of the watchdog timeout
     second.turns += 1
     watchdog()
     assert heard(manager) == ["WATCHDOG=1"]
 
 
-def test_a_loop_that_was_told_to_stop_does_not_hang(manager: socket.socket) -> None:
+def test_watchdog_pings_continue_after_a_loop_was_stopped(manager: socket.socket) -> None:
     now = [1_000.0]
     loop = StepLoopThread("a", lambda: 0.0, rng=random.Random(1))
     service = SystemdNotifier(environ(manager, WATCHDOG_USEC="60000000"))

@@ -1,4 +1,4 @@
-"""What a worker tells of itself at its own address."""
+"""The worker's HTTP server for /metrics and /healthz."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_connections_that_send_nothing_keep_no_probe_waiting(
     assert capfd.readouterr().err == ""
 
 
-def test_a_taken_address_is_a_fault_of_the_settings(db_url: str, settings: Any) -> None:
+def test_bind_address_in_use_is_a_settings_error(db_url: str, settings: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         at = f"127.0.0.1:{taken.getsockname()[1]}"
         worker = Worker(settings(db_url, worker_bind=at))

@@ -1,4 +1,4 @@
-"""Several steps take turns."""
+"""RoundRobinSteps runs several steps in one loop, each when it is due."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fencepost.worker.loop import RoundRobinSteps
 from support.waiting import Clock
 
 
-def test_each_is_called_when_it_is_due() -> None:
+def test_each_step_is_called_when_it_is_due() -> None:
     clock, called = Clock(), list[str]()
 
     def step(name: str, wait: float) -> float:
@@ -24,7 +24,7 @@ def test_each_is_called_when_it_is_due() -> None:
     assert clock.now == pytest.approx(1_001.2)
 
 
-def test_one_that_always_fails_does_not_keep_the_others_from_their_turn() -> None:
+def test_failing_step_does_not_starve_other_steps() -> None:
     clock, called = Clock(), list[str]()
 
     def fails() -> float:
@@ -45,7 +45,7 @@ def test_one_that_always_fails_does_not_keep_the_others_from_their_turn() -> Non
         turns()
 
 
-def test_all_try_again_at_once_when_the_database_is_back() -> None:
+def test_step_stays_due_when_the_database_is_unavailable() -> None:
     clock, called = Clock(), list[str]()
 
     def finds_none() -> float:

@@ -1,4 +1,4 @@
-"""What a worker says of its last five minutes."""
+"""RequestRateTracker: a worker's request rate and p95 latency over the last five minutes."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from fencepost.worker.in_flight import THROUGHPUT_WINDOW_SECONDS, RequestRateTra
 from support.waiting import Clock
 
 
-def test_nothing_has_no_percentile(clock: Clock) -> None:
+def test_empty_tracker_has_zero_rate_and_no_p95(clock: Clock) -> None:
     assert RequestRateTracker(clock).rate_and_p95_latency() == (0.0, None)
 
 
-def test_a_young_worker_is_measured_by_the_time_it_has_had(clock: Clock) -> None:
+def test_rate_of_a_new_worker_is_measured_over_its_uptime(clock: Clock) -> None:
     pace = RequestRateTracker(clock)
     clock.now += 30
     pace.record_latencies([10.0] * 20)
     assert pace.rate_and_p95_latency()[0] == pytest.approx(40)
 
 
-def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
+def test_requests_older_than_five_minutes_are_excluded(clock: Clock) -> None:
     pace = RequestRateTracker(clock)
     pace.record_latencies([1_000.0] * 100)
     clock.now += THROUGHPUT_WINDOW_SECONDS - 1
@@ -33,7 +33,7 @@ def test_what_is_older_than_five_minutes_counts_no_more(clock: Clock) -> None:
     assert p95 == pytest.approx(10, rel=0.02)
 
 
-def test_the_percentile_is_over_all_that_was_noted(clock: Clock) -> None:
+def test_p95_covers_all_latencies_in_the_window(clock: Clock) -> None:
     pace = RequestRateTracker(clock)
     for ms in range(1, 1_001):
         pace.record_latencies([float(ms)])

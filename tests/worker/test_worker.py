@@ -34,7 +34,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 class Running:
-    """A worker in a thread; what it was asked to do is over when it is left."""
+    """Runs a worker in a thread, and stops and joins it on exit."""
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
@@ -97,7 +97,7 @@ def settled(db: Connection[Any], event_id: UUID, state: str) -> tuple[UUID, str,
 
 
 @both_transports
-def test_an_event_is_delivered_signed_and_told(
+def test_event_is_delivered_signed_and_recorded_in_the_trail(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, transport: str
 ) -> None:
     with Receiver() as receiver, run(transport=transport):
@@ -122,7 +122,7 @@ def test_an_event_is_delivered_signed_and_told(
     assert db.execute("SELECT count(*) FROM webhook_outbox").fetchone() == (0,)
 
 
-def test_a_beat_tells_how_much_gets_done(
+def test_heartbeat_reports_attempt_rate_and_p95_latency(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, run(lease_seconds=1):
@@ -136,7 +136,7 @@ def test_a_beat_tells_how_much_gets_done(
 
         found = eventually(told)
     assert found is not None
-    # One attempt, in less time than a minute, that was answered at once.
+    # One attempt, in less than a minute, with an immediate response.
     assert found[0] > 1
     assert 0 <= found[1] < 10_000
 
@@ -155,7 +155,7 @@ def test_a_roll_back_publishes_nothing(
 
 
 @both_transports
-def test_it_fails_backs_off_and_is_delivered(
+def test_delivery_is_retried_after_503s_until_it_succeeds(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, transport: str
 ) -> None:
     with Receiver(in_turn(503, 503, 200)) as receiver, run(transport=transport):
@@ -171,7 +171,7 @@ def test_it_fails_backs_off_and_is_delivered(
     ]
 
 
-def test_the_budget_ends_in_the_dlq_after_exactly_as_many_requests(
+def test_delivery_is_dead_lettered_after_exactly_max_attempts(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(500) as receiver, run():
@@ -182,7 +182,7 @@ def test_the_budget_ends_in_the_dlq_after_exactly_as_many_requests(
 
 
 @pytest.mark.bad_input(109, 110)
-def test_what_no_retry_mends_is_dead_at_once_and_410_pauses(
+def test_404_dead_letters_the_delivery_and_410_pauses_the_subscription(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(404) as well, Receiver(410) as gone, run():
@@ -200,7 +200,9 @@ def test_what_no_retry_mends_is_dead_at_once_and_410_pauses(
     assert len(gone.requests) == 1
 
 
-def test_retry_after_is_a_floor(db: Connection[Any], run: Any, endpoint_keyring: Keyring) -> None:
+def test_retry_after_is_the_minimum_delay(
+    db: Connection[Any], run: Any, endpoint_keyring: Keyring
+) -> None:
     with Receiver(Answer(503, {"Retry-After": "120"})) as receiver, run():
         subscribe(db, endpoint_keyring, receiver.url)
         id_, _, _ = settled(db, publish(db), "RETRIED")
@@ -212,7 +214,7 @@ def test_retry_after_is_a_floor(db: Connection[Any], run: Any, endpoint_keyring:
     assert row == (120_000, "retry_after")
 
 
-def test_one_event_meets_every_subscription_that_matches(
+def test_event_is_delivered_to_every_matching_subscription(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, run():
@@ -234,7 +236,7 @@ def test_one_event_meets_every_subscription_that_matches(
 
 
 @pytest.mark.parametrize("harm", ["flip", "cut", "move"])
-def test_a_harmed_ciphertext_never_leaves(
+def test_corrupted_ciphertext_is_dead_lettered_without_a_request(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, harm: str
 ) -> None:
     with Receiver() as receiver:
@@ -276,7 +278,7 @@ def test_a_harmed_ciphertext_never_leaves(
 
 
 @pytest.mark.parametrize("key_id", ["key1", None])
-def test_a_missing_key_releases_and_the_key_delivers(
+def test_delivery_is_released_without_its_key_and_sent_once_it_is_back(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, key_id: str | None
 ) -> None:
     ours, other = (
@@ -303,7 +305,7 @@ def test_a_missing_key_releases_and_the_key_delivers(
 
 
 def publish_sealed_with(db: Connection[Any], keys: str) -> UUID:
-    """Publish as a producer does who has other keys."""
+    """Publish an event that is sealed with the given keys."""
     event_id = UUID(
         str(db.execute("SELECT fencepost_uuid7(fencepost_now())").fetchone()[0])  # type: ignore[index]
     )
@@ -318,7 +320,7 @@ def publish_sealed_with(db: Connection[Any], keys: str) -> UUID:
     return event_id
 
 
-def test_a_removed_subscription_ends_what_was_waiting(
+def test_removing_a_subscription_dead_letters_its_waiting_deliveries(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, run():
@@ -352,7 +354,7 @@ def test_the_preset_of_a_subscription_decides_what_is_retried(
         (None, {"X-Name": "a\r\nX-Evil: 1"}, "invalid_header"),
     ],
 )
-def test_what_was_written_past_the_checks_is_refused_when_it_is_sent(
+def test_invalid_stored_url_or_header_is_rejected_before_sending(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring,
     url: str | None, headers: dict[str, str] | None, reason: str,
 ) -> None:  # fmt: skip
@@ -371,7 +373,7 @@ def test_what_was_written_past_the_checks_is_refused_when_it_is_sent(
 
 
 @both_transports
-def test_a_drain_lets_what_is_in_flight_end_and_gives_the_rest_back(
+def test_drain_finishes_requests_in_flight_and_starts_no_more(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, transport: str
 ) -> None:
     with Receiver(Answer(hold=True)) as receiver:
@@ -393,7 +395,7 @@ def test_a_drain_lets_what_is_in_flight_end_and_gives_the_rest_back(
 def test_a_request_is_cut_off_when_its_lease_is_lost(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, transport: str
 ) -> None:
-    """Another may be sending it by now, and its receiver would act on both."""
+    """Another worker may be sending the delivery by now, and the receiver would act on both."""
     hung_up: list[int] = []
 
     def play(peer: Peer) -> None:
@@ -416,7 +418,7 @@ def test_a_request_is_cut_off_when_its_lease_is_lost(
 
 
 @both_transports
-def test_kept_answers_are_sealed(
+def test_stored_responses_are_encrypted(
     db: Connection[Any], run: Any, endpoint_keyring: Keyring, transport: str
 ) -> None:
     body = b"why not \x00\xff" + bytes(range(256)) * 40
@@ -457,7 +459,7 @@ def test_bytes_arrive_as_they_were_published(
     } == events
 
 
-def test_what_came_in_clear_under_a_key_is_told_from_another_payload(
+def test_event_published_by_sql_gets_an_idempotency_fingerprint(
     db: Connection[Any], run: Any, keyring: Keyring
 ) -> None:
     with run():

@@ -1,4 +1,4 @@
-"""What a worker makes of a database that is refused, changed, locked or away under it."""
+"""How a worker handles refused writes, schema changes and database outages."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def run(settings: Any, db_url: str) -> Start:
 
 @pytest.fixture
 def listen() -> Iterator[Callable[..., None]]:
-    """Listen to moments of the workers in this process, until the test ends."""
+    """Register hooks for the workers in this process, until the test ends."""
     moments: list[str] = []
 
     def begin(moment: str, listener: Callable[[object], None]) -> None:
@@ -80,7 +80,7 @@ def wait_for(db: Connection[Any], event_id: UUID, state: str) -> UUID:
     return UUID(str(row[0]))
 
 
-def test_a_batch_that_cannot_be_prepared_is_given_back_and_makes_no_suspects(
+def test_batch_that_cannot_be_prepared_is_released_before_its_leases_expire(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, run(lease_seconds=1):
@@ -101,13 +101,13 @@ def test_a_batch_that_cannot_be_prepared_is_given_back_and_makes_no_suspects(
     assert row == (1, 0)
 
 
-def test_a_column_that_changes_its_type_is_taken_as_it_is(
+def test_worker_keeps_delivering_after_columns_are_altered_or_added(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     db.execute("DROP SCHEMA public_fencepost_tenant CASCADE")  # its views pin the types
     with Receiver() as receiver, run():
         subscribe(db, endpoint_keyring, receiver.url)
-        for _ in range(8):  # more often than it takes to be prepared by the server
+        for _ in range(8):  # often enough for the statements to be prepared
             wait_for(db, publish(db), "DELIVERED")
         db.execute("ALTER TABLE webhook_subscriptions ALTER COLUMN config_version TYPE bigint")
         wait_for(db, publish(db), "DELIVERED")
@@ -116,7 +116,7 @@ def test_a_column_that_changes_its_type_is_taken_as_it_is(
         check(db, receiver.requests)
 
 
-def test_a_row_that_is_refused_costs_no_other_and_is_not_logged(
+def test_refused_outcome_blocks_no_others_and_its_content_is_not_logged(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring, caplog: pytest.LogCaptureFixture
 ) -> None:
     db.execute(
@@ -136,7 +136,7 @@ def test_a_row_that_is_refused_costs_no_other_and_is_not_logged(
     assert "token-in-a-path" not in caplog.text
 
 
-def test_outcomes_that_cannot_be_written_are_kept_and_nothing_more_leaves(
+def test_worker_keeps_unwritable_outcomes_and_stops_sending_meanwhile(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver, run(concurrency=4) as running:
@@ -153,7 +153,7 @@ def test_outcomes_that_cannot_be_written_are_kept_and_nothing_more_leaves(
         assert len(receiver.requests) == 40
 
 
-def test_an_outcome_that_cannot_be_judged_is_ours_and_keeps_nothing_held(
+def test_exception_in_outcome_handling_is_retried_as_a_local_error(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(503) as receiver, run() as running:
@@ -169,7 +169,7 @@ def test_an_outcome_that_cannot_be_judged_is_ours_and_keeps_nothing_held(
     assert row == (0, 503, "local_error", True)
 
 
-def test_what_was_claimed_before_a_pause_stays(
+def test_delivery_claimed_before_a_pause_is_released_unsent(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring, listen: Callable[..., None]
 ) -> None:
     with Receiver() as receiver:
@@ -182,16 +182,16 @@ def test_what_was_claimed_before_a_pause_stays(
     assert receiver.requests == []
 
 
-def test_after_an_outage_nobody_reaps_before_answers_could_be_written(
+def test_reaper_waits_for_pending_outcomes_after_a_database_outage(
     db_url: str,
     settings: MakeSettings,
     endpoint_keyring: Keyring,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else each answer that came during the outage would be asked for again."""
+    """Otherwise each request that was answered during the outage would be sent again."""
     monkeypatch.setattr(
         "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
-    )  # nobody else lays anything down
+    )  # no other thread queues outcomes
     with closing(Simulation(db_url, settings, endpoint_keyring)) as simulation:
         other, holder = simulation.workers
         simulation.publish(1)
@@ -224,7 +224,7 @@ def test_heartbeats_come_every_third_of_a_lease_and_at_least_every_ten_seconds(
         assert worker.steps["heartbeat"]() == interval
 
 
-def test_a_drain_without_a_database_ends_well_when_nothing_is_held(
+def test_idle_worker_exits_cleanly_during_a_database_outage(
     db_url: str, run: Start, listen: Callable[..., None]
 ) -> None:
     has_beaten = threading.Event()
@@ -238,7 +238,7 @@ def test_a_drain_without_a_database_ends_well_when_nothing_is_held(
 
 
 @pytest.mark.parametrize("is_attempted", [False, True])
-def test_a_drain_ends_what_an_outage_left_in_hand(
+def test_drain_releases_leases_left_over_from_a_database_outage(
     db: Connection[Any],
     db_url: str,
     run: Start,
@@ -247,7 +247,7 @@ def test_a_drain_ends_what_an_outage_left_in_hand(
     *,
     is_attempted: bool,
 ) -> None:
-    """Away after the claim, or with the attempt's answer; then it is told to stop."""
+    """The database goes away after the claim or the attempt's write; then the worker stops."""
     with Receiver() as receiver, Line(db_url) as line:
         subscribe(db, endpoint_keyring, receiver.url)
         if is_attempted:
@@ -258,7 +258,7 @@ def test_a_drain_ends_what_an_outage_left_in_hand(
             event_id = publish(db)
             eventually(lambda: line.is_cut)
             running.stop.set()
-            # It stops claiming first; what it has in hand may be with the settler by then.
+            # Claims stop first; by then the lease may have passed to the outcome writer.
             eventually(lambda: "claim" not in {thread.name for thread in threading.enumerate()})
             line.mend()
             assert running.end() == 0
@@ -272,7 +272,7 @@ def test_a_drain_ends_what_an_outage_left_in_hand(
     assert row == ("RETRIED", 0, 0)
 
 
-def test_a_worker_asks_for_what_its_statements_were_written_for(
+def test_worker_connection_overrides_the_databases_default_settings(
     db: Connection[Any], db_url: str
 ) -> None:
     row = db.execute("SELECT current_database()").fetchone()
@@ -316,7 +316,7 @@ def test_events_are_fanned_out_after_the_clock_has_jumped(
     check(db)
 
 
-def test_an_idle_worker_leaves_the_database_alone(
+def test_idle_worker_runs_at_most_20_transactions_per_second(
     db: Connection[Any], superuser_url: str, run: Start
 ) -> None:
     """Also with thousands of subscriptions that all sleep, and a transaction that stays open."""
@@ -341,7 +341,7 @@ def test_an_idle_worker_leaves_the_database_alone(
 
     def per_second() -> float:
         before = statements()
-        threading.Event().wait(4)  # what is tried: what it does in its time
+        threading.Event().wait(4)  # a real wait, since the test measures a rate
         return (statements() - before) / 4
 
     with psycopg.connect(superuser_url) as other, run():

@@ -1,4 +1,4 @@
-"""Bulk discards. A draft's snapshot holds what is committed, so all of these commit."""
+"""Drafting and running bulk discards. Tests commit, since a draft sees only committed rows."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     assert draft(db, sub=[str(uuid4())]).matched == 0
 
 
-def test_what_was_counted_is_given_up_and_nothing_else(
+def test_discard_affects_only_the_deliveries_that_its_draft_counted(
     db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
@@ -112,14 +112,14 @@ def test_what_was_counted_is_given_up_and_nothing_else(
     assert step() == IDLE_POLL_SECONDS
 
 
-def test_it_passes_over_what_moved_since_the_draft(
+def test_discard_skips_a_delivery_that_was_replayed_after_the_draft(
     db: Connection[Any], step: BulkDiscardStep
 ) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db), 3))
     found = draft(db)
     deliveries.replay_delivery(db, made[0], actor=DANA)
     db.commit()
-    bury(db, [made[0]])  # dead again, for another reason than the one that was seen
+    bury(db, [made[0]])  # a dead letter again, but after the draft
     db.commit()
     start(db, found)
     done = finish(db, step, found)
@@ -127,7 +127,7 @@ def test_it_passes_over_what_moved_since_the_draft(
     assert get_delivery(db, made[0]).discarded_at is None
 
 
-def test_a_row_that_moves_while_its_batch_runs_is_skipped(
+def test_delivery_replayed_concurrently_with_its_batch_is_skipped(
     db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
@@ -139,7 +139,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     assert get_delivery(db, dead[1]).current_state is State.RETRIED
 
 
-def test_it_may_name_waiting_states(db: Connection[Any], step: BulkDiscardStep) -> None:
+def test_discard_can_select_waiting_deliveries(db: Connection[Any], step: BulkDiscardStep) -> None:
     sub = make_subscription(db)
     fail(db, made := make_deliveries(db, sub, 2))
     waiting = make_deliveries(db, sub)
@@ -150,7 +150,9 @@ def test_it_may_name_waiting_states(db: Connection[Any], step: BulkDiscardStep) 
     assert {get_delivery(db, one).current_state for one in [*made, *waiting]} == {State.DLQ}
 
 
-def test_a_start_needs_a_reason_the_number_and_a_young_draft(db: Connection[Any]) -> None:
+def test_start_requires_a_reason_the_right_count_and_an_unexpired_draft(
+    db: Connection[Any],
+) -> None:
     bury(db, make_deliveries(db, make_subscription(db), 2))
     db.commit()
     with db.transaction():
@@ -168,7 +170,7 @@ def test_a_start_needs_a_reason_the_number_and_a_young_draft(db: Connection[Any]
         bulk.start_action(db, Discard, found.id, actor=EVE, reason="late")
 
 
-def test_started_twice_it_is_one_discard(db: Connection[Any], step: BulkDiscardStep) -> None:
+def test_starting_a_discard_twice_is_idempotent(db: Connection[Any], step: BulkDiscardStep) -> None:
     bury(db, (made := make_deliveries(db, make_subscription(db))))
     found = draft(db)
     first = start(db, found)
@@ -181,7 +183,7 @@ def test_started_twice_it_is_one_discard(db: Connection[Any], step: BulkDiscardS
     assert trail(db, made[0]).count("DISCARDED") == 1
 
 
-def test_a_cancel_ends_it_between_two_batches(
+def test_cancel_stops_a_discard_between_batches(
     db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
@@ -202,7 +204,7 @@ def test_a_cancel_ends_it_between_two_batches(
         bulk.start_action(db, Discard, found.id, actor=EVE)
 
 
-def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
+def test_discard_with_an_invalid_filter_fails_without_blocking_others(
     db: Connection[Any], step: BulkDiscardStep
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
@@ -218,7 +220,7 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     assert "state" in (failed.failure or "")
 
 
-def test_two_workers_never_make_the_same_batch(
+def test_worker_skips_a_discard_that_another_worker_has_locked(
     db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db), 3))

@@ -1,4 +1,4 @@
-"""What became of what a bulk replay sent again, and when that makes it pause."""
+"""A bulk replay counts the outcomes of its deliveries, and pauses when most attempts fail."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_outcomes_are_counted_as_they_come(
     assert shown["first_failures"] == [str(id_) for id_ in now.first_failures]
 
 
-def test_one_that_another_replay_takes_over_is_that_ones(
+def test_delivery_replayed_again_counts_for_the_later_replay(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := make_deliveries(db, make_subscription(db), 3))
@@ -88,10 +88,10 @@ def test_one_that_another_replay_takes_over_is_that_ones(
     assert (after.delivered, after.passed_on, after.in_flight) == (2, 0, 0)
 
 
-def test_what_is_not_an_answer_is_no_failure(
+def test_expired_or_released_lease_does_not_count_as_a_failure(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    """A lease that ran out, and a delivery given back, say nothing of the receiver."""
+    """Neither an expiry nor a release says anything about the receiver."""
     bury(db, dead := make_deliveries(db, make_subscription(db), 2))
     found = draft(db)
     start(db, found)
@@ -116,7 +116,7 @@ def test_what_is_not_an_answer_is_no_failure(
     )
 
 
-def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
+def test_replay_pauses_itself_when_most_recent_attempts_failed(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
@@ -145,7 +145,7 @@ def test_it_pauses_itself_when_most_of_its_last_attempts_failed(
     (noted, *_) = list_actions(db).rows
     assert (noted.actor, noted.action, noted.target) == ("worker w-1", "replay.pause", str(now.id))
     assert noted.params == {"reason": now.paused_reason}
-    # Who goes on all the same gives it another fifty.
+    # After a resume, the count of 50 attempts starts over.
     resumed = bulk.pause_resume_or_cancel(db, Replay, found.id, "resume", actor=DANA)
     assert (resumed.state, resumed.paused_reason) == ("RUNNING", None)
     fail(db, make_due(db, dead[51:60]))

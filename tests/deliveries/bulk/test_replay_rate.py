@@ -1,4 +1,4 @@
-"""How many replays are sent while others are being requeued."""
+"""ReplayThrottle limits claims of replayed deliveries while a bulk replay is requeuing."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from fencepost.worker.claim import (
 from support.waiting import Clock
 
 
-def test_nothing_is_kept_back_where_nothing_is_requeued(clock: Clock) -> None:
+def test_replays_are_not_throttled_by_default(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
     assert throttle.may_claim_replays
     assert throttle.next_claim_limit() is None
 
 
-def test_a_few_pass_now_and_then_while_many_are_requeued(clock: Clock) -> None:
+def test_throttle_allows_one_small_claim_per_interval(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
     throttle.start_throttling()
     assert throttle.may_claim_replays
@@ -29,7 +29,7 @@ def test_a_few_pass_now_and_then_while_many_are_requeued(clock: Clock) -> None:
     assert throttle.next_claim_limit() == THROTTLED_REPLAYS_PER_CLAIM
 
 
-def test_all_pass_once_the_last_is_requeued(clock: Clock) -> None:
+def test_stop_throttling_removes_the_claim_limit(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
     throttle.start_throttling()
     throttle.next_claim_limit()
@@ -38,7 +38,7 @@ def test_all_pass_once_the_last_is_requeued(clock: Clock) -> None:
     assert throttle.next_claim_limit() is None
 
 
-def test_a_replay_that_stops_halfway_keeps_nothing_back_for_long(clock: Clock) -> None:
+def test_throttle_expires_after_its_ttl(clock: Clock) -> None:
     throttle = ReplayThrottle(clock)
     throttle.start_throttling()
     throttle.next_claim_limit()

@@ -1,4 +1,4 @@
-"""How workers share the work of bulk replays, keep their pace, and are stopped."""
+"""BulkReplayStep: concurrent workers, the replay's rate, and pause, resume and cancel."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: BulkReplayStep) -> None:
+def test_starting_a_replay_twice_is_idempotent(
+    db: Connection[Any], replay_step: BulkReplayStep
+) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db)))
     found = draft(db)
     first = start(db, found, rate=5.0)
@@ -44,7 +46,7 @@ def test_started_twice_it_is_one_replay(db: Connection[Any], replay_step: BulkRe
     assert [action.action for action in list_actions(db).rows] == ["replay.start", "replay.draft"]
 
 
-def test_it_keeps_its_pace_across_workers_and_pauses(
+def test_replay_rate_holds_across_workers_and_pauses(
     db: Connection[Any], replay_step: BulkReplayStep, db_url: str
 ) -> None:
     bury(db, make_deliveries(db, make_subscription(db), 7))
@@ -87,7 +89,7 @@ def test_it_keeps_its_pace_across_workers_and_pauses(
     link.close()
 
 
-def test_the_rate_is_that_of_each_subscription(
+def test_replay_rate_applies_per_subscription(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     subs = [make_subscription(db) for _ in range(3)]
@@ -104,7 +106,7 @@ def test_the_rate_is_that_of_each_subscription(
     assert bulk.summarize_replay_parts(db, found.id) == bulk.ReplayPartsSummary(3, 5, 3)
 
 
-def test_it_pauses_resumes_and_is_cancelled(
+def test_replay_can_be_paused_resumed_and_cancelled(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 2)
@@ -144,7 +146,7 @@ def test_it_pauses_resumes_and_is_cancelled(
     ]  # fmt: skip
 
 
-def test_several_take_turns(
+def test_concurrent_replays_alternate_batches(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 1)
@@ -159,7 +161,7 @@ def test_several_take_turns(
     assert [bulk.get_bulk_action(db, Replay, one.id).requeued for one in found] == [2, 2]
 
 
-def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_url: str) -> None:
+def test_only_one_worker_can_lock_a_due_replay(db: Connection[Any], superuser_url: str) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
     start(db, draft(db))
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
@@ -169,7 +171,7 @@ def test_two_workers_never_make_the_same_batch(db: Connection[Any], superuser_ur
         assert bulk.lock_due_replay(other) is not None
 
 
-def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
+def test_replay_with_an_invalid_filter_fails_without_blocking_others(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     bury(db, made := make_deliveries(db, make_subscription(db)))
@@ -185,5 +187,5 @@ def test_one_that_cannot_go_on_fails_and_is_in_nobodys_way(
     assert trail(db, made[0]).count("REPLAYED") == 1
 
 
-def test_nothing_to_do_is_waited_for(replay_step: BulkReplayStep) -> None:
+def test_step_returns_the_idle_interval_when_no_replay_runs(replay_step: BulkReplayStep) -> None:
     assert replay_step() == IDLE_POLL_SECONDS

@@ -1,4 +1,4 @@
-"""Bulk replays. A draft's snapshot holds what is committed, so all of these commit."""
+"""Drafting, starting and listing bulk replays. Tests commit: a draft sees only committed rows."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
     assert draft(db, sub=[str(uuid4())]).matched == 0
 
 
-def test_a_draft_says_why_the_others_cannot_be_sent_and_who_gets_how_many(
+def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
     db: Connection[Any],
 ) -> None:
     sub, other, gone = (make_subscription(db) for _ in range(3))
@@ -117,7 +117,7 @@ def test_a_draft_expires(db: Connection[Any]) -> None:
 # start
 
 
-def test_a_start_needs_a_reason_given_there_or_in_the_draft(db: Connection[Any]) -> None:
+def test_start_requires_a_reason_if_the_draft_has_none(db: Connection[Any]) -> None:
     bury(db, make_deliveries(db, make_subscription(db)))
     db.commit()
     with db.transaction():
@@ -147,7 +147,7 @@ def test_a_draft_with_nothing_to_send_again_is_not_started(db: Connection[Any]) 
         start(db, found)
 
 
-# looking at them
+# get and list
 
 
 def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:

@@ -1,4 +1,4 @@
-"""What a bulk replay sends again, and in which order."""
+"""Which deliveries a bulk replay requeues, and in which order."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
         yield conn
 
 
-def test_all_that_match_are_sent_again_and_nothing_else(
+def test_replay_requeues_only_the_matching_deliveries(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
@@ -68,7 +68,7 @@ def test_all_that_match_are_sent_again_and_nothing_else(
 
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize("state", ["dlq", "delivered"])
-def test_it_goes_in_order(
+def test_replay_requeues_oldest_or_newest_first_as_requested(
     db: Connection[Any],
     replay_step: BulkReplayStep,
     monkeypatch: pytest.MonkeyPatch,
@@ -79,7 +79,7 @@ def test_it_goes_in_order(
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
-    else:  # what came last died first
+    else:  # dead-letter them in reverse order of creation
         for one in reversed(made):
             bury(db, make_due(db, [one]))
     found = draft(db, state=[state], newest_first=newest_first)
@@ -90,7 +90,7 @@ def test_it_goes_in_order(
     assert [row[0] for row in rows] == (made if is_rising else made[::-1])
 
 
-def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
+def test_replay_skips_deliveries_changed_or_added_after_the_draft(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
@@ -99,7 +99,7 @@ def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
     deliveries.replay_delivery(db, dead[0], actor=DANA)
     deliveries.discard_delivery(db, dead[1], actor=DANA)
     db.commit()
-    bury(db, [dead[0]])  # in the DLQ again: not what was counted
+    bury(db, [dead[0]])  # a dead letter again, but after the draft
     bury(db, late := make_deliveries(db, sub))
     db.commit()
     start(db, found)
@@ -108,7 +108,7 @@ def test_rows_that_left_their_state_are_skipped_and_later_ones_left_alone(
     assert states(db, [dead[0], dead[1], *late]) == [State.DLQ] * 3
 
 
-def test_a_move_that_commits_after_the_draft_is_not_in_it(
+def test_dead_letter_committed_after_the_draft_is_not_replayed(
     db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
@@ -125,10 +125,10 @@ def test_a_move_that_commits_after_the_draft_is_not_in_it(
     assert states(db, [*made, *sound]) == [State.DLQ, State.DLQ, State.RETRIED]
 
 
-def test_ids_from_a_dump_of_another_cluster_are_told_from_those_given_here(
+def test_replay_handles_transaction_ids_restored_from_another_cluster(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    """Those from the dump may be higher."""
+    """Transaction ids in a dump may be higher than any that this cluster has assigned."""
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 4)))
     db.execute("UPDATE webhook_deliveries SET moved_in = '1000000000000' WHERE id = %s", (dead[0],))
     found = draft(db, id=[str(one) for one in dead[:2]])
@@ -150,7 +150,7 @@ def test_ids_from_a_dump_of_another_cluster_are_told_from_those_given_here(
     assert states(db, dead[2:]) == [State.RETRIED, State.DLQ], "it moved after the restore"
 
 
-def test_a_row_that_moves_while_its_batch_runs_is_skipped(
+def test_delivery_replayed_concurrently_with_its_batch_is_skipped(
     db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
     bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
@@ -163,7 +163,7 @@ def test_a_row_that_moves_while_its_batch_runs_is_skipped(
     assert get_delivery(db, dead[1]).replay_id is None
 
 
-def test_waiting_and_delivered_ones_are_sent_when_asked_for(
+def test_replay_can_select_retried_and_delivered_deliveries(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
@@ -176,7 +176,7 @@ def test_waiting_and_delivered_ones_are_sent_when_asked_for(
     assert get_delivery(db, done[0]).budget_start == 1
 
 
-def test_a_stretch_where_few_are_meant_is_looked_at_in_bounded_batches(
+def test_replay_with_few_matches_scans_in_bounded_batches(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)

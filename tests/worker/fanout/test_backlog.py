@@ -1,4 +1,4 @@
-"""Under a backlog, the fan-out reads and encrypts a batch before its turn."""
+"""Under a backlog, the fan-out reads and encrypts the next batch ahead of time."""
 
 import json
 import threading
@@ -133,7 +133,7 @@ def test_a_refused_event_holds_up_no_other(db, worker):
     assert fanned_out(db) == events
 
 
-def test_what_could_not_be_encrypted_ahead_is_encrypted_in_its_turn(db, worker, monkeypatch):
+def test_failed_background_encryption_is_repeated_by_the_fan_out(db, worker, monkeypatch):
     def seal_here_only(*args, **options):
         if threading.current_thread() is not here:
             failures.append(options["event_id"])

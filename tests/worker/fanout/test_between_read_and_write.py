@@ -1,4 +1,4 @@
-"""The fan-out holds no lock between reading a batch and writing it, so much can happen there."""
+"""Concurrent changes between the fan-out's read of a batch and its write, when it has no lock."""
 
 from contextlib import ExitStack, closing
 from uuid import UUID
@@ -80,7 +80,7 @@ def found(db, keyring, text):
     return {UUID(hit.id) for hit in search_exact_or_prefix(db, text, keyring=keyring).hits}
 
 
-def test_a_worker_that_freezes_there_holds_up_no_other(db, worker, send):
+def test_worker_frozen_before_its_write_does_not_block_other_workers(db, worker, send):
     events = [send(), send()]
     worker("frozen", meanwhile=worker("other"))()
     assert fanned_out(db) == [(event, "other") for event in events]
@@ -104,7 +104,7 @@ def test_a_batch_that_another_worker_took_in_part_is_read_again(db, worker, send
     check(db)
 
 
-def test_an_event_that_has_the_position_of_a_lost_one_is_not_taken_for_it(db, worker, send):
+def test_stale_batch_ignores_an_outbox_id_reused_after_a_failover(db, worker, send):
     def fail_over():
         db.execute("TRUNCATE webhook_events, webhook_outbox, webhook_tenant_outbox CASCADE")
         db.execute("SELECT setval('webhook_outbox_id_seq', 1, false)")
@@ -117,7 +117,7 @@ def test_an_event_that_has_the_position_of_a_lost_one_is_not_taken_for_it(db, wo
     assert fanned_out(db) == [(later[0], "next")]
 
 
-def test_locked_events_wait_while_more_than_a_batch_of_them_is_passed(
+def test_fan_out_skips_more_than_a_batch_of_locked_events_until_unlocked(
     db, superuser_url, worker, send, monkeypatch
 ):
     monkeypatch.setattr("fencepost.worker.fanout.MAX_EVENTS_PER_BATCH", 2)

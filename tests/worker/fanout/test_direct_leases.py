@@ -1,4 +1,4 @@
-"""The fan-out leases and sends what nothing holds back, and leaves the rest to the claim."""
+"""The fan-out leases deliveries itself, unless a pause, limit or order leaves them to a claim."""
 
 import random
 from collections import Counter
@@ -76,7 +76,7 @@ def test_a_tenant_with_a_pause_or_limit_is_left_to_the_claim(conn, send, change)
     assert (made.deliveries, made.claimed) == (1, [])
 
 
-def test_a_lease_counts_from_its_row_in_the_trail(conn, send):
+def test_lease_expiry_is_measured_from_the_leased_trail_row(conn, send):
     make_subscription(conn)
     send(conn)
     fan_out_and_lease(conn)
@@ -105,14 +105,14 @@ def test_each_subscription_gets_its_oldest_deliveries_up_to_its_share(conn, send
     assert list(made.payloads) == events[:3]
 
 
-def test_the_grown_shares_of_many_subscriptions_all_count(conn, send):
+def test_raised_share_applies_even_among_200_other_raised_shares(conn, send):
     shares = {make_subscription(conn): 3} | {UUID(int=n): 3 for n in range(200)}
     send(conn, 3)
     room = FreeWorkerCapacity(slots=100, share=2, shares=shares)
     assert len(fan_out_and_lease(conn, room).claimed) == 3
 
 
-def test_a_lone_event_waits_for_a_full_subscription(conn, send):
+def test_single_event_is_not_leased_for_a_subscription_at_its_share(conn, send):
     free, full = make_subscription(conn), make_subscription(conn)
     send(conn)
     room = FreeWorkerCapacity(slots=100, share=2, shares={free: 4}, held={free: 3, full: 2})
@@ -127,7 +127,7 @@ def test_a_lone_event_waits_for_a_full_subscription(conn, send):
         ({"tenant_room": 2, "tenant_rooms": {"big": 1}}, {"big": 1, "small": 2}),
     ],
 )
-def test_tenants_share_the_slots_and_keep_to_their_room(conn, send, limits, leased):
+def test_direct_leases_respect_worker_and_tenant_capacity(conn, send, limits, leased):
     for tenant in ("big", "big", "big", "small"):
         make_subscription(conn, tenant=tenant)
     send(conn, 3, tenant="big")
@@ -216,7 +216,7 @@ def test_requests_leave_without_a_claim_after_one_durable_commit(
 
 @pytest.mark.parametrize("size", [10, 100_000])
 @pytest.mark.parametrize("is_sealed", [False, True])
-def test_an_event_as_the_readme_publishes_it_leaves_without_a_claim(
+def test_event_with_tenant_key_and_refs_is_sent_without_a_claim(
     db, worker, sent, keyring, endpoint_keyring, is_sealed, size
 ):
     subscribe(db, endpoint_keyring, URL, tenant="acme")
@@ -326,7 +326,7 @@ def test_a_large_fan_out_keeps_no_claim_waiting_and_later_events_are_leased_agai
     assert len(sent) == 1
 
 
-def test_a_full_batch_and_other_tenants_turns_leave_nothing_to_the_claim(db, worker, send):
+def test_fan_out_may_lease_over_a_batch_but_at_most_half_the_free_slots(db, worker, send):
     send(db)
     with mock.patch.object(fanout, "fan_out", wraps=fanout.fan_out) as write:
         worker.steps["fanout"]()

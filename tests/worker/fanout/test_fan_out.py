@@ -1,4 +1,4 @@
-"""Whom an event meets, and how many events are fanned out together."""
+"""Which subscriptions an event matches, and how many events are fanned out in one batch."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def publish(conn: Connection[Any], event_type: str, *, only: UUID | None = None)
 
 
 def fan_out(conn: Connection[Any], *, maximum: int = 100) -> int:
-    """Fan one batch out; give how many events it was."""
+    """Fan out one batch and return its number of events."""
     with conn.transaction():
         rows = fanout.rows_within_delivery_limit(
             conn, fanout.read_outbox(conn, 200), max_deliveries=maximum
@@ -53,7 +53,7 @@ def met(conn: Connection[Any]) -> list[UUID]:
     return [row[0] for row in rows]
 
 
-def test_an_event_meets_those_that_want_its_type_once_each(db: Connection[Any]) -> None:
+def test_event_gets_one_delivery_per_matching_subscription(db: Connection[Any]) -> None:
     wanting = [
         subscribe(db, "user.signed_up"),
         subscribe(db, "order.*", "user.signed_up", "user.*"),
@@ -72,7 +72,7 @@ def test_an_event_meets_those_that_want_its_type_once_each(db: Connection[Any]) 
     assert met(db) == sorted(wanting)
 
 
-def test_an_underscore_of_a_type_stands_for_itself(db: Connection[Any]) -> None:
+def test_underscore_in_a_type_pattern_is_not_a_wildcard(db: Connection[Any]) -> None:
     subscribe(db, "user.signed_up", "user.a_*")
     publish(db, "user.signedXup")
     publish(db, "user.abc")
@@ -80,7 +80,7 @@ def test_an_underscore_of_a_type_stands_for_itself(db: Connection[Any]) -> None:
     assert met(db) == []
 
 
-def test_what_was_made_after_the_event_is_not_met(db: Connection[Any]) -> None:
+def test_subscription_created_after_an_event_gets_no_delivery(db: Connection[Any]) -> None:
     publish(db, "invoice.paid")
     subscribe(db, "invoice.paid")
     subscribe(db, "*")
@@ -88,7 +88,7 @@ def test_what_was_made_after_the_event_is_not_met(db: Connection[Any]) -> None:
     assert met(db) == []
 
 
-def test_our_own_events_meet_only_who_names_them(db: Connection[Any]) -> None:
+def test_internal_events_match_only_patterns_with_their_prefix(db: Connection[Any]) -> None:
     subscribe(db, "*")
     subscribe(db, "*.test")
     wanting = [subscribe(db, "fencepost.test"), subscribe(db, "fencepost.*")]
@@ -102,7 +102,7 @@ def test_our_own_events_meet_only_who_names_them(db: Connection[Any]) -> None:
     assert met(db) == sorted([chosen, *wanting])
 
 
-def test_a_batch_is_as_large_as_what_its_events_meet_allows(db: Connection[Any]) -> None:
+def test_batch_size_is_limited_by_its_number_of_deliveries(db: Connection[Any]) -> None:
     for _ in range(4):
         subscribe(db, "popular")
     subscribe(db, "rare")
@@ -111,7 +111,7 @@ def test_a_batch_is_as_large_as_what_its_events_meet_allows(db: Connection[Any])
     # 1 + 1 + 4, then 1 + 4 + 0
     assert [fan_out(db, maximum=6), fan_out(db, maximum=6), fan_out(db, maximum=6)] == [3, 3, 0]
     assert len(met(db)) == 11
-    # One that meets more than may be made at once is fanned out alone.
+    # An event with more deliveries than the limit is fanned out alone.
     publish(db, "popular")
     publish(db, "rare")
     assert [fan_out(db, maximum=2), fan_out(db, maximum=2)] == [1, 1]

@@ -33,7 +33,7 @@ def test_an_edit_of_event_types_is_not_retroactive(db, keyring, whose, tenant):
     assert [id_ for (id_,) in made] == wanted
 
 
-def test_only_the_last_twenty_are_kept(db):
+def test_subscription_keeps_its_last_twenty_lists_of_event_types(db):
     make_subscription(db, event_type_patterns=["0"])
     for number in range(1, 26):
         db.execute("UPDATE webhook_subscriptions SET event_type_patterns = %s", ([str(number)],))

@@ -1,4 +1,4 @@
-"""Under load, the fan-out waits for a batch that is worth its statements."""
+"""Under load, the fan-out adapts its poll interval so that batches are large enough."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from fencepost.worker.fanout import OutboxPollScheduler
 
 
 @pytest.mark.parametrize(("rate", "wait"), [(400, 0.02), (700, 0.06), (1000, 0.05), (8000, 0.02)])
-def test_the_interval_follows_the_rate(rate, wait):
+def test_poll_interval_adapts_to_the_event_rate(rate, wait):
     now = 0.0
     scheduler = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: now)
     poll = OutboxPollResult(is_waiting=True, is_marked=False, oldest_running=0)

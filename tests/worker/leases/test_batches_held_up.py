@@ -95,7 +95,7 @@ def noted(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["trigger", "constraint", "lock"])
-def test_an_event_that_cannot_be_fanned_out_waits_alone(db, other, link, keyring, fault):
+def test_event_that_cannot_be_fanned_out_does_not_block_others(db, other, link, keyring, fault):
     def fanned_out():
         return sorted(row[0] for row in db.execute("SELECT event_id FROM webhook_deliveries"))
 
@@ -168,7 +168,7 @@ def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatc
     assert work(db, link, run) == ("FAILED", 0, 0)
 
 
-def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
+def test_dashboard_role_can_skip_a_refused_delivery_in_a_bulk_discard(db):
     run, dead = start(db, "discard", 3)
     refuse(db, "INSERT ON webhook_delivery_attempts", f"NEW.delivery_id = '{dead[0]}'")
     with db.transaction(), acting_as(db, "dashboard"):
@@ -176,7 +176,7 @@ def test_the_role_of_the_command_line_can_set_a_delivery_aside(db):
     assert (run.state, run.discarded, run.skipped) == ("DONE", 2, 1)
 
 
-def test_a_refused_note_of_a_missing_key_loses_no_other(db):
+def test_missing_keys_are_recorded_despite_one_refused_row(db):
     ids = make_deliveries(db, make_subscription(db), 3)
     refuse(db, "INSERT ON webhook_keyless_deliveries", f"NEW.delivery_id = '{ids[1]}'")
     record_missing_encryption_keys(db, dict.fromkeys(ids, "no key"))

@@ -134,5 +134,5 @@ def test_boosted_receivers_that_hang_one_after_another_leave_room():
     assert backlog.in_flight.slots_used == 500 + MAX_UNBOOSTED_CONCURRENCY
 
 
-def test_a_worker_with_few_slots_boosts_nobody():
+def test_worker_with_few_slots_never_boosts_a_share():
     assert max(Backlog(concurrency=64).rounds()) == MAX_UNBOOSTED_CONCURRENCY

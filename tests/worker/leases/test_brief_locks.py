@@ -61,7 +61,7 @@ class Scene:
         check(self.records.conn)
 
     def block_move_to(self, state):
-        """Make a move wait in a trigger for the other session."""
+        """Make a transition wait in a trigger for the other session."""
         self.records.conn.execute(
             "CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS"
             " $$ BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END $$;"
@@ -86,7 +86,7 @@ def scene(records, db_url, superuser_url, settings, endpoint_keyring, monkeypatc
             yield made
 
 
-def test_a_body_is_stored_under_the_same_lease_after_another_workers_claim(scene):
+def test_transformed_delivery_keeps_its_lease_through_a_brief_row_lock(scene):
     scene.lease()
     scene.other.execute(LOCK_DELIVERY)
     scene.work()
@@ -121,7 +121,7 @@ def test_a_transformed_delivery_is_sent_within_seconds_of_a_lock(scene, lock):
 
 
 @pytest.mark.parametrize("state", ["ATTEMPTED", "DELIVERED"])
-def test_a_move_that_timed_out_on_a_lock_is_repeated_within_seconds(scene, state):
+def test_transition_is_retried_within_seconds_of_a_lock_timeout(scene, state):
     scene.block_move_to(state)
     scene.lease()
     scene.work()
@@ -132,7 +132,7 @@ def test_a_move_that_timed_out_on_a_lock_is_repeated_within_seconds(scene, state
 
 
 @pytest.mark.parametrize("state", ["ATTEMPTED", "DELIVERED"])
-def test_a_lock_that_lasts_is_tried_less_and_less_often(scene, state, caplog):
+def test_write_blocked_by_a_long_lock_is_retried_with_backoff(scene, state, caplog):
     scene.block_move_to(state)
     scene.lease()
     for _ in range(12):

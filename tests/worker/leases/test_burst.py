@@ -106,7 +106,7 @@ def test_a_burst_keeps_its_rate_beside_a_quiet_tenant(site, clock, round_trip, l
     assert seconds <= max(2 * wait_alone, longest_wait)
 
 
-def test_turns_follow_the_distance_and_not_a_slow_statement():
+def test_turn_size_grows_with_database_latency_but_ignores_an_outlier():
     turns = Turns(lambda: 0.0)
     turns.record_lease("big", 0)
     turns.record_lease("quiet", 0)

@@ -1,4 +1,4 @@
-"""How many subscriptions a claim looks at, by what the one before it needed."""
+"""How many subscriptions a claim visits, given how many the previous claim needed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from fencepost.worker.claim import (
         (SUBSCRIPTIONS_PER_CLAIM, SUBSCRIPTIONS_PER_CLAIM),
     ],
 )
-def test_a_claim_looks_at_twice_as_many_as_filled_all_slots_before(
+def test_claim_visits_twice_the_subscriptions_that_the_last_claim_needed(
     needed: int | None, visits: int
 ) -> None:
     found = ClaimResult(

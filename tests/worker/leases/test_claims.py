@@ -1,4 +1,4 @@
-"""Which deliveries a claim takes, of whom, and what they waited for."""
+"""Which deliveries a claim leases, how subscriptions share slots, and the recorded wait reason."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ from support.factories import make_deliveries, make_subscription, trail
 from support.moves import LEASE, claim
 
 
-def test_a_claim_takes_what_is_due_once_and_raises_the_token(db: Connection[Any]) -> None:
+def test_claim_leases_a_due_delivery_once_and_increments_its_fencing_token(
+    db: Connection[Any],
+) -> None:
     sub = make_subscription(db)
     (due,) = make_deliveries(db, sub)
     make_deliveries(db, sub, due="fencepost_now() + interval '1 hour'")
@@ -31,7 +33,7 @@ def test_a_claim_takes_what_is_due_once_and_raises_the_token(db: Connection[Any]
     assert trail(db, due) == ["RECEIVED", "ENCRYPTED", "LEASED"]
 
 
-def test_a_claim_takes_no_more_than_can_start(db: Connection[Any]) -> None:
+def test_claim_respects_free_slots_and_subscription_shares(db: Connection[Any]) -> None:
     first, second = make_subscription(db), make_subscription(db)
     make_deliveries(db, first, 50)
     make_deliveries(db, second, 50)
@@ -74,7 +76,7 @@ def test_a_claim_says_how_many_subscriptions_it_took_to_fill_the_slots(
         ).needed
         for slots in (3, 6, 8)
     ]
-    # Two of each; what is left of the first ones is one, then nothing: the last claim runs dry.
+    # A claim takes at most two per subscription. The last finds too few to fill its slots.
     assert needed == [2, 4, None]
 
 
@@ -97,7 +99,7 @@ def test_backlogs_that_fill_all_slots_still_take_turns(db: Connection[Any]) -> N
 
 
 @pytest.mark.slow
-def test_a_million_of_one_subscription_would_not_delay_another(db: Connection[Any]) -> None:
+def test_large_backlog_does_not_delay_another_subscription(db: Connection[Any]) -> None:
     big, small = make_subscription(db), make_subscription(db)
     make_deliveries(db, big, 5_000, due="fencepost_now() - interval '1 hour'")
     (late,) = make_deliveries(db, small)
@@ -106,7 +108,9 @@ def test_a_million_of_one_subscription_would_not_delay_another(db: Connection[An
     assert len(got) == 33
 
 
-def test_paused_ones_are_held_and_say_so_when_resumed(db: Connection[Any]) -> None:
+def test_paused_delivery_is_claimed_after_resume_with_wait_reason_paused(
+    db: Connection[Any],
+) -> None:
     sub = make_subscription(db)
     (id_,) = make_deliveries(db, sub)
     db.execute(
@@ -133,7 +137,9 @@ def waited_for(db: Connection[Any], id_: UUID) -> str:
     return str(row[0])
 
 
-def test_a_wait_names_what_it_waited_for(db: Connection[Any]) -> None:
+def test_claim_records_whether_a_delivery_waited_for_a_worker_or_a_slot(
+    db: Connection[Any],
+) -> None:
     sub, other = make_subscription(db), make_subscription(db)
     (first,) = make_deliveries(db, sub)
     claim(db)
@@ -151,7 +157,7 @@ def test_a_wait_names_what_it_waited_for(db: Connection[Any]) -> None:
     assert waited_for(db, fourth) == "slot"
 
 
-def test_those_of_a_removed_subscription_are_claimed_even_when_it_is_paused(
+def test_deliveries_of_a_removed_subscription_are_claimed_despite_a_pause(
     db: Connection[Any],
 ) -> None:
     sub = make_subscription(db, state="paused", paused_reason="x")
@@ -164,7 +170,7 @@ def test_those_of_a_removed_subscription_are_claimed_even_when_it_is_paused(
 
 
 @pytest.mark.parametrize(("turn", "replays"), [(0, 2), (4, 2)])
-def test_replays_get_a_fifth_and_the_live_ones_the_rest(
+def test_replays_get_a_fifth_of_the_slots_beside_live_deliveries(
     db: Connection[Any], turn: int, replays: int
 ) -> None:
     sub = make_subscription(db)
@@ -191,7 +197,7 @@ def test_one_slot_goes_to_a_replay_in_one_of_five_turns(db: Connection[Any]) -> 
     assert sum(some[0].lease.delivery_id in lane for some in taken) == 1
 
 
-def test_replays_stay_where_there_is_no_room_for_them(db: Connection[Any]) -> None:
+def test_claim_with_replays_disabled_leases_only_live_deliveries(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     live = set(make_deliveries(db, sub, 3))
     make_deliveries(db, sub, 20, lane=1)
@@ -199,7 +205,7 @@ def test_replays_stay_where_there_is_no_room_for_them(db: Connection[Any]) -> No
     assert {one.lease.delivery_id for one in found} == live
 
 
-def test_replays_alone_get_all_the_room(db: Connection[Any]) -> None:
+def test_replays_get_all_slots_when_no_live_delivery_waits(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     make_deliveries(db, sub, 20, lane=1)
     assert len(claim(db, slots=10, share=10)) == 10
@@ -213,7 +219,7 @@ def test_a_worker_takes_one_group_of_suspects_at_a_time(db: Connection[Any]) -> 
     assert len(claim(db, "b")) == MAX_SUSPECTS_PER_CLAIM
 
 
-def test_two_workers_never_claim_the_same(db_url: str) -> None:
+def test_concurrent_claims_never_lease_the_same_delivery(db_url: str) -> None:
     with psycopg.connect(db_url) as mine, psycopg.connect(db_url) as theirs:
         ids = set(make_deliveries(mine, make_subscription(mine), 40))
         mine.commit()

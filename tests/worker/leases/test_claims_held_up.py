@@ -75,7 +75,7 @@ def test_an_ordered_subscription_waits_for_its_refused_head(db):
     assert ids(claim(db)) == {head}
 
 
-def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
+def test_cursor_moves_past_a_subscription_whose_rows_are_all_refused(db):
     bad, good = sorted(make_subscription(db) for _ in range(2))
     make_deliveries(db, bad, 10)
     others = make_deliveries(db, good, 2)
@@ -89,7 +89,7 @@ def test_a_subscription_that_is_refused_entirely_does_not_keep_the_turn(db):
         cursor = found.cursor
 
 
-def test_a_locked_delivery_takes_no_room_and_a_locked_head_is_not_skipped(db, superuser_url):
+def test_locked_delivery_uses_no_slot_and_blocks_only_an_ordered_queue(db, superuser_url):
     head, _ = make_ordered(db, 2)
     sub = make_subscription(db, max_in_flight=5)
     locked = [head, *make_deliveries(db, sub)]

@@ -1,4 +1,4 @@
-"""A crash of ours costs a delivery only time and an explained duplicate, wherever it strikes."""
+"""A worker or database crash at any point costs only time and perhaps a duplicate request."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from support.programs import PREVIOUS, of_release
 from support.simulation import LEASE, CrashError, Simulation
 
 ROUNDS = 3
-"""Each loses up to two leases of a delivery."""
+"""Each round loses up to two leases of a delivery."""
 
 TERMS = (
     {},
@@ -88,7 +88,7 @@ def freeze_until_the_deadline(simulation, worker):
 
 
 def live(simulation, worker):
-    """Take a worker through every moment, beginning with the leases of one that was killed."""
+    """Take a worker through every hook point, starting with a killed worker's leases."""
     for step in ("heartbeat", "reaper", "claim"):
         simulation.workers[1].steps[step]()
     simulation.crash(simulation.workers[1])
@@ -106,7 +106,7 @@ def live(simulation, worker):
     "fault", [kill, cut_off_until_reaped, freeze_until_reaped, freeze_until_the_deadline]
 )
 @pytest.mark.parametrize("moment", sorted(hooks.HOOK_POINTS))
-def test_a_fault_at_any_moment_costs_no_attempt_and_no_place(simulation, moment, fault):
+def test_fault_at_any_hook_point_uses_no_attempt_and_keeps_the_order(simulation, moment, fault):
     for terms in TERMS:
         simulation.subscribe(**terms)
     simulation.root.execute("UPDATE webhook_subscriptions SET max_attempts = 1")
@@ -236,7 +236,7 @@ def attempted_and_killed(simulation):
         attempted_and_killed,
     ],
 )
-def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(simulation, wait):
+def test_delay_on_the_senders_side_does_not_shorten_the_retry_schedule(simulation, wait):
     """The receiver asks for 23 hours each time, so the fifth attempt ends the three days."""
     busy = AttemptResult(503, headers=(("Retry-After", str(23 * 3600)),))
     simulation.subscribe(retry_preset="three-days", max_attempts=24)
@@ -250,7 +250,7 @@ def test_a_wait_that_the_receiver_did_not_cause_leaves_the_rest_of_the_schedule(
     assert (row.attempt_count - row.budget_start, row.dead_reason) == (5, "budget_spent")
 
 
-def test_a_failure_without_a_stall_still_counts(simulation):
+def test_timeout_outside_a_worker_stall_uses_an_attempt(simulation):
     worker = simulation.workers[0]
     simulation.publish(1)
     worker.steps["stalls"]()
@@ -265,7 +265,7 @@ def test_a_failure_without_a_stall_still_counts(simulation):
 
 
 @pytest.mark.slow
-def test_suspects_do_not_wait_for_those_that_hang(simulation):
+def test_hanging_suspects_delay_other_suspects_by_one_interval_only(simulation):
     simulation.root.execute("UPDATE webhook_subscriptions SET removed_at = now()")
     simulation.root.execute("UPDATE webhook_subscriptions SET event_type_patterns = '{}'")
     for n in range(100):
@@ -297,7 +297,7 @@ def test_suspects_do_not_wait_for_those_that_hang(simulation):
 
 
 class Crashes:
-    """Loses the leases of whatever is due, each time a day later."""
+    """Claims the due deliveries and lets their leases expire, once per simulated day."""
 
     def __init__(self, db):
         self.db, self.days = db, 0
@@ -318,7 +318,7 @@ def wait_of(row):
 
 
 @pytest.mark.parametrize("attempts", [1, 7])
-def test_a_suspect_waits_longer_each_time_and_dies_when_its_schedule_ends(db, attempts):
+def test_suspect_backs_off_and_is_dead_lettered_when_its_schedule_ends(db, attempts):
     sub = make_subscription(db, backoff_base_seconds=10, backoff_cap_seconds=10_000)
     (id_,) = make_deliveries(db, sub, max_attempts=attempts)
     workers = Crashes(db)
@@ -332,7 +332,7 @@ def test_a_suspect_waits_longer_each_time_and_dies_when_its_schedule_ends(db, at
 
 
 @pytest.mark.parametrize("preset", sorted(RETRY_PRESETS))
-def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
+def test_suspect_is_retried_for_three_to_seven_days_under_each_preset(preset):
     policy, rng = RetryPolicy(RETRY_PRESETS[preset].max_attempts, preset=preset), Random(1)
     waits = [
         crashes.backoff_after_lease_expiry(policy, expiries=n, crashes=n, random=rng)
@@ -342,7 +342,7 @@ def test_a_suspect_lives_as_long_as_its_preset_promises(preset):
 
 
 @pytest.mark.parametrize("proof", ["late write", "heartbeat", "its own reaper"])
-def test_a_worker_that_lives_on_has_not_crashed(db, proof, keyring):
+def test_expired_lease_of_a_live_worker_does_not_count_as_a_crash(db, proof, keyring):
     (id_,) = make_deliveries(db, make_subscription(db))
     workers = Crashes(db)
     for n in range(1, crashes.MAX_EXPIRIES_BEFORE_BACKOFF + 2):
@@ -364,7 +364,7 @@ def test_the_time_without_a_worker_is_given_back_to_the_schedule(db):
     assert (row["current_state"], row["first_attempt_at"]) == ("RETRIED", row["updated_at"])
 
 
-def test_a_cause_began_at_its_first_attempt_although_the_schedule_has_moved(db):
+def test_first_failure_time_is_unchanged_when_the_retry_schedule_shifts(db):
     make_deliveries(db, make_subscription(db))
     times = []
     for _ in range(2):
@@ -385,7 +385,7 @@ def test_a_group_of_suspects_halves_with_each_crash(db):
 
 
 @pytest.mark.slow
-def test_reapers_of_the_release_before_take_turns_with_ours(records, superuser_url):
+def test_previous_and_current_release_can_reclaim_the_same_delivery(records, superuser_url):
     db = records.conn
     script = (
         "import sys, psycopg\n"

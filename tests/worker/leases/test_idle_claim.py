@@ -1,4 +1,4 @@
-"""When an idle worker looks again: not before something is due, and not long after."""
+"""An idle worker times its next claim by when the next delivery is due."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def next_due(db: Connection[Any]) -> float | None:
     return found.due_in
 
 
-def test_a_claim_says_when_the_next_is_due(db: Connection[Any]) -> None:
+def test_claim_returns_the_seconds_until_the_next_delivery_is_due(db: Connection[Any]) -> None:
     assert next_due(db) is None
     one, other, ordered = (make_subscription(db, ordered=n == 2) for n in range(3))
     sleeping(db, one, 300)
@@ -124,7 +124,7 @@ def test_a_claim_says_when_the_next_is_due(db: Connection[Any]) -> None:
     assert next_due(db) == 300
     sleeping(db, other, 200, lane=1)
     assert next_due(db) == 200
-    for place, seconds in enumerate((100, 1)):  # the second one not before the first
+    for place, seconds in enumerate((100, 1)):  # the second must wait for the first
         db.execute(
             "UPDATE webhook_deliveries SET is_ordered = true, position = %s WHERE id = %s",
             (place, sleeping(db, ordered, seconds)),
@@ -132,7 +132,7 @@ def test_a_claim_says_when_the_next_is_due(db: Connection[Any]) -> None:
     assert next_due(db) == 100
 
 
-def test_what_is_paused_is_not_waited_for(db: Connection[Any]) -> None:
+def test_next_due_time_ignores_paused_subscriptions(db: Connection[Any]) -> None:
     sleeping(db, make_subscription(db), 300)
     db.execute(
         "UPDATE webhook_subscriptions SET state = 'paused', paused_reason = 'operator',"
@@ -141,8 +141,8 @@ def test_what_is_paused_is_not_waited_for(db: Connection[Any]) -> None:
     assert next_due(db) is None
 
 
-def test_what_is_due_and_cannot_start_is_not_waited_for(db: Connection[Any]) -> None:
-    """Else a worker that lacks the room would look again and again."""
+def test_next_due_time_ignores_deliveries_blocked_by_max_in_flight(db: Connection[Any]) -> None:
+    """Otherwise the worker would poll in a busy loop."""
     make_deliveries(db, make_subscription(db, max_in_flight=1), 2)
     assert next_due(db) is None
 

@@ -1,4 +1,4 @@
-"""What a process holds decides what it claims."""
+"""HeldLeaseRegistry: free capacity, lease renewal, and which outcomes may wait for a batch."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ def roster(now: float = 0.0) -> HeldLeaseRegistry:
     return HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now)
 
 
-def test_a_new_roster_has_all_its_slots() -> None:
+def test_new_registry_has_all_slots_free() -> None:
     room = roster().available_capacity(200)
     assert (room.slots, room.share, room.may_take_suspect) == (4, 2, True)
 
 
-def test_no_more_is_offered_than_is_asked_for() -> None:
+def test_available_capacity_is_capped_at_the_requested_slots() -> None:
     assert roster().available_capacity(3).slots == 3
 
 
-def test_what_is_taken_fills_slots_and_shares_and_says_since_when() -> None:
+def test_claim_uses_slots_and_records_when_a_limit_was_hit() -> None:
     board, sub = roster(), uuid4()
     board.register_claim_and_limit_hits(claims(make(sub), make(sub), make()), until=9)
     room = board.available_capacity(200)
@@ -61,7 +61,7 @@ def test_what_is_taken_fills_slots_and_shares_and_says_since_when() -> None:
     assert board.available_capacity(200).slots_full_at == NOW
 
 
-def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
+def test_lease_claimed_twice_is_registered_once() -> None:
     board, one, other = roster(), make(), make()
     assert board.register_claim_and_limit_hits(claims(one), until=9) == [one]
     assert board.register_claim_and_limit_hits(claims(one, other), until=9) == [other]
@@ -71,7 +71,7 @@ def test_a_lease_that_is_given_out_again_is_not_sent_twice_at_once() -> None:
     assert board.slots_used == 0
 
 
-def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_written() -> None:
+def test_freeing_a_slot_keeps_its_lease_until_it_is_removed() -> None:
     board, one = roster(), make()
     board.register_claim_and_limit_hits(claims(one), until=9)
     assert board.free_slot_of_lease(one.lease) is False
@@ -82,7 +82,7 @@ def test_a_slot_comes_free_when_the_answer_is_there_and_the_row_when_it_is_writt
     assert board.wait_until_no_leases(0)
 
 
-def test_results_that_pile_up_stop_the_claims() -> None:
+def test_too_many_unwritten_outcomes_stop_claims() -> None:
     board = roster()
     some = [make() for _ in range(4)]
     board.register_claim_and_limit_hits(claims(*some), until=9)
@@ -102,7 +102,7 @@ def test_one_suspect_at_a_time_until_it_is_settled() -> None:
     assert board.available_capacity(200).may_take_suspect
 
 
-def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
+def test_hanging_suspect_blocks_other_suspects_only_if_claimed_alone():
     now = [0.0]
     board = HeldLeaseRegistry(concurrency=4, share=2, backlog=3, clock=lambda: now[0])
     for expiries in (EXPIRIES_UNTIL_CLAIMED_ALONE - 1, EXPIRIES_UNTIL_CLAIMED_ALONE):
@@ -115,7 +115,7 @@ def test_only_a_suspect_that_has_to_be_alone_keeps_others_out_while_it_hangs():
         )
 
 
-def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
+def test_lost_lease_is_reported_once_and_not_renewed() -> None:
     board, one, other = roster(), make(), make()
     board.register_claim_and_limit_hits(claims(one, other), until=9)
     assert board.mark_leases_lost([one.lease]) == [one.lease]
@@ -124,7 +124,7 @@ def test_a_lost_lease_is_named_once_and_not_renewed() -> None:
     assert board.free_slot_of_lease(one.lease) is True
 
 
-def test_nothing_is_renewed_past_its_own_deadline() -> None:
+def test_lease_is_not_renewed_past_its_deadline() -> None:
     board, one = roster(now=9.5), make()
     board.register_claim_and_limit_hits(claims(one), until=9)
     assert board.leases_to_renew() == []
@@ -137,7 +137,7 @@ def test_a_request_is_renewed_until_its_own_deadline_not_the_claims() -> None:
     assert board.leases_to_renew() == [one.lease]
 
 
-def test_it_forgets_who_was_full_long_ago() -> None:
+def test_limit_hit_is_forgotten_after_ten_minutes() -> None:
     board, sub = roster(), uuid4()
     some = [make(sub), make(sub)]
     board.register_claim_and_limit_hits(claims(*some), until=9)
@@ -167,7 +167,7 @@ def busy_roster(now: list[float]) -> tuple[HeldLeaseRegistry, list[ClaimedDelive
     return board, held
 
 
-def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
+def test_outcome_may_wait_for_a_batch_while_many_requests_are_in_flight() -> None:
     board, held = busy_roster([0.0])
     assert board.may_outcome_wait_for_batch(held[0].lease)
     board.free_slot_of_lease(held[1].lease)
@@ -175,7 +175,7 @@ def test_an_outcome_can_wait_for_others_while_much_is_in_flight() -> None:
     assert board.slots_used == MIN_IN_FLIGHT_TO_BATCH_FAILURES - 1
 
 
-def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:
+def test_outcome_of_an_unknown_lease_does_not_wait_for_a_batch() -> None:
     board, _ = busy_roster([0.0])
     assert not board.may_outcome_wait_for_batch(make().lease)
 
@@ -183,7 +183,7 @@ def test_an_outcome_that_is_unknown_here_keeps_nothing_waiting() -> None:
 @pytest.mark.parametrize(
     ("reason", "can_wait"), [("order", False), ("slot", False), ("rate", True)]
 )
-def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
+def test_outcome_that_frees_a_slot_or_ordered_queue_is_not_delayed(
     reason: str, *, can_wait: bool
 ) -> None:
     now = [0.0]
@@ -197,7 +197,7 @@ def test_an_outcome_cannot_wait_where_a_limit_or_an_order_waits_for_it(
     assert board.may_outcome_wait_for_batch(held[0].lease)
 
 
-def test_a_lone_success_can_wait_unless_an_order_or_the_next_claim_waits_for_it() -> None:
+def test_success_waits_for_a_batch_unless_it_blocks_an_order_or_a_claim() -> None:
     board, free, ordered = roster(), make(), make()
     kept_back = {ordered.subscription_id: "order"}
     board.register_claim_and_limit_hits(

@@ -1,4 +1,4 @@
-"""What happens when two things happen at the same moment, or one of them twice."""
+"""Concurrent and repeated claims, heartbeats and outcome writes."""
 
 from __future__ import annotations
 
@@ -73,8 +73,10 @@ class Traffic:
 
 
 @pytest.mark.parametrize("slots", [1, 4, 8])
-def test_backlogs_of_several_do_not_starve_the_last(db: Connection[Any], slots: int) -> None:
-    """Slots come free a few at a time: whoever is first in the scan must not get them all."""
+def test_no_subscription_starves_when_several_have_a_backlog(
+    db: Connection[Any], slots: int
+) -> None:
+    """Slots come free a few at a time: the first subscription scanned must not get them all."""
     subs = [make_subscription(db) for _ in range(4)]
     for sub in subs:
         make_deliveries(db, sub, 200)
@@ -85,7 +87,7 @@ def test_backlogs_of_several_do_not_starve_the_last(db: Connection[Any], slots: 
 
 
 @pytest.mark.slow
-def test_replays_get_their_fifth_also_when_slots_are_what_is_short(db: Connection[Any]) -> None:
+def test_replays_get_their_share_when_only_one_slot_is_free(db: Connection[Any]) -> None:
     subs = [make_subscription(db) for _ in range(5)]
     lanes: dict[UUID, int] = {}
     for sub in subs:
@@ -113,7 +115,7 @@ def test_a_suspect_is_part_of_its_subscriptions_share(db: Connection[Any]) -> No
 
 
 def twice(db: Connection[Any]) -> tuple[Lease, Lease]:
-    """One process holds a delivery under two tokens: it slept, and reaped itself."""
+    """One process holds a delivery under two tokens: it reclaimed its own expired lease."""
     make_deliveries(db, make_subscription(db))
     (old,) = claim(db)
     attempt_claimed(db, old)
@@ -124,12 +126,12 @@ def twice(db: Connection[Any]) -> tuple[Lease, Lease]:
     return old.lease, new.lease
 
 
-def test_a_heartbeat_tells_the_lost_lease_from_the_one_that_followed(db: Connection[Any]) -> None:
+def test_heartbeat_reports_only_the_older_lease_of_a_delivery_as_lost(db: Connection[Any]) -> None:
     old, new = twice(db)
     assert renew_leases(db, [old, new], worker_id="a", lease=LEASE) == {old}
 
 
-def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
+def test_marking_a_lease_lost_keeps_the_newer_lease_of_its_delivery() -> None:
     board = HeldLeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
@@ -151,7 +153,7 @@ def test_a_lease_found_lost_leaves_its_successor_alone() -> None:
     assert board.leases_to_renew() == [new.lease]
 
 
-def test_two_outcomes_of_one_delivery_in_one_batch_are_told_apart(db: Connection[Any]) -> None:
+def test_batch_fences_the_stale_outcome_and_writes_the_current_outcome(db: Connection[Any]) -> None:
     old, new = twice(db)
     first, second = settle(db, delivered(old), delivered(new))
     assert (first.settled, first.fenced) == (False, True)
@@ -160,7 +162,7 @@ def test_two_outcomes_of_one_delivery_in_one_batch_are_told_apart(db: Connection
 
 
 @pytest.mark.parametrize("cause", [Cause.RETRY, Cause.EXHAUST])
-def test_what_its_own_reaper_wrote_is_no_outcome_of_a_worker(
+def test_late_outcome_is_fenced_after_a_worker_reclaimed_its_own_lease(
     db: Connection[Any], cause: Cause
 ) -> None:
     (id_,) = make_deliveries(
@@ -180,12 +182,12 @@ def test_what_its_own_reaper_wrote_is_no_outcome_of_a_worker(
     assert (row.settled, row.fenced) == (False, True)
     assert trail(db, id_) == told
     assert len(fenced(db)) == 1
-    # Tried again, because the answer to that was lost: noted once.
+    # A repeat, as after a lost database response, records no second fenced write.
     settle(db, late)
     assert len(fenced(db)) == 1
 
 
-def test_c22_the_same_outcome_twice_in_one_batch_costs_no_other(db: Connection[Any]) -> None:
+def test_c22_duplicate_outcome_in_a_batch_does_not_fail_the_batch(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     ids = make_deliveries(db, sub, 3)
     claims = claim(db)
@@ -198,7 +200,7 @@ def test_c22_the_same_outcome_twice_in_one_batch_costs_no_other(db: Connection[A
     assert fenced(db) == []
 
 
-def test_what_waits_for_a_removed_subscription_is_not_waited_for(db: Connection[Any]) -> None:
+def test_deliveries_of_a_removed_subscription_are_claimed_before_due(db: Connection[Any]) -> None:
     sub, other = make_subscription(db), make_subscription(db)
     later = "fencepost_now() + interval '20 hours'"
     ids = {make_deliveries(db, sub, due=later, lane=lane)[0] for lane in (0, 1, 2)}
@@ -210,7 +212,7 @@ def test_what_waits_for_a_removed_subscription_is_not_waited_for(db: Connection[
     assert {one.lease.delivery_id for one in claim(db)} == ids
 
 
-# a subscription that somebody has in hand
+# locked subscriptions
 
 
 def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_url: str) -> None:
@@ -245,7 +247,7 @@ def test_a_locked_subscription_holds_up_no_outcome_and_is_paused_afterwards(db_u
         assert row == (1,)
 
 
-def test_two_workers_that_hear_the_same_two_410s_never_wait_for_each_other(
+def test_concurrent_410_outcomes_do_not_block_each_other(
     db_url: str,
 ) -> None:
     with psycopg.connect(db_url) as a, psycopg.connect(db_url) as b:

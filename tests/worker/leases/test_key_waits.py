@@ -1,4 +1,4 @@
-"""A delivery without its key is looked at soon, and the longer the key is gone, the less often."""
+"""Backoff for deliveries whose encryption key is missing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Clock:
         return self.now
 
 
-def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
+def test_delay_grows_the_longer_a_key_is_missing() -> None:
     clock = Clock()
     waits = KeyOrProxyOutageBackoff(clock)
     looks = [waits.delay_after_failure("k1")]
@@ -27,11 +27,11 @@ def test_it_waits_longer_the_longer_a_key_is_missing() -> None:
         looks.append(waits.delay_after_failure("k1"))
     assert looks[0] == MIN_MISSING_KEY_DELAY
     assert looks == sorted(looks)
-    assert waits.delay_after_failure("k2") == MIN_MISSING_KEY_DELAY, "another key, another wait"
-    assert len(looks) < 20, "looks within the first hour"
+    assert waits.delay_after_failure("k2") == MIN_MISSING_KEY_DELAY, "each key has its own delay"
+    assert len(looks) < 20, "too many retries before the delay reaches its maximum"
 
 
-def test_a_key_that_was_back_is_looked_for_soon_again() -> None:
+def test_delay_resets_after_twenty_minutes_without_a_failure() -> None:
     clock = Clock()
     waits = KeyOrProxyOutageBackoff(clock)
     waits.delay_after_failure("k1")

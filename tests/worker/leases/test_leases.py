@@ -1,4 +1,4 @@
-"""What a lease allows: attempts, heartbeats, expiry, and nothing to whom it was taken from."""
+"""Leases: recording attempts, renewal, expiry, and fencing of stale workers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from support.factories import make_deliveries, make_subscription, pass_time, tra
 from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
 
-def test_an_attempt_is_counted_renewed_and_written_before_its_request(
+def test_attempt_start_is_counted_and_renews_the_lease(
     db: Connection[Any],
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
@@ -63,7 +63,7 @@ STALE = [
 
 @pytest.mark.parametrize("has_moved_on", [False, True])
 @pytest.mark.parametrize(("cause", "would"), STALE)
-def test_a_stale_worker_writes_nothing_and_is_noted(
+def test_stale_worker_changes_nothing_and_its_fenced_write_is_recorded(
     db: Connection[Any], cause: Cause, would: str, *, has_moved_on: bool
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
@@ -85,7 +85,7 @@ def test_a_stale_worker_writes_nothing_and_is_noted(
     assert new.lease.fencing_token == 2
 
 
-def test_a_success_counts_only_after_its_attempt(db):
+def test_success_without_a_recorded_attempt_is_fenced(db):
     make_deliveries(db, make_subscription(db), 2)
     early, sent = claim(db)
     attempt_claimed(db, sent)
@@ -114,7 +114,7 @@ def test_each_attempt_of_a_batch_records_its_own_number_and_endpoint(db):
         assert detail == {"attempt": lease.fencing_token, "url": url, "config_version": version}
 
 
-def test_the_same_worker_with_an_older_token_is_as_stale_as_another(db: Connection[Any]) -> None:
+def test_older_token_is_fenced_even_for_the_same_worker(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (old,) = claim(db, "a")
     attempt_claimed(db, old)
@@ -128,7 +128,7 @@ def test_the_same_worker_with_an_older_token_is_as_stale_as_another(db: Connecti
 
 @pytest.mark.parametrize(("worker", "token"), [("b", 2), ("a", 1), ("a", 3)])
 @pytest.mark.parametrize("attempted", [False, True])
-def test_each_part_of_a_lease_is_asked_for(
+def test_writes_require_both_the_right_worker_and_the_right_token(
     db: Connection[Any], worker: str, token: int, *, attempted: bool
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
@@ -148,7 +148,7 @@ def test_each_part_of_a_lease_is_asked_for(
     assert row_of(db, id_) == before
 
 
-def test_a_holder_that_mistakes_its_state_writes_nothing(db: Connection[Any]) -> None:
+def test_outcome_from_the_wrong_state_is_not_written(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (held,) = claim(db)
     assert settle(db, held.lease, Cause.SUCCEED) == (False, True)
@@ -157,7 +157,7 @@ def test_a_holder_that_mistakes_its_state_writes_nothing(db: Connection[Any]) ->
     assert trail(db, id_)[-1] == "ATTEMPTED"
 
 
-def test_a_heartbeat_extends_both_held_states_and_finds_what_is_lost(
+def test_heartbeat_renews_held_leases_and_reports_lost_leases(
     db: Connection[Any],
 ) -> None:
     make_deliveries(db, make_subscription(db), 2)
@@ -173,7 +173,7 @@ def test_a_heartbeat_extends_both_held_states_and_finds_what_is_lost(
     assert renew_leases(db, leases, worker_id="a", lease=LEASE) == set(leases)
 
 
-def test_an_expired_lease_still_counts_until_a_reaper_has_taken_it(db: Connection[Any]) -> None:
+def test_expired_lease_can_be_settled_until_it_is_reclaimed(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
     attempt_claimed(db, claimed)
@@ -223,7 +223,7 @@ def test_a_crash_before_the_request_uses_no_attempt_and_ends_as_a_crash_loop(
     assert (after["attempt_count"], after["dead_reason"]) == (0, "crash_loop")
 
 
-def test_an_expiry_gives_back_even_the_last_attempt(db: Connection[Any]) -> None:
+def test_lease_expiry_refunds_even_the_last_attempt(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db), max_attempts=1)
     assert [expire(db, 31 * n, attempted=True) for n in (1, 2, 3)] == ["RETRIED"] * 3
     after = row_of(db, id_)
@@ -231,7 +231,7 @@ def test_an_expiry_gives_back_even_the_last_attempt(db: Connection[Any]) -> None
 
 
 @pytest.mark.parametrize("meanwhile", ["renewed", "claimed again"])
-def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, meanwhile):
+def test_reaper_skips_a_lease_that_was_renewed_or_claimed_concurrently(db, monkeypatch, meanwhile):
     make_deliveries(db, make_subscription(db))
     (claimed,) = claim(db)
     pass_time(db, 31)
@@ -250,7 +250,7 @@ def test_a_lease_that_changed_after_the_reaper_found_it_stays(db, monkeypatch, m
     assert reclaim_expired_leases(db, worker_id="r") == []
 
 
-def test_an_outcome_clears_the_suspicion(db: Connection[Any]) -> None:
+def test_outcome_moves_a_suspect_back_to_the_live_lane(db: Connection[Any]) -> None:
     (id_,) = make_deliveries(db, make_subscription(db), max_attempts=9)
     expire(db, 31, attempted=True)
     expire(db, 62, attempted=True)
@@ -263,7 +263,7 @@ def test_an_outcome_clears_the_suspicion(db: Connection[Any]) -> None:
     assert (after["lane"], after["expiries"]) == (0, 0)
 
 
-def test_the_reaper_works_through_any_number_in_batches(db: Connection[Any]) -> None:
+def test_expired_leases_are_reclaimed_in_batches(db: Connection[Any]) -> None:
     make_deliveries(db, make_subscription(db), 450)
     claim(db, slots=450, share=450)
     pass_time(db, 31)
@@ -271,7 +271,7 @@ def test_the_reaper_works_through_any_number_in_batches(db: Connection[Any]) -> 
     assert sizes == [200, 200, 50, 0]
 
 
-def test_one_fenced_write_is_noted_once(db: Connection[Any]) -> None:
+def test_repeated_fenced_write_is_recorded_once(db: Connection[Any]) -> None:
     lease = Lease(uuid4(), "a", 1)
     for _ in range(3):
         settle(db, lease, Cause.SUCCEED)

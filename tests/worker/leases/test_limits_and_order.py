@@ -1,4 +1,4 @@
-"""Limits over all workers, and order, as the claim keeps them."""
+"""Claims enforce max_in_flight, rate limits and ordering across all workers."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_max_in_flight_holds_over_all_workers(db: Connection[Any]) -> None:
     assert claim(db, "a").claimed == ()
 
 
-def test_an_expired_lease_counts_until_it_is_taken_back(db: Connection[Any]) -> None:
+def test_expired_lease_counts_towards_max_in_flight_until_reclaimed(db: Connection[Any]) -> None:
     sub = make_subscription(db, max_in_flight=1)
     make_deliveries(db, sub, 2)
     assert len(claim(db, "a").claimed) == 1
@@ -118,7 +118,7 @@ def test_a_rate_holds_in_any_ten_seconds_over_all_workers(superuser_url, request
         assert 0.9 * rate * 10 <= seen <= 1.1 * rate * 10
 
 
-def test_what_a_limit_kept_back_says_why_it_waited(db: Connection[Any]) -> None:
+def test_rate_limited_delivery_records_rate_as_its_wait_reason(db: Connection[Any]) -> None:
     sub = make_subscription(db, rate_limit_per_second=1)
     make_deliveries(db, sub, 3)
     found = claim(db)
@@ -138,7 +138,7 @@ def test_what_a_limit_kept_back_says_why_it_waited(db: Connection[Any]) -> None:
     assert row == ("rate",)
 
 
-def test_limits_of_one_do_not_slow_another(db: Connection[Any]) -> None:
+def test_limits_of_one_subscription_do_not_slow_another(db: Connection[Any]) -> None:
     limited = make_subscription(db, max_in_flight=1, rate_limit_per_second=1)
     free = make_subscription(db)
     make_deliveries(db, limited, 5)
@@ -148,7 +148,7 @@ def test_limits_of_one_do_not_slow_another(db: Connection[Any]) -> None:
     assert sum(one.subscription_id == limited for one in found) == 1
 
 
-def test_two_workers_do_not_take_from_one_limit_at_once(db_url: str) -> None:
+def test_concurrent_claims_do_not_exceed_max_in_flight(db_url: str) -> None:
     with psycopg.connect(db_url) as a, psycopg.connect(db_url) as b:
         sub = make_subscription(a, max_in_flight=2)
         make_deliveries(a, sub, 10)
@@ -159,8 +159,8 @@ def test_two_workers_do_not_take_from_one_limit_at_once(db_url: str) -> None:
         assert claim(b, "b").claimed == ()  # and now the limit is reached
 
 
-def test_a_claim_that_began_earlier_knows_that_the_limit_is_reached(superuser_url: str) -> None:
-    """It counts what was held when it began, and others have taken since."""
+def test_claim_with_a_stale_snapshot_does_not_exceed_max_in_flight(superuser_url: str) -> None:
+    """The claim's snapshot lacks the leases that another worker has taken since."""
     with (
         psycopg.connect(superuser_url, autocommit=True) as db,
         psycopg.connect(superuser_url, application_name="early") as early,
@@ -195,7 +195,7 @@ def test_an_ordered_subscription_goes_one_at_a_time_in_order(db: Connection[Any]
     assert claim(db).claimed == ()
 
 
-def test_a_younger_one_in_flight_is_waited_for(db: Connection[Any]) -> None:
+def test_ordered_delivery_waits_while_a_later_delivery_is_in_flight(db: Connection[Any]) -> None:
     sub = make_subscription(db, ordered=True)
     first, second = in_order(db, sub, 2)
     db.execute("UPDATE webhook_deliveries SET position = 9 WHERE id = %s", (first,))
@@ -207,7 +207,9 @@ def test_a_younger_one_in_flight_is_waited_for(db: Connection[Any]) -> None:
     assert ids(claim(db)) == [first]
 
 
-def test_a_sleeping_head_blocks_and_a_dead_one_does_not(db: Connection[Any]) -> None:
+def test_waiting_retry_blocks_an_ordered_queue_but_a_dead_letter_does_not(
+    db: Connection[Any],
+) -> None:
     sub = make_subscription(db, ordered=True)
     first, second = in_order(db, sub, 2)
     finish(db, claim(db).claimed[0], Cause.RETRY)
@@ -241,13 +243,13 @@ def test_a_replayed_dead_letter_re_enters_at_its_old_place(db: Connection[Any]) 
 
 
 @pytest.mark.parametrize("limit", ["max_in_flight", "rate_limit_per_second"])
-def test_a_suspect_is_taken_when_nothing_else_waits_behind_a_limit(db, limit):
+def test_lone_suspect_of_a_limited_subscription_is_claimed(db, limit):
     make_deliveries(db, make_subscription(db, **{limit: 2}), 1, lane=2)
     (suspect,) = claim(db).claimed
     assert suspect.is_suspect
 
 
-def test_a_suspect_at_the_head_is_taken_by_who_may(db: Connection[Any]) -> None:
+def test_ordered_suspect_waits_for_a_worker_that_may_take_suspects(db: Connection[Any]) -> None:
     sub = make_subscription(db, ordered=True)
     first, _ = in_order(db, sub, 2)
     db.execute("UPDATE webhook_deliveries SET lane = 2 WHERE id = %s", (first,))
@@ -257,7 +259,7 @@ def test_a_suspect_at_the_head_is_taken_by_who_may(db: Connection[Any]) -> None:
     assert one.is_suspect
 
 
-def test_a_subscription_that_becomes_ordered_takes_what_waits_along(db: Connection[Any]) -> None:
+def test_changing_ordered_applies_to_waiting_deliveries(db: Connection[Any]) -> None:
     sub = make_subscription(db)
     made = make_deliveries(db, sub, 3)
     db.execute("UPDATE webhook_subscriptions SET ordered = true WHERE id = %s", (sub,))

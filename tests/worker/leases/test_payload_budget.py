@@ -72,7 +72,7 @@ def test_a_payload_above_the_budget_goes_alone(site):
 
 
 @pytest.mark.parametrize("meanwhile", ["paused", "erased", "stopped"])
-def test_what_happens_while_a_delivery_waits_applies_to_it(site, meanwhile):
+def test_pause_erasure_or_drain_stops_a_delivery_that_waits_for_memory(site, meanwhile):
     site = site(max_bytes_in_flight=SIZE // 2)
     for n in range(2):
         site.publish("small", "small", large(n))

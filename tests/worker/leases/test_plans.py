@@ -1,7 +1,7 @@
-"""Every statement of the worker keeps its plan, whatever the planner believes.
+"""The worker's statements use index scans, whatever the table statistics say.
 
-With 300,000 deliveries waiting: statistics from now, from when the table was empty, from
-when nothing was waiting, and none at all; planned for the values and planned once for all.
+With 300,000 deliveries waiting: fresh statistics and those of the empty table,
+each with custom and generic plans.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture(scope="module")
 def crowded(server: Any, template: str) -> Iterator[Explained]:
-    """A database with 300,000 waiting, of 101 subscriptions; the planner is told by the test."""
+    """A database with 300,000 waiting deliveries of 101 subscriptions, analysed while empty."""
     _create(server, "test_plans", template)
     with psycopg.connect(server.superuser_url("test_plans"), autocommit=True) as conn:
         conn.adapters.register_dumper(int, Int8Dumper)
@@ -61,14 +61,14 @@ def crowded(server: Any, template: str) -> Iterator[Explained]:
 
 @pytest.fixture(params=["stale", "fresh"])
 def statistics(request: pytest.FixtureRequest, crowded: Explained) -> Explained:
-    """First as it is: analysed while empty. Then analysed."""
+    """The database with stale statistics first, then with fresh ones."""
     if request.param == "fresh":
         crowded.conn.execute("ANALYZE webhook_deliveries")
     return crowded
 
 
 def hold(conn: Connection[Any], name: str) -> list[UUID]:
-    """Bring a batch to where the statement expects it: what nobody held when ANALYZE ran."""
+    """Put a batch into the state that the statement expects, which no row had at ANALYZE."""
     if name in ("claim_due", "find_live", "find_expired"):
         return []
     room = FreeWorkerCapacity(slots=BATCH, share=BATCH)

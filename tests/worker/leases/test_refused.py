@@ -57,13 +57,13 @@ def test_only_the_refused_rows_of_a_batch_are_not_written(
     ]
 
 
-def test_a_statement_that_fails_without_rows_blames_none(db: Connection[Any]) -> None:
+def test_error_unrelated_to_any_row_is_raised(db: Connection[Any]) -> None:
     db.execute("DROP TABLE numbers")
     with pytest.raises(psycopg.errors.UndefinedTable):
         write_batch_bisecting(db, [1], lambda rows: write(db, rows))
 
 
-def test_a_refused_row_waits_longer_each_time_and_is_forgotten_once_written(
+def test_refused_row_backs_off_and_its_stale_record_is_deleted(
     db: Connection[Any],
 ) -> None:
     id_ = uuid4()

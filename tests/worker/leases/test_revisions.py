@@ -46,7 +46,7 @@ def edit(records, settings, db_url):
 
 
 @pytest.mark.parametrize("tenant", [None, "acme"])
-def test_a_claim_skips_what_needs_a_later_revision(records, tenant):
+def test_claim_skips_subscriptions_that_need_a_later_revision(records, tenant):
     subs = {
         each: records.subscription(str(each), tenant=tenant)
         for each in (None, head_revision(), "9999")
@@ -63,7 +63,7 @@ def test_a_claim_skips_what_needs_a_later_revision(records, tenant):
     assert [one.subscription_id for one in claim(records)] == [subs["9999"].id], "for the DLQ"
 
 
-def test_the_fan_out_leases_what_the_workers_revision_can_send(records, keyring):
+def test_fan_out_does_not_lease_for_a_subscription_of_a_later_revision(records, keyring):
     known, newer = records.subscription("known"), records.subscription("newer")
     need(records, known, head_revision())
     need(records, newer, "9999")
@@ -74,7 +74,7 @@ def test_the_fan_out_leases_what_the_workers_revision_can_send(records, keyring)
     assert (made.deliveries, [one.subscription_id for one in made.claimed]) == (2, [known.id])
 
 
-def test_an_edit_after_the_claim_releases_the_delivery(
+def test_delivery_is_released_if_needs_revision_rises_after_the_claim(
     records, settings, db_url, keyring, endpoint_keyring
 ):
     sub = records.subscription()
@@ -119,7 +119,7 @@ def test_parts_of_an_oauth2_client_can_be_cleared(records, edit, environ, db_url
     assert "oauth2.resource is both set and cleared" in both.stderr
 
 
-def test_an_edit_keeps_what_a_later_release_needs(records, edit):
+def test_edit_keeps_a_needs_revision_set_by_a_later_release(records, edit):
     sub = records.subscription()
     need(records, sub, "9999")
     edit(sub, name="renamed")
@@ -127,7 +127,7 @@ def test_an_edit_keeps_what_a_later_release_needs(records, edit):
 
 
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0.dev0", "0.3.0.dev0"])
-def test_a_worker_that_slept_through_the_migration_gets_no_heartbeat(records, version):
+def test_heartbeat_of_a_too_old_worker_is_rejected(records, version):
     with pytest.raises(psycopg.errors.CannotConnectNow, match="too old"):
         records.conn.execute(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency)"

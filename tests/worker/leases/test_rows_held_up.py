@@ -1,4 +1,4 @@
-"""What a worker makes of single rows that are locked for long, or that the database refuses."""
+"""How a worker handles single rows that stay locked, or that the database refuses."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ def simulation(
 ) -> Iterator[Simulation]:
     monkeypatch.setattr(
         "fencepost.worker.settle.EMPTY_QUEUE_TIMEOUT_SECONDS", 0
-    )  # nobody else lays anything down
+    )  # no other thread queues outcomes
     with closing(Simulation(db_url, settings, endpoint_keyring)) as found:
-        for worker in found.workers:  # what waits for a lock gives up sooner
+        for worker in found.workers:  # a short lock timeout keeps the tests fast
             with worker.link.borrow() as conn:
                 conn.execute("SET lock_timeout = '50ms'")
         yield found
@@ -39,7 +39,7 @@ def simulation(
 
 @pytest.fixture
 def other(superuser_url: str) -> Iterator[Connection[Any]]:
-    """Somebody's session, in whose transaction things stay locked."""
+    """A second connection, whose open transaction holds locks."""
     with psycopg.connect(superuser_url) as conn:
         yield conn
 
@@ -55,7 +55,7 @@ def let_time_pass(simulation: Simulation, *, answers: bool = True) -> None:
         simulation.wait(LEASE / 3)
         for worker in simulation.workers:
             for name in ("heartbeat", "reaper", "fanout", "claim", "settle"):
-                with suppress(psycopg.OperationalError):  # what a loop tries again
+                with suppress(psycopg.OperationalError):  # the worker's loop would retry
                     worker.steps[name]()
         if answers:
             answer_all(simulation)
@@ -89,14 +89,14 @@ def check_that_all_was_sent_once(simulation: Simulation) -> None:
 def test_a_delivery_that_stays_locked_holds_up_no_other_and_is_sent_once(
     simulation: Simulation, other: Connection[Any], *, is_answered: bool
 ) -> None:
-    simulation.publish(3 if is_answered else 1)  # nothing more leaves while nobody answers
+    simulation.publish(3 if is_answered else 1)  # open requests would block further ones
     simulation.work(simulation.workers[1])
     locked = lock_one(other)
     let_time_pass(simulation, answers=is_answered)
     if is_answered:
         waiting = {id_ for id_, state in states(simulation).items() if state != "DELIVERED"}
         assert locked in waiting
-        assert len(waiting) in (1, 3)  # of an ordered subscription, those behind it
+        assert len(waiting) in (1, 3)  # 3 if the locked delivery blocks an ordered queue
     other.rollback()
     check_that_all_was_sent_once(simulation)
 
@@ -107,7 +107,7 @@ def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     simulation.publish(2)
     locked: list[UUID] = []
     assert simulation.stall(0, "claim", lambda: locked.append(lock_one(other)))
-    assert simulation.workers[0].desk.open  # those of its batch
+    assert simulation.workers[0].desk.open  # the rest of the batch was sent
     let_time_pass(simulation)
     assert states(simulation)[locked[0]] == "LEASED"
     other.rollback()
@@ -184,7 +184,7 @@ def test_a_delivery_that_the_database_refuses_is_noted_and_holds_up_no_other(
         assert simulation.told()["DELIVERED"] == simulation.told()["ATTEMPTED"]
 
 
-def test_a_worker_sends_a_new_event_ahead_of_what_was_published_before_it_started(
+def test_new_event_overtakes_the_backlog_from_before_the_worker_started(
     simulation: Simulation,
 ) -> None:
     simulation.root.execute("UPDATE webhook_subscriptions SET max_in_flight = 2 WHERE NOT ordered")

@@ -1,4 +1,4 @@
-"""What an outcome moves and writes, and whom it pauses."""
+"""Recording outcomes: the new state, the trail's rows, and the pause after a 410."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from support.moves import attempt_claimed, claim, fenced, row_of, settle
         (Cause.REJECT, {"status": 404, "error": ErrorClass.HTTP_4XX}, ["FAILED", "DLQ"]),
     ],
 )
-def test_an_outcome_moves_and_is_told(
+def test_outcome_updates_state_and_trail_idempotently(
     db: Connection[Any], cause: Cause, more: dict[str, Any], rows: list[str]
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))
@@ -36,13 +36,13 @@ def test_an_outcome_moves_and_is_told(
     assert after["current_state"] == rows[-1]
     assert after["worker_id"] is None
     assert after["last_status"] == more.get("status")
-    # Written again, because the answer to the first try was lost: known, not fenced.
+    # A repeat, as after a lost database response, changes nothing and is not fenced.
     assert settle(db, claimed.lease, cause, **more) == (False, False)
     assert trail(db, id_)[4:] == rows
     assert fenced(db) == []
 
 
-def test_a_release_uses_no_attempt_and_a_fault_of_ours_is_given_back(
+def test_neither_a_release_nor_a_local_error_uses_an_attempt(
     db: Connection[Any],
 ) -> None:
     (id_,) = make_deliveries(db, make_subscription(db))

@@ -17,7 +17,7 @@ def site(superuser_url, settings, keyring, endpoint_keyring):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", [None, "*", "big"])
-def test_a_tenant_waits_one_turn_for_an_event_with_many_subscriptions(site, tenant):
+def test_large_fan_out_delays_another_tenant_by_at_most_one_turn(site, tenant):
     site = site()
     site.subscribe("big", tenant, 300)
     site.publish("small", "small")
@@ -62,7 +62,7 @@ def test_two_tenants_in_one_batch_leave_slots_to_a_third(site):
 
 
 @pytest.mark.slow
-def test_subscriptions_without_room_keep_their_place(site):
+def test_every_subscription_is_served_when_slots_are_scarce(site):
     site = site(concurrency=6)
     site.subscribe("big", None, 12)
     for _ in range(3):

@@ -8,7 +8,7 @@ from fencepost.worker.slow_start import SlowStarts
 
 
 @pytest.mark.parametrize(("first_ms", "expected"), [(300, 21), (1, 6)])
-def test_a_ceiling_grows_slowly_but_never_stops_while_answers_are_slow(first_ms, expected):
+def test_concurrency_ceiling_grows_more_slowly_when_latency_has_risen(first_ms, expected):
     times = (n / 64 for n in range(20 * 64 + 1))
     starts = SlowStarts(times.__next__)
     for latency_ms in [first_ms] + [300] * 20 * 64:

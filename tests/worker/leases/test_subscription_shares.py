@@ -1,4 +1,4 @@
-"""A receiver that answers gets more of a worker; one that fails or hangs slows only itself."""
+"""A subscription's share of a worker's slots grows with successes and shrinks with failures."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from fencepost.worker import in_flight
 from fencepost.worker.in_flight import AdaptiveConcurrencyLimits
 
 
-def test_a_stranger_begins_with_two() -> None:
+def test_new_subscription_starts_with_two_slots() -> None:
     board = AdaptiveConcurrencyLimits(maximum=32, concurrency=64)
     assert board.first == 2
     assert board.share_of_subscription(uuid4()) == 2
@@ -25,7 +25,7 @@ def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
     assert board.non_default_shares({running: 1}) == {failing: 1, running: 3, **recent}
 
 
-def test_each_success_adds_one_up_to_the_most() -> None:
+def test_each_success_adds_a_slot_up_to_the_maximum() -> None:
     board, sub = AdaptiveConcurrencyLimits(maximum=5, concurrency=64), uuid4()
     seen = []
     for _ in range(5):
@@ -34,7 +34,7 @@ def test_each_success_adds_one_up_to_the_most() -> None:
     assert seen == [3, 4, 5, 5, 5]
 
 
-def test_each_failure_halves_but_leaves_one() -> None:
+def test_each_failure_halves_the_share_down_to_one_slot() -> None:
     board, sub = AdaptiveConcurrencyLimits(maximum=32, concurrency=64), uuid4()
     for _ in range(14):
         board.record_success(sub)
@@ -45,7 +45,7 @@ def test_each_failure_halves_but_leaves_one() -> None:
     assert seen == [8, 4, 2, 1, 1, 1]
 
 
-def test_those_that_hang_hold_half_of_the_slots_together() -> None:
+def test_timed_out_subscriptions_together_get_half_of_the_slots() -> None:
     board = AdaptiveConcurrencyLimits(maximum=32, concurrency=16)
     slow = [uuid4() for _ in range(4)]
     for sub in slow:
@@ -59,7 +59,7 @@ def test_those_that_hang_hold_half_of_the_slots_together() -> None:
     assert sum(held.values()) == 8
 
 
-def test_one_success_ends_the_suspicion_of_hanging() -> None:
+def test_success_lifts_the_limit_imposed_after_a_timeout() -> None:
     board, sub = AdaptiveConcurrencyLimits(maximum=32, concurrency=2), uuid4()
     for _ in range(10):
         board.record_success(sub)

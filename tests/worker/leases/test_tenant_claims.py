@@ -83,7 +83,7 @@ def by_subscription(claims):
 
 
 @pytest.mark.parametrize("visits", [1, 200])
-def test_tenants_take_turns_and_so_do_their_subscriptions(db, visits):
+def test_claims_rotate_over_tenants_and_their_subscriptions(db, visits):
     big = endpoints(db, "acme", 2) + endpoints(db, "acme", ordered=True)
     others = endpoints(db, "*") + endpoints(db, "zeta")
     served, cursor = Counter(), INITIAL_CLAIM_CURSOR
@@ -111,7 +111,7 @@ def test_tenants_whose_receivers_hang_leave_slots_to_others(db, hanging):
     assert in_flight.available_capacity(400).tenant_rooms == {}
 
 
-def test_turns_are_short_while_others_are_served(db):
+def test_tenant_gets_short_turns_while_other_tenants_are_active(db):
     now = 0.0
     in_flight = HeldLeaseRegistry(concurrency=1000, share=32, backlog=100, clock=lambda: now)
     for pause, tenant, turn in (
@@ -212,7 +212,7 @@ def reads(db, mode, share=2):
 
 
 @pytest.mark.slow
-def test_a_claim_reads_neither_all_tenants_nor_all_subscriptions_of_one(own):
+def test_claim_scans_neither_all_tenants_nor_all_their_subscriptions(own):
     crowd(own, "'acme'", 1000)
     crowd(own, "'t' || n", 2000)
     change(own, "max_in_flight = 50")
@@ -246,9 +246,7 @@ def test_a_claim_does_not_read_all_sleeping_retries_of_a_tenant(own):
 @pytest.mark.slow
 @pytest.mark.parametrize("whose", [None, "acme"])
 @pytest.mark.parametrize("sleepers", [0, 1000])
-def test_a_claim_does_not_read_a_burst_after_statistics_in_which_nothing_waits(
-    own, whose, sleepers
-):
+def test_claim_does_not_scan_a_burst_when_statistics_are_stale(own, whose, sleepers):
     own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
     for tenant in (whose, "*"):
         deliver(own, make_deliveries(own, make_subscription(own, tenant=tenant), 70))
@@ -263,7 +261,7 @@ def test_a_claim_does_not_read_a_burst_after_statistics_in_which_nothing_waits(
 
 
 @pytest.mark.parametrize("search", ["alert", "move"])
-def test_other_searches_of_a_tenants_backlog_stop_at_their_limit_too(own, search):
+def test_alert_and_move_queries_do_not_scan_a_tenants_backlog(own, search):
     own.execute("ALTER TABLE webhook_deliveries SET (autovacuum_enabled = off)")
     deliver(own, make_deliveries(own, make_subscription(own), 70))
     own.execute("ANALYZE")
@@ -302,7 +300,7 @@ def among_sleepers(db):
     return [id_ for (id_,) in db.execute("SELECT id FROM webhook_subscriptions ORDER BY id")]
 
 
-def test_what_is_due_or_next_is_found_at_once_among_sleeping_retries(own):
+def test_one_claim_finds_due_deliveries_among_many_future_retries(own):
     subs = among_sleepers(own)
     make_deliveries(own, subs[-1], due="fencepost_now() + interval '1 hour'")
     assert claim(own).due_in == pytest.approx(3600, abs=600)
@@ -322,7 +320,7 @@ def test_backlogs_among_sleeping_retries_take_turns(own):
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_turns_go_around_sleeping_retries_to_a_removed_subscription(own, is_busy):
+def test_claims_reach_a_removed_subscription_behind_many_future_retries(own, is_busy):
     subs = among_sleepers(own)
     own.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s", (subs[-1],))
     served = Counter()
@@ -335,7 +333,7 @@ def test_turns_go_around_sleeping_retries_to_a_removed_subscription(own, is_busy
 # Limits
 
 
-def test_max_in_flight_holds_over_workers_together_with_each_subscriptions_own(db):
+def test_tenant_and_subscription_max_in_flight_both_hold_across_workers(db):
     (ordered,) = endpoints(db, "acme", ordered=True)
     (limited,) = endpoints(db, "acme", max_in_flight=2)
     (short,) = endpoints(db, "acme", each=1)
@@ -351,7 +349,7 @@ def test_max_in_flight_holds_over_workers_together_with_each_subscriptions_own(d
     assert served == {ordered: 1, limited: 2, short: 3}
 
 
-def test_a_claim_that_is_not_committed_keeps_others_off_the_tenant(own, superuser_url):
+def test_uncommitted_claim_makes_other_workers_skip_a_limited_tenant(own, superuser_url):
     endpoints(own, "acme", 2)
     change(own, "max_in_flight = 2")
     with psycopg.connect(superuser_url) as other:
@@ -360,7 +358,7 @@ def test_a_claim_that_is_not_committed_keeps_others_off_the_tenant(own, superuse
         assert by_tenant(claim(own, worker="b")) == {"zeta": 5}
 
 
-def test_a_claim_does_not_count_by_a_snapshot_from_before_another(own, superuser_url):
+def test_claim_with_a_stale_snapshot_does_not_exceed_the_tenants_limit(own, superuser_url):
     endpoints(own, "acme")
     change(own, "max_in_flight = 2")
     own.execute(
@@ -379,7 +377,7 @@ def test_a_claim_does_not_count_by_a_snapshot_from_before_another(own, superuser
         assert not late.result().claimed
 
 
-def test_a_rate_holds_over_workers_and_the_trail_names_it(db):
+def test_tenant_rate_limit_holds_across_workers_and_is_explained(db):
     began = datetime.now(UTC)
     stop_time(db, began)
     endpoints(db, "acme", 3, each=20)

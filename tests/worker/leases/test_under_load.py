@@ -61,7 +61,9 @@ def settle(site, rounds, *, seconds=0.001):
     ],
     ids=["few", "the load ends", "a failure", "steady load"],
 )
-def test_only_many_successes_wait_for_more_and_they_keep_their_time(site, rounds, dated_back_ms):
+def test_successes_are_batched_only_under_load_and_keep_their_timestamps(
+    site, rounds, dated_back_ms
+):
     settle(site, rounds)
     rows = site.db.execute(
         "SELECT 1000 * extract(epoch FROM d.updated_at - a.created_at) FROM webhook_deliveries d"

@@ -1,3 +1,5 @@
+"""Simulated receivers and workers for the outage tests; invariants are checked afterwards."""
+
 from contextlib import closing
 
 import pytest

@@ -1,4 +1,4 @@
-"""What pages say during a hold, and that no other way sends what was discarded."""
+"""Pages during a hold; discarded events are not sent by backfills, replays or incidents."""
 
 import html
 import re
@@ -50,7 +50,7 @@ def shop(fresh_database, settings, endpoint_keyring, monkeypatch):
         yield shop
 
 
-def test_backfills_and_earlier_replays_skip_what_was_discarded(shop):
+def test_backfills_and_earlier_replay_drafts_skip_discarded_events(shop):
     shop.add()
     shop.answer(AttemptResult(404))
     since = shop.simulation.now
@@ -69,7 +69,7 @@ def test_backfills_and_earlier_replays_skip_what_was_discarded(shop):
     assert list(shop.arrivals) == right
 
 
-def test_an_incident_offers_nothing_held_or_discarded_that_passed_by(shop):
+def test_incident_does_not_offer_to_send_held_or_discarded_events(shop):
     sub = shop.add(tenant="acme", event_types=["a.*", "c.*"])
     shop.answer(UNAVAILABLE)
     right = shop.publish(5, "c.d", "acme")
@@ -95,7 +95,7 @@ def test_an_incident_offers_nothing_held_or_discarded_that_passed_by(shop):
     assert "3 that passed it by were cancelled" in shop.read("acme", page)
 
 
-def test_the_portal_does_not_claim_to_try_what_is_on_hold(shop):
+def test_portal_shows_held_events_as_on_hold_instead_of_retrying(shop):
     shop.add(tenant="acme")
     shop.answer(UNAVAILABLE)
     shop.publish(5, "a.b", "acme")
@@ -106,7 +106,7 @@ def test_the_portal_does_not_claim_to_try_what_is_on_hold(shop):
     assert "still trying" not in page
 
 
-def test_an_ordered_endpoint_behind_a_long_hold(shop):
+def test_pages_explain_an_ordered_endpoint_blocked_by_a_hold(shop):
     shop.add(tenant="acme", ordered=True)
     shop.hold("a.b")
     suggested = shop.simulation.now.astimezone(UTC) - timedelta(hours=1)

@@ -45,7 +45,7 @@ def test_a_down_endpoint_gets_a_request_a_minute_and_then_its_backlog(receivers,
         ),
     ],
 )
-def test_two_events_a_rate_limit_or_another_schedule_defer_nothing(
+def test_no_deferral_for_two_events_429s_or_a_custom_retry_schedule(
     receivers, count, reply, options
 ):
     receivers.add(**options)
@@ -89,7 +89,7 @@ def test_sleeping_retries_follow_the_first_success_but_not_before_retry_after(re
     [lambda request: request.attempt == 1, lambda request: request.type != "b.good"],
     ids=["first attempts", "other types"],
 )
-def test_no_unlucky_choice_of_probes_keeps_an_endpoint_down(receivers, fails):
+def test_probes_find_a_recovery_if_first_attempts_or_some_types_fail(receivers, fails):
     receivers.add()
     receivers.go_down()
     good = receivers.publish(5, "b.good")
@@ -120,7 +120,7 @@ def test_a_stream_of_bad_events_delays_no_good_one_between_them(receivers):
         receivers.run(50, every=25)
 
 
-def test_failures_on_our_side_stop_the_three_days(receivers):
+def test_local_errors_do_not_use_up_the_three_day_retry_period(receivers):
     receivers.add()
     receivers.go_down(10)
     receivers.answer(AttemptResult(None, ErrorClass.LOCAL_ERROR))
@@ -132,7 +132,7 @@ def test_failures_on_our_side_stop_the_three_days(receivers):
     assert receivers.dead == []
 
 
-def test_a_rejected_probe_sends_no_backlog_to_its_death(receivers):
+def test_404_to_probes_does_not_dead_letter_the_whole_backlog(receivers):
     receivers.add()
     receivers.go_down(20)
     receivers.answer(AttemptResult(404))
@@ -158,7 +158,7 @@ def test_each_event_gets_a_last_request_after_three_days(receivers):
     assert set(receivers.dead) == {*first, *second}
 
 
-def test_a_pause_stops_the_three_days(receivers):
+def test_pause_does_not_use_up_the_three_day_retry_period(receivers):
     id_ = receivers.add()
     events = receivers.go_down() + receivers.publish(5)
     receivers.run(70 * HOUR, every=35 * HOUR)
@@ -175,7 +175,7 @@ def test_a_pause_stops_the_three_days(receivers):
     assert set(receivers.dead) == set(events)
 
 
-def test_what_somebody_sends_now_does_not_wait_for_a_probe(receivers):
+def test_manual_replay_does_not_wait_for_a_probe(receivers):
     receivers.add()
     events = receivers.go_down()
     receivers.simulation.wait(60)
@@ -199,7 +199,7 @@ def test_a_backlog_starts_with_few_requests_at_a_time(receivers):
     assert max(map(times.count, times)) <= 3
 
 
-def test_workers_of_the_release_before_get_the_backlog_once_they_are_alone(receivers):
+def test_deferrals_end_when_only_workers_of_the_previous_release_remain(receivers):
     receivers.add()
     receivers.go_down()
     root = receivers.simulation.root

@@ -1,4 +1,4 @@
-"""Workers record no attempt for what is on hold, and a hold uses none of its time."""
+"""A delivery on hold gets no attempt, and the hold does not use up its retry period."""
 
 import psycopg
 import pytest
@@ -49,7 +49,7 @@ def test_a_new_hold_waits_for_an_attempt_that_is_being_recorded(receivers):
     wait_for_attempts(simulation.people)
 
 
-def test_a_hold_stops_the_probes_and_the_three_days_of_a_down_endpoint(receivers):
+def test_hold_suspends_probes_and_the_retry_period_of_a_down_endpoint(receivers):
     receivers.add()
     events = receivers.go_down()
     receivers.run(70 * HOUR, every=35 * HOUR)
@@ -79,7 +79,7 @@ def test_a_delivery_that_was_claimed_meanwhile_is_not_deferred(receivers):
     assert receivers.column(*row) == before
 
 
-def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receivers):
+def test_incident_sends_no_notice_while_a_hold_prevents_recovery(receivers):
     receivers.add(tenant="acme")
     receivers.answer(UNAVAILABLE)
     events = receivers.publish(10, tenant="acme")
@@ -93,7 +93,7 @@ def test_nobody_is_told_of_an_incident_that_a_hold_keeps_from_recovering(receive
     assert receivers.column("SELECT told_at FROM webhook_incidents") == [None]
 
 
-def test_a_hold_that_kept_nothing_back_silences_no_incident(receivers):
+def test_hold_that_affected_no_delivery_does_not_suppress_a_notice(receivers):
     receivers.add(tenant="acme")
     receivers.answer(AttemptResult(404))
     receivers.publish(10, tenant="acme")
@@ -116,7 +116,7 @@ def test_days_on_hold_lead_to_no_automatic_pause(receivers):
     assert receivers.arrivals.keys() == set(events)
 
 
-def test_retries_follow_the_release_if_their_endpoint_came_back_meanwhile(receivers):
+def test_retries_to_a_recovered_endpoint_are_sent_when_the_hold_ends(receivers):
     receivers.add()
     events = receivers.go_down(3)
     receivers.run(8 * HOUR, every=900)

@@ -1,4 +1,4 @@
-"""The three stories of the incident guide, typed while they happen."""
+"""Runs the commands of the incident guide's three scenarios against simulated outages."""
 
 import os
 import sys
@@ -32,7 +32,7 @@ def follow(receivers, environ, tmp_path):
     return follow
 
 
-def test_their_outage(receivers, follow):
+def test_guide_commands_work_during_a_receivers_outage(receivers, follow):
     during, after = STORIES["Their outage"]
     receivers.add(tenant="globex")
     receivers.answer(UNAVAILABLE)
@@ -45,7 +45,7 @@ def test_their_outage(receivers, follow):
     assert receivers.arrivals.keys() == set(events)
 
 
-def test_our_outage(receivers, follow):
+def test_guide_commands_work_during_a_proxy_outage(receivers, follow):
     during, after = STORIES["Our outage"]
     events = []
     for n in range(5):
@@ -60,7 +60,7 @@ def test_our_outage(receivers, follow):
     assert receivers.arrivals.keys() == set(events)
 
 
-def test_a_bad_deploy(receivers, follow):
+def test_guide_commands_hold_and_discard_the_events_of_a_bad_deploy(receivers, follow):
     hold, discard, release = STORIES["A bad deploy"]
     receivers.add()
     older = receivers.publish(1, "invoice.paid")

@@ -1,4 +1,4 @@
-"""When nearly all hosts fail on one route, the trouble is ours."""
+"""When nearly all hosts fail on one route (proxy, resolver), the route is blamed, not they."""
 
 from dataclasses import replace
 
@@ -36,7 +36,7 @@ def blamed(receivers):
 
 
 @pytest.mark.parametrize(("failure", "route"), [(PROXY_503, "proxy"), (NO_NAME, "resolver")])
-def test_each_outage_alerts_once_blames_nobody_and_loses_nothing(receivers, failure, route):
+def test_route_outage_alerts_once_opens_no_incident_and_loses_no_event(receivers, failure, route):
     add_customers(receivers, 5, **THREE_ATTEMPTS)
     for outages in (1, 2):
         receivers.answer(failure)
@@ -64,7 +64,9 @@ def test_each_outage_alerts_once_blames_nobody_and_loses_nothing(receivers, fail
     ],
     ids=["few", "one host", "one tenant", "one host and one tenant", "answers"],
 )
-def test_without_evidence_endpoints_keep_the_blame(receivers, hosts, tenants, failure):
+def test_http_errors_or_too_few_hosts_or_tenants_are_no_route_outage(
+    receivers, hosts, tenants, failure
+):
     for host, tenant in zip(hosts, tenants, strict=True):
         receivers.add(f"h{host}.example", tenant=f"t{tenant}")
     receivers.answer(failure)
@@ -74,7 +76,7 @@ def test_without_evidence_endpoints_keep_the_blame(receivers, hosts, tenants, fa
     assert blamed(receivers) == {f"t{each}" for each in tenants}
 
 
-def test_a_few_failures_at_the_end_of_a_batch_are_theirs_until_its_answers_are_old(receivers):
+def test_failures_count_against_endpoints_while_successes_are_recent(receivers):
     add_customers(receivers, 8)
     publish_to(receivers, range(3))
     receivers.run()
@@ -86,7 +88,7 @@ def test_a_few_failures_at_the_end_of_a_batch_are_theirs_until_its_answers_are_o
     assert blamed(receivers) == set()
 
 
-def test_a_success_by_the_same_route_disproves_it_for_good(receivers):
+def test_success_through_the_failing_route_ends_its_outage(receivers):
     add_customers(receivers, 7)
     replies = {"h5.example": OK, "h6.example": BY_PROXY}
     receivers.answer(lambda request: replies.get(request.host, PROXY_503))
@@ -126,7 +128,7 @@ def test_an_endpoint_that_had_answered_with_errors_keeps_its_incident(receivers)
     assert (failing_routes(receivers), blamed(receivers)) == (["proxy"], {"t0"})
 
 
-def test_the_next_outage_is_ours_too_if_it_hits_other_customers(receivers):
+def test_second_route_outage_is_detected_with_different_tenants(receivers):
     add_customers(receivers, 10)
     for numbers in (range(5), range(5, 10)):
         receivers.answer(PROXY_503)
@@ -137,7 +139,7 @@ def test_the_next_outage_is_ours_too_if_it_hits_other_customers(receivers):
         receivers.run(240, every=120)
 
 
-def test_neither_an_open_connection_nor_a_token_request_shifts_the_blame(receivers):
+def test_reused_connection_or_token_failure_does_not_hide_a_route_outage(receivers):
     add_customers(receivers, 7, **THREE_ATTEMPTS)
     replies = {
         "h5.example": replace(OK, detail={"proxy": True, "reused": True}),
@@ -151,7 +153,7 @@ def test_neither_an_open_connection_nor_a_token_request_shifts_the_blame(receive
     assert (blamed(receivers), receivers.dead) == (set(), [])
 
 
-def test_on_a_quiet_night_the_fifth_customer_shows_that_it_is_ours(receivers):
+def test_route_outage_is_detected_from_five_tenants_under_low_traffic(receivers):
     add_customers(receivers, 5)
     receivers.answer(PROXY_503)
     for n in range(5):
@@ -160,7 +162,7 @@ def test_on_a_quiet_night_the_fifth_customer_shows_that_it_is_ours(receivers):
     assert failing_routes(receivers) == ["proxy"]
 
 
-def test_our_outage_is_no_relapse_of_a_customer_who_has_just_recovered(receivers):
+def test_route_outage_does_not_reopen_a_recovered_incident(receivers):
     add_customers(receivers, 5)
     receivers.answer(UNAVAILABLE)
     receivers.publish(10, tenant="t0")
@@ -178,7 +180,7 @@ def test_our_outage_is_no_relapse_of_a_customer_who_has_just_recovered(receivers
     assert receivers.column(incidents) == before
 
 
-def test_attempts_that_were_used_before_the_verdict_are_given_back(receivers):
+def test_attempts_used_before_a_route_outage_was_detected_are_refunded(receivers):
     add_customers(receivers, 5, **THREE_ATTEMPTS)
     receivers.answer(PROXY_503)
     events = publish_to(receivers, range(5))

@@ -1,4 +1,4 @@
-"""Seeded series of outages, theirs and ours, and of holds. The receivers' record is the judge."""
+"""Random series of receiver outages, route outages and holds, checked by the requests received."""
 
 import os
 import random

@@ -33,7 +33,7 @@ def fan_out(receivers):
     receivers.simulation.workers[0].fan_out_without_room()
 
 
-def test_nothing_wrong_leaves_if_the_hold_is_released_before_the_first_batch(receivers, ctx):
+def test_discarded_events_stay_unsent_if_the_hold_ends_before_a_batch(receivers, ctx):
     receivers.add(ordered=True)
     hold = ops.holds.start_hold(ctx, None, "bad deploy").hold
     good = receivers.publish()
@@ -62,7 +62,9 @@ def test_nothing_wrong_leaves_if_the_hold_is_released_before_the_first_batch(rec
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_the_fan_out_discards_what_waited_for_it(receivers, ctx, is_cancelled):
+def test_fan_out_discards_outbox_events_unless_the_discard_was_cancelled(
+    receivers, ctx, is_cancelled
+):
     receivers.add()
     wrong = receivers.publish(2)
     discard = ops.bulk.start_own_draft(ctx, draft(receivers, ctx))
@@ -76,7 +78,7 @@ def test_the_fan_out_discards_what_waited_for_it(receivers, ctx, is_cancelled):
     assert ops.bulk.read_unsent_counts(ctx, discard).discarded_later == len(receivers.dead)
 
 
-def test_it_waits_for_requests_in_flight_and_takes_those_that_fail(receivers, ctx):
+def test_discard_waits_for_requests_in_flight_and_discards_the_failures(receivers, ctx):
     simulation = receivers.simulation
     receivers.add()
     receivers.publish(2)
@@ -92,7 +94,7 @@ def test_it_waits_for_requests_in_flight_and_takes_those_that_fail(receivers, ct
     assert (discard.state, discard.discarded, discard.skipped) == ("DONE", 1, 1)
 
 
-def test_it_is_refused_while_an_old_worker_runs(receivers, ctx):
+def test_discard_is_rejected_while_an_old_worker_runs(receivers, ctx):
     discard = draft(receivers, ctx)
     receivers.simulation.beat()
     receivers.simulation.root.execute("UPDATE webhook_workers SET revision = '0110'")

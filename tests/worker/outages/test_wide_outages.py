@@ -70,7 +70,7 @@ def test_healthy_endpoints_do_not_wait_for_a_round_of_failing_ones(crowd, receiv
     assert receivers.arrivals.keys() == {*healthy, *crowd.failed}
 
 
-def test_during_a_claim_for_failing_endpoints_the_fan_out_sends_to_others_only(
+def test_fan_out_sends_only_to_healthy_endpoints_during_a_retry_claim(
     crowd, receivers, monkeypatch
 ):
     receivers.add(event_type_patterns=["to.x"])
@@ -121,7 +121,7 @@ def test_retries_that_hang_leave_half_of_the_slots_free(crowd, receivers):
     assert len(in_flight(worker)) == 4
 
 
-def test_a_removal_is_noticed_although_nothing_is_due(crowd, receivers):
+def test_removed_subscription_is_dead_lettered_before_its_retry_is_due(crowd, receivers):
     with (people := receivers.simulation.people).transaction():
         subscriptions.remove_subscription(people, crowd.ids["A"], actor="dana")
     receivers.run(2, every=2)

@@ -1,4 +1,4 @@
-"""What went wrong for others, tried with a whole worker in this process."""
+"""Failure cases known from other projects, run against a whole worker in this process."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def states(db: Connection[Any]) -> Counter[str]:
     return Counter(row[0] for row in rows)
 
 
-def test_c06_there_is_no_heartbeat_to_set_wrong(settings, tmp_path):
+def test_c06_heartbeat_interval_is_not_configurable(settings, tmp_path):
     config = tmp_path / "fencepost.conf"
     config.write_text("FENCEPOST_HEARTBEAT_SECONDS=30\n")
     with pytest.raises(SettingsError, match="FENCEPOST_HEARTBEAT_SECONDS"):
@@ -85,16 +85,16 @@ def test_c06_there_is_no_heartbeat_to_set_wrong(settings, tmp_path):
 
 
 def in_form(version: int, sealed: bytes) -> bytes:
-    """Say of a ciphertext that it is of another form, in the head that all forms share."""
+    """Return the ciphertext with another format version in its header."""
     label = sealed[5 : 6 + sealed[5]]
     check = zlib.crc32(bytes((version,)) + label)
     return bytes((version,)) + check.to_bytes(4, "big") + sealed[5:]
 
 
-def test_c07_what_this_version_does_not_know_is_left_to_one_that_does(
+def test_c07_unknown_scheme_or_ciphertext_version_uses_no_attempt(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A migration of a later release is here already, and a producer of it too."""
+    """The schema and a producer already belong to a later release than the worker."""
     db.execute(
         "ALTER TABLE webhook_subscriptions"
         " DROP CONSTRAINT webhook_subscriptions_signature_scheme_check"
@@ -167,7 +167,7 @@ def test_c11_a_retry_far_ahead_is_made_once_and_when_it_is_due(
         check(db, receiver.requests)
 
 
-def test_c26_five_thousand_expired_leases_all_come_back(db: Connection[Any]) -> None:
+def test_c26_five_thousand_expired_leases_are_all_reclaimed(db: Connection[Any]) -> None:
     make_subscription(db)
     db.execute("SELECT webhook_publish('invoice.paid', '{}') FROM generate_series(1, 5000)")
     fan_out(db)
@@ -185,7 +185,7 @@ def test_c26_five_thousand_expired_leases_all_come_back(db: Connection[Any]) -> 
     check(db)
 
 
-def test_c29_a_receiver_that_resets_for_ever_is_given_up_after_its_budget(
+def test_c29_repeated_connection_resets_dead_letter_after_max_attempts(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(Answer(end="before_head", reset=True)) as receiver, run():
@@ -200,7 +200,7 @@ def test_c29_a_receiver_that_resets_for_ever_is_given_up_after_its_budget(
     assert trail(db, row[0]).count("ATTEMPTED") == trail(db, row[0]).count("FAILED") == 5
 
 
-def test_c41_three_subscriptions_of_one_event_fail_each_for_itself(
+def test_c41_deliveries_of_one_event_count_their_attempts_independently(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(500) as receiver, run():
@@ -214,7 +214,7 @@ def test_c41_three_subscriptions_of_one_event_fail_each_for_itself(
     assert rows == [("budget_spent",)]
 
 
-def test_c46_a_removed_subscription_ends_what_waits_and_keeps_its_history(
+def test_c46_removing_a_subscription_dead_letters_retries_and_keeps_trails(
     db: Connection[Any], people: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     hour = {"backoff_base_seconds": 3600, "backoff_cap_seconds": 3600}
@@ -246,7 +246,7 @@ def test_c46_a_removed_subscription_ends_what_waits_and_keeps_its_history(
             replay_delivery(people, id_, actor="dana")
 
 
-def test_c47_what_is_published_while_paused_is_held_and_stays_in_peoples_hands(
+def test_c47_paused_deliveries_wait_for_the_resume_and_can_be_discarded(
     db: Connection[Any], people: Connection[Any], run: Start, endpoint_keyring: Keyring,
     beats: Callable[[], None],
 ) -> None:  # fmt: skip
@@ -274,7 +274,7 @@ def test_c47_what_is_published_while_paused_is_held_and_stays_in_peoples_hands(
     ]  # fmt: skip
 
 
-def test_c50_one_that_hangs_leaves_room_to_another(
+def test_c50_hanging_receiver_does_not_block_another_receiver(
     db: Connection[Any], run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver(Answer(hold=True)) as hanging, Receiver() as well, run(concurrency=8):
@@ -284,7 +284,7 @@ def test_c50_one_that_hangs_leaves_room_to_another(
         hanging.wait_for(2)
         db.execute("SELECT webhook_publish('b', '{}') FROM generate_series(1, 10)")
         well.wait_for(10)
-        assert len(hanging.requests) == 2  # it has never answered: no more is risked
+        assert len(hanging.requests) == 2  # the initial share, since it has never responded
         hanging.release()
         eventually(lambda: states(db) == {"DELIVERED": 110})
         check(db, hanging.requests + well.requests)

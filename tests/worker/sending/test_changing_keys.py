@@ -40,7 +40,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 
 def publish(db: Connection[Any], keys: str) -> None:
-    """Take in an event, sealed by a producer with these keys."""
+    """Publish an event, sealed by a producer with these keys."""
     row = db.execute("SELECT fencepost_uuid7(fencepost_now())").fetchone()
     assert row is not None
     key_id, sealed = Keyring.parse(keys).seal_payload(
@@ -53,7 +53,7 @@ def publish(db: Connection[Any], keys: str) -> None:
 
 
 def delivery(db: Connection[Any]) -> tuple[UUID, str, int] | None:
-    """Give id, state and attempts of the only one."""
+    """Return the id, state and attempt count of the only delivery."""
     found = db.execute("SELECT id, current_state, attempt_count FROM webhook_deliveries")
     return found.fetchone()
 
@@ -84,7 +84,7 @@ def test_without_its_key_a_delivery_waits_and_uses_no_attempt(
         assert read_missing_encryption_keys(db) == []
 
 
-def test_a_retry_is_sent_after_everything_was_wrapped_anew(
+def test_retry_is_sent_with_only_the_new_keys_after_a_rewrap(
     db: Connection[Any], db_url: str, settings: Any
 ) -> None:
     rings = {f"FENCEPOST_{name.upper()}": Keyring.parse(text) for name, text in BOTH.items()}
@@ -116,10 +116,10 @@ def test_a_retry_is_sent_after_everything_was_wrapped_anew(
 
 @pytest.mark.parametrize("scheme", SIGNATURE_SCHEMES)
 @pytest.mark.parametrize("meanwhile", ["nothing", "revoked", "overlap over"])
-def test_a_pending_retry_is_signed_with_the_secrets_of_its_own_moment(
+def test_retry_is_signed_with_the_secrets_valid_when_it_is_sent(
     db: Connection[Any], db_url: str, settings: Any, scheme: Any, meanwhile: str
 ) -> None:
-    """After a double rotation: all three, or the oldest where only one fits; later, the last."""
+    """In the overlap all secrets sign (the oldest, if only one fits); afterwards the newest."""
     ring = Keyring.parse(OLD_ENDPOINT)
     named = Custom("X-Sign") if scheme == "custom" else scheme
     verify_as_receivers = VERIFIERS.get(scheme) or (

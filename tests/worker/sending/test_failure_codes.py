@@ -1,4 +1,4 @@
-"""A tenant reads of a failure what its code allows, whatever the message says."""
+"""A failure's code decides whether its tenant may read the message."""
 
 import psycopg
 import pytest
@@ -22,7 +22,7 @@ def as_tenant(url):
 
 
 @pytest.mark.parametrize("code", [*FailureSubcategory, "tls", "a_later_one"])
-def test_the_code_decides_and_the_wording_does_not(records, db_url, code):
+def test_failure_code_decides_whether_a_tenant_sees_the_message(records, db_url, code):
     (delivery,) = records.deliveries(records.subscription(tenant="acme").id)
     message = "not an HTTP answer from 10.0.0.7"
     records.conn.execute(

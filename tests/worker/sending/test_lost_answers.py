@@ -1,4 +1,4 @@
-"""The server commits and its answer is lost, or the server goes away: in every step."""
+"""PostgreSQL commits a worker's statement, but the connection drops before the response."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 EVENTS = 5
 
-# Words that one statement has and no other.
+# For each statement, a piece of SQL that only it contains.
 STATEMENTS = {
     "claim": "WITH RECURSIVE",
     "payloads": "JOIN webhook_events e ON e.id = i.id",
@@ -83,7 +83,7 @@ def hold_back(db: Connection[Any], run: Start, url: str, sub: UUID) -> None:
 
 
 @pytest.mark.parametrize("statement", list(STATEMENTS))
-def test_a_lost_answer_costs_no_delivery_and_sends_none_twice(
+def test_lost_database_response_neither_loses_nor_duplicates_a_delivery(
     db: Connection[Any], db_url: str, run: Start, endpoint_keyring: Keyring, statement: str
 ) -> None:
     phrase = STATEMENTS[statement]
@@ -98,7 +98,7 @@ def test_a_lost_answer_costs_no_delivery_and_sends_none_twice(
             assert line.severed == [phrase.encode()]
         check(db, receiver.requests)
         assert len(receiver.requests) == EVENTS
-    if statement != "claim":  # whose leases nobody knows of: they run out
+    if statement != "claim":  # the worker never learns of those leases, so they expire
         row = db.execute(
             "SELECT count(*) FROM webhook_delivery_attempts WHERE state = 'LEASE_EXPIRED'"
         ).fetchone()
@@ -108,7 +108,7 @@ def test_a_lost_answer_costs_no_delivery_and_sends_none_twice(
     assert db.execute("SELECT count(*) FROM webhook_fenced_writes").fetchone() == (0,)
 
 
-def test_a_fan_out_whose_commit_was_not_answered_happened_once(
+def test_fan_out_is_not_repeated_after_a_lost_commit_response(
     db: Connection[Any], db_url: str, run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver:
@@ -123,7 +123,7 @@ def test_a_fan_out_whose_commit_was_not_answered_happened_once(
         assert len(receiver.requests) == EVENTS
 
 
-def test_a_reaper_whose_answer_was_lost_has_reaped_once(
+def test_leases_are_reclaimed_once_despite_a_lost_database_response(
     db: Connection[Any], db_url: str, run: Start, endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver:

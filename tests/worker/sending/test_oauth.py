@@ -93,7 +93,7 @@ def bearers(receiver):
 
 @pytest.mark.programs
 @pytest.mark.parametrize(("transport", "client_auth"), [("native", "basic"), ("requests", "body")])
-def test_one_token_serves_many_deliveries_and_takes_their_route(
+def test_token_is_shared_and_fetched_with_the_proxy_and_client_certificate(
     sending, tmp_path, transport, client_auth
 ):
     authority, trust = trustme.CA(), tmp_path / "ca.pem"
@@ -151,7 +151,7 @@ def test_an_expired_token_is_not_sent(sending):
 
 
 @pytest.mark.parametrize("status", [401, 403])
-def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch, status):
+def test_rejected_token_is_replaced_once_for_all_deliveries(sending, monkeypatch, status):
     monkeypatch.setattr(oauth, "MIN_REJECTED_TOKEN_USE_SECONDS", 2.0)
 
     def third_token_only(got):
@@ -164,7 +164,7 @@ def test_a_refused_token_is_replaced_without_a_storm(sending, monkeypatch, statu
     assert len(server.issued) == 3
 
 
-def test_a_wrong_secret_fails_like_a_503(sending, caplog):
+def test_wrong_client_secret_uses_attempts_and_opens_an_incident(sending, caplog):
     with token_server() as server, Receiver() as receiver:
         wrong = server.client | {"client_secret": "wr0ng"}
         subscription, _ = sending.subscribe(receiver.url, oauth2=wrong, max_attempts=2)
@@ -188,7 +188,7 @@ def test_a_wrong_secret_fails_like_a_503(sending, caplog):
     assert "wr0ng" not in caplog.text
 
 
-def test_operator_and_tenant_are_told_why_and_that_nothing_was_sent(sending):
+def test_token_failure_is_explained_to_operator_and_tenant(sending):
     expired = b'{"error": "invalid_client", "error_description": "AADSTS7000222: It expired."}'
     with (
         Receiver() as receiver,
@@ -251,7 +251,7 @@ def test_an_edit_applies_to_deliveries_that_wait_for_a_token(sending):
     assert [got.target for got in receiver.requests] == ["/after"]
 
 
-def test_waiting_deliveries_block_neither_others_nor_the_drain(sending):
+def test_wait_for_a_token_blocks_neither_other_deliveries_nor_the_drain(sending):
     with token_server() as server, Receiver() as receiver:
         server.is_open.clear()
         sending.subscribe(receiver.url, oauth2=server.client, event_types=["a"])
@@ -273,7 +273,7 @@ def test_a_tenants_token_server_is_guarded_as_its_endpoint_is(sending):
     assert server.forms == []
 
 
-def test_a_worker_of_the_release_before_reads_the_clients_that_we_seal(
+def test_worker_of_the_previous_release_can_use_new_oauth2_clients(
     sending, environ, db_url, tmp_path
 ):
     with token_server() as server, Receiver() as receiver:

@@ -29,7 +29,7 @@ ENDPOINT = DecryptedEndpoint(SEALED, "https://b.test/", (), (), CLIENT)
 
 
 class Worker:
-    """Its token server answers at once: with ``refusal``, or with a token that is the time."""
+    """A TokenCache whose fake server returns ``refusal``, or the current time as the token."""
 
     deadline = 15
 
@@ -66,7 +66,7 @@ def issued_at(one):
     return int(dict(one.endpoint.headers)["Authorization"].removeprefix("Bearer "))
 
 
-def test_an_endpoint_that_refuses_every_token_costs_a_few_a_day():
+def test_endpoint_that_rejects_every_token_causes_few_token_requests():
     worker = Worker()
     for now in range(0, 2 * DAY, 20):
         assert worker.tokens.record_missing_or_rejected(worker.attempt(now)).total_seconds() <= 60
@@ -75,7 +75,7 @@ def test_an_endpoint_that_refuses_every_token_costs_a_few_a_day():
     assert issued_at(worker.attempt(2 * DAY, is_replay=True)) == 2 * DAY
 
 
-def test_tokens_that_die_early_are_always_replaced_at_once():
+def test_token_that_expires_early_is_replaced_after_one_rejection():
     worker, refused = Worker(), 0
     for now in range(0, DAY, 60):
         one = worker.attempt(now)
@@ -105,7 +105,7 @@ def test_retry_after_of_the_token_server_is_obeyed():
     assert worker.asked == [0, 600]
 
 
-def test_a_refused_test_costs_no_event_its_token_and_the_next_test_gets_a_new_one():
+def test_token_rejected_for_a_test_event_is_renewed_only_for_test_events():
     worker = Worker()
     worker.tokens.record_missing_or_rejected(worker.attempt(0, event_type="fencepost.test"))
     assert issued_at(worker.attempt(20)) == 0

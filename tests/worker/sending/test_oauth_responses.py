@@ -1,4 +1,4 @@
-"""Whatever a token server answers becomes a token or a reason that quotes nothing secret."""
+"""Parsing a token response yields a token, or an error message without secrets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CLIENT = OAuth2Client(token_url="https://a.test/?key=hush-2", client_id="a", cli
         for odd in ("0", "-1", "null", "NaN", '"soon"', "[]", "9" * 400)
     ],
 )
-def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
+def test_expires_in_is_parsed_capped_or_replaced_by_the_default(expires_in, life):
     body = f'\ufeff{{"access_token": "t", "expires_in": {expires_in}}}'.encode()
     assert parse_token_response(AttemptResult(200, body=body), CLIENT) == ("t", life)
 
@@ -54,13 +54,13 @@ def test_an_odd_life_does_not_spoil_the_token(expires_in, life):
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_a_bad_answer_gets_a_reason(status, body, why):
+def test_invalid_token_response_raises_an_error_without_secrets(status, body, why):
     with pytest.raises(TokenNotIssuedError, match=why) as raised:
         parse_token_response(AttemptResult(status, body=body), CLIENT)
     assert "hush" not in str(raised.value)
 
 
 @pytest.mark.parametrize("kind", ["bearer", "BearerToken", "jwt-bearer", "JWT", "access_token", ""])
-def test_a_bearer_token_may_have_another_name(kind):
+def test_variants_of_the_bearer_token_type_are_accepted(kind):
     body = f'{{"access_token": "t", "token_type": "{kind}"}}'.encode()
     assert parse_token_response(AttemptResult(200, body=body), CLIENT)[0] == "t"

@@ -84,7 +84,7 @@ def sent(records, settings, db_url, endpoint_keyring):
         return receiver.wait_for(1)[0], old, new
 
 
-def test_a_public_library_accepts_it(authweave, sent):
+def test_authweave_accepts_the_ed25519_signature(authweave, sent):
     got, old, new = sent
 
     def verdict(key):
@@ -94,7 +94,7 @@ def test_a_public_library_accepts_it(authweave, sent):
     assert [verdict(key) for key in (old, new, OTHER)] == [b"accepted", b"accepted", b"refused"]
 
 
-def test_verify_accepts_it_and_the_official_libraries_do_not(sent):
+def test_ed25519_signature_passes_verify_but_not_the_official_libraries(sent):
     got, old, new = sent
     for keys in (old, [OTHER, new], [generate_secret(), new]):
         verify(got.body, got.headers, keys)

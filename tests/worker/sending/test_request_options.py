@@ -27,7 +27,7 @@ def sending(request, records, settings, db_url, endpoint_keyring):
     return Sending(records, partial(settings, db_url, transport=request.param), endpoint_keyring)
 
 
-def test_the_success_rules_decide(sending):
+def test_success_statuses_and_body_texts_decide_the_outcome(sending):
     far = b"x" * 10_000
     cases = [
         ({"success_statuses": [202, 409]}, Answer(200), Answer(409)),
@@ -55,7 +55,7 @@ def test_the_success_rules_decide(sending):
     assert {got.header("User-Agent") for got in receiver.requests} == {"Acme/2 (x)"}
 
 
-def test_discords_milliseconds_are_not_taken_for_seconds(sending):
+def test_discord_retry_after_is_read_as_milliseconds(sending):
     limited = Answer(429, {"Retry-After": "1050"}, b'{"retry_after": 1050}')
     saved = Answer(body=b'{"content": "%s"}' % (b"x" * 5000))
     with Receiver(in_turn(limited, saved)) as receiver, sending.worker():
@@ -73,7 +73,7 @@ def test_a_short_deadline_ends_the_request(sending):
         assert sending.rows("FAILED")[0][1].startswith("the total deadline passed")
 
 
-def test_a_long_deadline_outlasts_the_usual_one_and_the_drain(sending, monkeypatch):
+def test_subscription_deadline_overrides_the_default_and_extends_the_drain(sending, monkeypatch):
     monkeypatch.setattr("fencepost.worker.worker.OUTCOME_WRITE_GRACE_SECONDS", 1.0)
     with Receiver(Answer(delay=3)) as receiver:
         sending.subscribe(receiver.url, deadline_seconds=60)
@@ -143,7 +143,7 @@ def test_a_worker_announces_an_expiring_certificate(
     assert "certificate.expiring subscription=" in caplog.text
 
 
-def test_a_certificate_is_announced_once_per_stage(records):
+def test_certificate_expiry_is_announced_once_at_30_7_and_0_days(records):
     db, ends = records.conn, datetime.now(UTC) + timedelta(days=40)
     make_subscription(db, certificate_expires_at=ends)
 

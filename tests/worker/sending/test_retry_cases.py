@@ -1,4 +1,4 @@
-"""What went wrong for others with retries, replays and signals, tried with a whole worker."""
+"""Retry, replay and wake-up failures known from other projects, run against a whole worker."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def wait_for(db: Connection[Any], state: str, *, attempts: int) -> UUID:
 
 
 @pytest.mark.usefixtures("worker")
-def test_c36_a_name_that_comes_back_is_delivered_to_after_its_failures(
+def test_c36_delivery_succeeds_once_dns_resolves_again(
     db: Connection[Any], endpoint_keyring: Keyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_back, real = threading.Event(), socket.getaddrinfo
@@ -95,7 +95,7 @@ def test_c36_a_name_that_comes_back_is_delivered_to_after_its_failures(
 
 
 @pytest.mark.usefixtures("worker")
-def test_c37_a_closed_port_uses_attempts_and_each_is_told(
+def test_c37_each_refused_connection_is_recorded_as_a_failed_attempt(
     db: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     subscribe(db, endpoint_keyring, f"http://127.0.0.1:{free_port()}/", max_attempts=3)
@@ -132,7 +132,7 @@ def test_c42_each_replay_by_hand_is_a_request_and_names_its_operator(
 
 
 @pytest.mark.usefixtures("worker")
-def test_c43_one_sent_now_by_hand_has_one_schedule_afterwards(
+def test_c43_manual_retry_does_not_start_a_second_retry_schedule(
     db: Connection[Any], people: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     with Receiver(503) as receiver:
@@ -150,7 +150,7 @@ def test_c43_one_sent_now_by_hand_has_one_schedule_afterwards(
 
 
 @pytest.mark.usefixtures("worker")
-def test_c99_neither_size_nor_number_keeps_an_event_from_its_signal(
+def test_c99_large_payload_and_1000_events_in_one_commit_are_delivered(
     db: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver:
@@ -173,7 +173,7 @@ def test_c99_neither_size_nor_number_keeps_an_event_from_its_signal(
 
 
 @pytest.mark.usefixtures("worker")
-def test_c122_a_retry_goes_to_the_url_of_its_own_moment_and_says_so(
+def test_c122_retry_uses_and_records_the_edited_url(
     db: Connection[Any], people: Connection[Any], endpoint_keyring: Keyring
 ) -> None:
     with Receiver() as receiver:

@@ -1,4 +1,4 @@
-"""What a worker really sends is accepted by a receiver's verify, whichever secret it holds."""
+"""The signatures that a worker sends verify with each valid secret."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["standard", "stripe", "prefixed", "ed25519"])
-def test_it_is_accepted_throughout_a_double_rotation(
+def test_signatures_verify_throughout_two_secret_rotations(
     db: Connection[Any], db_url: str, settings: Any, endpoint_keyring: Keyring, scheme: Any
 ) -> None:
     sent = 0

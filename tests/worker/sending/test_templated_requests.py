@@ -23,7 +23,7 @@ def sending(request, records, settings, db_url, endpoint_keyring):
 
 
 @pytest.mark.parametrize("method", ["PUT", "PATCH"])
-def test_a_retry_has_the_method_and_all_parts_too(sending, method):
+def test_retry_keeps_the_http_method_and_templated_headers(sending, method):
     lines = ["X-Parts: {event.tenant} {event.refs.order} {event.label}", "X-None: {event.refs.no}"]
     describe(sending.db, "a.b")
     sending.db.execute("UPDATE webhook_event_types SET label = 'A B'")
@@ -37,7 +37,7 @@ def test_a_retry_has_the_method_and_all_parts_too(sending, method):
     assert sending.db.execute(noted, ("ATTEMPTED",)).fetchall() == [(method,)]
 
 
-def test_a_subscriptions_own_header_wins_over_one_of_ours(sending):
+def test_subscription_header_overrides_a_built_in_header(sending):
     own = {"headers": {"X-Acme-Token": "theirs"}, "header_templates": ["X-Acme-Attempt: n"]}
     with Receiver() as receiver, sending.worker(header_prefix="X-Acme-"):
         sending.subscribe(receiver.url, tenant="*", **own)
@@ -65,7 +65,9 @@ def test_a_secret_that_a_receiver_repeats_is_not_kept(sending, endpoint_keyring,
     assert secret not in caplog.text
 
 
-def test_a_secret_that_no_header_can_hold_is_refused(records, settings, db_url, endpoint_keyring):
+def test_non_ascii_secret_is_rejected_if_a_header_template_uses_it(
+    records, settings, db_url, endpoint_keyring
+):
     sending = Sending(records, partial(settings, db_url), endpoint_keyring)
     lines = ["X-Token: {secret}"]
     plain, _ = sending.subscribe("https://a.example/", signature_scheme="github", secret="é")

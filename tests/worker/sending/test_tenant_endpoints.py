@@ -60,7 +60,7 @@ def start(settings, db_url):
         yield lambda **chosen: Driven(settings(db_url, tenant_allow_networks=None, **chosen), link)
 
 
-def test_the_operators_networks_cannot_be_saved_for_a_tenant(db):
+def test_tenant_url_in_an_operator_only_network_is_rejected(db):
     current = get_subscription(db, make_subscription(db))
     for save in (
         lambda tenant: parse_subscription_spec(
@@ -79,13 +79,15 @@ def test_the_operators_networks_cannot_be_saved_for_a_tenant(db):
 
 
 @pytest.mark.parametrize("url", ["https://localhost", "http://receiver.test"])
-def test_a_bound_actor_is_told_no_setting_or_address(url):
+def test_url_error_for_a_tenant_reveals_no_setting_or_address(url):
     rules = replace(RULES, allow_http=False).with_safe_errors_if_bound("acme")
     with pytest.raises(InvalidInputError, match=r"^(?!.*(FENCEPOST|127))"):
         parse_subscription_spec({"name": "a", "url": url, "tenant": "acme"}, rules)
 
 
-def test_deliveries_from_before_the_tenant_follow_its_rules(own, start, endpoint_keyring):
+def test_assigning_a_tenant_applies_its_egress_rules_to_waiting_retries(
+    own, start, endpoint_keyring
+):
     for url, tenant in ((INSIDE, None), (NAMED, None), (f"{INSIDE}/all", "*")):
         subscribe(own, endpoint_keyring, url, tenant=tenant)
     publish(own, "a")
@@ -102,7 +104,9 @@ def test_deliveries_from_before_the_tenant_follow_its_rules(own, start, endpoint
 
 
 @pytest.mark.parametrize("keep", ["failures", "none"])
-def test_only_a_test_keeps_a_successful_answer(own, start, keyring, endpoint_keyring, keep):
+def test_successful_response_is_stored_only_for_a_test_event(
+    own, start, keyring, endpoint_keyring, keep
+):
     sub, _ = subscribe(own, endpoint_keyring, NAMED, tenant="acme")
     with own.transaction():
         test = publish_test_event(own, sub, producer=Producer(keyring), actor="ann")

@@ -91,7 +91,7 @@ def stop(endpoint, how):
 
 
 @pytest.mark.parametrize("status", [410, 429, 500])
-def test_a_failed_test_is_not_retried_and_leaves_nothing_to_act_on(make, status):
+def test_failed_test_event_is_discarded_without_retry_pause_or_slowdown(make, status):
     endpoint = make(ordered=True)
     endpoint.test()
     assert endpoint.arrivals() == [TEST]
@@ -125,7 +125,7 @@ def test_a_replayed_test_has_one_attempt_and_passes_a_pause(make, allowed):
 
 
 @pytest.mark.parametrize("head", ["in flight", "retrying"])
-def test_a_test_does_not_wait_behind_the_head_nor_let_others_pass(make, tenant, head):
+def test_only_a_test_event_bypasses_a_blocked_ordered_queue(make, tenant, head):
     endpoint = make(ordered=True, tenant=tenant)
     endpoint.publish(3)
     assert endpoint.arrivals() == [REAL]
@@ -152,7 +152,7 @@ def test_hanging_tests_hold_up_no_ordered_event(make, tenant, is_ordered_later):
     assert endpoint.arrivals() == [TEST]
 
 
-def test_a_test_does_not_free_the_order_for_a_replayed_event(make, tenant):
+def test_pending_test_event_does_not_let_a_replay_bypass_the_order(make, tenant):
     endpoint = make(ordered=True, tenant=tenant)
     endpoint.publish(2)
     endpoint.arrivals()
@@ -188,7 +188,7 @@ def test_a_test_overtakes_a_backlog_and_its_success_ends_no_slowdown(make, tenan
 
 @pytest.mark.parametrize("how", [pause_subscription, turn_off_subscription])
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_test_passes_its_subscriptions_pause_alone(make, tenant, ordered, how):
+def test_only_a_test_event_is_sent_to_a_paused_or_off_subscription(make, tenant, ordered, how):
     endpoint = make(ordered=ordered, tenant=tenant)
     endpoint.publish(3)
     endpoint.worker.fan_out_without_room()
@@ -221,7 +221,7 @@ def test_a_test_waits_for_a_newer_worker_without_making_its_subscription_late(ma
 @pytest.mark.parametrize("limit", ["max_in_flight = 1", "rate_limit_per_second = 0.01"])
 @pytest.mark.parametrize("whose", ["edit", "edit_tenant"])
 @pytest.mark.parametrize("ordered", [False, True])
-def test_a_test_obeys_limits(make, ordered, whose, limit):
+def test_a_test_event_obeys_rate_and_concurrency_limits(make, ordered, whose, limit):
     endpoint = make(tenant="acme", ordered=ordered)
     getattr(endpoint, whose)(limit)
     stop(endpoint, pause_subscription)
@@ -235,7 +235,7 @@ def test_a_test_obeys_limits(make, ordered, whose, limit):
     assert endpoint.arrivals() == [TEST]
 
 
-def test_a_test_survives_crashes_and_becomes_a_suspect(make, tenant):
+def test_a_test_event_is_delivered_after_three_worker_crashes(make, tenant):
     endpoint = make(ordered=True, tenant=tenant)
     stop(endpoint, pause_subscription)
     endpoint.publish()

@@ -1,4 +1,4 @@
-"""Every trial gets a client of each transport, and raw servers to send to."""
+"""Fixtures: a client of each transport, raw servers to send to, and certificates."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def client(make_client: MakeClient) -> Client:
 
 @pytest.fixture
 def hasty(make_client: MakeClient) -> Client:
-    """A client whose deadline is half a second, to be hit."""
+    """A client whose deadline is half a second, for tests of timeouts."""
     return make_client(deadline=0.5, connect=0.4)
 
 
@@ -104,5 +104,5 @@ def trusted(authority: trustme.CA, tmp_path_factory: pytest.TempPathFactory) -> 
 
 @pytest.fixture(scope="session")
 def valid(authority: trustme.CA) -> ssl.SSLContext:
-    """What a server uses whose certificate is in order, for 127.0.0.1 and receiver.test."""
+    """A server's TLS context with a valid certificate for 127.0.0.1 and receiver.test."""
     return server_context(authority.issue_cert("127.0.0.1", "receiver.test"))

@@ -1,4 +1,4 @@
-"""Whatever a receiver answers becomes a status, or a class of failure."""
+"""Every response, however malformed, yields a status or an error class."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def head(status: str, *lines: str) -> bytes:
     "status",
     [200, 201, 202, 204, 205, 206, 299, 300, 304, 400, 401, 404, 408, 410, 429, 500, 503, 600, 999],
 )
-def test_a_status_is_given_as_it_came(client: Client, serve: Serve, status: int) -> None:
+def test_status_is_reported_unchanged(client: Client, serve: Serve, status: int) -> None:
     reply = answer_of(client, serve, head(f"{status} Whatever", "Content-Length: 0"))
     assert (reply.status, reply.error, reply.message) == (status, None, None)
 
@@ -90,14 +90,12 @@ def test_the_body_of_a_redirect_is_not_read_to_its_end(client: Client, serve: Se
         b"x" * 70_000 + b"\r\n",
     ],
 )
-def test_what_is_no_status_line_is_a_bad_response(
-    client: Client, serve: Serve, line: bytes
-) -> None:
+def test_invalid_status_line_is_a_bad_response(client: Client, serve: Serve, line: bytes) -> None:
     reply = answer_of(client, serve, line)
     assert (reply.status, reply.error) == (None, ErrorClass.BAD_RESPONSE)
     assert reply.message is not None
     assert reply.message.isprintable()
-    assert "OpenSSH" not in reply.message, "what a receiver says is kept sealed or not at all"
+    assert "OpenSSH" not in reply.message, "response bytes may only be stored encrypted"
 
 
 @pytest.mark.bad_input(115, 117)
@@ -122,7 +120,9 @@ def test_what_is_no_status_line_is_a_bad_response(
         b"HTTP/1.1 201 Created\r\nTransfer-Encoding: gzip, chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
     ],
 )
-def test_sloppy_answers_count_by_their_status(client: Client, serve: Serve, answer: bytes) -> None:
+def test_slightly_malformed_response_still_yields_its_status(
+    client: Client, serve: Serve, answer: bytes
+) -> None:
     assert answer_of(client, serve, answer).status == 201
 
 
@@ -140,14 +140,14 @@ def test_sloppy_answers_count_by_their_status(client: Client, serve: Serve, answ
         head("100 Continue") + head("103 Early Hints") + head("100 Continue"),
     ],
 )
-def test_interim_answers_are_passed_over(client: Client, serve: Serve, interim: bytes) -> None:
+def test_interim_1xx_responses_are_skipped(client: Client, serve: Serve, interim: bytes) -> None:
     reply = answer_of(client, serve, interim + OK)
     assert (reply.status, reply.body) == (200, b"ok")
     assert "Link" not in dict(reply.headers)
 
 
 @pytest.mark.bad_input(103)
-def test_a_late_final_answer_is_not_taken_for_the_next_request_s(
+def test_final_response_after_a_103_is_matched_to_its_own_request(
     client: Client, serve: Serve
 ) -> None:
     def play(peer: Peer) -> None:
@@ -212,7 +212,7 @@ def test_bytes_of_any_kind_in_headers_can_be_stored(client: Client, serve: Serve
         b" folded onto nothing",
     ],
 )
-def test_a_line_that_is_no_header_hides_none_of_the_others(
+def test_malformed_header_line_is_skipped_and_other_headers_are_kept(
     make_client: MakeClient, serve: Serve, line: bytes
 ) -> None:
     client = make_client(deadline=2.0)
@@ -242,14 +242,14 @@ def test_headers_are_kept_in_order_and_bounded(client: Client, serve: Serve) -> 
         ["Content-Length: 2, 3"],
     ],
 )
-def test_a_head_beyond_all_measure_or_sense_is_a_bad_response(
+def test_oversized_head_or_conflicting_lengths_are_a_bad_response(
     client: Client, serve: Serve, lines: list[str]
 ) -> None:
     reply = answer_of(client, serve, head("200 OK", *lines) + b"ok")
     assert (reply.status, reply.error) == (None, ErrorClass.BAD_RESPONSE)
 
 
-def test_a_hundred_headers_are_no_trouble(client: Client, serve: Serve) -> None:
+def test_response_with_99_headers_is_accepted(client: Client, serve: Serve) -> None:
     reply = answer_of(client, serve, head("200 OK", *(f"X-{number}: v" for number in range(99))))
     assert reply.status == 200
     assert len(reply.headers) == 99
@@ -277,7 +277,7 @@ def test_the_first_four_kilobytes_are_kept_as_they_came(client: Client, serve: S
     ],
 )
 @pytest.mark.parametrize("status", [200, 500])
-def test_the_status_stands_when_the_body_is_cut(
+def test_status_is_kept_when_the_body_is_truncated(
     client: Client, serve: Serve, rest: bytes, status: int
 ) -> None:
     reply = answer_of(client, serve, f"HTTP/1.1 {status} X\r\n".encode() + rest)
@@ -295,7 +295,7 @@ def test_a_body_is_never_decoded(client: Client, serve: Serve, coding: str) -> N
 
 
 @pytest.mark.bad_input(97)
-def test_a_gzip_bomb_stays_what_it_is_on_the_wire(client: Client, serve: Serve) -> None:
+def test_gzip_bomb_is_not_decompressed(client: Client, serve: Serve) -> None:
     bomb = gzip.compress(b"\x00" * (52 << 20))
     answer = head("200 OK", "Content-Encoding: gzip", f"Content-Length: {len(bomb)}") + bomb
     tracemalloc.start()
@@ -308,7 +308,7 @@ def test_a_gzip_bomb_stays_what_it_is_on_the_wire(client: Client, serve: Serve) 
 
 @pytest.mark.bad_input(98)
 @pytest.mark.parametrize("framing", [f"Content-Length: {52 << 20}", "Connection: close", "chunked"])
-def test_of_an_endless_body_64_kilobytes_are_read(
+def test_endless_body_is_truncated_with_bounded_memory(
     client: Client, serve: Serve, framing: str
 ) -> None:
     sent = 0
@@ -338,7 +338,7 @@ def test_of_an_endless_body_64_kilobytes_are_read(
 
 
 @pytest.mark.bad_input(94)
-def test_a_body_that_nobody_expected_poisons_nothing(client: Client, serve: Serve) -> None:
+def test_body_after_a_204_does_not_corrupt_the_next_response(client: Client, serve: Serve) -> None:
     server = serve(answering(head("204 No Content", "Content-Length: 5") + b"hello"))
     replies = [client.post(server.url) for _ in range(3)]
     assert [reply.status for reply in replies] == [204, 204, 204]
@@ -346,14 +346,16 @@ def test_a_body_that_nobody_expected_poisons_nothing(client: Client, serve: Serv
     assert server.connections == 3
 
 
-def test_bytes_after_an_answer_poison_nothing(client: Client, serve: Serve) -> None:
+def test_trailing_bytes_do_not_corrupt_the_next_response(client: Client, serve: Serve) -> None:
     server = serve(answering(OK + b"HTTP/1.1 500 Injected\r\nContent-Length: 0\r\n\r\n"))
     assert [client.post(server.url).status for _ in range(4)] == [200] * 4
     assert len(server.requests) == 4
 
 
 @pytest.mark.bad_input(120)
-def test_an_answer_before_the_body_was_read_counts(client: Client, serve: Serve) -> None:
+def test_413_sent_before_the_request_body_was_read_is_reported(
+    client: Client, serve: Serve
+) -> None:
     def play(peer: Peer) -> None:
         peer.read_some(1000)
         peer.send(head("413 Too Large", "Content-Length: 0", "Connection: close"))
@@ -363,13 +365,11 @@ def test_an_answer_before_the_body_was_read_counts(client: Client, serve: Serve)
     assert reply.status == 413
 
 
-def test_an_answer_counts_though_the_connection_broke_under_the_request(
-    client: Client, serve: Serve
-) -> None:
+def test_413_is_reported_despite_a_reset_during_the_upload(client: Client, serve: Serve) -> None:
     def play(peer: Peer) -> None:
         peer.read_some(1000)
         peer.send(head("413 Too Large", "Content-Length: 0"))
-        peer.close()  # what it has not read makes this a reset
+        peer.close()  # closing with unread data sends a reset
 
     url, body = serve(play).url, b"x" * (8 << 20)
     # Repeated, because the reset may hit a read or a write.

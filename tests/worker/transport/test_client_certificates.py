@@ -76,7 +76,7 @@ def test_a_missing_or_rejected_certificate_is_named(
 
 
 @VERSIONS
-def test_an_authority_serves_only_the_request_that_names_it(
+def test_custom_ca_is_trusted_only_by_the_request_that_sets_it(
     make_client, serve, valid, trusted, version
 ):
     private = trustme.CA()
@@ -142,7 +142,7 @@ def test_others_do_not_wait_while_a_certificate_loads(
     assert waiting.reply().body == b"a.test"
 
 
-def test_a_long_wait_for_a_certificate_is_our_failure(
+def test_timeout_while_loading_a_certificate_is_a_local_error(
     make_client, serve, authority, trusted, may_load, monkeypatch
 ):
     client = make_client(trust=trusted)
@@ -156,9 +156,7 @@ def test_a_long_wait_for_a_certificate_is_our_failure(
     assert len(server.requests) == 1
 
 
-def test_a_client_certificate_changes_nothing_about_whom_we_trust(
-    client, serve, monkeypatch, tmp_path
-):
+def test_client_certificate_does_not_change_the_trusted_cas(client, serve, monkeypatch, tmp_path):
     authorities = {name: trustme.CA() for name in ("directory", "file", "certifi", "nowhere")}
     for name, authority in authorities.items():
         authority.cert_pem.write_to_path(tmp_path / name)
@@ -181,7 +179,7 @@ def test_a_client_certificate_changes_nothing_about_whom_we_trust(
     assert len(parsed) == 2  # the directory's is read only when it is needed
 
 
-def test_a_silent_hang_up_may_be_about_the_certificate(
+def test_silent_close_suggests_the_client_certificate_only_if_configured(
     make_client, serve, authority, trusted, valid
 ):
     client = make_client(trust=trusted)
@@ -203,7 +201,7 @@ def issued_by_openssl(authority, folder, *options):
 
 
 @pytest.mark.programs
-def test_a_certificate_that_can_be_saved_can_be_shown(
+def test_validation_accepts_only_certificates_that_tls_can_use(
     make_client, serve, authority, trusted, tmp_path
 ):
     saved = parse_client_certificate(issued_by_openssl(authority, tmp_path, "-newkey", "rsa-pss"))

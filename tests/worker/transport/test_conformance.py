@@ -1,4 +1,4 @@
-"""What a receiver sees of curl, of requests and of ``fencepost listen`` is the same."""
+"""Both transports and ``fencepost listen`` send the same requests and read responses alike."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def system_trusts(trusted, monkeypatch):
     monkeypatch.setattr(tls, "_cached_tls_context", tls.create_tls_context)
 
 
-def test_the_request_has_these_lines_and_no_others(post, serve, monkeypatch):
+def test_request_has_exactly_the_expected_target_headers_and_body(post, serve, monkeypatch):
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_port()}")
     server = serve(answering(OK))
     assert post(f"{server.url}/a/%7Eb%2F?c=%41+d").status == 200
@@ -84,7 +84,7 @@ def test_the_request_has_these_lines_and_no_others(post, serve, monkeypatch):
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_names_under_localhost_are_this_machine(post, serve, address):
+def test_localhost_subdomains_resolve_to_loopback(post, serve, address):
     server = serve(answering(OK), address=address)
     assert post(f"http://shop.localhost:{server.port}").status == 200
     assert f"Host: shop.localhost:{server.port}\r\n".encode() in server.requests[0]
@@ -97,7 +97,7 @@ def test_a_host_header_replaces_that_of_the_url(post, serve):
     assert b": shop.test\r\n" in server.requests[0]
 
 
-def test_answers_are_read_alike(post, serve):
+def test_every_transport_parses_responses_identically(post, serve):
     cases = [
         (b"HTTP/1.1 103 Early Hints\r\n\r\n" + OK, 200, None, b"ok"),
         (b"HTTP/1.0 202 \r\n\r\nuntil the end", 202, None, b"until the end"),
@@ -120,7 +120,7 @@ def test_answers_are_read_alike(post, serve):
         assert [reply.status, reply.error, reply.body] == expected, raw[:60]
 
 
-def test_no_answer_fails_alike(post, serve):
+def test_every_transport_reports_connect_failures_and_timeouts(post, serve):
     assert post(f"http://127.0.0.1:{free_port()}").error is ErrorClass.CONNECT
     trickling = serve(lambda peer: peer.drip(b"HTTP/1.1 200 OK\r\nA: " + b"a" * 1000))
     assert post(trickling.url, deadline=0.3).error is ErrorClass.TIMEOUT
@@ -150,7 +150,7 @@ def test_a_client_certificate_is_shown_after_the_handshake(name, serve, authorit
     assert "requires a client certificate" in through(name)(url).message
 
 
-def test_listen_takes_any_certificate_on_request_and_a_login_from_its_url(serve, valid):
+def test_listen_can_skip_tls_verification_and_use_url_credentials(serve, valid):
     server = serve(answering(OK), tls=valid)
     url = server.url.replace("//", "//a%40b:c@") + "/café au lait#top"
     assert send_once_to_any_address(url, {}, b"", deadline=10, verify=False).status == 200
@@ -159,7 +159,7 @@ def test_listen_takes_any_certificate_on_request_and_a_login_from_its_url(serve,
 
 
 @pytest.mark.usefixtures("system_trusts")
-def test_listen_trusts_the_same_authorities_for_the_dashboard(serve, valid, monkeypatch):
+def test_listen_trusts_the_system_cas_for_the_dashboard(serve, valid, monkeypatch):
     for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)
     server = serve(answering(OK.replace(b"ok", b"{}")), tls=valid)

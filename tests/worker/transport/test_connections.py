@@ -1,4 +1,4 @@
-"""One request for each ``Outgoing``, over connections that are used again only when clean."""
+"""The bytes of a request, connection reuse, concurrency limits and broken connections."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from support.transports import (
 )
 from support.waiting import eventually
 
-# what is sent
+# request contents
 
 
-def test_the_request_is_what_was_handed_over(client: Client, serve: Serve) -> None:
+def test_request_has_the_given_path_headers_and_body(client: Client, serve: Serve) -> None:
     server = serve(answering(OK))
     body = bytes(range(256))
     client.post(f"{server.url}//a/%2e/b?x=1&x=2", headers={"X-Custom": "a  b"}, body=body)
@@ -50,7 +50,7 @@ def test_the_request_is_what_was_handed_over(client: Client, serve: Serve) -> No
     )
 
 
-def test_an_empty_body_is_sent_as_one(client: Client, serve: Serve) -> None:
+def test_empty_body_is_sent_with_content_length_zero(client: Client, serve: Serve) -> None:
     server = serve(answering(OK))
     assert client.post(server.url, body=b"").status == 200
     assert b"Content-Length: 0\r\n" in server.requests[0]
@@ -63,9 +63,7 @@ def test_a_subscription_can_have_an_accept_header_of_its_own(client: Client, ser
     assert accepted == [b"accept: text/plain"]
 
 
-def test_a_large_request_leaves_whole_and_asks_for_nothing_first(
-    client: Client, serve: Serve
-) -> None:
+def test_large_body_is_sent_whole_without_an_expect_header(client: Client, serve: Serve) -> None:
     server = serve(answering(OK))
     body = bytes(range(256)) * (1 << 14)
     assert client.post(server.url, body=body).status == 200
@@ -103,7 +101,7 @@ def test_a_header_that_cannot_be_sent_stops_the_request(
         "",
     ],
 )
-def test_a_url_that_should_never_have_been_stored_is_refused(
+def test_invalid_or_forbidden_url_is_rejected_without_connecting(
     make_client: MakeClient, serve: Serve, url: str
 ) -> None:
     allowed = serve(answering(OK))
@@ -121,7 +119,7 @@ def test_plain_http_is_refused_without_the_setting(make_client: MakeClient, serv
     assert server.connections == 0
 
 
-def test_no_proxy_netrc_or_environment_has_a_say(
+def test_proxy_environment_variables_and_netrc_are_ignored(
     client: Client, serve: Serve, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     server, proxy = serve(answering(OK)), serve(answering(OK))
@@ -148,7 +146,7 @@ def test_a_cookie_is_never_sent_back(client: Client, serve: Serve) -> None:
     assert all(b"cookie" not in request.lower() for request in server.requests)
 
 
-# what is used again
+# connection reuse
 
 
 def test_a_clean_connection_is_used_again(client: Client, serve: Serve) -> None:
@@ -169,7 +167,7 @@ def test_a_clean_connection_is_used_again(client: Client, serve: Serve) -> None:
         b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n",
     ],
 )
-def test_any_answer_with_a_plain_end_keeps_the_connection(
+def test_connection_is_reused_after_a_clearly_framed_response(
     client: Client, serve: Serve, answer: bytes
 ) -> None:
     server = serve(answering(answer))
@@ -195,7 +193,7 @@ def test_any_answer_with_a_plain_end_keeps_the_connection(
         b"HTTP/1.1 200 OK\r\nContent-Length: 70000\r\n\r\n" + b"x" * 70000,
     ],
 )
-def test_any_doubt_about_the_end_closes_the_connection(
+def test_connection_is_closed_after_an_ambiguous_or_closing_response(
     client: Client, serve: Serve, answer: bytes
 ) -> None:
     server = serve(answering(answer))
@@ -205,7 +203,7 @@ def test_any_doubt_about_the_end_closes_the_connection(
 
 
 @pytest.mark.bad_input(122)
-def test_a_connection_that_dies_under_the_second_request_fails_that_one_only(
+def test_reset_of_a_reused_connection_fails_only_the_current_request(
     client: Client, serve: Serve
 ) -> None:
     def play(peer: Peer) -> None:
@@ -241,7 +239,7 @@ def test_a_connection_is_kept_for_as_long_as_the_receiver_says(
 
 
 @pytest.mark.slow
-def test_what_was_cut_off_is_not_used_again(hasty: Client, serve: Serve) -> None:
+def test_connection_is_not_reused_after_a_timeout(hasty: Client, serve: Serve) -> None:
     def play(peer: Peer) -> None:
         while peer.read_request():
             if peer.number == 1:
@@ -254,7 +252,7 @@ def test_what_was_cut_off_is_not_used_again(hasty: Client, serve: Serve) -> None
     assert (reply.status, reply.detail["reused"]) == (200, False)
 
 
-# how many
+# limits
 
 
 def test_no_more_requests_are_in_flight_than_allowed(make_client: MakeClient, serve: Serve) -> None:
@@ -276,7 +274,7 @@ def test_no_more_requests_are_in_flight_than_allowed(make_client: MakeClient, se
     assert server.connections == 3
 
 
-def test_idle_connections_to_many_hosts_are_few(
+def test_idle_connections_are_limited_across_hosts(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "MAX_IDLE_CONNECTIONS", 2)
@@ -326,12 +324,12 @@ def open_descriptors() -> int:
     return len(list(Path("/dev/fd").iterdir()))
 
 
-# where it breaks off
+# broken connections
 
 
 @pytest.mark.parametrize("records", range(0, len(OK) - 2, 7))
 @pytest.mark.parametrize("ending", ["close", "reset"])
-def test_a_connection_that_breaks_in_the_head_is_reset(
+def test_disconnect_within_the_response_head_is_reported_as_a_reset(
     client: Client, serve: Serve, records: int, ending: str
 ) -> None:
     def play(peer: Peer) -> None:
@@ -347,7 +345,7 @@ def test_a_connection_that_breaks_in_the_head_is_reset(
     assert len(server.requests) == 1
 
 
-def test_a_reset_before_the_request_was_read_is_reset(client: Client, serve: Serve) -> None:
+def test_reset_during_the_upload_is_reported_as_a_reset(client: Client, serve: Serve) -> None:
     def play(peer: Peer) -> None:
         peer.read_some(1)
         peer.reset()
@@ -367,7 +365,7 @@ def test_a_closed_port_is_a_failure_to_connect(client: Client, serve: Serve) -> 
 
 
 @pytest.mark.parametrize("host", ["a.test", "localhost"])
-def test_tenants_share_no_verdict_or_connection_with_the_operator(make_client, serve, host):
+def test_tenant_request_reuses_no_address_check_or_operator_connection(make_client, serve, host):
     server = serve(answering(OK))
     client, url = make_client(names={"a.test": ["127.0.0.1"]}), f"http://{host}:{server.port}/"
     for _ in range(2):
@@ -377,7 +375,7 @@ def test_tenants_share_no_verdict_or_connection_with_the_operator(make_client, s
         assert "ip" not in refused.detail
 
 
-def test_the_networks_of_tenants_are_not_the_operators(make_client, serve):
+def test_network_allowed_for_tenants_is_not_allowed_for_the_operator(make_client, serve):
     rules = replace(RULES, allow_networks=(), tenant_networks=RULES.allow_networks)
     client = make_client(names={"a.test": ["127.0.0.1"]}, rules=rules)
     url = f"http://a.test:{serve(answering(OK)).port}/"

@@ -1,4 +1,4 @@
-"""Many requests at once: the sick ones leave the healthy ones alone, and nothing is sent twice."""
+"""Many concurrent requests: hanging ones do not delay the others, and none is sent twice."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.transports import OK, MakeClient, Peer, Serve, answering, resolving
 from support.waiting import eventually
 
 
-def test_two_hundred_dead_names_leave_a_healthy_one_alone(
+def test_200_hanging_dns_lookups_do_not_delay_a_healthy_host(
     make_client: MakeClient, serve: Serve
 ) -> None:
     hangs = threading.Event()
@@ -49,7 +49,7 @@ def test_two_hundred_dead_names_leave_a_healthy_one_alone(
     assert {sent.reply().error for sent in dead} <= {ErrorClass.RESET, ErrorClass.DNS}
 
 
-def test_receivers_that_hang_get_their_requests_at_once_and_delay_no_other(
+def test_hanging_requests_run_concurrently_and_delay_no_other_receiver(
     make_client: MakeClient, serve: Serve
 ) -> None:
     def hang(peer: Peer) -> None:
@@ -83,7 +83,7 @@ def test_no_request_arrives_twice_however_its_connection_dies(
         while peer.read_request():
             fate = fates[len(server.requests) % len(fates)]
             if fate == 0:
-                return  # read, and no answer: what a second try would be tempted by
+                return  # close without a response, which tempts a client to resend
             if fate == 1:
                 peer.reset()
                 return
@@ -151,7 +151,7 @@ THOUSAND = """
 
 
 @pytest.mark.slow
-def test_a_thousand_requests_hang_in_one_process_and_few_megabytes() -> None:
+def test_1000_open_requests_use_three_threads_and_under_250_mb() -> None:
     done = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(THOUSAND)],
         capture_output=True,

@@ -74,7 +74,9 @@ def hinting(peer: Peer) -> None:
         hinting,
     ],
 )
-def test_no_head_in_time_is_a_timeout(hasty: Client, serve: Serve, play: object) -> None:
+def test_incomplete_response_head_at_the_deadline_is_a_timeout(
+    hasty: Client, serve: Serve, play: object
+) -> None:
     reply = hasty.post(serve(play).url)  # type: ignore[arg-type]
     assert reply.status is None
     assert_ended_at_the_deadline(reply, ErrorClass.TIMEOUT)
@@ -94,7 +96,7 @@ def test_a_receiver_that_never_reads_is_a_timeout(hasty: Client, serve: Serve) -
 @pytest.mark.parametrize(
     "framing", ["Content-Length: 10000", "Connection: close", "Transfer-Encoding: chunked"]
 )
-def test_a_dripping_body_leaves_the_status(
+def test_status_is_kept_when_a_slow_body_hits_the_deadline(
     hasty: Client, serve: Serve, status: int, framing: str
 ) -> None:
     def play(peer: Peer) -> None:
@@ -112,9 +114,7 @@ def test_a_dripping_body_leaves_the_status(
     assert reply.body_truncated
 
 
-def test_a_slow_but_whole_answer_within_the_deadline_is_well(
-    make_client: MakeClient, serve: Serve
-) -> None:
+def test_slow_response_within_the_deadline_succeeds(make_client: MakeClient, serve: Serve) -> None:
     def play(peer: Peer) -> None:
         peer.read_request()
         peer.drip(OK, every=0.005)
@@ -144,7 +144,7 @@ def test_the_deadline_begins_before_the_look_up(make_client: MakeClient, serve: 
     assert reply.detail["dns_ms"] >= 290  # type: ignore[operator]
 
 
-def test_a_look_up_that_hangs_ends_with_its_budget(make_client: MakeClient) -> None:
+def test_hanging_dns_lookup_fails_after_its_time_budget(make_client: MakeClient) -> None:
     hangs = threading.Event()
 
     def hanging() -> list[str]:
@@ -156,7 +156,7 @@ def test_a_look_up_that_hangs_ends_with_its_budget(make_client: MakeClient) -> N
     hangs.set()
     assert [reply.error for reply in replies] == [ErrorClass.DNS] * 2
     assert 190 <= replies[0].latency_ms < 1500
-    assert replies[1].latency_ms < 100  # the same look-up still hangs: known at once
+    assert replies[1].latency_ms < 100  # fails immediately: the first lookup still hangs
 
 
 def test_a_lost_lease_cuts_its_request_off_and_no_other(client: Client, serve: Serve) -> None:
@@ -170,7 +170,7 @@ def test_a_lost_lease_cuts_its_request_off_and_no_other(client: Client, serve: S
     assert not kept.is_done
 
 
-def test_a_lost_lease_cuts_a_request_off_that_never_left(
+def test_lost_lease_aborts_a_queued_request_before_it_is_sent(
     make_client: MakeClient, serve: Serve
 ) -> None:
     server = serve(silent_after_the_request)
@@ -183,7 +183,7 @@ def test_a_lost_lease_cuts_a_request_off_that_never_left(
     assert len(server.requests) == 1
 
 
-def test_aborting_what_has_ended_does_nothing(client: Client, serve: Serve) -> None:
+def test_aborting_a_finished_request_does_nothing(client: Client, serve: Serve) -> None:
     server = serve(answering(OK))
     sent = client.start(server.url)
     assert sent.reply().status == 200
@@ -191,7 +191,7 @@ def test_aborting_what_has_ended_does_nothing(client: Client, serve: Serve) -> N
     assert client.post(server.url).status == 200
 
 
-def test_closing_lets_what_is_in_flight_end(client: Client, serve: Serve) -> None:
+def test_close_waits_for_requests_in_flight(client: Client, serve: Serve) -> None:
     release = threading.Event()
 
     def play(peer: Peer) -> None:
@@ -210,7 +210,7 @@ def test_closing_lets_what_is_in_flight_end(client: Client, serve: Serve) -> Non
     assert not closing.is_alive()
 
 
-def test_closing_cuts_off_what_takes_longer(client: Client, serve: Serve) -> None:
+def test_close_aborts_requests_that_outlast_its_wait(client: Client, serve: Serve) -> None:
     server = serve(silent_after_the_request)
     sent = client.start(server.url)
     wait_for_requests(server.requests, 1)
@@ -222,7 +222,9 @@ def test_closing_cuts_off_what_takes_longer(client: Client, serve: Serve) -> Non
     assert client.post(server.url).error is ErrorClass.LOCAL_ERROR
 
 
-def test_done_that_raises_hurts_nobody(client: Client, serve: Serve) -> None:
+def test_exception_in_a_callback_does_not_affect_other_requests(
+    client: Client, serve: Serve
+) -> None:
     def clumsy(_: object, __: object) -> None:
         called.append(1)
         raise RuntimeError("of the test")

@@ -63,7 +63,7 @@ def test_a_receiver_that_answers_first_gets_the_whole_request(client, receiver, 
 
 
 @BODIES
-def test_its_connection_is_used_again(client, receiver, body):
+def test_connection_is_reused_after_an_early_response(client, receiver, body):
     def play(peer):
         while head := peer.read_head():
             peer.send(OK)
@@ -77,7 +77,7 @@ def test_its_connection_is_used_again(client, receiver, body):
 
 @BODIES
 @pytest.mark.parametrize("wait", [0, 0.05])
-def test_a_receiver_that_hangs_up_after_its_success_is_named(client, receiver, body, wait):
+def test_early_200_and_close_is_a_success_with_a_note(client, receiver, body, wait):
     def play(peer):
         peer.read_head()
         peer.send(OK)
@@ -101,7 +101,7 @@ def test_a_success_without_reading_or_hanging_up_is_a_timeout(client, receiver, 
 
 
 @pytest.mark.parametrize("why", ["lease lost", "the worker stopped"])
-def test_what_we_cut_short_is_no_success(client, receiver, why):
+def test_aborted_upload_fails_despite_an_early_200(client, receiver, why):
     sent = client.start(receiver(never_reading).url, body=QUEUED)
     running = client.transport._running  # noqa: SLF001
     eventually(lambda: sent.is_done or any(call.status for call in list(running)))
@@ -114,7 +114,7 @@ def test_what_we_cut_short_is_no_success(client, receiver, why):
     assert reply.message.startswith(why)
 
 
-def test_a_refusal_counts_although_the_connection_broke(client, receiver):
+def test_early_413_is_reported_although_the_connection_broke(client, receiver):
     def play(peer):
         peer.read_head()
         peer.send(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
@@ -123,7 +123,7 @@ def test_a_refusal_counts_although_the_connection_broke(client, receiver):
     assert {client.post(url, body=LARGE).status for _ in range(10)} == {413}
 
 
-def test_no_request_queues_behind_one_that_was_refused_unread(client, receiver):
+def test_request_rejected_unread_does_not_block_the_next_request(client, receiver):
     def play(peer):
         peer.read_head()
         peer.send(b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n" if peer.number == 1 else OK)

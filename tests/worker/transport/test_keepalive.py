@@ -20,7 +20,7 @@ from fencepost.worker.transport.pool import IdleConnectionPool
         ('max=100, Timeout = "75"', 74),
     ],
 )
-def test_a_connection_waits_less_than_its_receiver_does(
+def test_idle_limit_is_shorter_than_the_keep_alive_timeout(
     keep_alive: str | None, seconds: float | None
 ) -> None:
     assert parse_keep_alive_seconds(keep_alive) == seconds
@@ -34,11 +34,11 @@ def pool_of(**since):
 
 
 @pytest.mark.parametrize(("pause", "taken"), [(1.4, "a"), (1.6, None), (30, None)])
-def test_an_unknown_host_is_trusted_for_less_than_any_server_waits(pause, taken):
+def test_connection_to_an_unknown_host_is_reused_only_briefly(pause, taken):
     assert pool_of(a=0).take_reusable_connection("host", pause) == taken
 
 
-def test_a_pause_is_safe_once_another_connection_has_outlasted_it():
+def test_idle_limit_grows_when_another_connection_stayed_open_longer():
     pool = pool_of(old=0, young=10)
     assert [
         pool.take_reusable_connection("other", 30),
@@ -52,7 +52,7 @@ def test_a_pause_is_safe_once_another_connection_has_outlasted_it():
 
 
 @pytest.mark.parametrize(("closed_after", "safe"), [(5, 4), (1, 0.5)])
-def test_a_close_by_the_host_sets_the_limit(closed_after, safe):
+def test_close_by_the_host_sets_its_idle_limit(closed_after, safe):
     pool = pool_of(first=0)
     pool.remove("first", closed_after, by_host=True)
     pool.add("next", "host", 100, announced=None, until=1000)
@@ -62,7 +62,7 @@ def test_a_close_by_the_host_sets_the_limit(closed_after, safe):
     ]
 
 
-def test_a_connection_ends_as_announced_or_at_its_age():
+def test_connection_expires_at_its_keep_alive_timeout_or_maximum_age():
     pool = IdleConnectionPool()
     pool.add("told", "a", 0, announced=4, until=1000)
     pool.add("aged", "b", 0, announced=None, until=1)
@@ -79,14 +79,14 @@ def survives(pool, pause, *, announced=None, at=100):
     return pool.find_reusable_connection("host", at + pause) is not None
 
 
-def test_a_close_that_was_seen_overrides_what_is_announced():
+def test_observed_close_overrides_the_keep_alive_header():
     pool = IdleConnectionPool()
     assert survives(pool, 3, announced=4)
     pool.remove("next", 101, by_host=True)
     assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
 
 
-def test_a_close_under_a_request_teaches_too_unless_there_was_no_pause():
+def test_close_during_reuse_lowers_the_idle_limit_unless_barely_idle():
     pool = IdleConnectionPool()
     pool.record_closed_by_host("host", 0.001)
     assert survives(pool, 3, announced=4)
@@ -94,21 +94,21 @@ def test_a_close_under_a_request_teaches_too_unless_there_was_no_pause():
     assert [survives(pool, pause, announced=4) for pause in (0.4, 0.6)] == [True, False]
 
 
-def test_no_announcement_makes_a_pause_of_over_55_seconds_safe():
+def test_idle_limit_is_capped_at_55_seconds():
     assert [survives(IdleConnectionPool(), pause, announced=599) for pause in (54, 56)] == [
         True,
         False,
     ]
 
 
-def test_a_short_pause_does_not_weaken_an_announcement():
+def test_early_reuse_does_not_lower_the_announced_idle_limit():
     pool = IdleConnectionPool()
     pool.add("first", "host", 0, announced=50, until=1000)
     assert pool.take_reusable_connection("host", 3) == "first"
     assert survives(pool, 40, announced=50)
 
 
-def test_after_silence_an_open_connection_proves_nothing_for_an_hour():
+def test_timeout_after_reuse_caps_the_idle_limit_for_an_hour():
     pool = pool_of(forgotten_by_a_firewall=0)
     pool.record_timeout_after_reuse("host", 40, now=0)
     pool.remove("forgotten_by_a_firewall", 55)

@@ -1,4 +1,4 @@
-"""While many connections are idle, a burst waits for its host's instead of opening more."""
+"""When the pool is nearly full, requests queue for a host's connection instead of opening more."""
 
 import threading
 
@@ -54,26 +54,26 @@ def test_a_burst_shares_a_connection(client, server, go):
     assert (len(server.requests), server.connections) == (7, 1)
 
 
-def test_nothing_waits_while_few_connections_are_idle(client, server, monkeypatch):
+def test_requests_do_not_queue_while_few_connections_are_idle(client, server, monkeypatch):
     monkeypatch.setattr(pool, "POOL_NEARLY_FULL_CONNECTIONS", 2)
     first, (other,) = line_up(client, server, "/held", 1)
     assert (other.reply().status, first.is_done) == (200, False)
 
 
-def test_nothing_waits_long_for_a_request_that_hangs(client, server, monkeypatch):
+def test_queue_wait_behind_a_hanging_request_is_limited(client, server, monkeypatch):
     monkeypatch.setattr(connection_queues, "MAX_QUEUE_WAIT_SECONDS", 0.05)
     first, others = line_up(client, server, "/held", 3)
     assert ([one.reply().status for one in others], first.is_done) == ([200] * 3, False)
 
 
-def test_a_failure_in_front_is_not_shared(client, server, go):
+def test_connection_reset_does_not_fail_queued_requests(client, server, go):
     first, others = line_up(client, server, "/reset", 3)
     go.set()
     assert [one.reply().status for one in (first, *others)] == [None, 200, 200, 200]
     assert len(server.requests) == 5
 
 
-def test_a_lost_lease_and_a_stop_send_nothing_that_waits(client, server):
+def test_queued_request_is_not_sent_after_a_lost_lease_or_a_stop(client, server):
     _, (lost, stopped) = line_up(client, server, "/held", 2)
     client.transport.abort_request(lost.outgoing.lease)
     assert lost.reply().message == "lease lost"
@@ -96,7 +96,7 @@ def test_a_host_that_closes_every_connection_is_not_waited_for(client, serve):
     assert [one.reply().status for one in sent] == [204] * 3
 
 
-def test_a_line_is_as_long_as_the_host_is_quick(monkeypatch):
+def test_queue_length_is_limited_by_the_expected_wait(monkeypatch):
     monkeypatch.setattr(connection_queues, "MAX_EXPECTED_QUEUE_WAIT_SECONDS", 0.25)
     waiting = connection_queues.PerHostRequestQueues()
     for _ in range(4):

@@ -1,4 +1,4 @@
-"""What this machine lacks is no fault of the receiver, and says so."""
+"""Running out of file descriptors or threads is a local error, not the receiver's failure."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def no_descriptor_left(*, but: int = 0) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_no_descriptor_for_a_connection(make_client: MakeClient, serve: Serve, left: int) -> None:
+def test_no_file_descriptor_for_a_connection_is_a_local_error(
+    make_client: MakeClient, serve: Serve, left: int
+) -> None:
     server = serve(answering(OK))
     client = make_client()
     with no_descriptor_left(but=left):
@@ -47,7 +49,7 @@ def test_no_descriptor_for_a_connection(make_client: MakeClient, serve: Serve, l
     assert client.post(server.url).status == 200
 
 
-def test_no_descriptor_for_a_look_up(make_client: MakeClient) -> None:
+def test_no_file_descriptor_for_a_dns_lookup_is_a_local_error(make_client: MakeClient) -> None:
     def look_up() -> list[str]:
         # What glibc makes of EMFILE: it cannot read its files, and says so in this way.
         with socket.socket():
@@ -62,7 +64,7 @@ def test_no_descriptor_for_a_look_up(make_client: MakeClient) -> None:
     assert (reply.status, reply.error) == (None, ErrorClass.LOCAL_ERROR)
 
 
-def test_no_thread_to_send_with(
+def test_failure_to_start_the_sending_thread_is_a_local_error(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def start(_: threading.Thread) -> None:
@@ -79,7 +81,7 @@ def test_no_thread_to_send_with(
     assert client.post(server.url).status == 200
 
 
-def test_no_thread_to_look_up_with(
+def test_failure_to_start_a_dns_thread_is_a_local_error(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server = serve(answering(OK))

@@ -1,4 +1,4 @@
-"""One look-up, every address of it judged, and none dialled that was not."""
+"""Each connection has one DNS lookup, and goes only to addresses that passed the egress rules."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_name_without_addresses_is_a_dns_failure(make_client: MakeClient) -> N
         ["127.0.0.1", "127.0.0.02"],
     ],
 )
-def test_one_forbidden_address_refuses_the_whole_answer(
+def test_host_is_rejected_if_any_of_its_addresses_is_forbidden(
     make_client: MakeClient, serve: Serve, answer: list[str]
 ) -> None:
     allowed = serve(answering(OK))
@@ -68,7 +68,7 @@ def test_one_forbidden_address_refuses_the_whole_answer(
 
 
 @pytest.mark.bad_input(60)
-def test_the_setting_opens_networks_by_address_not_by_name(
+def test_allow_networks_applies_to_the_resolved_address(
     make_client: MakeClient, serve: Serve
 ) -> None:
     server = serve(answering(OK))
@@ -83,7 +83,7 @@ def test_the_setting_opens_networks_by_address_not_by_name(
 
 @pytest.mark.bad_input(61)
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "a.test"])
-def test_what_listens_for_fencepost_itself_is_not_called(
+def test_fenceposts_own_port_is_forbidden_unless_allowed_by_exact_address(
     make_client: MakeClient, serve: Serve, host: str
 ) -> None:
     server, other = serve(answering(OK)), serve(answering(OK))
@@ -100,7 +100,7 @@ def test_what_listens_for_fencepost_itself_is_not_called(
 
 
 @pytest.mark.bad_input(59)
-def test_a_name_that_is_rebound_between_two_look_ups_is_judged_each_time(
+def test_dns_rebinding_is_caught_by_checking_each_lookup(
     make_client: MakeClient, serve: Serve
 ) -> None:
     answers = [["127.0.0.1"], ["127.0.0.2"], ["127.0.0.1"]]
@@ -114,7 +114,9 @@ def test_a_name_that_is_rebound_between_two_look_ups_is_judged_each_time(
     assert answers == []  # one look-up for each connection, none between check and dial
 
 
-def test_the_address_that_was_checked_is_the_one_dialled(make_client: MakeClient) -> None:
+def test_connection_uses_the_checked_address_without_a_second_lookup(
+    make_client: MakeClient,
+) -> None:
     looked_up: list[str] = []
 
     def once() -> list[str]:
@@ -147,7 +149,7 @@ def test_the_next_address_is_tried_when_one_refuses(make_client: MakeClient, ser
 
 @pytest.mark.slow
 @pytest.mark.parametrize("connect", [1.0, 60.0])
-def test_an_address_that_swallows_everything_leaves_time_for_the_next(make_client, serve, connect):
+def test_unresponsive_address_leaves_time_for_the_next_address(make_client, serve, connect):
     server = serve(answering(OK))
     names = {"two.test": ["::1", "127.0.0.1"]}
     client = make_client(names=names, rules=LOOPBACK, deadline=60.0, connect=connect)
@@ -159,7 +161,7 @@ def test_an_address_that_swallows_everything_leaves_time_for_the_next(make_clien
 
 
 @pytest.mark.slow
-def test_a_refusal_is_reported_rather_than_another_addresss_silence(make_client):
+def test_connection_refused_is_reported_over_a_timeout_at_another_address(make_client):
     port = free_port()
     client = make_client(names={"two.test": ["::1", "127.0.0.1"]}, rules=LOOPBACK, connect=1.0)
     with swallowing(port, "::1"), refusing(port, "127.0.0.1"):
@@ -168,7 +170,7 @@ def test_a_refusal_is_reported_rather_than_another_addresss_silence(make_client)
 
 
 @pytest.mark.slow
-def test_an_address_is_checked_as_it_joins_the_race(make_client, serve):
+def test_fallback_address_is_checked_before_connecting(make_client, serve):
     server = serve(answering(OK), address="::1")
     careless = resolving({"two.test": ["127.0.0.1", "::1"]}, LOOPBACK)
     with swallowing(server.port, "127.0.0.1"):
@@ -189,14 +191,14 @@ def test_localhost_is_each_loopback_address_without_a_look_up(
     assert len(server.requests) == 1
 
 
-def test_localhost_is_the_loopback_address_that_is_allowed(
+def test_localhost_works_when_only_ipv4_loopback_is_allowed(
     make_client: MakeClient, serve: Serve
 ) -> None:
     server = serve(answering(OK))
     assert make_client(rules=ALONE).post(f"http://localhost:{server.port}/").status == 200
 
 
-def test_many_refusing_addresses_of_one_family_leave_a_try_to_the_other(
+def test_ipv6_is_tried_when_many_ipv4_addresses_refuse(
     make_client: MakeClient, serve: Serve
 ) -> None:
     server = serve(answering(OK), address="::1")
@@ -209,7 +211,7 @@ def test_many_refusing_addresses_of_one_family_leave_a_try_to_the_other(
 @pytest.mark.parametrize(
     ("name", "host"), [("my_service", "my_service"), ("web.shop.svc.", "web.shop.svc")]
 )
-def test_names_of_internal_networks_are_called(
+def test_host_names_with_an_underscore_or_trailing_dot_work(
     make_client: MakeClient, serve: Serve, name: str, host: str
 ) -> None:
     server = serve(answering(OK))
@@ -218,7 +220,9 @@ def test_names_of_internal_networks_are_called(
     assert f"\r\nHost: {host}:{server.port}\r\n".encode() in server.requests[0]
 
 
-def test_dead_names_do_not_delay_a_healthy_one(make_client: MakeClient, serve: Serve) -> None:
+def test_hanging_dns_lookups_do_not_delay_a_healthy_host(
+    make_client: MakeClient, serve: Serve
+) -> None:
     hangs = threading.Event()
     asked = 0
 

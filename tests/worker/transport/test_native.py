@@ -1,4 +1,4 @@
-"""What holds for the native transport beyond the trials that it shares."""
+"""Behaviour specific to the native transport: its event loop and TLS session resumption."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def made(resolver: DnsResolver, rules: EndpointEgressRules = RULES, **options: o
     return Client(NativeTransport(resolver, rules, **chosen))  # type: ignore[arg-type]
 
 
-def test_the_socket_itself_refuses_what_a_resolver_let_through(serve: Serve) -> None:
+def test_forbidden_address_is_rejected_even_if_the_resolver_allowed_it(serve: Serve) -> None:
     server = serve(answering(OK))
     careless = resolving({"a.test": ["127.0.0.1"]})
     client = made(careless, replace(RULES, allow_networks=(ip_network("127.0.0.2"),)))
@@ -66,7 +66,7 @@ def test_a_connection_is_closed_as_soon_as_the_other_side_does(serve: Serve) -> 
     client.close()
 
 
-def test_one_thread_does_it_all(serve: Serve) -> None:
+def test_all_callbacks_run_on_the_transports_thread(serve: Serve) -> None:
     threads: set[str] = set()
 
     def done(_: OutgoingRequest, reply: AttemptResult) -> None:
@@ -85,7 +85,7 @@ def test_one_thread_does_it_all(serve: Serve) -> None:
     assert threads == {"native"}
 
 
-def test_a_request_sent_from_done_leaves_too(serve: Serve) -> None:
+def test_callback_can_send_another_request(serve: Serve) -> None:
     server = serve(answering(OK))
     client = made(resolving({}), concurrency=1)
     statuses: list[int | None] = []
@@ -104,7 +104,7 @@ def test_a_request_sent_from_done_leaves_too(serve: Serve) -> None:
     assert server.connections == 1
 
 
-def test_a_request_that_was_not_sent_whole_leaves_no_clean_connection(serve: Serve) -> None:
+def test_connection_is_not_reused_after_a_partly_sent_request(serve: Serve) -> None:
     def play(peer: Peer) -> None:
         if peer.number == 1:
             peer.read_some(1000)
@@ -139,7 +139,7 @@ def test_a_connection_that_was_closed_before_the_loop_could_see_it_is_not_used(
     assert [(reply.status, reply.detail["reused"]) for reply in replies] == [(200, False)] * 4
 
 
-def test_a_lost_lease_ends_a_look_up_and_a_connection_too() -> None:
+def test_lost_lease_aborts_a_pending_dns_lookup_or_connect() -> None:
     hangs = threading.Event()
 
     def hanging() -> list[str]:
@@ -162,7 +162,7 @@ def test_a_lost_lease_ends_a_look_up_and_a_connection_too() -> None:
     client.close()
 
 
-def test_a_defect_in_the_loop_is_no_end_to_it(
+def test_event_loop_logs_and_survives_an_unexpected_exception(
     serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = serve(answering(OK))
@@ -192,7 +192,7 @@ def test_a_transport_that_never_sent_closes() -> None:
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_session_is_resumed_only_by_the_zone_that_made_it(serve, authority, trusted, version):
+def test_operators_tls_session_is_not_resumed_for_a_tenant(serve, authority, trusted, version):
     context = server_context(authority.issue_cert("127.0.0.1"))
     context.maximum_version = version
     server = serve(answering_once(b"HTTP/1.1 204 No\r\nConnection: close\r\n\r\n"), tls=context)
@@ -207,7 +207,9 @@ def test_a_session_is_resumed_only_by_the_zone_that_made_it(serve, authority, tr
     assert resumed == [0, 1, 2, 2]
 
 
-def test_a_session_ends_with_its_certificate(serve, authority, trusted, monkeypatch):
+def test_tls_session_is_not_resumed_after_its_certificate_expires(
+    serve, authority, trusted, monkeypatch
+):
     expires = datetime.now(UTC) + timedelta(minutes=10)
     context = server_context(authority.issue_cert("127.0.0.1", not_after=expires))
     server = serve(answering_once(b"HTTP/1.1 204 No\r\nConnection: close\r\n\r\n"), tls=context)
@@ -239,7 +241,7 @@ def test_a_refused_session_costs_no_attempt_and_is_not_offered_again(serve, auth
 
 
 @pytest.mark.parametrize("failure", [CLOSING % 403, b""])
-def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failure):
+def test_tls_session_is_not_resumed_after_a_failed_request(serve, authority, trusted, failure):
     def play(peer):
         answering_once(failure if peer.number == 2 else CLOSING % 200)(peer)
 
@@ -254,7 +256,7 @@ def test_a_session_does_not_outlive_its_failure(serve, authority, trusted, failu
     assert resumed == [0, 1, 1, 2]
 
 
-def test_handshakes_are_timed_for_their_pace(serve, valid, trusted, monkeypatch):
+def test_handshake_duration_is_reported_to_the_rate_limiter(serve, valid, trusted, monkeypatch):
     client = made(resolving({}), trust=trusted)
     noted = []
     monkeypatch.setattr(

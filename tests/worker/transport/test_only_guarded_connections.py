@@ -1,4 +1,4 @@
-"""Nothing opens a connection to an address that a user wrote, but the guarded transports."""
+"""Only the transports, which check addresses, may connect to URLs that users supply."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ABLE = {
 database, by the one function of ``fencepost.store.connections``."""
 
 GUARDED = "worker/transport/"
-"""All that is in here goes to users' endpoints, through the resolver that judges addresses."""
+"""This package connects to users' endpoints, through the resolver that checks addresses."""
 OTHERS = {
     "dashboard/__main__.py": "closes its clients' connections",
     "dashboard/db/pools.py": "cuts its connections to a node that does not answer",
@@ -57,7 +57,7 @@ def imported(tree: ast.AST) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_whatever_could_call_an_address_is_known_and_leads_where_it_says() -> None:
+def test_only_transports_and_listed_modules_import_network_libraries() -> None:
     found = {
         str(path.relative_to(ROOT))
         for package in ("fencepost", "worker", "dashboard")

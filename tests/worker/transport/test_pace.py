@@ -1,4 +1,4 @@
-"""While handshakes have used up their share of the time, a burst waits for an open connection."""
+"""While the time budget for TLS handshakes is spent, requests wait for an open connection."""
 
 import threading
 import time
@@ -19,7 +19,7 @@ def go():
 
 @pytest.fixture
 def host(serve, valid, go):
-    """Starts a server that responds at once, except that /held waits for ``go``."""
+    """Starts a server that responds immediately, except that /held waits for ``go``."""
 
     def play(peer):
         while request := peer.read_request():
@@ -47,7 +47,7 @@ def hold(client, server):
     return held
 
 
-def test_a_burst_shares_a_connection_and_other_hosts_get_their_first(client, host, go):
+def test_burst_shares_a_connection_while_new_hosts_still_connect(client, host, go):
     busy = host()
     burst = [hold(client, busy), *(client.start(busy.url) for _ in range(5))]
     assert client.post(host().url).status == 200
@@ -57,7 +57,7 @@ def test_a_burst_shares_a_connection_and_other_hosts_get_their_first(client, hos
     assert busy.connections == 1
 
 
-def test_a_waiting_request_connects_once_there_is_time(client, host):
+def test_waiting_request_connects_once_the_handshake_budget_allows(client, host):
     busy = host()
     held, waiting = hold(client, busy), client.start(busy.url)
     assert client.post(host().url).status == 200
@@ -79,7 +79,7 @@ def test_plain_http_never_waits(client, host):
 
 
 @pytest.mark.parametrize("cost", [0.001, 0.01])
-def test_handshakes_get_their_share_of_the_time(cost):
+def test_handshakes_are_limited_to_a_fraction_of_the_threads_time(cost):
     bucket = handshake_limit.HandshakeRateLimiter()
     for _ in range(200):
         bucket.record_handshake_duration(cost)

@@ -85,7 +85,7 @@ def test_bypassed_hosts_are_reached_directly(make_client, serve):
 
 
 @pytest.mark.programs
-def test_a_proxy_that_does_not_work_is_our_failure(make_client, serve, tmp_path):
+def test_unreachable_or_misconfigured_proxy_is_a_local_error(make_client, serve, tmp_path):
     server, down = serve(answering(OK)), free_port()
     with tinyproxy(tmp_path, server.port) as proxy, refusing(down, "127.0.0.1"):
         for url, why in (
@@ -153,7 +153,7 @@ ANSWERS = [
 
 
 @pytest.mark.slow
-def test_each_proxys_answer_is_taken_as_it_is_meant(make_client, serve):
+def test_errors_of_known_proxies_map_to_the_right_error_class(make_client, serve):
     server = serve(lambda peer: scripted([], ANSWERS[peer.number - 1][0])(peer))
     client = make_client(proxy=Proxy.parse(server.url, resolves=True))
     for raw, error, why in ANSWERS:
@@ -161,7 +161,7 @@ def test_each_proxys_answer_is_taken_as_it_is_meant(make_client, serve):
         assert (reply.error, why in reply.message) == (error, True), (raw, reply)
 
 
-def test_only_the_operators_endpoints_get_the_proxys_own_words(make_client, serve):
+def test_proxy_error_text_is_hidden_from_tenants(make_client, serve):
     url = serve(scripted([], ANSWERS[0][0])).url.replace("//", "//dana:s3cret@")
     client = make_client(proxy=Proxy.parse(url, resolves=True))
     own, tenants = (client.start("http://a.test/", is_to_tenant=x).reply() for x in (False, True))
@@ -178,7 +178,7 @@ def test_a_login_that_the_proxy_repeats_is_masked(make_client, serve):
 
 
 @pytest.mark.parametrize("denial", [CHALLENGE, b""])
-def test_what_only_one_target_gets_is_about_that_target(make_client, serve, denial):
+def test_proxy_denial_counts_against_the_target_once_another_succeeds(make_client, serve, denial):
     def play(peer):
         is_allowed = b"allowed.test" in peer.read_some(4096)
         peer.send(OPEN if is_allowed else denial)
@@ -192,7 +192,7 @@ def test_what_only_one_target_gets_is_about_that_target(make_client, serve, deni
 
 
 @pytest.mark.slow
-def test_the_proxys_addresses_race_and_then_its_tunnels_do(make_client, serve):
+def test_unresponsive_proxy_address_or_tunnel_falls_back_to_the_next(make_client, serve):
     def play(peer):
         if b"127.0.0.2" not in peer.read_some(4096):
             peer.send(OPEN)

@@ -1,4 +1,4 @@
-"""Names become addresses: shared, bounded and remembered for a moment."""
+"""DnsResolver shares concurrent lookups, limits their number, and briefly caches failures."""
 
 from __future__ import annotations
 
@@ -60,20 +60,20 @@ def names() -> Iterator[Names]:
     made.go_on.set()
 
 
-def test_all_addresses_come_back_each_once(names: Names) -> None:
+def test_addresses_are_returned_without_duplicates(names: Names) -> None:
     assert resolve(DnsResolver(RULES, look_up=names), "a.test", 443, within=1) == tuple(PUBLIC)
     twice = DnsResolver(RULES, look_up=lambda _: PUBLIC * 2)
     assert resolve(twice, "a.test", 443, within=1) == tuple(PUBLIC)
 
 
-def test_a_success_is_not_remembered(names: Names) -> None:
+def test_successful_lookup_is_not_cached(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names)
     for _ in range(3):
         resolve(resolver, "a.test", 443, within=1)
     assert names.asked == ["a.test"] * 3
 
 
-def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
+def test_failed_lookup_is_cached_briefly(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names, remember=60)
     for _ in range(3):
         with pytest.raises(DnsLookupError, match="Name or service not known"):
@@ -98,12 +98,14 @@ def test_a_failure_is_remembered_for_a_moment(names: Names) -> None:
         ("::1", AddressForbiddenError),
     ],
 )
-def test_every_failure_has_its_class(names: Names, host: str, error: type[FencepostError]) -> None:
+def test_each_kind_of_lookup_failure_raises_the_matching_error(
+    names: Names, host: str, error: type[FencepostError]
+) -> None:
     with pytest.raises(error):
         resolve(DnsResolver(RULES, look_up=names), host, 443, within=1)
 
 
-def test_numbers_are_not_looked_up(names: Names) -> None:
+def test_ip_literal_needs_no_lookup(names: Names) -> None:
     assert resolve(DnsResolver(RULES, look_up=names), "1.1.1.1", 443, within=1) == ("1.1.1.1",)
     assert names.asked == []
 
@@ -114,7 +116,7 @@ def test_a_forbidden_answer_names_the_address() -> None:
         resolve(resolver, "a.test", 443, within=1)
 
 
-def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
+def test_concurrent_callers_share_the_lookup_of_a_host(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names)
     with ThreadPoolExecutor(8) as pool:
         asking = [pool.submit(resolve, resolver, "hang.test", 443, within=10) for _ in range(8)]
@@ -125,7 +127,7 @@ def test_who_asks_for_the_same_host_shares_one_question(names: Names) -> None:
     assert len(names.asked) < 8
 
 
-def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
+def test_hanging_lookup_is_not_started_again(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names, budget=0.1)
     for _ in range(50):  # 50 times the budget would be 5 s
         with pytest.raises(DnsLookupError, match="in time"):
@@ -133,7 +135,7 @@ def test_a_hanging_question_costs_its_budget_once(names: Names) -> None:
     assert names.asked == ["hang.test"]
 
 
-def test_questions_are_bounded_and_a_place_that_comes_free_is_taken(names: Names) -> None:
+def test_lookups_over_the_limit_wait_for_a_free_thread(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names, max_lookups=2, budget=10)
     with ThreadPoolExecutor(3) as pool:
         hanging = [
@@ -177,7 +179,7 @@ def test_names_that_hung_leave_half_of_the_threads_to_others(names: Names) -> No
     assert resolve(resolver, "a.test", 443, within=1) == tuple(PUBLIC)
 
 
-def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> None:
+def test_start_lookup_calls_back_when_the_result_is_ready(names: Names) -> None:
     resolver, told = DnsResolver(RULES, look_up=names), threading.Event()
     lookup = resolver.start_lookup("a.test", told.set)
     assert told.wait(10)
@@ -187,7 +189,7 @@ def test_asking_without_waiting_tells_when_the_answer_is_there(names: Names) -> 
     assert resolver.collect_addresses_if_allowed(known, 443) == ("1.1.1.1",)
 
 
-def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -> None:
+def test_abandoned_queued_lookup_is_never_run(names: Names) -> None:
     resolver = DnsResolver(RULES, look_up=names, max_lookups=1)
     hanging = resolver.start_lookup("hang.test")
     eventually(lambda: names.asked == ["hang.test"])
@@ -202,7 +204,7 @@ def test_who_leaves_before_the_question_was_asked_takes_it_along(names: Names) -
     assert names.asked == ["hang.test", "stayed.test"]
 
 
-def test_a_question_that_waits_hears_that_no_thread_is_to_be_had(
+def test_queued_lookup_fails_when_no_thread_can_be_started(
     names: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolver, told = DnsResolver(RULES, look_up=names, max_lookups=1), threading.Event()

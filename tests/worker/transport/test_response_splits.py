@@ -32,7 +32,7 @@ def responses(draw):
     return b"".join(lines)
 
 
-def test_the_samples_are_read_as_they_are_meant():
+def test_samples_parse_to_the_expected_status_and_body():
     replies = [parse([sample])[0] for sample in SAMPLES]
     assert [reply.status for reply in replies] == [200, 202, 204, 500, 302]
     assert [reply.body for reply in replies] == [
@@ -62,7 +62,7 @@ def test_any_split_gives_the_same_result(data, cuts):
         (b"", MAX_HEAD_LINE_BYTES, b"\n"),
     ],
 )
-def test_a_split_at_a_limit_does_too(before, limit, after):
+def test_split_near_a_size_limit_does_not_change_the_result(before, limit, after):
     for size in range(limit - 7, limit + 3):
         data = before + b"x" * size + after
         check(data, range(len(data) - 12, len(data)))
@@ -90,7 +90,7 @@ def test_a_split_at_a_limit_does_too(before, limit, after):
     ],
     ids=range(10),
 )
-def test_a_head_that_arrives_whole_is_read_as_it_is_line_by_line(headers):
+def test_whole_head_and_line_by_line_parsing_agree(headers):
     check(STATUS + headers, [len(STATUS)])
 
 

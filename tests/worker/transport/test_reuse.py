@@ -38,7 +38,7 @@ def test_a_request_is_not_resent_when_its_reused_connection_dies(
 
 
 @pytest.mark.parametrize("make_client", ["requests"], indirect=True)
-def test_a_connection_that_only_the_library_gave_up_costs_no_attempt(
+def test_connection_closed_unnoticed_by_the_pool_is_reopened_without_error(
     client: Client, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blind = SimpleNamespace(register=lambda *_: None, poll=lambda _: [])
@@ -73,7 +73,7 @@ def test_an_idle_connection_is_closed_in_time(client: Client, serve: Serve) -> N
     assert time.monotonic() - began >= 0.5
 
 
-def test_a_moved_name_is_seen_though_its_connection_stays_busy(
+def test_dns_change_takes_effect_after_the_maximum_connection_age(
     make_client: MakeClient, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call, "MAX_CONNECTION_AGE_SECONDS", 0.3)

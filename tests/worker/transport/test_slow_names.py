@@ -22,7 +22,7 @@ def after_the_first_server():
 
 
 @pytest.mark.programs
-def test_no_lookup_is_cut_short_or_uses_the_time_to_connect(make_client, serve, tmp_path):
+def test_slow_dns_lookup_does_not_count_towards_the_connect_timeout(make_client, serve, tmp_path):
     def looks_up_itself(peer):
         peer.read_some(4096)
         after_the_first_server()
@@ -41,7 +41,7 @@ def test_no_lookup_is_cut_short_or_uses_the_time_to_connect(make_client, serve, 
         assert [one.reply().status for one in sent] == [200] * 3
 
 
-def test_an_answer_after_the_deadline_serves_the_retry(make_client, serve, monkeypatch):
+def test_dns_result_that_missed_the_deadline_is_used_by_the_retry(make_client, serve, monkeypatch):
     monkeypatch.setattr(resolver, "SLOW_LOOKUP_SECONDS", 0.1)
     gates = [first := threading.Event()]
     names = resolving({"slow.test": lambda: gates.pop().wait(30) and ["127.0.0.1"]})

@@ -1,4 +1,4 @@
-"""Nothing is sent to a receiver that cannot prove who it is."""
+"""TLS to receivers: certificate checks, versions, ciphers and deadlines."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def refused(reply: AttemptResult) -> str:
     return reply.message
 
 
-def test_a_certificate_in_order_is_accepted_by_name_and_address(
+def test_valid_certificate_is_accepted_by_name_and_address(
     tls_client: Client, serve: Serve, valid: ssl.SSLContext
 ) -> None:
     names: list[str | None] = []
@@ -62,7 +62,7 @@ def test_a_certificate_in_order_is_accepted_by_name_and_address(
         ("self-signed", "unable to get local issuer certificate"),
     ],
 )
-def test_a_certificate_out_of_order_is_refused(
+def test_expired_mismatched_or_untrusted_certificate_is_rejected(
     tls_client: Client, serve: Serve, authority: trustme.CA, case: str, why: str
 ) -> None:
     certificate = {
@@ -90,7 +90,7 @@ def test_an_intermediate_authority_can_be_trusted_without_its_root(
     assert client.post(f"https://receiver.test:{server.port}/").status == 200
 
 
-def test_the_authorities_of_the_world_do_not_vouch_for_a_test(
+def test_private_ca_is_not_trusted_by_default(
     make_client: MakeClient, serve: Serve, valid: ssl.SSLContext
 ) -> None:
     server = serve(answering(OK), tls=valid)
@@ -127,9 +127,7 @@ def test_no_common_cipher_is_refused(
 @pytest.mark.parametrize(
     "words", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-OpenSSH_9.9\r\n", b"\x00" * 100]
 )
-def test_what_does_not_speak_tls_gets_no_payload(
-    tls_client: Client, serve: Serve, words: bytes
-) -> None:
+def test_server_without_tls_gets_no_payload(tls_client: Client, serve: Serve, words: bytes) -> None:
     heard = b""
 
     def play(peer: Peer) -> None:
@@ -194,7 +192,7 @@ def test_the_total_deadline_holds_within_tls(
     assert 490 <= reply.latency_ms < 1500
 
 
-def test_a_body_cut_within_tls_leaves_the_status(
+def test_status_is_kept_when_a_tls_body_is_truncated(
     tls_client: Client, serve: Serve, valid: ssl.SSLContext
 ) -> None:
     answer = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\ncut"
@@ -208,10 +206,10 @@ def test_a_body_cut_within_tls_leaves_the_status(
 @pytest.mark.parametrize(
     "excess", [b"HTTP/1.1 500 Injected\r\nContent-Length: 0\r\n\r\n", b"x" * 15_000]
 )
-def test_bytes_after_an_answer_poison_nothing_within_tls(
+def test_trailing_tls_bytes_do_not_corrupt_the_next_response(
     tls_client: Client, serve: Serve, valid: ssl.SSLContext, excess: bytes, size: int
 ) -> None:
-    # In one record with the answer's end: what TLS has decrypted shows on no socket.
+    # The excess shares the response's last TLS record, so polling the socket cannot find it.
     answer = f"HTTP/1.1 200 OK\r\nContent-Length: {size}\r\n\r\n".encode() + b"x" * size
     server = serve(answering(answer + excess), tls=valid)
     statuses = [tls_client.post(f"https://receiver.test:{server.port}/").status for _ in range(4)]
@@ -244,7 +242,7 @@ def test_ciphers_with_forward_secrecy_are_offered_on_every_build(
 
 
 @pytest.mark.parametrize("cipher", ["AES128-SHA", "AES256-GCM-SHA384"])
-def test_rsa_key_exchange_takes_a_setting_which_the_failure_names(
+def test_rsa_key_exchange_requires_the_legacy_ciphers_setting(
     make_client, serve, trusted, with_only, cipher
 ):
     server = serve(answering(OK), tls=with_only(cipher))

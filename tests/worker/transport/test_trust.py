@@ -30,7 +30,7 @@ CLIENTS = [*TRANSPORTS, "listen", "mail", "api", "single sign-on"]
 
 
 def plain_authority(folder, dns_name):
-    """Make an authority as old guides do, and a server that it vouches for."""
+    """Make a CA with minimal extensions, as old guides do, and a server context signed by it."""
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
     names = [
         x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
@@ -120,12 +120,12 @@ def test_a_home_made_authority_is_accepted_and_the_name_is_checked(
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-def test_an_underscore_does_not_excuse_an_unknown_authority(accepts, kind):
+def test_unknown_ca_is_rejected_for_a_host_with_an_underscore(accepts, kind):
     assert not accepts(kind, "my_app.hooks.test", "*.hooks.test", variable="UNUSED")
 
 
 @pytest.mark.parametrize("kind", ["api", "single sign-on"])
-def test_a_bundle_for_requests_is_held_to_the_same_rules(accepts, kind):
+def test_requests_ca_bundle_works_for_a_host_with_an_underscore(accepts, kind):
     assert accepts(kind, "my_app.hooks.test", "*.hooks.test", variable="REQUESTS_CA_BUNDLE")
 
 
@@ -137,7 +137,7 @@ NAMES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("host", ["a-b.c-d.test", "c-d.test", "x.a-b.c-d.test"])
-def test_an_underscore_matches_just_where_openssl_lets_a_hyphen(
+def test_underscore_in_a_host_name_matches_like_a_hyphen_in_openssl(
     accepts, host, monkeypatch, trusted
 ):
     monkeypatch.setattr(certifi, "where", lambda: str(trusted))  # quicker to load
