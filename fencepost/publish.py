@@ -237,11 +237,11 @@ def _write_events(
     # writing any event.
     if not use_simple_sql and len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(
-            _qualify_sql_with_schema(_SQL.find_refusal, producer.schema),
+            _qualify_sql_with_schema(_SQL.find_refused_event, producer.schema),
             _tenant_and_subscription_params(events),
         ):
             _raise_if_event_refused(row, total=len(events))
-    template = _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_for
+    template = _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_with_options
     statement = _qualify_sql_with_schema(template, producer.schema)
     published: list[Published] = []
     for start in range(0, len(events), _MAX_EVENTS_PER_STATEMENT):
@@ -334,7 +334,9 @@ def publish_test_to_subscription(
     parameters = dict(
         _sql_params_for_event(producer.seal(event), producer), subscription_id=subscription_id
     )
-    ((event_id,),) = run(_qualify_sql_with_schema(_SQL.publish_test, producer.schema), parameters)
+    ((event_id,),) = run(
+        _qualify_sql_with_schema(_SQL.publish_test_to_subscription, producer.schema), parameters
+    )
     return UUID(str(event_id))
 
 
@@ -351,7 +353,7 @@ def publish_internal_events(
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
     run = _make_statement_runner(connection, producer)
-    run(_qualify_sql_with_schema(_SQL.publish_own, producer.schema), parameters)
+    run(_qualify_sql_with_schema(_SQL.publish_internal_events, producer.schema), parameters)
 
 
 def _write_to_outbox(
@@ -383,7 +385,7 @@ def _write_to_outbox(
             row, producer.keyring, compress=producer.compress
         ),
     }
-    yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.insert, producer.schema), parameters
+    yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.write_to_outbox, producer.schema), parameters
     return row.event_id
 
 
@@ -490,10 +492,10 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
     Each is skipped if this login may not read it.
     """
     schema = producer.schema
-    (rights,) = yield _SQL.read_rights, {"schema": schema}
+    (rights,) = yield _SQL.read_function_privileges, {"schema": schema}
     can_read_keys, can_read_schemas, can_read_compression = rights
-    statement = _SQL.read_keys_and_version.format(
-        keys=_SQL.worker_keys if can_read_keys else "NULL",
+    statement = _SQL.read_keys_and_catalogue.format(
+        keys=_SQL.worker_keys_query if can_read_keys else "NULL",
         version=_SQL.catalogue_version if can_read_schemas else "NULL",
         compress=_SQL.is_compressing if can_read_compression else "false",
     )
@@ -574,7 +576,10 @@ class _JsonSchemaCache:
         # A repeated publish returns the first event's id, even if the JSON Schema has changed
         # since. Ask before checking, or each event of a batch could use up its time limit.
         parameters = {"key": event.idempotency_key, "tenant": event.tenant}
-        ((is_used,),) = yield _qualify_sql_with_schema(_SQL.is_key_used, self.schema), parameters
+        ((is_used,),) = yield (
+            _qualify_sql_with_schema(_SQL.is_idempotency_key_used, self.schema),
+            parameters,
+        )
         return None if is_used else validator
 
     def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
@@ -601,7 +606,7 @@ class _JsonSchemaCache:
     def load_validator(self, event_type: str | None) -> StatementGenerator[PayloadSchema | None]:
         """Read the catalogue's version. Return the type's validator if its schema is enforced."""
         ((version, text),) = yield (
-            _qualify_sql_with_schema(_SQL.read_schema, self.schema),
+            _qualify_sql_with_schema(_SQL.read_payload_schema, self.schema),
             {"type": event_type},
         )
         validator = None if text is None else json_schemas.load_stored_schema(text)
@@ -620,7 +625,7 @@ def _producer_of_this_process() -> Producer:
 @cache
 def _qualify_sql_with_schema(statement: str, schema: str) -> str:
     quoted = '"' + schema.replace('"', '""').replace("%", "%%") + '"'
-    return statement.replace("{node}", _SQL.node).replace("{schema}", quoted)
+    return statement.replace("{node_argument}", _SQL.node_argument).replace("{schema}", quoted)
 
 
 def _can_use_simple_sql(event: NewEvent) -> bool:
@@ -631,7 +636,9 @@ def _can_use_simple_sql(event: NewEvent) -> bool:
 def _build_publish_statement(
     event: NewEvent, producer: Producer, trace: Trace | None
 ) -> tuple[str, connections.NamedSqlParameters]:
-    statement = _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_for
+    statement = (
+        _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_with_options
+    )
     parameters = _sql_params_for_event(producer.seal(event), producer, trace)
     return _qualify_sql_with_schema(statement, producer.schema), parameters
 

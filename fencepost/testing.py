@@ -134,7 +134,11 @@ def _read_published_events(
 ) -> connections.StatementGenerator[list[PublishedEvent]]:
     producer = producer or _producer_of_this_process()
     parameters = {"tenant": None if tenant is None else check_tenant_id(tenant)}
-    statement = _SOURCE_OUTBOX_SQL.list_published if producer.to_outbox else _SQL.read_published
+    statement = (
+        _SOURCE_OUTBOX_SQL.read_published_events
+        if producer.to_outbox
+        else _SQL.read_published_events
+    )
     decrypt = _decrypt_outbox_row if producer.to_outbox else _decrypt_event_row
     rows = yield _qualify_sql_with_schema(statement, producer.schema), parameters
     try:

@@ -101,12 +101,12 @@ def list_users(conn: Connection[Any]) -> list[User]:
 
 def get_user_by_id(conn: Connection[Any], user_id: UUID) -> User:
     """Return the user with this id."""
-    return _user_or_not_found(_fetch_user(conn, _SQL.get_user, {"id": user_id}), user_id)
+    return _user_or_not_found(_fetch_user(conn, _SQL.get_user_by_id, {"id": user_id}), user_id)
 
 
 def get_user_by_name(conn: Connection[Any], name: str) -> User:
     """Return the user with this name, or raise NotFoundError."""
-    user = _fetch_user(conn, _SQL.find_user, {"name_key": normalize_user_name(name)})
+    user = _fetch_user(conn, _SQL.get_user_by_name, {"name_key": normalize_user_name(name)})
     if user is None:
         raise NotFoundError(f"There is no user named {name!r}.")
     return user
@@ -175,12 +175,12 @@ def sync_sso_user(
     require_transaction(conn)
     identity = {"issuer": issuer, "subject": subject}
     names = _numbered_user_name_variants(name)
-    while (user := _fetch_user(conn, _SQL.lock_identity, identity)) is None:
+    while (user := _fetch_user(conn, _SQL.lock_sso_user, identity)) is None:
         if role is None:
             return None
         name = next(names)
         params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
-        if added := _fetch_user(conn, _SQL.add_identity, params):
+        if added := _fetch_user(conn, _SQL.add_sso_user, params):
             _audit_user_change(
                 conn, added, _SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity
             )
@@ -227,7 +227,7 @@ def _update_user(
     **details: str,
 ) -> User:
     params = {"id": user_id, "role": None, "password_hash": None, "disabled": None, **changes}
-    changed = _user_or_not_found(_fetch_user(conn, _SQL.change_user, params), user_id)
+    changed = _user_or_not_found(_fetch_user(conn, _SQL.update_user, params), user_id)
     delete_sessions_and_links(conn, user_id)
     _audit_user_change(conn, changed, actor, action, **details)
     return changed
@@ -293,7 +293,7 @@ def create_token(
     if parent and not _fetch_token(conn, _SQL.lock_token, {"id": parent.id}):
         raise ConflictError("Your token has just been revoked.")
     table = _UNBOUND_TOKENS_TABLE if tenant is None else _BOUND_TOKENS_TABLE
-    query = _compose_token_query(table, _SQL.add_token)
+    query = _compose_token_query(table, _SQL.create_token)
     token = fetch_one(conn, ApiToken, query, params)
     if token is None:
         raise _tenant_removed_error(tenant)
@@ -352,7 +352,7 @@ def authenticate_token(conn: Connection[Any], text: str) -> ApiToken | None:
         "secret_hash": token_hash_of(text, "admin"),
         "customer_hash": token_hash_of(text, CUSTOMER_ROLE),
     }
-    return _fetch_token(conn, _SQL.read_token, {"id": match and UUID(match[1]), **hashes})
+    return _fetch_token(conn, _SQL.authenticate_token, {"id": match and UUID(match[1]), **hashes})
 
 
 def token_hash_of(text: str, role: str) -> bytes:
@@ -402,7 +402,7 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
 
 def list_descendant_tokens(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
     """List the valid tokens that a token created, directly or indirectly, oldest first."""
-    query = sql.SQL(_SQL.list_children).format(columns=sql.SQL(_SQL.token_columns))
+    query = sql.SQL(_SQL.list_descendant_tokens).format(columns=sql.SQL(_SQL.token_columns))
     return fetch_all(conn, ApiToken, query, {"id": token_id})
 
 
@@ -501,7 +501,7 @@ def make_portal_link(
         "session_life": timedelta(seconds=session_expires_in),
         "ends_by": parent and parent.expires_at,
     }
-    row = conn.execute(_SQL.add_portal_link, params).fetchone()
+    row = conn.execute(_SQL.make_portal_link, params).fetchone()
     if row is None:
         raise _tenant_removed_error(tenant)
     guest_id, expires_at = row
@@ -543,7 +543,7 @@ def end_tenant_access(conn: Connection[Any], tenant: str) -> None:
 
     The caller must mark the tenant as removed first, so that no more can be created.
     """
-    conn.execute(_SQL.end_access, {"tenant": tenant})
+    conn.execute(_SQL.end_tenant_access, {"tenant": tenant})
 
 
 def _tenant_removed_error(tenant: str | None) -> ConflictError:

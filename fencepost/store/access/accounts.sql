@@ -9,33 +9,34 @@ VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, %(password_has
 ON CONFLICT (name_key) DO NOTHING
 RETURNING {columns}
 
--- name: add_identity
+-- name: add_sso_user
 -- Add nothing if the name is taken, or if a concurrent login has already added this person.
 INSERT INTO webhook_users AS u (id, name, name_key, password_hash, role, issuer, subject)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(name_key)s, '!', %(role)s, %(issuer)s, %(subject)s)
 ON CONFLICT DO NOTHING
 RETURNING {columns}
 
--- name: lock_identity
+-- name: lock_sso_user
 SELECT {columns} FROM webhook_users u WHERE u.issuer = %(issuer)s AND u.subject = %(subject)s FOR NO KEY UPDATE
 
 -- name: list_users
 SELECT {columns} FROM webhook_users u ORDER BY u.name_key
 
--- name: find_user
+-- name: get_user_by_name
 SELECT {columns} FROM webhook_users u WHERE u.name_key = %(name_key)s
 
--- name: get_user
+-- name: get_user_by_id
 SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s
 
 -- name: lock_user
 SELECT {columns} FROM webhook_users u WHERE u.id = %(id)s FOR NO KEY UPDATE
 
 -- name: lock_admins
--- Lock all enabled admins. If two admins demote each other at once, the second then sees that only one admin is left.
+-- Lock all enabled admins.
+-- If two admins demote each other concurrently, the second then sees that only one admin is left.
 SELECT u.id FROM webhook_users u WHERE u.role = 'admin' AND u.disabled_at IS NULL ORDER BY u.id FOR UPDATE
 
--- name: change_user
+-- name: update_user
 -- A NULL parameter leaves its column unchanged.
 UPDATE webhook_users u
    SET role = coalesce(%(role)s, u.role), password_hash = coalesce(%(password_hash)s, u.password_hash),
@@ -47,7 +48,7 @@ RETURNING {columns}
 -- name: token_columns
 id, name, role, scopes, created_at, expires_at, revoked_at, last_used_at, tenant, created_by
 
--- name: add_token
+-- name: create_token
 INSERT INTO {tokens} (id, name, secret_hash, role, scopes, expires_at, tenant, created_by, parent_id)
 VALUES (fencepost_uuid7(fencepost_now()), %(name)s, %(secret_hash)s, %(role)s, %(scopes)s,
         least(fencepost_now() + %(life)s, %(ends_by)s), %(tenant)s, %(actor)s, %(parent_id)s)
@@ -63,11 +64,13 @@ RETURNING {columns}
 SELECT {columns} FROM {tokens} WHERE secret_hash = %(secret_hash)s
 
 -- name: lock_token
--- Lock a token while it creates a child token. A concurrent revocation then waits, and so lists the new child in the audit log.
+-- Lock a token while it creates a child token.
+-- A concurrent revocation then waits, and so lists the new child in the audit log.
 SELECT {columns} FROM {tokens} WHERE id = %(id)s AND revoked_at IS NULL FOR SHARE
 
--- name: list_children
--- List a token's valid descendants. The recursion passes through revoked tokens, because their children may still be valid.
+-- name: list_descendant_tokens
+-- List a token's valid descendants.
+-- The recursion passes through revoked tokens, because their children may still be valid.
 WITH RECURSIVE
 made AS MATERIALIZED (
     SELECT {columns}, parent_id FROM webhook_api_tokens WHERE parent_id IS NOT NULL
@@ -79,9 +82,10 @@ children AS (
     UNION
     SELECT m.* FROM made m JOIN children c ON m.parent_id = c.id
 )
-SELECT {columns} FROM children WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now()) ORDER BY id
+SELECT {columns} FROM children WHERE revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now())
+ ORDER BY id
 
--- name: read_token
+-- name: authenticate_token
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 found AS MATERIALIZED (
@@ -106,7 +110,7 @@ UPDATE {tokens} SET revoked_at = fencepost_now()
  WHERE id = %(id)s AND revoked_at IS NULL
 RETURNING {columns}
 
--- name: add_portal_link
+-- name: make_portal_link
 WITH expired AS (
     DELETE FROM webhook_tenant_sessions
      WHERE token_hash IN (SELECT token_hash FROM webhook_tenant_sessions WHERE expires_at <= fencepost_now()
@@ -114,7 +118,8 @@ WITH expired AS (
 )
 INSERT INTO webhook_tenant_sessions (token_hash, tenant, role, expires_at, session_life, ends_by,
                                      host_user, host_user_name, tenant_name, return_url)
-VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s), %(session_life)s, %(ends_by)s,
+VALUES (%(token_hash)s, %(tenant)s, %(role)s, least(fencepost_now() + %(life)s, %(ends_by)s),
+        %(session_life)s, %(ends_by)s,
         %(user)s, %(user_name)s, %(tenant_name)s, %(return_url)s)
 RETURNING id, expires_at
 
@@ -122,6 +127,6 @@ RETURNING id, expires_at
 DELETE FROM webhook_tenant_sessions
  WHERE tenant = %(tenant)s AND expires_at > fencepost_now() AND (%(user)s::text IS NULL OR host_user = %(user)s)
 
--- name: end_access
+-- name: end_tenant_access
 WITH sessions AS (DELETE FROM webhook_tenant_sessions WHERE tenant = %(tenant)s)
 UPDATE webhook_tenant_tokens SET revoked_at = fencepost_now() WHERE tenant = %(tenant)s AND revoked_at IS NULL

@@ -45,13 +45,13 @@ class Key:
 def claim_key(conn: Connection[Any], key: Key) -> bool:
     """Claim a key for this transaction. Return False if another request has already used it."""
     require_transaction(conn)
-    return conn.execute(_SQL.claim, key.sql_params).rowcount == 1
+    return conn.execute(_SQL.claim_key, key.sql_params).rowcount == 1
 
 
 def save_response(conn: Connection[Any], keyring: Keyring, key: Key, response: bytes) -> None:
     """Store the response to the request that claimed a key."""
     conn.execute(
-        _SQL.save,
+        _SQL.save_response,
         key.sql_params
         | {"answer": keyring.seal_with_context(response, context=key.encryption_context)},
     )
@@ -64,7 +64,10 @@ def read_saved_response(
 
     Raises KeyUnavailableError or UndecryptableError if the response cannot be decrypted.
     """
-    sealed, age = conn.execute(_SQL.read, key.sql_params).fetchone() or (None, timedelta(0))
+    sealed, age = conn.execute(_SQL.read_saved_response, key.sql_params).fetchone() or (
+        None,
+        timedelta(0),
+    )
     response = sealed and keyring.unseal_with_context(sealed, context=key.encryption_context)
     return response, age
 

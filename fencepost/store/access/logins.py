@@ -35,7 +35,10 @@ from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("access/logins.sql")
 _USER_COLUMNS = sql.SQL(load_named_statements("access/accounts.sql").user_columns)
-_SESSION_SQL_FRAGMENTS: Final = {"columns": _USER_COLUMNS, "is_open": sql.SQL(_SQL.is_open)}
+_SESSION_SQL_FRAGMENTS: Final = {
+    "columns": _USER_COLUMNS,
+    "is_session_valid": sql.SQL(_SQL.is_session_valid),
+}
 
 SESSION_IDLE_TIMEOUT: Final = timedelta(minutes=30)
 MAX_SESSION_LIFETIME: Final = timedelta(seconds=SESSION_LIFETIME_SECONDS)
@@ -96,7 +99,7 @@ def open_session(
 
     ``by_link`` marks a login without a password, after which the user may set one.
     """
-    conn.execute(_SQL.drop_expired, _SESSION_TIMEOUT_PARAMS)
+    conn.execute(_SQL.delete_expired_sessions_and_links, _SESSION_TIMEOUT_PARAMS)
     token = secrets.token_urlsafe(32)
     params = {
         "token_hash": hash_session_token(token),
@@ -125,7 +128,7 @@ def read_guest_session(conn: Connection[Any], token: str) -> PortalGuest | None:
     return fetch_one(
         conn,
         PortalGuest,
-        _compose_guest_query(_SQL.read_guest),
+        _compose_guest_query(_SQL.read_guest_session),
         {"token_hash": hash_session_token(token)},
     )
 
@@ -139,7 +142,7 @@ def filter_valid_token_hashes(
     conn: Connection[Any], token_hashes: Collection[bytes]
 ) -> frozenset[bytes]:
     """Return the hashes whose session or bound token is still valid. No session is extended."""
-    query = sql.SQL(_SQL.list_open).format(**_SESSION_SQL_FRAGMENTS)
+    query = sql.SQL(_SQL.filter_valid_token_hashes).format(**_SESSION_SQL_FRAGMENTS)
     params = {"token_hashes": list(token_hashes), **_SESSION_TIMEOUT_PARAMS}
     return frozenset(map(bytes, fetch_column(conn, query, params)))
 
@@ -197,7 +200,10 @@ def delete_sessions_and_links(
     The session whose token hash is given, if any, is kept.
     """
     return cast(
-        "int", fetch_value(conn, _SQL.end_sessions, {"user_id": user_id, "but": keep_token_hash})
+        "int",
+        fetch_value(
+            conn, _SQL.delete_sessions_and_links, {"user_id": user_id, "but": keep_token_hash}
+        ),
     )
 
 
@@ -249,7 +255,7 @@ def log_in(
     if result.user is None:
         return LoginResult(wait_seconds=result.wait_seconds)
     with transactions() as conn:
-        query = sql.SQL(_SQL.confirm_account).format(columns=_USER_COLUMNS)
+        query = sql.SQL(_SQL.lock_user_if_password_unchanged).format(columns=_USER_COLUMNS)
         params = {"id": result.user.id, "password_hash": result.password_hash}
         user = fetch_one(conn, User, query, params)
         if user is None:
@@ -301,9 +307,9 @@ def check_name_and_password(
     with transactions() as conn:
         # On success, reset the failure count of the user name or the known browser (device). From
         # the count of the client's subnet, remove only this login attempt.
-        conn.execute(_SQL.forget_failures, {"subject": limits[-1][0]})
+        conn.execute(_SQL.clear_login_failures, {"subject": limits[-1][0]})
         for subject, *_ in limits[:-1]:
-            conn.execute(_SQL.take_back, {"subject": subject})
+            conn.execute(_SQL.decrement_login_failures, {"subject": subject})
     return PasswordCheckResult(user, password_hash)
 
 
@@ -313,7 +319,7 @@ def make_login_link_token(
     """Return the token for a single-use login link, replacing the user's previous link."""
     token = secrets.token_urlsafe(32)
     params = {"token_hash": hash_session_token(token), "user_id": user_id, "life": life}
-    conn.execute(_SQL.add_login_link, params)
+    conn.execute(_SQL.make_login_link_token, params)
     return token
 
 
@@ -322,14 +328,16 @@ def redeem_login_link(
 ) -> LoginResult:
     """Redeem a link and open a session. An unknown, used or expired link yields no session."""
     require_transaction(conn)
-    query = sql.SQL(_SQL.use_login_link).format(columns=_USER_COLUMNS)
+    query = sql.SQL(_SQL.redeem_login_link).format(columns=_USER_COLUMNS)
     user = fetch_one(conn, User, query, {"token_hash": hash_session_token(token)})
     return LoginResult() if user is None else open_audited_session(conn, user, client, by="link")
 
 
 def is_portal_link_usable(conn: Connection[Any], token: str) -> bool:
     """Return whether a portal link can still be used, without using it."""
-    return bool(fetch_column(conn, _SQL.find_portal_link, {"link_hash": hash_session_token(token)}))
+    return bool(
+        fetch_column(conn, _SQL.find_usable_portal_link, {"link_hash": hash_session_token(token)})
+    )
 
 
 def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
@@ -337,7 +345,7 @@ def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
     require_transaction(conn)
     session = secrets.token_urlsafe(32)
     params = {"link_hash": hash_session_token(token), "token_hash": hash_session_token(session)}
-    guest = fetch_one(conn, PortalGuest, _compose_guest_query(_SQL.use_portal_link), params)
+    guest = fetch_one(conn, PortalGuest, _compose_guest_query(_SQL.redeem_portal_link), params)
     if guest is None:
         return LoginResult()
     _log_portal_guest_action(conn, guest, "guest.login")
@@ -347,7 +355,7 @@ def redeem_portal_link(conn: Connection[Any], token: str) -> LoginResult:
 
 
 def _compose_guest_query(query: str) -> sql.Composed:
-    return sql.SQL(query).format(guest=sql.SQL(_SQL.guest))
+    return sql.SQL(query).format(guest_columns=sql.SQL(_SQL.guest_columns))
 
 
 def _log_portal_guest_action(conn: Connection[Any], guest: PortalGuest, action: str) -> None:
@@ -362,7 +370,7 @@ def open_audited_session(
     by: Literal["password", "link", "sso"],
 ) -> LoginResult:
     """Open a session for an authenticated user, and record the login in the audit log."""
-    conn.execute(_SQL.drop_failures, {"memory": _FAILED_LOGIN_RETENTION})
+    conn.execute(_SQL.delete_old_login_failures, {"memory": _FAILED_LOGIN_RETENTION})
     params = {"by": by}
     write_audit_entry(
         conn, actor=f"user {user.name}", action="user.login", target=str(user.id), params=params
@@ -373,7 +381,7 @@ def open_audited_session(
 def _find_user_and_password_hash(
     conn: Connection[Any], name: str
 ) -> tuple[User | None, str | None]:
-    query = sql.SQL(_SQL.find_account).format(columns=_USER_COLUMNS)
+    query = sql.SQL(_SQL.find_user_and_password_hash).format(columns=_USER_COLUMNS)
     with conn.cursor(row_factory=dict_row) as cur:
         row = cur.execute(query, {"name_key": normalize_user_name(name)}).fetchone()
     if row is None:
@@ -392,7 +400,7 @@ def _throttle_login_attempt(
         "longest": max_wait_seconds,
         "memory": _FAILED_LOGIN_RETENTION,
     }
-    return cast("float", fetch_value(conn, _SQL.take_attempt, params))
+    return cast("float", fetch_value(conn, _SQL.throttle_login_attempt, params))
 
 
 def _subnet_of(address: str | None) -> str:

@@ -1,22 +1,23 @@
 -- Login throttling, login links and sessions. Secrets are stored only as hashes.
 
--- name: find_account
+-- name: find_user_and_password_hash
 SELECT {columns}, u.password_hash FROM webhook_users u
  WHERE u.name_key = %(name_key)s AND u.disabled_at IS NULL AND u.issuer IS NULL
 
--- name: confirm_account
--- Confirm that the password is unchanged and the user is still enabled, and lock the row so that this holds until commit.
+-- name: lock_user_if_password_unchanged
+-- Confirm that the password is unchanged and the user is still enabled,
+-- and lock the row so that this holds until commit.
 SELECT {columns} FROM webhook_users u
  WHERE u.id = %(id)s AND u.password_hash = %(password_hash)s AND u.disabled_at IS NULL
    FOR SHARE
 
--- name: add_login_link
+-- name: make_login_link_token
 -- Delete the user's earlier login links, so that only the newest link is valid.
 WITH older AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s)
 INSERT INTO webhook_login_links (token_hash, user_id, expires_at)
 VALUES (%(token_hash)s, %(user_id)s, fencepost_now() + %(life)s)
 
--- name: use_login_link
+-- name: redeem_login_link
 -- Deleting the link makes it single-use.
 WITH used AS (
     DELETE FROM webhook_login_links l
@@ -28,9 +29,10 @@ SELECT {columns}
  WHERE l.expires_at > fencepost_now() AND u.disabled_at IS NULL AND u.issuer IS NULL
    FOR SHARE OF u
 
--- name: take_attempt
--- Count a login attempt, or return the seconds to wait. It is counted before the password check and under the row lock, so
--- concurrent attempts all count. Throttled attempts do not count, or the wait would never end.
+-- name: throttle_login_attempt
+-- Count a login attempt, or return the seconds to wait.
+-- It is counted before the password check and under the row lock, so concurrent attempts all count.
+-- Throttled attempts do not count, or the wait would never end.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS (
@@ -40,7 +42,8 @@ counted AS (
        SET failures = CASE WHEN f.last_at <= excluded.last_at - %(memory)s::interval THEN 1 ELSE f.failures + 1 END,
            last_at = excluded.last_at
      WHERE f.failures < %(free)s
-        OR f.last_at + make_interval(secs => least(2 ^ least(f.failures - %(free)s, 20), %(longest)s)) <= excluded.last_at
+        OR f.last_at + make_interval(secs => least(2 ^ least(f.failures - %(free)s, 20), %(longest)s))
+           <= excluded.last_at
     RETURNING f.subject
 )
 SELECT CASE WHEN NOT EXISTS (SELECT FROM counted) THEN greatest(1,
@@ -48,16 +51,16 @@ SELECT CASE WHEN NOT EXISTS (SELECT FROM counted) THEN greatest(1,
                FROM webhook_login_failures f WHERE f.subject = %(subject)s)) ELSE 0 END::double precision AS seconds
   FROM t
 
--- name: forget_failures
+-- name: clear_login_failures
 DELETE FROM webhook_login_failures WHERE subject = %(subject)s
 
--- name: take_back
+-- name: decrement_login_failures
 UPDATE webhook_login_failures SET failures = greatest(failures - 1, 0) WHERE subject = %(subject)s
 
--- name: drop_failures
+-- name: delete_old_login_failures
 DELETE FROM webhook_login_failures WHERE last_at <= fencepost_now() - %(memory)s
 
--- name: is_open
+-- name: is_session_valid
 -- Whether session s of user u is still valid at t.now.
 s.last_seen_at > t.now - %(idle)s AND s.created_at > t.now - %(longest)s AND u.disabled_at IS NULL
 
@@ -74,7 +77,7 @@ found AS MATERIALIZED (
       FROM webhook_sessions s
      CROSS JOIN t
       JOIN webhook_users u ON u.id = s.user_id
-     WHERE s.token_hash = %(token_hash)s AND {is_open}
+     WHERE s.token_hash = %(token_hash)s AND {is_session_valid}
 ),
 seen AS (
     UPDATE webhook_sessions s SET last_seen_at = t.now
@@ -83,25 +86,28 @@ seen AS (
 )
 SELECT u.id, u.name, u.role, u.disabled_at, u.created_at, u.issuer FROM found u
 
--- name: list_open
--- Return the hashes of the sessions and bound tokens that are still valid. Unlike read_session, leave last_seen_at unchanged.
+-- name: filter_valid_token_hashes
+-- Return the hashes of the sessions and bound tokens that are still valid.
+-- Unlike read_session, leave last_seen_at unchanged.
 SELECT s.token_hash
   FROM webhook_sessions s
  CROSS JOIN (SELECT fencepost_now() AS now) t
   JOIN webhook_users u ON u.id = s.user_id
- WHERE s.token_hash = ANY (%(token_hashes)s) AND {is_open}
+ WHERE s.token_hash = ANY (%(token_hashes)s) AND {is_session_valid}
 UNION ALL
-SELECT token_hash FROM webhook_tenant_sessions WHERE token_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
+SELECT token_hash FROM webhook_tenant_sessions
+ WHERE token_hash = ANY (%(token_hashes)s) AND expires_at > fencepost_now()
 UNION ALL
 SELECT secret_hash FROM webhook_tenant_tokens
- WHERE secret_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL AND (expires_at IS NULL OR expires_at > fencepost_now())
+ WHERE secret_hash = ANY (%(token_hashes)s) AND revoked_at IS NULL
+   AND (expires_at IS NULL OR expires_at > fencepost_now())
 
 -- name: list_sessions
 SELECT s.id, s.address, s.agent, s.by_link, s.created_at, s.last_seen_at, s.token_hash = %(current)s AS is_current
   FROM webhook_sessions s
  CROSS JOIN (SELECT fencepost_now() AS now) t
   JOIN webhook_users u ON u.id = s.user_id
- WHERE s.user_id = %(user_id)s AND {is_open}
+ WHERE s.user_id = %(user_id)s AND {is_session_valid}
  ORDER BY s.last_seen_at DESC
 
 -- name: end_session
@@ -114,7 +120,7 @@ DELETE FROM webhook_sessions s USING webhook_users u
  WHERE s.token_hash = %(token_hash)s AND u.id = s.user_id
 RETURNING u.id, u.name
 
--- name: end_sessions
+-- name: delete_sessions_and_links
 -- Delete the user's unused login links too, because they also grant access.
 WITH links AS (DELETE FROM webhook_login_links WHERE user_id = %(user_id)s),
 ended AS (
@@ -124,30 +130,32 @@ ended AS (
 )
 SELECT count(*) FROM ended
 
--- name: drop_expired
+-- name: delete_expired_sessions_and_links
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 sessions AS (
-    DELETE FROM webhook_sessions s USING t WHERE s.last_seen_at <= t.now - %(idle)s OR s.created_at <= t.now - %(longest)s
+    DELETE FROM webhook_sessions s USING t
+     WHERE s.last_seen_at <= t.now - %(idle)s OR s.created_at <= t.now - %(longest)s
 )
 DELETE FROM webhook_login_links l USING t WHERE l.expires_at <= t.now
 
--- name: guest
+-- name: guest_columns
 id, tenant, role, host_user AS user, host_user_name AS user_name, tenant_name, return_url, link_hash
 
--- name: find_portal_link
-SELECT id FROM webhook_tenant_sessions WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
+-- name: find_usable_portal_link
+SELECT id FROM webhook_tenant_sessions
+ WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
 
--- name: use_portal_link
+-- name: redeem_portal_link
 UPDATE webhook_tenant_sessions
    SET token_hash = %(token_hash)s, link_hash = token_hash,
        opened_at = fencepost_now(), expires_at = least(fencepost_now() + session_life, ends_by)
  WHERE token_hash = %(link_hash)s AND opened_at IS NULL AND expires_at > fencepost_now()
-RETURNING {guest}
+RETURNING {guest_columns}
 
--- name: read_guest
-SELECT {guest} FROM webhook_tenant_sessions
+-- name: read_guest_session
+SELECT {guest_columns} FROM webhook_tenant_sessions
  WHERE token_hash = %(token_hash)s AND opened_at IS NOT NULL AND expires_at > fencepost_now()
 
 -- name: end_guest_session
-DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING {guest}
+DELETE FROM webhook_tenant_sessions WHERE token_hash = %(token_hash)s RETURNING {guest_columns}

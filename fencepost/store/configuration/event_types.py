@@ -42,7 +42,11 @@ _MAX_SCHEMA_MISMATCHES_LISTED: Final = 10
 
 def list_event_type_summaries(conn: Connection[Any]) -> list[EventType]:
     """List the catalogue's types by group, without schemas and examples. Ungrouped come last."""
-    return conn.cursor(row_factory=class_row(EventType)).execute(_SQL.list_event_types).fetchall()
+    return (
+        conn.cursor(row_factory=class_row(EventType))
+        .execute(_SQL.list_event_type_summaries)
+        .fetchall()
+    )
 
 
 def get_event_types_by_name(conn: Connection[Any], names: Iterable[str]) -> list[EventType]:
@@ -51,7 +55,7 @@ def get_event_types_by_name(conn: Connection[Any], names: Iterable[str]) -> list
         "names": encode_text_array(name for name in names if re.fullmatch(EVENT_TYPE_PATTERN, name))
     }
     cursor = conn.cursor(row_factory=class_row(EventType))
-    return cursor.execute(_SQL.get_event_types, params).fetchall()
+    return cursor.execute(_SQL.get_event_types_by_name, params).fetchall()
 
 
 def get_event_type(conn: Connection[Any], name: str) -> EventType:
@@ -64,7 +68,9 @@ def get_event_type(conn: Connection[Any], name: str) -> EventType:
 
 def read_display_labels(conn: Connection[Any], names: Iterable[str]) -> dict[str, str]:
     """Return the labels of the named types that are in the catalogue."""
-    return dict(conn.execute(_SQL.read_labels, {"names": encode_text_array(names)}).fetchall())
+    return dict(
+        conn.execute(_SQL.read_display_labels, {"names": encode_text_array(names)}).fetchall()
+    )
 
 
 def list_catalogue_entries(
@@ -76,7 +82,7 @@ def list_catalogue_entries(
     """
     cursor = conn.cursor(row_factory=class_row(EventTypeWithUsage))
     return cursor.execute(
-        _SQL.list_entries, {"name": name, "maximum": MAX_SCHEMA_MISMATCHES_COUNTED}
+        _SQL.list_catalogue_entries, {"name": name, "maximum": MAX_SCHEMA_MISMATCHES_COUNTED}
     ).fetchall()
 
 
@@ -173,7 +179,7 @@ def remove_event_type(conn: Connection[Any], name: str, *, actor: str) -> None:
     """Remove a type from the catalogue, unless it is private. Its events are still accepted."""
     _lock_catalogue(conn)
     refuse_removal_if_private(get_event_type(conn, name))
-    conn.execute(_SQL.remove, {"name": name})
+    conn.execute(_SQL.remove_event_type, {"name": name})
     write_audit_entry(conn, actor=actor, action="event_type.remove", target=name, affected=1)
 
 
@@ -184,7 +190,7 @@ def import_event_types(
     _lock_catalogue(conn)
     stored_types = {each.name: each for each in get_event_types_by_name(conn, contents.types)}
     subscribed = (
-        fetch_column(conn, _SQL.list_subscribed, {"names": list(contents.marks)})
+        fetch_column(conn, _SQL.list_types_subscribed_by_tenants, {"names": list(contents.marks)})
         if contents.marks
         else []
     )
@@ -240,7 +246,7 @@ def _unknown_type_error(name: str) -> NotFoundError:
 
 def _lock_catalogue(conn: Connection[Any]) -> None:
     require_transaction(conn)
-    conn.execute(_SQL.lock)
+    conn.execute(_SQL.lock_catalogue)
 
 
 def _save_type_if_changed(
@@ -259,7 +265,7 @@ def _save_type_if_changed(
     if not changed:
         return False
     try:
-        conn.execute(_SQL.save, row)
+        conn.execute(_SQL.save_event_type, row)
     except UntranslatableCharacter:
         invalid_field = "group" if new.description.isascii() else "description"
         raise InvalidInputError(

@@ -39,12 +39,12 @@ _REPLICATION_TIMEOUT_SECONDS: Final = 5.0
 
 def is_rotation_complete(conn: Connection[Any], key_id: str) -> bool:
     """Return whether all data under older keys has been rewrapped with this key."""
-    return bool(fetch_value(conn, _SQL.is_rotated, {"id": key_id}))
+    return bool(fetch_value(conn, _SQL.is_rotation_complete, {"id": key_id}))
 
 
 def record_rotation_complete(conn: Connection[Any], key_ids: Sequence[str]) -> None:
     """Record that all data under older keys has been rewrapped with these keys."""
-    conn.execute(_SQL.note_rotated, {"ids": list(key_ids)})
+    conn.execute(_SQL.record_rotation_complete, {"ids": list(key_ids)})
 
 
 class DatabaseKeyStore:
@@ -168,19 +168,21 @@ def _read_and_rewrap_sql(
 ) -> tuple[LiteralString, LiteralString]:
     """Return the statements that read and write a sealed column of a table with a UUID key."""
     names = {"table": table, "column": column, "id": id_, "part": part}
-    return _SQL.read_column.format(**names), _SQL.rewrap_column.format(**names)
+    return _SQL.read_column_headers.format(**names), _SQL.rewrap_column.format(**names)
 
 
 IDEMPOTENCY_MAC_DATA_KIND: Final = SealedDataKind(
     "idempotency keys",
     _PAYLOAD_KEYS_ENV_VAR,
-    _SQL.read_fingerprints,
+    _SQL.read_idempotency_macs,
     key_id_of=key_id_of_mac,
     first="",
 )
 
 REWRAPPABLE_DATA_KINDS: Final = (
-    SealedDataKind("payloads", _PAYLOAD_KEYS_ENV_VAR, _SQL.read_payloads, _SQL.rewrap_payloads),
+    SealedDataKind(
+        "payloads", _PAYLOAD_KEYS_ENV_VAR, _SQL.read_payload_headers, _SQL.rewrap_payloads
+    ),
     SealedDataKind(
         "references",
         _PAYLOAD_KEYS_ENV_VAR,
@@ -256,15 +258,15 @@ REWRAPPABLE_DATA_KINDS: Final = (
     SealedDataKind(
         "responses",
         _ENDPOINT_KEYS_ENV_VAR,
-        _SQL.read_responses,
+        _SQL.read_sealed_response_headers,
         _SQL.rewrap_responses,
         lambda row: ("response", str(row.id), str(row.part)),
     ),
     SealedDataKind(
         "answers to API calls",
         _ENDPOINT_KEYS_ENV_VAR,
-        _SQL.read_answers,
-        _SQL.rewrap_answers,
+        _SQL.read_sealed_api_response_headers,
+        _SQL.rewrap_api_responses,
         lambda row: ("answer", str(row.id), str(row.part)),
         first="",
         first_part="",
@@ -297,7 +299,7 @@ def count_newest_payloads_by_key(
 ) -> Counter[str | None]:
     """Like ``count_rows_by_key``, for the newest payloads only."""
     with conn.cursor(row_factory=class_row(SealedHeaderWithRowId), binary=True) as cur:
-        rows = cur.execute(_SQL.read_newest_payloads, {"maximum": maximum}).fetchall()
+        rows = cur.execute(_SQL.read_newest_payload_headers, {"maximum": maximum}).fetchall()
     return Counter(_key_id_of_row(REWRAPPABLE_DATA_KINDS[0], ring, row) for row in rows)
 
 

@@ -1,6 +1,7 @@
--- KMS-wrapped keys (one per rotation), and rewrapping: encrypting the data key of each sealed value with the new key, in batches
--- by primary key. Only the first 98 bytes of a sealed value (sealing.MAX_BLOB_HEADER_BYTES) are read and replaced, so payloads
--- never leave the server.
+-- KMS-wrapped keys (one per rotation), and rewrapping:
+-- encrypting the data key of each sealed value with the new key, in batches by primary key.
+-- Only the first 98 bytes of a sealed value (sealing.MAX_BLOB_HEADER_BYTES) are read and replaced,
+-- so payloads never leave the server.
 
 -- name: read_wrapped_keys
 SELECT id, number, kms_key, wrapped
@@ -9,26 +10,27 @@ SELECT id, number, kms_key, wrapped
  ORDER BY number DESC;
 
 -- name: add_wrapped_key
--- If two processes create a key at once, the second inserts nothing, and then reads the first one's key.
+-- If two processes create a key concurrently, the second inserts nothing, and then reads the first one's key.
 INSERT INTO webhook_wrapped_keys (id, purpose, number, kms_key, wrapped)
 VALUES (%(id)s, %(purpose)s, %(number)s, %(kms_key)s, %(wrapped)s)
 ON CONFLICT DO NOTHING;
 
--- name: is_rotated
+-- name: is_rotation_complete
 SELECT rotated_at IS NOT NULL FROM webhook_wrapped_keys WHERE id = %(id)s;
 
--- name: note_rotated
+-- name: record_rotation_complete
 UPDATE webhook_wrapped_keys SET rotated_at = fencepost_now() WHERE id = ANY (%(ids)s) AND rotated_at IS NULL;
 
--- name: read_payloads
+-- name: read_payload_headers
 SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head
   FROM webhook_payloads
  WHERE event_id > %(id)s
  ORDER BY event_id
  LIMIT %(maximum)s;
 
--- name: read_newest_payloads
-SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head FROM webhook_payloads ORDER BY event_id DESC LIMIT %(maximum)s;
+-- name: read_newest_payload_headers
+SELECT event_id AS id, NULL AS part, substring(sealed FOR 98) AS head FROM webhook_payloads
+ ORDER BY event_id DESC LIMIT %(maximum)s;
 
 -- name: rewrap_payloads
 UPDATE webhook_payloads p
@@ -37,7 +39,7 @@ UPDATE webhook_payloads p
  WHERE p.event_id = i.id
    AND substring(p.sealed FOR 98) = i.was;      -- skip a payload that a concurrent rotation has changed
 
--- name: read_column
+-- name: read_column_headers
 SELECT {id} AS id, {part} AS part, substring({column} FOR 98) AS head
   FROM {table}
  WHERE {id} > %(id)s AND {column} IS NOT NULL
@@ -52,7 +54,7 @@ UPDATE {table} r
  WHERE r.{id} = i.id
    AND substring(r.{column} FOR 98) = i.was;    -- skip a value that an edit or a concurrent rotation has changed
 
--- name: read_responses
+-- name: read_sealed_response_headers
 SELECT delivery_id AS id, attempt AS part, substring(sealed FOR 98) AS head
   FROM webhook_responses
  WHERE (delivery_id, attempt) > (%(id)s, %(part)s)
@@ -67,22 +69,24 @@ UPDATE webhook_responses r
  WHERE r.delivery_id = i.id AND r.attempt = i.part
    AND substring(r.sealed FOR 98) = i.was;      -- skip a response that a concurrent rotation has changed
 
--- name: read_answers
+-- name: read_sealed_api_response_headers
 SELECT tenant AS id, encode(key_hash, 'hex') AS part, substring(answer FOR 98) AS head
   FROM webhook_answers
  WHERE (tenant, key_hash) > (%(id)s, decode(%(part)s, 'hex')) AND answer IS NOT NULL
  ORDER BY tenant, key_hash
  LIMIT %(maximum)s;
 
--- name: rewrap_answers
+-- name: rewrap_api_responses
 UPDATE webhook_answers a
    SET answer = i.head || substring(a.answer FROM 99)
   FROM unnest(%(ids)s::text[], %(parts)s::text[], %(was)b::bytea[], %(heads)b::bytea[]) AS i(id, part, was, head)
  WHERE a.tenant = i.id AND a.key_hash = decode(i.part, 'hex')
-   AND substring(a.answer FOR 98) = i.was;      -- skip a response that a new API call or a concurrent rotation has changed
+   -- Skip a response that a new API call or a concurrent rotation has changed.
+   AND substring(a.answer FOR 98) = i.was;
 
--- name: read_fingerprints
--- Events' fingerprints (MACs) are only read, never rewrapped: recomputing one needs the payload. They expire with their idempotency keys.
+-- name: read_idempotency_macs
+-- Events' fingerprints (MACs) are only read, never rewrapped: recomputing one needs the payload.
+-- They expire with their idempotency keys.
 (SELECT key AS id, '' AS part, mac AS head
    FROM webhook_idempotency_keys
   WHERE key > %(id)s AND mac IS NOT NULL

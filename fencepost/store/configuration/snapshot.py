@@ -24,8 +24,8 @@ _SQL = load_named_statements("configuration/snapshot.sql")
 def take_config_apply_lock(conn: Connection[Any]) -> None:
     """Take the lock that serializes ``fencepost apply``, until this transaction ends."""
     require_transaction(conn)
-    conn.execute(_SQL.be_patient)
-    conn.execute(_SQL.lock)
+    conn.execute(_SQL.raise_timeouts)
+    conn.execute(_SQL.take_config_apply_lock)
 
 
 def read_all_subscriptions(
@@ -50,15 +50,15 @@ def read_all_event_types(conn: Connection[Any]) -> list[EventType]:
 
 def read_all_tenant_settings(conn: Connection[Any]) -> dict[str, dict[str, Any]]:
     """Return the limits, contacts, features and pause of the tenants that have any."""
-    rows = conn.cursor(row_factory=dict_row).execute(_SQL.list_limits)
+    rows = conn.cursor(row_factory=dict_row).execute(_SQL.read_all_tenant_settings)
     return {row.pop("id"): row for row in rows}
 
 
 def read_removed_tenant_ids(conn: Connection[Any]) -> set[str]:
     """Return the ids of removed tenants."""
-    return {id_ for (id_,) in conn.execute(_SQL.list_removed)}
+    return {id_ for (id_,) in conn.execute(_SQL.read_removed_tenant_ids)}
 
 
 def list_rotating_ids(conn: Connection[Any], tenant: str | None) -> list[UUID]:
     """Return the ids of the subscriptions, or of one tenant's, with a valid old secret."""
-    return [id_ for (id_,) in conn.execute(_SQL.list_rotating, {"tenant": tenant})]
+    return [id_ for (id_,) in conn.execute(_SQL.list_rotating_ids, {"tenant": tenant})]

@@ -1,25 +1,25 @@
 -- The statements that only `fencepost apply` and `fencepost export` need.
 
--- name: be_patient
--- Raise the timeouts, because another `fencepost apply` may hold the advisory lock that serializes them, and working out the
--- changes for a large file takes a while.
+-- name: raise_timeouts
+-- Raise the timeouts, because another `fencepost apply` may hold the advisory lock that serializes them,
+-- and working out the changes for a large file takes a while.
 SELECT set_config(name, '2min', true)
   FROM unnest(ARRAY['lock_timeout', 'statement_timeout', 'idle_in_transaction_session_timeout']) AS name
 
--- name: lock
+-- name: take_config_apply_lock
 SELECT pg_advisory_xact_lock(hashtextextended('fencepost apply ' || current_schema(), 0))
 
--- name: list_limits
+-- name: read_all_tenant_settings
 SELECT id, max_in_flight, rate_limit_per_second, contacts, features, paused_reason IS NOT NULL AS paused
   FROM webhook_tenants
  WHERE removed_at IS NULL
    AND (num_nonnulls(max_in_flight, rate_limit_per_second, paused_reason) > 0 OR contacts || features <> '{}')
  ORDER BY id
 
--- name: list_removed
+-- name: read_removed_tenant_ids
 SELECT id FROM webhook_tenants WHERE removed_at IS NOT NULL
 
--- name: list_rotating
+-- name: list_rotating_ids
 SELECT DISTINCT s.id
   FROM webhook_signing_secrets k JOIN webhook_subscriptions s ON s.id = k.subscription_id
  WHERE k.expires_at > fencepost_now() AND s.removed_at IS NULL AND (%(tenant)s::text IS NULL OR s.tenant = %(tenant)s)

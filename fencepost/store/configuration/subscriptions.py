@@ -73,7 +73,9 @@ _SQL = load_named_statements("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
 _OPTION_COLUMNS_SQL = sql.SQL(", ").join(map(sql.Identifier, _OPTION_FIELD_NAMES))
 _OPTION_PLACEHOLDERS_SQL = sql.SQL(", ").join(map(sql.Placeholder, _OPTION_FIELD_NAMES))
-_SUBSCRIPTION_COLUMNS = sql.SQL(_SQL.columns).format(terms=_OPTION_COLUMNS_SQL)
+_SUBSCRIPTION_COLUMNS = sql.SQL(_SQL.subscription_columns).format(
+    option_columns=_OPTION_COLUMNS_SQL
+)
 _MAX_NAME_MATCHES_SHOWN = 5
 _CONSTRAINTS_RAISED_AS_CONFLICT = frozenset(
     {"tenant_is_not_removed", "earlier_deliveries_keep_url"}
@@ -87,7 +89,7 @@ def add_subscription(
     require_transaction(conn)
     endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     with conn.cursor(row_factory=dict_row) as cur:
-        ids = cur.execute(_SQL.make_ids).fetchone() or {}
+        ids = cur.execute(_SQL.generate_ids).fetchone() or {}
     scheme = spec.terms.signature_scheme
     secret = spec.secret or signing.generate_secret(scheme)
     params = {
@@ -119,9 +121,11 @@ def find_duplicate_subscription(
     require_transaction(conn)
     tenant = spec.terms.tenant
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
-    conn.execute(_SQL.lock_name, params)
-    tenant_condition = _SQL.of_no_tenant if tenant is None else _SQL.of_tenant
-    query = sql.SQL(_SQL.list_namesakes).format(whose=sql.SQL(tenant_condition))
+    conn.execute(_SQL.lock_subscription_name, params)
+    tenant_condition = _SQL.no_tenant_condition if tenant is None else _SQL.tenant_condition
+    query = sql.SQL(_SQL.list_possible_duplicates).format(
+        tenant_condition=sql.SQL(tenant_condition)
+    )
     ids = [id_ for (id_,) in conn.execute(query, params)]
     urls = unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
@@ -132,31 +136,31 @@ def find_duplicate_subscription(
 
 def list_ids_by_name(conn: Connection[Any], name: str, tenant: str | None) -> list[UUID]:
     """Return the ids of a tenant's subscriptions that have this name."""
-    return fetch_column(conn, _SQL.list_named, {"name": name, "tenant": tenant})
+    return fetch_column(conn, _SQL.list_ids_by_name, {"name": name, "tenant": tenant})
 
 
 def serialize_tenant_limit_checks(conn: Connection[Any], tenant: str) -> None:
     """Serialize the checks of a tenant's endpoint and test limits, until this transaction ends."""
     require_transaction(conn)
-    conn.execute(_SQL.lock_allowance, {"tenant": tenant})
+    conn.execute(_SQL.serialize_tenant_limit_checks, {"tenant": tenant})
 
 
 def count_tenant_subscriptions(conn: Connection[Any], tenant: str) -> int:
     """Count a tenant's subscriptions, except removed ones."""
-    return cast("int", fetch_value(conn, _SQL.count_endpoints, {"tenant": tenant}))
+    return cast("int", fetch_value(conn, _SQL.count_tenant_subscriptions, {"tenant": tenant}))
 
 
 def list_active_and_stopped_ids(
     conn: Connection[Any], tenant: str
 ) -> tuple[list[UUID], list[UUID]]:
     """Return the ids of a tenant's active subscriptions, and of all its others."""
-    ((active, stopped),) = conn.execute(_SQL.list_active_and_stopped, {"tenant": tenant})
+    ((active, stopped),) = conn.execute(_SQL.list_active_and_stopped_ids, {"tenant": tenant})
     return active or [], stopped or []
 
 
 def count_recent_test_events(conn: Connection[Any], tenant: str) -> int:
     """Count the test events that a tenant, rather than an operator, sent in the last minute."""
-    return cast("int", fetch_value(conn, _SQL.count_tests, {"tenant": tenant}))
+    return cast("int", fetch_value(conn, _SQL.count_recent_test_events, {"tenant": tenant}))
 
 
 def check_url_change_allowed(conn: Connection[Any], subscription_id: UUID) -> bool:
@@ -165,7 +169,9 @@ def check_url_change_allowed(conn: Connection[Any], subscription_id: UUID) -> bo
     Raises ConflictError while deliveries from before the subscription had its tenant are
     unfinished. The connection must not be bound to a tenant.
     """
-    has_earlier = fetch_value(conn, _SQL.check_redirect, {"id": subscription_id})
+    has_earlier = fetch_value(
+        conn, _SQL.has_unfinished_deliveries_without_tenant, {"id": subscription_id}
+    )
     if has_earlier:
         raise ConflictError(
             "The url cannot be changed yet. Try again later, or ask an operator to change it."
@@ -246,7 +252,7 @@ def list_subscriptions(
     tenant: str | None = None,
 ) -> Page[Subscription]:
     """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
-    tenant_condition = _SQL.of_anyone if tenant is None else _SQL.of_tenant
+    tenant_condition = _SQL.any_tenant_condition if tenant is None else _SQL.tenant_condition
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),
@@ -256,7 +262,7 @@ def list_subscriptions(
         limit=limit,
         after=after,
         before=before,
-        parts={"columns": _SUBSCRIPTION_COLUMNS, "whose": sql.SQL(tenant_condition)},
+        parts={"columns": _SUBSCRIPTION_COLUMNS, "tenant_condition": sql.SQL(tenant_condition)},
     )
 
 
@@ -302,10 +308,10 @@ def update_subscription(
         )
     _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and CREDENTIAL_MASK in headers.values():
-        ((_, stored, _, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+        ((_, stored, _, _),) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
         headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
     if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
-        ((_, _, stored, _),) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+        ((_, _, stored, _),) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
         oauth2 = oauth2.with_stored_secrets(
             unseal_oauth2(endpoint_keyring, subscription_id, stored)
         )
@@ -455,10 +461,10 @@ def _change_state(
 def with_automatic_stop(statement: LiteralString, cause: ChangeCause) -> LiteralString:
     """Put the CTEs with which a worker stops subscriptions into one of its statements."""
     sources = list(map(str, find_change(SubscriptionState.PAUSED, cause).sources))
-    stop = sql.SQL(_SQL.stop_automatically).format(
-        state=sql.SQL(_SQL.state), sources=sources, cause=str(cause)
+    stop = sql.SQL(_SQL.automatic_stop_ctes).format(
+        state=sql.SQL(_SQL.state_expression), sources=sources, cause=str(cause)
     )
-    composed = sql.SQL(statement).format(stop_automatically=stop, gone_reason=GONE_REASON)
+    composed = sql.SQL(statement).format(automatic_stop_ctes=stop, gone_reason=GONE_REASON)
     return composed.as_string()
 
 
@@ -484,9 +490,9 @@ def _fetch_subscription(
 ) -> Subscription | None:
     composed = sql.SQL(query).format(
         columns=_SUBSCRIPTION_COLUMNS,
-        terms=_OPTION_COLUMNS_SQL,
-        values=_OPTION_PLACEHOLDERS_SQL,
-        state=sql.SQL(_SQL.state),
+        option_columns=_OPTION_COLUMNS_SQL,
+        option_placeholders=_OPTION_PLACEHOLDERS_SQL,
+        state=sql.SQL(_SQL.state_expression),
     )
     with conn.cursor(row_factory=kwargs_row(_subscription_from_row)) as cur:
         try:
@@ -623,7 +629,7 @@ class SubscriptionSecrets:
 
 def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
     """Return a fingerprint of each sealed field, which changes when the field is replaced."""
-    (row,) = conn.execute(_SQL.get_sealed, {"id": subscription_id})
+    (row,) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
     names = ("url", "headers", "oauth2", "client_certificate")
     # Use the authentication tag at the end of the ciphertext, which a key rotation does not change.
     return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
@@ -634,7 +640,7 @@ def read_subscription_secrets(
 ) -> SubscriptionSecrets:
     """Decrypt a subscription's secrets without auditing. Raises like ``Keyring.unseal_payload``."""
     id_ = subscription_id
-    ((url, headers, oauth2, certificate),) = conn.execute(_SQL.get_sealed, {"id": id_})
+    ((url, headers, oauth2, certificate),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
     ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
     return SubscriptionSecrets(
         url=keyring.unseal_with_context(url, context=("endpoint", str(id_))).decode(),
@@ -667,7 +673,7 @@ def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) 
         keyring.unseal_with_context(
             sealed, context=_signing_secret_context(id_, secret_id)
         ).decode()
-        for secret_id, sealed in conn.execute(_SQL.list_secrets, {"id": id_})
+        for secret_id, sealed in conn.execute(_SQL.read_valid_secrets, {"id": id_})
     ]
 
 
@@ -727,7 +733,7 @@ def rotate_signing_secret(
         )
     endpoint_keyring = keyring_workers_can_decrypt(conn, endpoint_keyring, "endpoints")
     sub = lock_subscription(conn, subscription_id)
-    ((_, secret_id),) = conn.execute(_SQL.make_ids)
+    ((_, secret_id),) = conn.execute(_SQL.generate_ids)
     scheme = sub.signature_scheme
     valid = {} if secret is None else read_valid_secrets(conn, endpoint_keyring, sub)
     secret = signing.generate_secret(scheme) if secret is None else secret
@@ -746,7 +752,7 @@ def rotate_signing_secret(
         "overlap": overlap,
         "replaced": replaced,
     }
-    conn.execute(sql.SQL(_SQL.rotate_secret).format(columns=sql.SQL("id")), params)
+    conn.execute(sql.SQL(_SQL.rotate_signing_secret).format(columns=sql.SQL("id")), params)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
 
@@ -759,7 +765,7 @@ def read_valid_secrets(
     One that cannot be decrypted is None, so that a rotation can still replace it.
     """
     secrets: dict[UUID, str | None] = {}
-    for id_, sealed in conn.execute(_SQL.list_secrets, {"id": sub.id}):
+    for id_, sealed in conn.execute(_SQL.read_valid_secrets, {"id": sub.id}):
         try:
             text = keyring.unseal_with_context(sealed, context=_signing_secret_context(sub.id, id_))
             secrets[id_] = signing.secret_in_scheme_format(text.decode(), sub.signature_scheme)
@@ -810,19 +816,19 @@ def list_public_keys(
 def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
     """Expire all secrets except the current one, and return how many there were."""
     sub = lock_subscription(conn, subscription_id)
-    revoked_count = cast("int", fetch_value(conn, _SQL.revoke_secrets, {"id": sub.id}))
+    revoked_count = cast("int", fetch_value(conn, _SQL.revoke_old_secrets, {"id": sub.id}))
     _audit_change(conn, "revoke_secret", sub, actor, ended=revoked_count)
     return revoked_count
 
 
 def has_valid_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
     """Return whether any secret other than the newest is still valid."""
-    return len(conn.execute(_SQL.list_secrets, {"id": subscription_id}).fetchall()) > 1
+    return len(conn.execute(_SQL.read_valid_secrets, {"id": subscription_id}).fetchall()) > 1
 
 
 def read_old_secrets_expiry(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
     """Return when the last old secret expires, or None if no old secret is valid."""
-    return fetch_value(conn, _SQL.read_overlap_end, {"id": subscription_id})
+    return fetch_value(conn, _SQL.read_old_secrets_expiry, {"id": subscription_id})
 
 
 def unseal_urls(
@@ -830,7 +836,7 @@ def unseal_urls(
 ) -> dict[UUID, str]:
     """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
     urls = {}
-    for id_, sealed in conn.execute(_SQL.list_endpoints, {"ids": list(ids)}):
+    for id_, sealed in conn.execute(_SQL.read_sealed_urls, {"ids": list(ids)}):
         try:
             url = endpoint_keyring.unseal_with_context(sealed, context=("endpoint", str(id_)))
         except (KeyUnavailableError, UndecryptableError):

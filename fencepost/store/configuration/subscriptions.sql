@@ -1,12 +1,14 @@
--- Subscriptions. Callers lock the row before changing it, so changes are serialized.
--- {terms} lists the columns of options.SubscriptionOptions, and {values} their parameters.
+-- Subscriptions.
+-- Callers lock the row before changing it, so changes are serialized.
+-- option_columns stands for the columns of options.SubscriptionOptions, and option_placeholders for their parameters.
 
--- name: columns
-id, {terms}, endpoint_origin, endpoint_masked, header_names, state, fencepost_pause_reason(id, paused_reason) AS paused_reason,
+-- name: subscription_columns
+id, {option_columns}, endpoint_origin, endpoint_masked, header_names, state,
+fencepost_pause_reason(id, paused_reason) AS paused_reason,
 created_at, removed_at, oauth2, certificate_subject, certificate_expires_at, former_signatures, off_at,
 CASE WHEN state = 'paused' OR removed_at IS NOT NULL THEN stop_cause END AS stop_cause
 
--- name: make_ids
+-- name: generate_ids
 -- Generate the ids of a subscription and its secret before the insert, because sealed values are bound to these ids.
 SELECT fencepost_uuid7(fencepost_now()) AS id, fencepost_uuid7(fencepost_now()) AS secret_id
 
@@ -15,10 +17,12 @@ WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 added AS (
     INSERT INTO webhook_subscriptions
-           (id, {terms}, event_type_patterns, endpoint_sealed, endpoint_origin, endpoint_masked, headers_sealed, header_names,
+           (id, {option_columns}, event_type_patterns, endpoint_sealed, endpoint_origin,
+            endpoint_masked, headers_sealed, header_names,
             oauth2, oauth2_sealed, certificate_subject, certificate_expires_at, certificate_sealed, needs_revision,
             created_at, updated_at)
-    SELECT %(id)s, {values}, %(event_type_patterns)s, %(endpoint_sealed)s, %(endpoint_origin)s, %(endpoint_masked)s,
+    SELECT %(id)s, {option_placeholders}, %(event_type_patterns)s, %(endpoint_sealed)s,
+           %(endpoint_origin)s, %(endpoint_masked)s,
            %(headers_sealed)s, %(header_names)s, %(oauth2)s, %(oauth2_sealed)s, %(certificate_subject)s,
            %(certificate_expires_at)s, %(certificate_sealed)s, %(needs_revision)s, t.now, t.now
       FROM t
@@ -38,66 +42,68 @@ SELECT {columns} FROM webhook_subscriptions
  WHERE name = %(name)s AND removed_at IS NULL AND (%(tenants)s::text[] IS NULL OR tenant = ANY (%(tenants)s))
  ORDER BY coalesce(tenant, '*') <> '*', id LIMIT %(maximum)s
 
--- name: list_named
+-- name: list_ids_by_name
 SELECT id FROM webhook_subscriptions WHERE name = %(name)s AND tenant = %(tenant)s AND removed_at IS NULL
 
--- name: lock_name
--- Serialize adding subscriptions with the same name. A unique index cannot prevent duplicates (the same name, tenant and URL),
--- because the URLs are sealed.
+-- name: lock_subscription_name
+-- Serialize adding subscriptions with the same name.
+-- A unique index cannot prevent duplicates (the same name, tenant and URL), because the URLs are sealed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_subscriptions ' || %(name)s, 0))
 
--- name: lock_allowance
--- Serialize the checks of a tenant's limits on endpoints and test events. The lock is a statement of its own, so that the count
--- that follows sees what the previous lock holder committed.
+-- name: serialize_tenant_limit_checks
+-- Serialize the checks of a tenant's limits on endpoints and test events.
+-- The lock is a statement of its own, so that the count that follows sees what the previous lock holder committed.
 SELECT pg_advisory_xact_lock(hashtextextended('webhook_tenants allowance ' || %(tenant)s, 0))
 
--- name: count_endpoints
+-- name: count_tenant_subscriptions
 SELECT count(*) FROM webhook_subscriptions WHERE tenant = %(tenant)s AND removed_at IS NULL
 
--- name: list_active_and_stopped
+-- name: list_active_and_stopped_ids
 SELECT array_agg(id) FILTER (WHERE state = 'active' AND removed_at IS NULL),
        array_agg(id) FILTER (WHERE state = 'paused' OR removed_at IS NOT NULL)
   FROM webhook_subscriptions WHERE tenant = %(tenant)s
 
--- name: count_tests
--- Count the last minute's test events among the tenant's newest 1000 audit entries, because the audit log has no index on time.
+-- name: count_recent_test_events
+-- Count the last minute's test events among the tenant's newest 1000 audit entries,
+-- because the audit log has no index on time.
 SELECT count(*)
   FROM (SELECT * FROM webhook_operator_actions WHERE tenant = %(tenant)s ORDER BY id DESC LIMIT 1000) a
  WHERE action = 'subscription.test' AND outcome = 'done' AND created_at > fencepost_now() - interval '1 minute'
 
--- name: check_redirect
--- Whether the subscription has unfinished deliveries from before it had a tenant, as the trigger function webhook_refuse_redirect
--- checks. Returns no row if the subscription always had its tenant.
+-- name: has_unfinished_deliveries_without_tenant
+-- Whether the subscription has unfinished deliveries from before it had a tenant,
+-- as the trigger function webhook_refuse_redirect checks.
+-- Returns no row if the subscription always had its tenant.
 SELECT EXISTS (SELECT FROM webhook_deliveries d
                 WHERE d.subscription_id = s.id AND d.tenant IS NULL
                   AND (d.worker_id IS NOT NULL OR (d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL)))
   FROM webhook_subscriptions s WHERE s.id = %(id)s AND s.tenant_since IS NOT NULL
 
--- name: list_namesakes
+-- name: list_possible_duplicates
 SELECT id FROM webhook_subscriptions
- WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {whose}
+ WHERE name = %(name)s AND endpoint_masked = %(endpoint_masked)s AND removed_at IS NULL AND {tenant_condition}
  ORDER BY id
 
 -- name: list_subscriptions
 SELECT {columns}
   FROM webhook_subscriptions
- WHERE (removed_at IS NULL OR %(with_removed)s) AND {whose} AND {keyset}
+ WHERE (removed_at IS NULL OR %(with_removed)s) AND {tenant_condition} AND {keyset}
  ORDER BY {order}
  LIMIT %(limit)s
 
--- name: of_tenant
+-- name: tenant_condition
 tenant = %(tenant)s
 
--- name: of_no_tenant
+-- name: no_tenant_condition
 tenant IS NULL
 
--- name: of_anyone
+-- name: any_tenant_condition
 true
 
--- name: list_endpoints
+-- name: read_sealed_urls
 SELECT id, endpoint_sealed FROM webhook_subscriptions WHERE id = ANY (%(ids)s)
 
--- name: get_sealed
+-- name: read_sealed_columns
 SELECT endpoint_sealed, headers_sealed, oauth2_sealed, certificate_sealed FROM webhook_subscriptions WHERE id = %(id)s
 
 -- name: lock_subscription
@@ -106,7 +112,7 @@ SELECT {columns} FROM webhook_subscriptions WHERE id = %(id)s AND removed_at IS 
 -- name: update_subscription
 -- A NULL parameter for the URL or the header names leaves the sealed URL or headers unchanged.
 UPDATE webhook_subscriptions
-   SET ({terms}) = ({values}), event_type_patterns = %(event_type_patterns)s,
+   SET ({option_columns}) = ({option_placeholders}), event_type_patterns = %(event_type_patterns)s,
        endpoint_sealed = coalesce(%(endpoint_sealed)s, endpoint_sealed),
        endpoint_origin = coalesce(%(endpoint_origin)s, endpoint_origin),
        endpoint_masked = coalesce(%(endpoint_masked)s, endpoint_masked),
@@ -115,35 +121,39 @@ UPDATE webhook_subscriptions
        oauth2 = CASE WHEN %(keeps_oauth2)s THEN oauth2 ELSE %(oauth2)s END,
        oauth2_sealed = CASE WHEN %(keeps_oauth2)s THEN oauth2_sealed ELSE %(oauth2_sealed)s END,
        certificate_subject = CASE WHEN %(keeps_certificate)s THEN certificate_subject ELSE %(certificate_subject)s END,
-       certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at ELSE %(certificate_expires_at)s END,
+       certificate_expires_at = CASE WHEN %(keeps_certificate)s THEN certificate_expires_at
+                                     ELSE %(certificate_expires_at)s END,
        certificate_sealed = CASE WHEN %(keeps_certificate)s THEN certificate_sealed ELSE %(certificate_sealed)s END,
        former_signatures = %(former_signatures)s,
-       -- Keep a needs_revision above the newest revision that this code knows: a newer version set it, for an option that this
-       -- statement does not touch.
+       -- Keep a needs_revision above the newest revision that this code knows:
+       -- a newer version set it, for an option that this statement does not touch.
        needs_revision = CASE WHEN needs_revision > %(revision)s THEN needs_revision ELSE %(needs_revision)s END,
        config_version = config_version + 1, updated_at = fencepost_now()
  WHERE id = %(id)s
    AND removed_at IS NULL                              -- guard: not removed
 RETURNING {columns}
 
--- name: state
+-- name: state_expression
 -- The SubscriptionState of subscription s. Off is stored as a pause with off_at.
 CASE WHEN s.removed_at IS NOT NULL THEN 'removed' WHEN s.off_at IS NOT NULL THEN 'off' ELSE s.state END
 
 -- name: stop_subscription
--- Pause a subscription, or turn it off. While off_at is set, a trigger makes it match no event. Workers of 0.5.0 tell nobody of a
--- pause that is as old as its subscription.
+-- Pause a subscription, or turn it off.
+-- While off_at is set, a trigger makes it match no event.
+-- Workers of 0.5.0 send no alert or notice for a pause whose paused_at equals the subscription's created_at.
 UPDATE webhook_subscriptions s
    SET state = 'paused', stop_cause = %(cause)s, paused_reason = %(reason)s,
        off_at = CASE WHEN %(target)s = 'off' THEN fencepost_now() END,
-       paused_at = CASE WHEN %(cause)s = 'configuration' THEN created_at ELSE fencepost_now() END, updated_at = fencepost_now()
+       paused_at = CASE WHEN %(cause)s = 'configuration' THEN created_at ELSE fencepost_now() END,
+       updated_at = fencepost_now()
  WHERE id = %(id)s
    AND {state} = ANY (%(sources)s)                     -- guard: stopped once; the first reason stays
 RETURNING {columns}
 
--- name: stop_automatically
--- CTEs that stop the subscriptions in the caller's CTE "to_stop". A locked one is skipped, so that it cannot block a worker. For a
--- subscription with off_when_gone, a trigger turns the pause for a 410 into off.
+-- name: automatic_stop_ctes
+-- CTEs that stop the subscriptions in the caller's CTE "to_stop".
+-- A locked one is skipped, so that it cannot block a worker.
+-- For a subscription with off_when_gone, a trigger turns the pause for a 410 into off.
 stoppable AS MATERIALIZED (
     SELECT s.id, w.reason
       FROM to_stop w, webhook_subscriptions s
@@ -161,7 +171,8 @@ paused AS (
 ),
 noted AS (
     INSERT INTO webhook_operator_actions (actor, action, target, params, affected, outcome)
-    SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text, jsonb_build_object('reason', p.paused_reason), 1, 'done'
+    SELECT 'worker ' || %(worker_id)s, 'subscription.pause', p.id::text,
+           jsonb_build_object('reason', p.paused_reason), 1, 'done'
       FROM paused p
 )
 
@@ -174,13 +185,15 @@ RETURNING {columns}
 
 -- name: remove_subscription
 UPDATE webhook_subscriptions s
-   SET removed_at = fencepost_now(), stop_cause = %(cause)s, config_version = config_version + 1, updated_at = fencepost_now()
+   SET removed_at = fencepost_now(), stop_cause = %(cause)s, config_version = config_version + 1,
+       updated_at = fencepost_now()
  WHERE id = %(id)s
    AND {state} = ANY (%(sources)s)                     -- guard: removed once
 RETURNING {columns}
 
--- name: rotate_secret
--- Add a signing secret. The two newest old secrets stay valid for at most the period `overlap`, and the rest expire now.
+-- name: rotate_signing_secret
+-- Add a signing secret.
+-- The two newest old secrets stay valid for at most the period `overlap`, and the rest expire now.
 -- Those in `replaced` expire now too, and take neither of the two places.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -207,7 +220,7 @@ UPDATE webhook_subscriptions
  WHERE id = %(id)s
 RETURNING {columns}
 
--- name: revoke_secrets
+-- name: revoke_old_secrets
 -- Expire the old signing secrets now. Raising config_version makes workers reload the secrets with their next batch.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -223,20 +236,22 @@ UPDATE webhook_subscriptions
  WHERE id = %(id)s
 RETURNING (SELECT count(*) FROM ended) AS ended
 
--- name: list_secrets
+-- name: read_valid_secrets
 SELECT k.id, k.sealed
   FROM webhook_signing_secrets k
  WHERE k.subscription_id = %(id)s AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())
  ORDER BY k.created_at DESC, k.id DESC
 
--- name: read_overlap_end
+-- name: read_old_secrets_expiry
 SELECT max(expires_at) FROM webhook_signing_secrets WHERE subscription_id = %(id)s AND expires_at > fencepost_now()
 
 -- name: get_current_secret
-SELECT id, sealed FROM webhook_signing_secrets WHERE subscription_id = %(id)s ORDER BY expires_at DESC NULLS FIRST LIMIT 1
+SELECT id, sealed FROM webhook_signing_secrets WHERE subscription_id = %(id)s
+ ORDER BY expires_at DESC NULLS FIRST LIMIT 1
 
 -- name: list_public_keys
 SELECT k.public_key, k.expires_at
   FROM webhook_signing_secrets k JOIN webhook_subscriptions s ON s.id = k.subscription_id AND s.removed_at IS NULL
- WHERE k.subscription_id = %(id)s AND k.public_key IS NOT NULL AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())
+ WHERE k.subscription_id = %(id)s AND k.public_key IS NOT NULL
+   AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())
  ORDER BY k.created_at DESC, k.id DESC

@@ -41,7 +41,7 @@ from fencepost.subscriptions.spec import parse_tenant_limits
 from fencepost.text import check_email_address
 
 _SQL = load_named_statements("configuration/tenants.sql")
-_TENANT_COLUMNS_SQL = sql.SQL(_SQL.columns)
+_TENANT_COLUMNS_SQL = sql.SQL(_SQL.tenant_columns)
 
 ERASE_BATCH_SIZE: Final = 500
 
@@ -105,7 +105,7 @@ def search_tenants_by_id(
     conn: Connection[Any], id_substring: str, *, first: Sequence[str] = (), limit: int
 ) -> Sequence[Tenant]:
     """Return the tenants that match ``id_substring``: those in ``first``, then the rest by id."""
-    query = sql.SQL(_SQL.find_tenants).format(columns=_TENANT_COLUMNS_SQL)
+    query = sql.SQL(_SQL.search_tenants_by_id).format(columns=_TENANT_COLUMNS_SQL)
     return fetch_all(
         conn, Tenant, query, {"part": id_substring, "first": list(first), "limit": limit}
     )
@@ -116,9 +116,9 @@ def read_health_and_erasure(
 ) -> TenantHealthStats:
     """Return a tenant's endpoint health and erasure progress. Pass ``backlog`` if already read."""
     params = {"id": tenant.id, "maximum": MAX_ROWS_COUNTED + 1}
-    ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_activity, params)
+    ((endpoints, failing_since, last_success_at),) = conn.execute(_SQL.read_tenant_health, params)
     backlog = backlog or read_backlog(conn, tenant=tenant.id)
-    to_erase = fetch_value(conn, _SQL.count_to_erase, params) if tenant.removed_at else None
+    to_erase = fetch_value(conn, _SQL.count_events_to_erase, params) if tenant.removed_at else None
     unfinished = min(backlog.unfinished, MAX_ROWS_COUNTED + 1)
     return TenantHealthStats(
         endpoints, unfinished, backlog.dead, failing_since, last_success_at, to_erase
@@ -151,9 +151,9 @@ def create_tenant(
         require_erasure_scan_done(conn, tenant)
         # Do not restore a removed tenant during a move, because the erasure of its events resumes
         # after the move.
-        if fetch_value(conn, _SQL.is_moving, {"id": tenant}):
+        if fetch_value(conn, _SQL.is_tenant_moving, {"id": tenant}):
             raise ConflictError(f"Tenant {tenant!r} is being moved. Try again after that.")
-        conn.execute(_SQL.restore, {"id": tenant})
+        conn.execute(_SQL.restore_removed_tenant, {"id": tenant})
     _save_tenant_settings(conn, current, limits)
     details = {**limits, "node": node} if node else limits
     return _audit_and_reload_tenant(conn, "create", tenant, actor, details)
@@ -161,7 +161,7 @@ def create_tenant(
 
 def is_erasure_scan_running(conn: Connection[Any], tenant: str) -> bool:
     """Return whether this node is still searching for the events of a removed tenant."""
-    return bool(fetch_value(conn, _SQL.is_scanning, {"id": tenant}))
+    return bool(fetch_value(conn, _SQL.is_erasure_scan_running, {"id": tenant}))
 
 
 def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
@@ -169,7 +169,7 @@ def require_erasure_scan_done(conn: Connection[Any], tenant: str) -> None:
 
     If the tenant were created again before that, the search would also find its new events.
     """
-    if not fetch_value(conn, _SQL.is_removed, {"id": tenant}):
+    if not fetch_value(conn, _SQL.is_tenant_removed, {"id": tenant}):
         raise ConflictError(
             f"The removal of tenant {tenant!r} has not reached all its nodes. Try again later."
         )
@@ -193,7 +193,7 @@ def update_tenant(
 
 def is_tenant_paused(conn: Connection[Any], id_: str | None) -> bool:
     """Return whether a subscription's tenant is paused. It may have none, or ``*``."""
-    return bool(fetch_value(conn, _SQL.is_paused, {"id": id_}))
+    return bool(fetch_value(conn, _SQL.is_tenant_paused, {"id": id_}))
 
 
 def pause_tenant(
@@ -205,7 +205,7 @@ def pause_tenant(
     current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is not None:
         return current
-    conn.execute(_SQL.pause, {"id": tenant, "reason": why})
+    conn.execute(_SQL.pause_tenant, {"id": tenant, "reason": why})
     return _audit_and_reload_tenant(conn, "pause", tenant, actor, {"reason": why})
 
 
@@ -214,14 +214,14 @@ def resume_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     current = _lock_unremoved_tenant(conn, tenant)
     if current.paused_reason is None:
         return current
-    conn.execute(_SQL.resume, {"id": tenant})
+    conn.execute(_SQL.resume_tenant, {"id": tenant})
     return _audit_and_reload_tenant(conn, "resume", tenant, actor, {})
 
 
 def require_tenant_or_its_data(conn: Connection[Any], tenant: str) -> str:
     """Return a tenant's id. Raise NotFoundError unless it exists, or has events or refused rows."""
     id_ = check_tenant_id(tenant)
-    if fetch_value(conn, _SQL.has_data, {"id": id_}):
+    if fetch_value(conn, _SQL.has_events_or_refused_rows, {"id": id_}):
         return id_
     try:
         return get_tenant(conn, id_).id
@@ -245,8 +245,8 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
     endpoints = conn.execute(_SQL.erase_endpoints, params).rowcount
     conn.execute(_SQL.erase_secrets, params)
     for table in ("webhook_replays", "webhook_discards"):
-        conn.execute(sql.SQL(_SQL.cancel_bulk).format(table=sql.Identifier(table)), params)
-    conn.execute(_SQL.remove, params)
+        conn.execute(sql.SQL(_SQL.cancel_bulk_actions).format(table=sql.Identifier(table)), params)
+    conn.execute(_SQL.remove_tenant, params)
     accounts.end_tenant_access(conn, tenant)
     while refusals.erase_for_removed_tenants(conn):
         pass
@@ -255,7 +255,7 @@ def remove_tenant(conn: Connection[Any], tenant: str, *, actor: str) -> Tenant:
 
 def next_tenant_to_erase(conn: Connection[Any]) -> str | None:
     """Return a removed tenant that has data to erase now, or None."""
-    return fetch_value(conn, _SQL.pick_to_erase)
+    return fetch_value(conn, _SQL.next_tenant_to_erase)
 
 
 def erase_tenant_data_batch(
@@ -312,7 +312,7 @@ def _register_and_lock_tenant(
     conn: Connection[Any], tenant: str, node: str | None = None
 ) -> Tenant:
     require_transaction(conn)
-    conn.execute(_SQL.register, {"id": tenant, "node": node})
+    conn.execute(_SQL.register_tenant, {"id": tenant, "node": node})
     conn.execute(_SQL.lock_tenant, {"id": tenant})
     return get_tenant(conn, tenant)
 
@@ -327,7 +327,7 @@ def _lock_unremoved_tenant(conn: Connection[Any], tenant: str) -> Tenant:
 def _save_tenant_settings(
     conn: Connection[Any], current: Tenant, limits: Mapping[str, object]
 ) -> None:
-    conn.execute(_SQL.set_limits, {**asdict(current), **limits})
+    conn.execute(_SQL.save_tenant_settings, {**asdict(current), **limits})
 
 
 def _audit_and_reload_tenant(

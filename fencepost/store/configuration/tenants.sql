@@ -1,6 +1,6 @@
 -- Tenants. A tenant that only has events gets its row in webhook_tenants when it is first changed.
 
--- name: columns
+-- name: tenant_columns
 id, t.max_in_flight, t.rate_limit_per_second, t.paused_reason, t.created_at, t.removed_at, t.erased_at,
 coalesce(t.node, (SELECT n.name FROM webhook_nodes n WHERE n.is_owner)) AS node,
 coalesce(t.contacts, ARRAY[]::text[]) AS contacts, coalesce(t.features, ARRAY[]::text[]) AS features
@@ -12,7 +12,8 @@ SELECT {columns}
  WHERE t.id IS NOT NULL OR i.id = (SELECT min(e.tenant) FROM webhook_events e WHERE e.tenant >= i.id)
 
 -- name: list_tenants
--- A skip scan over the tenants and the events. The recursion yields the tenant ids in order, and stops when the page is full.
+-- A skip scan over the tenants and the events.
+-- The recursion yields the tenant ids in order, and stops when the page is full.
 WITH RECURSIVE
 named AS NOT MATERIALIZED (SELECT e.tenant AS id FROM webhook_events e WHERE e.tenant IS NOT NULL),
 walk(place) AS (
@@ -32,7 +33,7 @@ SELECT {columns}
   LEFT JOIN webhook_tenants t USING (id)
  ORDER BY {order}
 
--- name: find_tenants
+-- name: search_tenants_by_id
 -- Search only the tenants that have a row. A tenant that only has events can be found by its full id, with get_tenant.
 SELECT {columns}
   FROM webhook_tenants t
@@ -40,11 +41,12 @@ SELECT {columns}
  ORDER BY array_position(%(first)s::text[], t.id::text COLLATE "C"), t.id
  LIMIT %(limit)s
 
--- name: read_activity
+-- name: read_tenant_health
 -- last_success_at is exact if the success is among the tenant's newest 1000 deliveries. Otherwise the statistics
 -- (webhook_rollups) give its minute or hour.
 WITH
-subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
+subs AS MATERIALIZED (SELECT s.id, s.tenant_since FROM webhook_subscriptions s
+                       WHERE s.tenant = %(id)s AND s.removed_at IS NULL),
 recent AS MATERIALIZED (
     SELECT max(d.updated_at) FILTER (WHERE d.current_state = 'DELIVERED' AND NOT fencepost_is_test(d.event_type)) AS at
       FROM (SELECT d.updated_at, d.current_state, d.event_type FROM webhook_deliveries d
@@ -64,7 +66,7 @@ SELECT (SELECT count(*) FROM subs) AS endpoints,
                    ORDER BY r.starts_at DESC LIMIT 1) r)) AS last_success_at
   FROM recent
 
--- name: count_to_erase
+-- name: count_events_to_erase
 SELECT count(*)
   FROM ((SELECT FROM webhook_erasures q WHERE q.tenant = %(id)s ORDER BY q.due_at LIMIT %(maximum)s)
         UNION ALL
@@ -73,12 +75,12 @@ SELECT count(*)
           ORDER BY e.id LIMIT %(maximum)s)
         LIMIT %(maximum)s) c
 
--- name: register
+-- name: register_tenant
 INSERT INTO webhook_tenants (id, node) VALUES (%(id)s, %(node)s) ON CONFLICT DO NOTHING
 
--- name: has_data
--- Whether a tenant has events, or rows that the relay refused. It may have them without a row in webhook_tenants, because
--- publishing creates none.
+-- name: has_events_or_refused_rows
+-- Whether a tenant has events, or rows that the relay refused.
+-- It may have them without a row in webhook_tenants, because publishing creates none.
 SELECT EXISTS (SELECT FROM webhook_events WHERE tenant = %(id)s)
     OR EXISTS (SELECT FROM webhook_source_refusals WHERE tenant = %(id)s AND state <> 'discarded')
 
@@ -88,30 +90,31 @@ SELECT EXISTS (SELECT FROM webhook_sources)
 -- name: lock_tenant
 SELECT FROM webhook_tenants WHERE id = %(id)s FOR NO KEY UPDATE
 
--- name: is_removed
+-- name: is_tenant_removed
 SELECT removed_at IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
 
--- name: is_paused
+-- name: is_tenant_paused
 SELECT paused_reason IS NOT NULL FROM webhook_tenants WHERE id = %(id)s
 
--- name: is_scanning
+-- name: is_erasure_scan_running
 SELECT last_id IS NOT NULL FROM webhook_removals WHERE tenant = %(id)s
 
--- name: is_moving
+-- name: is_tenant_moving
 SELECT EXISTS (SELECT FROM webhook_moves WHERE tenant = %(id)s)
 
--- name: restore
+-- name: restore_removed_tenant
 UPDATE webhook_tenants SET removed_at = NULL, erased_at = NULL, created_at = fencepost_now() WHERE id = %(id)s
 
--- name: set_limits
+-- name: save_tenant_settings
 UPDATE webhook_tenants SET max_in_flight = %(max_in_flight)s, rate_limit_per_second = %(rate_limit_per_second)s,
        contacts = %(contacts)s, features = %(features)s
  WHERE id = %(id)s
 
--- name: pause
-UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now() WHERE id = %(id)s
+-- name: pause_tenant
+UPDATE webhook_tenants SET paused_reason = %(reason)s, told_reason = %(reason)s, paused_at = fencepost_now()
+ WHERE id = %(id)s
 
--- name: resume
+-- name: resume_tenant
 UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WHERE id = %(id)s
 
 -- name: erase_endpoints
@@ -119,36 +122,39 @@ UPDATE webhook_tenants SET paused_reason = NULL, resumed_at = fencepost_now() WH
 UPDATE webhook_subscriptions
    SET endpoint_sealed = substring(endpoint_sealed FOR 66 + get_byte(endpoint_sealed, 5)),
        endpoint_origin = '(erased)', endpoint_masked = '(erased)', headers_sealed = NULL, header_names = '{}',
-       oauth2 = NULL, oauth2_sealed = NULL, certificate_subject = NULL, certificate_expires_at = NULL, certificate_sealed = NULL,
-       certificate_authority = NULL,
-       filter = NULL, transform = NULL, stop_cause = CASE WHEN removed_at IS NULL THEN 'tenant_removed' ELSE stop_cause END,
-       removed_at = coalesce(removed_at, fencepost_now()), config_version = config_version + 1, updated_at = fencepost_now()
+       oauth2 = NULL, oauth2_sealed = NULL, certificate_subject = NULL,
+       certificate_expires_at = NULL, certificate_sealed = NULL, certificate_authority = NULL,
+       filter = NULL, transform = NULL,
+       stop_cause = CASE WHEN removed_at IS NULL THEN 'tenant_removed' ELSE stop_cause END,
+       removed_at = coalesce(removed_at, fencepost_now()), config_version = config_version + 1,
+       updated_at = fencepost_now()
  WHERE tenant = %(id)s
 
 -- name: erase_secrets
 DELETE FROM webhook_signing_secrets k USING webhook_subscriptions s WHERE s.tenant = %(id)s AND k.subscription_id = s.id
 
--- name: cancel_bulk
+-- name: cancel_bulk_actions
 UPDATE {table} SET state = 'CANCELLED', finished_at = fencepost_now()
  WHERE state IN ('DRAFT', 'RUNNING', 'PAUSED')
    AND (tenant = %(id)s OR filter -> 'tenant' = jsonb_build_array(%(id)s::text))
 
--- name: remove
--- Setting removed_at fires a trigger that starts the erasure. The pause and limits are cleared, because they would only delay
--- ending the tenant's deliveries.
+-- name: remove_tenant
+-- Setting removed_at fires a trigger that starts the erasure.
+-- The pause and limits are cleared, because they would only delay ending the tenant's deliveries.
 UPDATE webhook_tenants
    SET removed_at = fencepost_now(), paused_reason = NULL, max_in_flight = NULL, rate_limit_per_second = NULL,
        told_reason = NULL, contacts = '{}', features = '{}'
  WHERE id = %(id)s
 
--- name: pick_to_erase
+-- name: next_tenant_to_erase
 -- Choose a removed tenant at random, so that a large or failing erasure does not hold up other tenants' erasures.
 SELECT p.tenant
   FROM (SELECT r.tenant FROM webhook_removals r WHERE r.last_id IS NOT NULL
         UNION ALL
         (SELECT q.tenant FROM webhook_erasures q WHERE q.due_at <= (SELECT fencepost_now()) ORDER BY q.due_at LIMIT 1)
         UNION ALL
-        (SELECT q.tenant FROM webhook_erasures q WHERE q.due_at <= (SELECT fencepost_now()) ORDER BY q.due_at DESC LIMIT 1)) p
+        (SELECT q.tenant FROM webhook_erasures q WHERE q.due_at <= (SELECT fencepost_now())
+          ORDER BY q.due_at DESC LIMIT 1)) p
  ORDER BY random()
  LIMIT 1
 

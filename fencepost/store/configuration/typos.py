@@ -38,7 +38,7 @@ def unknown_event_type_warnings(conn: Connection[Any], patterns: Iterable[str]) 
 def list_known_types(conn: Connection[Any]) -> list[str]:
     """List the catalogue's types and those of the newest events, which it may not have yet."""
     names = [entry.name for entry in list_catalogue_entries(conn)]
-    return names + fetch_column(conn, _SQL.list_newest_types)
+    return names + fetch_column(conn, _SQL.list_recent_event_types)
 
 
 def find_typos(patterns: Iterable[str], names: list[str]) -> dict[str, str]:

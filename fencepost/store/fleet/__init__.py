@@ -85,14 +85,16 @@ def read_fleet(conn: Connection[Any]) -> Fleet:
 
 def tenant_home_and_former_nodes(conn: Connection[Any], fleet: Fleet, tenant: str) -> list[Node]:
     """Return the node where a tenant lives, followed by those where it lived before."""
-    name, former = conn.execute(_SQL.read_place, {"tenant": tenant}).fetchone() or (None, [])
+    name, former = conn.execute(
+        _SQL.read_tenant_home_and_former_nodes, {"tenant": tenant}
+    ).fetchone() or (None, [])
     home = fleet.get_node(name)
     return [home, *(node for node in fleet if node.name in former and node != home)]
 
 
 def read_tenant_home_nodes(conn: Connection[Any], tenants: Iterable[str]) -> dict[str, str]:
     """Return the node of each of these tenants that does not live on the owner."""
-    return dict(conn.execute(_SQL.read_homes, {"tenants": list(tenants)}).fetchall())
+    return dict(conn.execute(_SQL.read_tenant_home_nodes, {"tenants": list(tenants)}).fetchall())
 
 
 def database_address_of(url: str) -> str:
@@ -118,12 +120,12 @@ def write_replication_mark(owner: Connection[Any]) -> int | None:
 
     A mark is a rising number. A node that has received a mark has all the edits made before it.
     """
-    return fetch_value(owner, _SQL.mark_copies)
+    return fetch_value(owner, _SQL.write_replication_mark)
 
 
 def read_replication_mark(conn: Connection[Any]) -> int:
     """Return the latest replication mark that has reached this node from the owner."""
-    return fetch_value(conn, _SQL.read_mark) or 0
+    return fetch_value(conn, _SQL.read_replication_mark) or 0
 
 
 def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) -> bool:
@@ -138,7 +140,9 @@ def wait_for_replication(conn: Connection[Any], mark: int, *, seconds: float) ->
 
 def is_report_to_owner_due(conn: Connection[Any]) -> bool:
     """Return whether this node has changes to report, or has had no recent replication mark."""
-    return bool(fetch_value(conn, _SQL.is_report_due, {"interval": REPLICATION_MARK_INTERVAL}))
+    return bool(
+        fetch_value(conn, _SQL.is_report_to_owner_due, {"interval": REPLICATION_MARK_INTERVAL})
+    )
 
 
 def report_row_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -> int:
@@ -152,10 +156,12 @@ def report_row_changes_to_owner(conn: Connection[Any], owner: Connection[Any]) -
     if write_replication_mark(owner) is None:
         raise DatabaseUnavailableError("its address leads to another database")
     with conn.cursor(row_factory=dict_row) as cur:
-        reports = cur.execute(_SQL.list_reports, {"maximum": MAX_ROW_CHANGES_PER_REPORT}).fetchall()
+        reports = cur.execute(
+            _SQL.list_reports_to_owner, {"maximum": MAX_ROW_CHANGES_PER_REPORT}
+        ).fetchall()
     for report in reports:
-        owner.execute(_SQL.take_report, report)
-        conn.execute(_SQL.forget_report, report)
+        owner.execute(_SQL.apply_report_on_owner, report)
+        conn.execute(_SQL.delete_sent_report, report)
     return len(reports)
 
 

@@ -77,7 +77,7 @@ class _LaggingNodeState:
 
 def list_ids_edited_in_transaction(conn: Connection[Any]) -> list[str]:
     """Return the ids of what this transaction edited. Call it before writing a replication mark."""
-    return fetch_column(conn, _SQL.list_own)
+    return fetch_column(conn, _SQL.list_ids_edited_in_transaction)
 
 
 def replicate_or_embargo(
@@ -143,7 +143,10 @@ def _has_unenforced_edits(
     params = {"after": lag.mark, "subjects": list(subjects) or None, "node": node.name}
     try:
         with connect(owner) as conn:
-            return any(kind in lag.ignores for kind in fetch_column(conn, _SQL.list_kinds, params))
+            return any(
+                kind in lag.ignores
+                for kind in fetch_column(conn, _SQL.list_missing_edit_kinds, params)
+            )
     except Exception:  # noqa: BLE001 - the edit is committed, so it must not fail now
         return True
 
@@ -155,17 +158,17 @@ def embargo_missing_edits(conn: Connection[Any], owner: Connection[Any]) -> None
 
 
 def _read_edits_after_mark(owner: Connection[Any], mark: int) -> str | None:
-    return fetch_value(owner, _SQL.read_after, {"after": mark})
+    return fetch_value(owner, _SQL.read_edits_after_mark, {"after": mark})
 
 
 def _record_missing_edits(conn: Connection[Any], edits: str | None) -> None:
-    conn.execute(_SQL.take, {"edits": edits})
+    conn.execute(_SQL.record_missing_edits, {"edits": edits})
     conn.commit()
 
 
 def lacks_token_or_session_edit(conn: Connection[Any], *subjects: str) -> bool:
     """Return whether this node lacks an edit of a token, or of a user's or tenant's sessions."""
-    return bool(fetch_value(conn, _SQL.is_access_embargoed, {"subjects": list(subjects)}))
+    return bool(fetch_value(conn, _SQL.lacks_token_or_session_edit, {"subjects": list(subjects)}))
 
 
 def are_events_embargoed(conn: Connection[Any], tenant: str | None) -> bool:

@@ -196,13 +196,13 @@ def leave_fleet(
         with owner.transaction():
             owner.execute(_SQL.lock_node, {"name": name})
             if not is_lost and (
-                moving_tenant := fetch_value(owner, _SQL.find_move, {"name": name})
+                moving_tenant := fetch_value(owner, _SQL.find_moving_tenant, {"name": name})
             ):
                 raise ConflictError(
                     f"tenant {moving_tenant!r} is being moved; finish that with: fencepost tenant"
                     " move"
                 )
-            tenants = fetch_column(owner, _SQL.list_tenants, {"name": name})
+            tenants = fetch_column(owner, _SQL.list_tenants_of_node, {"name": name})
             if tenants and not is_lost:
                 raise ConflictError(
                     f"node {name} still has tenants ({len(tenants):,}, such as {tenants[0]!r});"
@@ -224,7 +224,7 @@ def leave_fleet(
 def revert_to_single_database(owner: Connection[Any]) -> None:
     """Make the owner, or a copy of it, a single database. No other node is contacted."""
     _drop_fleet_triggers(owner)
-    owner.execute(_SQL.forget_fleet)
+    owner.execute(_SQL.delete_fleet_state)
 
 
 def replication_slot_name(node: Node) -> str:
@@ -234,7 +234,7 @@ def replication_slot_name(node: Node) -> str:
 
 def list_column_names(conn: Connection[Any], table: str) -> list[str]:
     """Return the names of a table's columns, in order."""
-    return fetch_column(conn, _SQL.list_columns, {"table": table})
+    return fetch_column(conn, _SQL.list_column_names, {"table": table})
 
 
 def _publication_name(fleet: Fleet) -> str:
@@ -315,7 +315,7 @@ def _require_connected_to_owner(fleet: Fleet) -> None:
 def _check_login_privileges(owner_url: str, owner: Connection[Any], node: Connection[Any]) -> None:
     """Try out the rights that a join needs, so that it cannot fail for lack of one halfway."""
     with node.transaction(force_rollback=True):
-        node.execute(_SQL.as_replica)
+        node.execute(_SQL.set_replica_role)
         node.execute("CREATE TEMPORARY TABLE trial ()")
     try:
         _open_replication_connection(owner_url).close()
@@ -360,7 +360,7 @@ def _check_can_join(new: JoiningNode, owner: Connection[Any], node: Connection[A
     was_in_this_fleet = fetch_value(node, _SQL.read_fleet_id) in fetch_column(
         owner, _SQL.read_fleet_id
     )
-    if not was_in_this_fleet and (own_data := fetch_column(node, _SQL.find_own_rows)):
+    if not was_in_this_fleet and (own_data := fetch_column(node, _SQL.list_kinds_of_existing_data)):
         raise ConflictError(
             f"that database has {', '.join(own_data)} of its own; a new node must be empty"
         )
@@ -378,12 +378,14 @@ def _register_node_on_owner(new: JoiningNode, owner: Connection[Any]) -> None:
         name = new.owner_name or DEFAULT_OWNER_NODE_NAME
         owner_id = _insert_node_row(owner, name, new.owner_address or new.owner_url, is_owner=True)
         fleet_id = fetch_value(owner, _SQL.read_fleet_id) or owner_id
-        owner.execute(_SQL.name_this_node, {"name": name, "fleet": fleet_id})
+        owner.execute(_SQL.set_this_node_name, {"name": name, "fleet": fleet_id})
         _drop_fleet_triggers(owner)
-    owner.execute(_SQL.on_every_node)
+    owner.execute(_SQL.create_common_triggers)
     for table in EDIT_TRACKED_TABLES:
-        _format_and_execute_sql(owner, _SQL.note, table=_sql_identifier(table))
-    owner.execute(_SQL.settle_tenants, {"name": name, "owner": name})
+        _format_and_execute_sql(
+            owner, _SQL.create_edit_recording_trigger, table=_sql_identifier(table)
+        )
+    owner.execute(_SQL.add_resident_tenants, {"name": name, "owner": name})
     _insert_node_row(owner, new.name, new.address or new.url, is_owner=False)
     _format_and_execute_sql(
         owner,
@@ -395,7 +397,7 @@ def _register_node_on_owner(new: JoiningNode, owner: Connection[Any]) -> None:
 
 def _insert_node_row(owner: Connection[Any], name: str, url: str, *, is_owner: bool) -> object:
     params = {"name": name, "address": database_address_of(url), "is_owner": is_owner}
-    return fetch_value(owner, _SQL.add_node, params)
+    return fetch_value(owner, _SQL.insert_node_row, params)
 
 
 def _start_replication(
@@ -412,12 +414,12 @@ def _start_replication(
     subscribe = partial(
         _format_and_execute_sql,
         node,
-        _SQL.subscribe,
+        _SQL.create_pg_subscription,
         slot=_sql_identifier(slot),
         source=source_url,
         of=_sql_identifier(publication),
     )
-    node.execute(_SQL.stop_logging)
+    node.execute(_SQL.disable_statement_logging)
     try:
         # Try CREATE SUBSCRIPTION and roll back, to find any error before the node's old replication
         # slot is dropped.
@@ -438,22 +440,22 @@ def _start_replication(
         # Commit the triggers now, so that their table locks do not block producers while the
         # owner's tables are copied.
         ddl.run_transaction_with_retries(node, partial(_add_fleet_triggers, node))
-    _stop_replication(node, fleet, _SQL.disable)
+    _stop_replication(node, fleet, _SQL.disable_pg_subscription)
     _drop_replication_slot(owner, slot)
     with _create_slot_with_snapshot(new.owner_url, slot) as source, node.transaction():
         _stop_replication(node, fleet)
         if not is_member:
             fleet_id = fetch_value(owner, _SQL.read_fleet_id)
-            node.execute(_SQL.name_this_node, {"name": new.name, "fleet": fleet_id})
+            node.execute(_SQL.set_this_node_name, {"name": new.name, "fleet": fleet_id})
             _drop_fleet_triggers(node)
             _add_fleet_triggers(node)
-        node.execute(_SQL.as_replica)
+        node.execute(_SQL.set_replica_role)
         for table in REPLICATED_TABLES:
             _copy_table_from_owner(source, node, in_schema, table)
-        node.execute(_SQL.forget_unknown)
+        node.execute(_SQL.remove_rows_unknown_to_owner)
         if not is_member:
-            node.execute(_SQL.forget_lateness)
-        node.execute(_SQL.settle_tenants, {"name": new.name, "owner": fleet.owner.name})
+            node.execute(_SQL.clear_late_subscriptions)
+        node.execute(_SQL.add_resident_tenants, {"name": new.name, "owner": fleet.owner.name})
         compression.copy_choice(owner, node)
         holds.exchange_holds(owner, node)
         unsent.copy_finished_rules(owner, node)
@@ -461,7 +463,7 @@ def _start_replication(
         if url == new.owner_url:
             _format_and_execute_sql(
                 node,
-                _SQL.describe,
+                _SQL.comment_on_pg_subscription,
                 name=_sql_identifier(slot),
                 comment=sql.Literal(_NO_REPLICATION_URL_COMMENT),
             )
@@ -471,7 +473,7 @@ def _current_replication_url(node: Connection[Any], fleet: Fleet) -> str | None:
     """Return the URL by which the node replicates now, or None to use the owner's admin URL."""
     for name, comment in _read_pg_subscriptions(node, fleet).items():
         try:
-            return fetch_value(node, _SQL.read_source, {"name": name})
+            return fetch_value(node, _SQL.read_replication_url, {"name": name})
         except psycopg.errors.InsufficientPrivilege:
             if comment != _NO_REPLICATION_URL_COMMENT:
                 raise SettingsError(
@@ -490,18 +492,20 @@ def _open_replication_connection(owner_url: str) -> Connection[Any]:
 def _create_slot_with_snapshot(owner_url: str, slot: str) -> Iterator[Connection[Any]]:
     """Create a slot, and yield a connection that reads the owner at the slot's snapshot."""
     with _open_replication_connection(owner_url) as source:
-        source.execute(_SQL.prepare_source)
+        source.execute(_SQL.configure_replication_session)
         source.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ")
-        _format_and_execute_sql(source, _SQL.create_slot, _sql_identifier(slot))
+        _format_and_execute_sql(source, _SQL.create_replication_slot, _sql_identifier(slot))
         yield source
 
 
 def _add_fleet_triggers(node: Connection[Any]) -> None:
-    node.execute(_SQL.on_every_node)
-    node.execute(_SQL.on_copies)
+    node.execute(_SQL.create_common_triggers)
+    node.execute(_SQL.create_replica_triggers)
     for table, reported_columns in REPLICATED_TABLES.items():
         arguments = sql.SQL(", ").join(map(sql.Literal, reported_columns))
-        _format_and_execute_sql(node, _SQL.guard, table=_sql_identifier(table), learned=arguments)
+        _format_and_execute_sql(
+            node, _SQL.create_copy_guard_trigger, table=_sql_identifier(table), learned=arguments
+        )
 
 
 def _copy_table_from_owner(
@@ -533,13 +537,13 @@ def _copy_table_from_owner(
             "columns": columns,
             "excluded": excluded,
         }
-        _format_and_execute_sql(node, _SQL.merge_rows, **parts)
+        _format_and_execute_sql(node, _SQL.upsert_copied_rows, **parts)
 
 
 def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> None:
     """Make a node refuse events and forget the fleet, unless it has something left to send."""
     node_fleet = read_fleet(node)
-    if not node_fleet and fetch_value(node, _SQL.read_name) == leaving.name:
+    if not node_fleet and fetch_value(node, _SQL.read_this_node_name) == leaving.name:
         return  # the node has already left the fleet
     if not node_fleet or node_fleet.connected_node.id != leaving.id:
         raise ConflictError(
@@ -550,10 +554,10 @@ def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> 
     name = sql.Literal(fleet.owner.name)
     address = sql.Literal(fleet.owner.address)
     # Add the triggers that refuse new events. Creating them waits for producers' open transactions.
-    _format_and_execute_sql(node, _SQL.after_leaving, name=name, address=address)
+    _format_and_execute_sql(node, _SQL.create_event_refusing_triggers, name=name, address=address)
     while missed.backfill_late_subscription(node):
         pass
-    if unfinished := fetch_column(node, _SQL.find_unfinished):
+    if unfinished := fetch_column(node, _SQL.list_unfinished_work):
         raise ConflictError(f"node {leaving.name} still has {' and '.join(unfinished)}")
     _stop_replication(node, fleet)
     # Erase the tenants' endpoints now, because a tenant's later removal would not reach a node that
@@ -562,14 +566,18 @@ def _detach_leaving_node(node: Connection[Any], fleet: Fleet, leaving: Node) -> 
         node.execute(
             load_named_statements("configuration/tenants.sql").erase_endpoints, {"id": tenant}
         )
-    node.execute(_SQL.forget_access)
-    node.execute(_SQL.forget_fleet)
+    node.execute(_SQL.delete_copied_credentials)
+    node.execute(_SQL.delete_fleet_state)
 
 
 def _unregister_node(owner: Connection[Any], node: Node) -> None:
     _drop_replication_slot(owner, replication_slot_name(node))
     with owner.transaction():
-        for statement in (_SQL.take_over_tenants, _SQL.forget_former_node, _SQL.remove_node):
+        for statement in (
+            _SQL.reassign_tenants_to_owner,
+            _SQL.remove_from_former_nodes,
+            _SQL.remove_node,
+        ):
             owner.execute(statement, {"name": node.name})
 
 
@@ -583,7 +591,7 @@ def _dissolve_single_node_fleet(owner: Connection[Any]) -> None:
 
 
 def _stop_replication(
-    node: Connection[Any], fleet: Fleet, statement: LiteralString = _SQL.unsubscribe
+    node: Connection[Any], fleet: Fleet, statement: LiteralString = _SQL.drop_pg_subscription
 ) -> None:
     for name in _read_pg_subscriptions(node, fleet):
         _format_and_execute_sql(node, statement, name=_sql_identifier(name))
@@ -592,7 +600,7 @@ def _stop_replication(
 def _read_pg_subscriptions(node: Connection[Any], fleet: Fleet) -> dict[str, str | None]:
     """Return the name and comment of each PostgreSQL subscription that replicates this fleet."""
     params = {"publication": _publication_name(fleet)}
-    return dict(node.execute(_SQL.list_subscriptions, params).fetchall())
+    return dict(node.execute(_SQL.read_pg_subscriptions, params).fetchall())
 
 
 def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
@@ -600,11 +608,11 @@ def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
     deadline = time.monotonic() + _REPLICATION_TIMEOUT_SECONDS
     while True:
         with suppress(psycopg.errors.InsufficientPrivilege), owner.transaction():
-            owner.execute(_SQL.stop_sender, {"slot": slot})
+            owner.execute(_SQL.terminate_wal_sender, {"slot": slot})
         # A running node may reconnect before its replication slot is dropped. The loop then tries
         # again.
         with suppress(psycopg.errors.ObjectInUse), owner.transaction():
-            owner.execute(_SQL.drop_slot, {"slot": slot})
+            owner.execute(_SQL.drop_replication_slot, {"slot": slot})
             return
         if time.monotonic() > deadline:
             raise ConflictError(
@@ -615,7 +623,7 @@ def _drop_replication_slot(owner: Connection[Any], slot: str) -> None:
 
 
 def _drop_fleet_triggers(conn: Connection[Any]) -> None:
-    for trigger, table in conn.execute(_SQL.list_triggers).fetchall():
+    for trigger, table in conn.execute(_SQL.list_fleet_triggers).fetchall():
         _format_and_execute_sql(
             conn, "DROP TRIGGER {} ON {}", _sql_identifier(trigger), _sql_identifier(table)
         )

@@ -23,16 +23,18 @@ def backfill_late_subscription(conn: Connection[Any], tenant: str | None = None)
     Return False if no subscription is left to catch up. With ``tenant``, only subscriptions that
     get this tenant's events are considered.
     """
-    if not fetch_value(conn, _SQL.is_any_late):
+    if not fetch_value(conn, _SQL.has_late_subscription):
         return False
     with conn.transaction(), conn.cursor(row_factory=dict_row) as cur:
         conn.execute(_SQL.wait_for_fan_out, prepare=False)
-        late_subscription = cur.execute(_SQL.take_late, {"tenant": tenant}).fetchone()
+        late_subscription = cur.execute(_SQL.lock_late_subscription, {"tenant": tenant}).fetchone()
         if late_subscription is None:
             return False
         # Do not prepare the statement: the right index depends on the tenant.
         ((created_count,),) = conn.execute(
-            _SQL.make_up, late_subscription | {"maximum": EVENTS_PER_BATCH}, prepare=False
+            _SQL.backfill_late_subscription,
+            late_subscription | {"maximum": EVENTS_PER_BATCH},
+            prepare=False,
         )
     if created_count:
         log.warning(

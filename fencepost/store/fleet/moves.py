@@ -48,8 +48,10 @@ from fencepost.store.statistics import rollups
 from fencepost.text import quote_for_shell
 
 _SQL: Final = load_named_statements("fleet/moves.sql")
-_LIST_PENDING_DELIVERIES_SQL: Final = _SQL.list_backlog.format(
-    waits_with_tenant=load_named_statements("sending/leases.sql").waits_with_tenant
+_LIST_PENDING_DELIVERIES_SQL: Final = _SQL.list_pending_deliveries.format(
+    is_waiting_tenant_delivery=load_named_statements(
+        "sending/leases.sql"
+    ).is_waiting_tenant_delivery
 )
 
 CUTOVER_WAIT_TIMEOUT: Final = timedelta(seconds=3)
@@ -125,11 +127,18 @@ EVENT_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
 """The tables whose rows move with an event. They are inserted in this order, deleted in reverse."""
 
 _HEALTH_TABLE_MOVE_RULES: Final[Mapping[str, _TableMoveRule]] = {
-    "webhook_notices": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
-    "webhook_incidents": _TableMoveRule(_SQL.of_subscriptions, ending=_ON_CONFLICT_DO_NOTHING),
-    "webhook_incident_steps": _TableMoveRule(_SQL.of_incidents, ending=_ON_CONFLICT_DO_NOTHING),
+    "webhook_notices": _TableMoveRule(
+        _SQL.tenant_subscriptions_condition, ending=_ON_CONFLICT_DO_NOTHING
+    ),
+    "webhook_incidents": _TableMoveRule(
+        _SQL.tenant_subscriptions_condition, ending=_ON_CONFLICT_DO_NOTHING
+    ),
+    "webhook_incident_steps": _TableMoveRule(
+        _SQL.tenant_incidents_condition, ending=_ON_CONFLICT_DO_NOTHING
+    ),
     "webhook_alerts": _TableMoveRule(
-        _SQL.of_subscriptions + " AND (closed_at IS NULL OR kind = 'subscription.off')",
+        _SQL.tenant_subscriptions_condition
+        + " AND (closed_at IS NULL OR kind = 'subscription.off')",
         ending=_ON_CONFLICT_DO_NOTHING,
     ),
 }
@@ -182,12 +191,12 @@ def list_unfinished_moves(
     owner: Connection[Any], tenant: str | None = None
 ) -> Sequence[UnfinishedMove]:
     """Return the unfinished moves of all tenants, or of one."""
-    return fetch_all(owner, UnfinishedMove, _SQL.list_moves, {"tenant": tenant})
+    return fetch_all(owner, UnfinishedMove, _SQL.list_unfinished_moves, {"tenant": tenant})
 
 
 def has_unfinished_move(conn: Connection[Any]) -> bool:
     """Return whether this node takes part in a move or, as the owner, knows of one."""
-    return bool(fetch_value(conn, _SQL.has_unfinished))
+    return bool(fetch_value(conn, _SQL.has_unfinished_move))
 
 
 class TenantMover:
@@ -271,9 +280,9 @@ class TenantMover:
     def _hold_move_lock(self, tenant: str) -> Iterator[None]:
         lock = self.connection_to_node(self.fleet.owner.name, "lock")
         with _translate_lock_and_db_errors(), lock.transaction():
-            if not fetch_value(lock, _SQL.lock_move, {"tenant": tenant}):
+            if not fetch_value(lock, _SQL.try_lock_move, {"tenant": tenant}):
                 raise ConflictError(f"another command, or a worker, is moving tenant {tenant!r}")
-            lock.execute(_SQL.limit_lock)
+            lock.execute(_SQL.set_move_lock_timeouts)
             yield
 
     def cancel_moves_of_lost_node(self, lost_node: str) -> None:
@@ -282,7 +291,7 @@ class TenantMover:
         for move in list_unfinished_moves(self.owner_connection):
             if {move.source, move.target} == {owner, lost_node}:
                 SingleTenantMove(self, move.tenant, owner, owner).reopen_source_node()
-                self.owner_connection.execute(_SQL.forget_move, {"tenant": move.tenant})
+                self.owner_connection.execute(_SQL.delete_move, {"tenant": move.tenant})
 
     def _home_node_name(self, tenant: str) -> str:
         return get_tenant(self.owner_connection, tenant).node or self.fleet.owner.name
@@ -304,7 +313,7 @@ class TenantMover:
             transfer = SingleTenantMove(self, move.tenant, survivor, home)
             transfer.reopen_source_node()
             if transfer.source == home:
-                self.owner_connection.execute(_SQL.forget_move, transfer.params)
+                self.owner_connection.execute(_SQL.delete_move, transfer.params)
                 return
         transfer.may_undo = home == transfer.source
         yield from self._record_and_run_move(transfer)
@@ -321,9 +330,9 @@ class TenantMover:
         if transfer.source not in self._cleaned_source_nodes:
             self._cleaned_source_nodes.add(transfer.source)
             with _move_step_transaction(self.connection_to_node(transfer.source)) as source:
-                source.execute(_SQL.forget_departures)
+                source.execute(_SQL.delete_stale_departures)
         with _move_step_transaction(self.owner_connection) as owner:
-            owner.execute(_SQL.forget_move, transfer.params)
+            owner.execute(_SQL.delete_move, transfer.params)
             params = {"from": transfer.source, "to": transfer.target}
             self._write_audit_entry(owner, transfer.tenant, params, affected=1)
         yield transfer
@@ -374,13 +383,15 @@ class SingleTenantMove:
         target_revision = fetch_value(self._target_connection, _SQL.read_revision)
         if source_revision != target_revision:
             raise SchemaError("the two nodes have different schemas; run fencepost migrate on both")
-        owner.execute(_SQL.register, self.params)
+        owner.execute(_SQL.register_tenant, self.params)
         self._wait_for_replication()
         # Create the deliveries that a subscription missed because it was replicated late. Only the
         # node that the tenant is leaving can do that.
         while missed.backfill_late_subscription(self._source_connection, self.tenant):
             pass
-        if obstacle := fetch_value(self._source_connection, _SQL.find_obstacle, self.params):
+        if obstacle := fetch_value(
+            self._source_connection, _SQL.find_obstacle_to_move, self.params
+        ):
             raise ConflictError(f"tenant {self.tenant!r} cannot move yet: {obstacle}")
         # If the tenant was removed in the past, let the new node finish scanning for its events to
         # erase. Otherwise that scan would erase the events that this move brings.
@@ -389,7 +400,9 @@ class SingleTenantMove:
             raise ConflictError(f"node {self.target} is erasing tenant {self.tenant!r}; try again")
         if self.source == self._mover.fleet.owner.name:
             for is_timed_out in _poll_with_deadline(_NON_CUTOVER_WAIT_TIMEOUT):
-                old_transaction = fetch_value(owner, _SQL.find_unseen_producer, self.params)
+                old_transaction = fetch_value(
+                    owner, _SQL.find_transaction_older_than_residency, self.params
+                )
                 if not old_transaction:
                     break
                 if is_timed_out:
@@ -421,18 +434,18 @@ class SingleTenantMove:
         ):
             yield from self._switch_to_target(check_lock)
         with _move_step_transaction(self._mover.owner_connection) as owner:
-            owner.execute(_SQL.direct_to_target, self.params)
+            owner.execute(_SQL.set_tenant_home_node, self.params)
         yield MovePhase.BACKLOG
         yield from self._move_events(_LIST_PENDING_DELIVERIES_SQL, MovePhase.BACKLOG)
         self._apply_edits_made_during_move()
         self._target_connection.execute(_SQL.start_sending, self.params)
         yield MovePhase.HISTORY
-        yield from self._move_events(_SQL.list_history, MovePhase.HISTORY)
+        yield from self._move_events(_SQL.list_remaining_events, MovePhase.HISTORY)
         self._apply_edits_made_during_move()
         with _move_step_transaction(self._target_connection) as target:
             self._copy_tables_to_target(_CROSS_TENANT_TABLE_RULES)
-            target.execute(_SQL.forget_stray_keys, self.params)
-            target.execute(_SQL.forget_receipts, self.params)
+            target.execute(_SQL.delete_orphaned_idempotency_keys, self.params)
+            target.execute(_SQL.delete_batch_receipts, self.params)
             review_incidents_after_move(target, self.tenant)
         yield MovePhase.HISTORY
         with _move_step_transaction(self._source_connection) as source:
@@ -447,10 +460,10 @@ class SingleTenantMove:
         """Switch the tenant's publishing from the source to the target, or undo the move."""
         may_be_open = False
         try:
-            horizon = fetch_value(self._source_connection, _SQL.read_horizon)
+            horizon = fetch_value(self._source_connection, _SQL.read_oldest_running_transaction_id)
             yield from self._copy_idempotency_keys()
             previous_horizon = horizon
-            horizon = fetch_value(self._source_connection, _SQL.read_horizon)
+            horizon = fetch_value(self._source_connection, _SQL.read_oldest_running_transaction_id)
             with _move_step_transaction(self._target_connection):
                 self._copy_new_idempotency_keys(previous_horizon)
             closed_at = None
@@ -485,7 +498,7 @@ class SingleTenantMove:
         is_full = True
         while is_full:
             with _move_step_transaction(self._source_connection) as source:
-                cursor = source.execute(_SQL.read_keys, self.params | {"after": after})
+                cursor = source.execute(_SQL.read_idempotency_keys, self.params | {"after": after})
                 ((content, after, is_full),) = cursor
             if content is None:
                 return
@@ -495,7 +508,9 @@ class SingleTenantMove:
 
     def _copy_new_idempotency_keys(self, horizon: object) -> None:
         with _move_step_transaction(self._source_connection) as source:
-            content = fetch_value(source, _SQL.read_new_keys, {**self.params, "horizon": horizon})
+            content = fetch_value(
+                source, _SQL.read_new_idempotency_keys, {**self.params, "horizon": horizon}
+            )
         self._insert_moved_rows(self._target_connection, _IDEMPOTENCY_KEYS_TABLE, content)
 
     def _close_source_and_stage_events(self) -> None:
@@ -510,7 +525,7 @@ class SingleTenantMove:
             source.execute(_SQL.stop_sending, self.params)
             source.execute(_SQL.lock_outbox, self.params)
             for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
-                events = fetch_column(source, _SQL.list_urgent, self.params)
+                events = fetch_column(source, _SQL.list_events_to_move_first, self.params)
                 packed_count = sum(
                     map(self._stage_movable_events, self._split_into_batches(events))
                 )
@@ -529,11 +544,15 @@ class SingleTenantMove:
         if self._read_residency_state(target) != "arriving" or not self.is_source_refusing_events():
             raise ConflictError(f"somebody else has ended the move of tenant {self.tenant!r}")
         arrivals = {
-            "arrivals": fetch_value(self._source_connection, _SQL.read_arrivals, self.params)
+            "arrivals": fetch_value(
+                self._source_connection, _SQL.read_subscription_arrival_times, self.params
+            )
         }
-        parts = {"arrivals": sql.SQL(_SQL.arrivals)}
+        parts = {"arrival_times_table": sql.SQL(_SQL.arrival_times_table)}
         for is_timed_out in _poll_with_deadline(CUTOVER_WAIT_TIMEOUT):
-            if fetch_value(target, sql.SQL(_SQL.has_subscriptions).format(**parts), arrivals):
+            if fetch_value(
+                target, sql.SQL(_SQL.are_subscriptions_replicated).format(**parts), arrivals
+            ):
                 break
             if is_timed_out:
                 raise _replication_lag_error(self.target)
@@ -541,21 +560,21 @@ class SingleTenantMove:
         holds.exchange_holds(self._source_connection, target)
         unsent.copy_finished_rules(self._source_connection, target)
         target.execute(
-            sql.SQL(_SQL.align_arrivals).format(**parts),
+            sql.SQL(_SQL.align_subscription_arrival_times).format(**parts),
             arrivals | {"grace": CONFIG_EDIT_GRACE_PERIOD},
         )
         self._delete_tenant_rows(target, _HEALTH_TABLE_MOVE_RULES)
         self._copy_tables_to_target(_HEALTH_TABLE_MOVE_RULES)
         self._copy_tables_to_target(_CROSS_TENANT_TABLE_RULES)
-        target.execute(_SQL.take_turn, {"lock": "webhook_outbox_id_seq"})
-        position = fetch_value(self._source_connection, _SQL.read_position)
-        target.execute(_SQL.pass_position, {"position": position})
+        target.execute(_SQL.take_advisory_lock, {"lock": "webhook_outbox_id_seq"})
+        position = fetch_value(self._source_connection, _SQL.read_outbox_sequence)
+        target.execute(_SQL.advance_outbox_sequence, {"position": position})
         self._open_node_for_events(target)
 
     def _open_node_for_events(self, conn: Connection[Any]) -> list[UUID]:
         """Make a node accept the tenant's events, queued behind those that the source packed."""
         self._set_residency_state(conn, "here")
-        parcels = fetch_column(self._source_connection, _SQL.list_parcels, self.params)
+        parcels = fetch_column(self._source_connection, _SQL.list_staged_batches, self.params)
         for parcel in parcels:
             self._insert_staged_events(conn, parcel)
         conn.execute(_SQL.renumber_outbox, self.params)
@@ -565,9 +584,9 @@ class SingleTenantMove:
         """Make the source accept events and send again, and restore the rows that it packed."""
         with _move_step_transaction(self._source_connection) as source:
             parcels = self._open_node_for_events(source)
-            source.execute(_SQL.drop_parcels, {**self.params, "parcels": parcels})
-            source.execute(_SQL.forget_stray_keys, self.params)
-            source.execute(_SQL.forget_receipts, self.params)
+            source.execute(_SQL.delete_staged_batches, {**self.params, "parcels": parcels})
+            source.execute(_SQL.delete_orphaned_idempotency_keys, self.params)
+            source.execute(_SQL.delete_batch_receipts, self.params)
             source.execute(_SQL.start_sending, self.params)
         self._apply_edits_made_during_move(self._source_connection)
 
@@ -588,13 +607,13 @@ class SingleTenantMove:
                 if state == "arriving":
                     self._set_residency_state(target, "gone")
                     target.execute(_SQL.start_sending, self.params)
-                target.execute(_SQL.forget_stray_keys, self.params)
+                target.execute(_SQL.delete_orphaned_idempotency_keys, self.params)
         except (psycopg.OperationalError, DatabaseUnavailableError):
             self._mover.check_lock_still_held()
             if self.is_source_refusing_events():
                 self.reopen_source_node()
             raise
-        self._mover.owner_connection.execute(_SQL.forget_move, self.params)
+        self._mover.owner_connection.execute(_SQL.delete_move, self.params)
 
     def _move_events(self, query: LiteralString, phase: MovePhase) -> Iterator[MovePhase]:
         """Move the events that a query lists, in as many passes as it takes."""
@@ -629,31 +648,35 @@ class SingleTenantMove:
 
     def _split_into_batches(self, events: Sequence[UUID]) -> list[list[UUID]]:
         with _move_step_transaction(self._source_connection, CUTOVER_WAIT_TIMEOUT) as source:
-            return fetch_column(source, _SQL.divide_events, {"events": encode_uuid_array(events)})
+            return fetch_column(
+                source, _SQL.split_into_batches, {"events": encode_uuid_array(events)}
+            )
 
     def _transfer_staged_events(self, phase: MovePhase) -> Iterator[MovePhase]:
-        for parcel in fetch_column(self._source_connection, _SQL.list_parcels, self.params):
+        for parcel in fetch_column(self._source_connection, _SQL.list_staged_batches, self.params):
             with _move_step_transaction(self._target_connection) as target:
                 self._insert_staged_events(target, parcel)
             yield phase
             with _move_step_transaction(self._source_connection) as source:
-                source.execute(_SQL.drop_parcels, {**self.params, "parcels": [parcel]})
+                source.execute(_SQL.delete_staged_batches, {**self.params, "parcels": [parcel]})
             yield phase
 
     def _stage_movable_events(self, events: Sequence[UUID]) -> int:
         """Pack the events that can move now into one batch for the target. Return their number."""
         source = self._source_connection
         ids = self._lock_events_and_deliveries(events)
-        ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_ready, ids)
+        ((count, ids["events"], ids["deliveries"]),) = source.execute(_SQL.list_movable_events, ids)
         if not count:
             return 0
-        source.execute(_SQL.note_departures, ids)
+        source.execute(_SQL.record_departing_deliveries, ids)
         params = {**self.params, **ids, "parcel": uuid4()}
         for table in reversed(list(EVENT_TABLE_MOVE_RULES)):
             if table == _TRAIL_TABLE:  # the trail is append-only, so copy it without deleting
-                query = _compose_table_sql(table, _SQL.pack_copies)
+                query = _compose_table_sql(table, _SQL.stage_copied_rows)
             else:
-                query = sql.SQL(_SQL.pack).format(rows=_compose_table_sql(table, _SQL.delete_rows))
+                query = sql.SQL(_SQL.stage_deleted_rows).format(
+                    rows=_compose_table_sql(table, _SQL.delete_tenant_rows)
+                )
             source.execute(
                 query, params | {"table": table, "columns": self._column_names_of_table(table)}
             )
@@ -670,21 +693,23 @@ class SingleTenantMove:
         params = {"events": encode_uuid_array(events)}
         while True:
             with source.transaction():
-                ((_, locked, deliveries, is_held),) = source.execute(_SQL.lock_events, params)
+                ((_, locked, deliveries, is_held),) = source.execute(
+                    _SQL.lock_events_and_deliveries, params
+                )
                 if not is_held:
                     return {"events": locked, "deliveries": deliveries}
                 raise psycopg.Rollback
 
     def _insert_staged_events(self, conn: Connection[Any], parcel: UUID) -> None:
         params = {**self.params, "parcel": parcel}
-        if not conn.execute(_SQL.sign_receipt, params).rowcount:
+        if not conn.execute(_SQL.record_batch_receipt, params).rowcount:
             return
         parts = {
             table: rest
-            for table, *rest in self._source_connection.execute(_SQL.read_parcel, params)
+            for table, *rest in self._source_connection.execute(_SQL.read_staged_batch, params)
         }
         if "webhook_deliveries" in parts:
-            conn.execute(_SQL.hold_trail)
+            conn.execute(_SQL.block_trail_retention)
         for table in sorted(parts, key=list(EVENT_TABLE_MOVE_RULES).index):
             columns, content = parts[table]
             self._insert_moved_rows(conn, table, content, columns)
@@ -700,7 +725,7 @@ class SingleTenantMove:
             sql.SQL(rule.values[name]) if name in rule.values else sql.Identifier("r", name)
             for name in columns
         ]
-        query = sql.SQL(_SQL.insert_rows).format(
+        query = sql.SQL(_SQL.insert_moved_rows).format(
             table=sql.Identifier(table),
             columns=sql.SQL(", ").join(map(sql.Identifier, columns)),
             values=sql.SQL(", ").join(values),
@@ -711,14 +736,16 @@ class SingleTenantMove:
     def _column_names_of_table(self, table: str) -> list[str]:
         if table not in self._columns_by_table:
             self._columns_by_table[table] = fetch_column(
-                self._source_connection, _SQL.list_columns, {"table": table}
+                self._source_connection, _SQL.list_column_names, {"table": table}
             )
         return self._columns_by_table[table]
 
     def _copy_tables_to_target(self, tables: Mapping[str, _TableMoveRule]) -> None:
         for table in tables:
             content = fetch_value(
-                self._source_connection, _compose_table_sql(table, _SQL.read_rows), self.params
+                self._source_connection,
+                _compose_table_sql(table, _SQL.read_tenant_rows),
+                self.params,
             )
             self._insert_moved_rows(self._target_connection, table, content)
 
@@ -726,7 +753,7 @@ class SingleTenantMove:
         self, conn: Connection[Any], tables: Mapping[str, _TableMoveRule]
     ) -> None:
         for table in tables:
-            conn.execute(_compose_table_sql(table, _SQL.delete_rows), self.params)
+            conn.execute(_compose_table_sql(table, _SQL.delete_tenant_rows), self.params)
 
     def _apply_edits_made_during_move(self, conn: Connection[Any] | None = None) -> None:
         """Apply the edits (ordering, removal) that were made while the rows were between nodes."""
@@ -734,8 +761,8 @@ class SingleTenantMove:
         # Take and release the fan-out's lock. An edit that makes a subscription ordered holds it
         # while it marks the deliveries, so this waits for such an edit.
         with _move_step_transaction(conn):
-            conn.execute(_SQL.take_turn, {"lock": "webhook_fan_out"})
-        for statement in (_SQL.catch_up_order, _SQL.catch_up_removal):
+            conn.execute(_SQL.take_advisory_lock, {"lock": "webhook_fan_out"})
+        for statement in (_SQL.mark_moved_deliveries_ordered, _SQL.restart_erasure_if_removed):
             with _move_step_transaction(conn):
                 conn.execute(statement, self.params)
 
@@ -756,10 +783,10 @@ class SingleTenantMove:
                 is_caught_up = rollups.roll_up_new_trail_rows(conn).is_caught_up
 
     def _read_residency_state(self, conn: Connection[Any]) -> str | None:
-        return fetch_value(conn, _SQL.read_state, self.params)
+        return fetch_value(conn, _SQL.read_residency_state, self.params)
 
     def _set_residency_state(self, conn: Connection[Any], state: str) -> None:
-        conn.execute(_SQL.set_state, self.params | {"state": state})
+        conn.execute(_SQL.set_residency_state, self.params | {"state": state})
 
 
 @contextmanager
@@ -779,7 +806,10 @@ def _move_step_transaction(
     conn: Connection[Any], lock_timeout: timedelta = _NON_CUTOVER_WAIT_TIMEOUT
 ) -> Iterator[Connection[Any]]:
     with conn.transaction():
-        conn.execute(_SQL.begin, {"patience": connections.format_postgres_duration(lock_timeout)})
+        conn.execute(
+            _SQL.configure_move_transaction,
+            {"patience": connections.format_postgres_duration(lock_timeout)},
+        )
         yield conn
 
 

@@ -166,21 +166,23 @@ def read_status(conn: Connection[Any]) -> SelfReportedNodeStatus:
 def read_replication_slots(owner: Connection[Any], fleet: Fleet) -> dict[str, ReplicationSlot]:
     """Return the slot of every node but the owner, by node name."""
     slots = {node.name: replication_slot_name(node) for node in fleet if not node.is_owner}
-    rows = fetch_all(owner, ReplicationSlot, _SQL.read_slots, {"slots": list(slots.values())})
+    rows = fetch_all(
+        owner, ReplicationSlot, _SQL.read_replication_slots, {"slots": list(slots.values())}
+    )
     return dict(zip(slots, rows, strict=True))
 
 
 def read_resident_tenants(conn: Connection[Any]) -> list[TenantResidency]:
     """Return a node's own record of the tenants that live or have lived on it."""
-    return fetch_all(conn, TenantResidency, _SQL.read_residents)
+    return fetch_all(conn, TenantResidency, _SQL.read_resident_tenants)
 
 
 def list_missing_fleet_triggers(conn: Connection[Any], node: Node) -> list[str]:
     """List the fleet triggers that are missing or disabled on a node, as ``table.trigger``."""
     membership_sql = load_named_statements("fleet/membership.sql")
-    script = membership_sql.on_every_node
+    script = membership_sql.create_common_triggers
     if not node.is_owner:
-        script += membership_sql.on_copies
+        script += membership_sql.create_replica_triggers
     expected = {f"{table}.{name}" for name, table in _TRIGGER_DDL_PATTERN.findall(script)}
     if node.is_owner:
         expected |= {f"{table}.webhook_fleet_note" for table in EDIT_TRACKED_TABLES}

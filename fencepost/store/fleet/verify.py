@@ -87,7 +87,7 @@ def _make_row_hasher(owner: Connection[Any], table: str) -> _RowHasher:
     shared = [name for name in names if name not in _COLUMNS_ALLOWED_TO_DIFFER.get(table, ())]
     key = next((name for name in ("id", "name") if name in names), None)
     key_sql = sql.Identifier(key) if key else sql.SQL("encode(substr(token_hash, 1, 8), 'hex')")
-    query = sql.SQL(_SQL.digest_rows).format(
+    query = sql.SQL(_SQL.hash_rows).format(
         key=key_sql,
         columns=sql.SQL(", ").join(map(sql.Identifier, shared)),
         table=sql.Identifier(table),
@@ -108,7 +108,7 @@ def _find_differing_rows(
     copies = hash_rows(conn)
     if copies == before:
         return
-    pending_report_ids = fetch_column(conn, _SQL.list_reported)
+    pending_report_ids = fetch_column(conn, _SQL.list_subscriptions_with_pending_reports)
     after = hash_rows(owner)
     for key in sorted((before.keys() | copies.keys()) - set(pending_report_ids)):
         if before.get(key) == after.get(key) != copies.get(key):
@@ -128,7 +128,7 @@ def _find_tenant_home_violations(
         name: fetch_column(conn, _SQL.list_tenants_with_events)
         for name, conn in nodes.conns.items()
     }
-    home_by_tenant = dict(nodes.conns[owner].execute(_SQL.list_places).fetchall())
+    home_by_tenant = dict(nodes.conns[owner].execute(_SQL.list_tenant_home_nodes).fetchall())
     residents = {name: read_resident_tenants(conn) for name, conn in nodes.conns.items()}
     moving = {
         one.tenant

@@ -18,14 +18,14 @@ REVISION: Final = "0120"
 
 def read_choice(conn: Connection[Any]) -> bool | None:
     """Return whether to compress, or None if nobody has chosen since an upgrade."""
-    return fetch_value(conn, _SQL.read_choice)
+    return fetch_value(conn, _SQL.read_compression_choice)
 
 
 def save_choice(conn: Connection[Any], *, compress: bool | None) -> None:
     """Store the choice, as the owner role. Turning it off does not admit old programs again."""
     if compress:
         shut_out_old_programs(conn)
-    conn.execute(_SQL.save_choice, {"compress": compress})
+    conn.execute(_SQL.save_compression_choice, {"compress": compress})
 
 
 def check_no_old_workers(*nodes: Connection[Any]) -> None:
@@ -49,13 +49,13 @@ def shut_out_old_programs(conn: Connection[Any]) -> None:
 
 def admits_old_programs(conn: Connection[Any]) -> bool:
     """Return whether programs that cannot read compressed payloads may run."""
-    return str(fetch_value(conn, _SQL.read_serves_from)) < REVISION
+    return str(fetch_value(conn, _SQL.read_oldest_served_revision)) < REVISION
 
 
 def copy_choice(owner: Connection[Any], node: Connection[Any]) -> None:
     """Make a joining node compress, and admit old programs, exactly if its fleet does."""
     if admits_old_programs(owner):
-        serves_from = fetch_value(owner, _SQL.read_serves_from)
+        serves_from = fetch_value(owner, _SQL.read_oldest_served_revision)
         node.execute(_SQL.admit_old_programs, {"serves_from": serves_from, "revision": REVISION})
     else:
         shut_out_old_programs(node)  # even if it is off, a move can bring compressed payloads

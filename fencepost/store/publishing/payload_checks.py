@@ -38,20 +38,23 @@ def claim_events_for_schema_check(
 ) -> list[UncheckedEvent]:
     """Return the oldest unchecked events, and hide them from other workers for a minute."""
     return fetch_all_with_raw_cursor(
-        conn, _SQL.take_checks, {"batch": batch_size, "is_slow": is_slow}, args_row(UncheckedEvent)
+        conn,
+        _SQL.claim_events_for_schema_check,
+        {"batch": batch_size, "is_slow": is_slow},
+        args_row(UncheckedEvent),
     )
 
 
 def requeue_as_slow_checks(conn: Connection[Any], event_ids: Collection[UUID]) -> None:
     """Return events to the queue marked as slow, so that quick checks go first."""
-    conn.execute(_SQL.put_off_checks, {"ids": encode_uuid_array(event_ids)})
+    conn.execute(_SQL.requeue_as_slow_checks, {"ids": encode_uuid_array(event_ids)})
 
 
 def read_payload_schemas(conn: Connection[Any], event_types: Collection[str]) -> dict[str, str]:
     """Return the JSON schemas of those event types that have validation turned on."""
     return dict(
         fetch_all_with_raw_cursor(
-            conn, _SQL.read_schemas, {"types": encode_text_array(event_types)}, tuple_row
+            conn, _SQL.read_payload_schemas, {"types": encode_text_array(event_types)}, tuple_row
         )
     )
 
@@ -65,4 +68,4 @@ def finish_payload_checks(
         "types": encode_text_array(event.event_type for event, _ in results),
         "messages": encode_text_array(message for _, message in results),
     }
-    conn.execute(_SQL.finish_checks, params)
+    conn.execute(_SQL.finish_payload_checks, params)

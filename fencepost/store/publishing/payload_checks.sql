@@ -1,6 +1,6 @@
 -- The queue of events whose payloads are to be checked against their types' schemas.
 
--- name: take_checks
+-- name: claim_events_for_schema_check
 -- If this worker dies, another worker takes the events a minute later. Checking an event twice does no harm.
 WITH
 due AS MATERIALIZED (
@@ -18,13 +18,14 @@ SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type,
   FROM due d
  CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = d.event_id OFFSET 0) e;
 
--- name: put_off_checks
+-- name: requeue_as_slow_checks
 UPDATE webhook_unchecked_events u SET is_slow = true, due_at = fencepost_now() WHERE u.event_id = ANY (%(ids)s::uuid[]);
 
--- name: read_schemas
-SELECT t.name, t.schema::text FROM webhook_event_types t WHERE t.name = ANY (%(types)s::text[]) AND t.validation <> 'off';
+-- name: read_payload_schemas
+SELECT t.name, t.schema::text FROM webhook_event_types t
+ WHERE t.name = ANY (%(types)s::text[]) AND t.validation <> 'off';
 
--- name: finish_checks
+-- name: finish_payload_checks
 WITH done AS (DELETE FROM webhook_unchecked_events u WHERE u.event_id = ANY (%(ids)s::uuid[]) RETURNING u.event_id)
 INSERT INTO webhook_schema_findings (event_id, event_type, message)
 SELECT i.* FROM unnest(%(ids)s::uuid[], %(types)s::text[], %(messages)s::text[]) AS i(id, event_type, message)

@@ -47,7 +47,7 @@ def save_publish_settings(
 ) -> None:
     """Store the settings, as the owner role. The caller commits."""
     params = {"require_sealed": require_sealed, "max_payload_bytes": max_payload_bytes}
-    conn.execute(_SQL.write_publish_settings, params)
+    conn.execute(_SQL.save_publish_settings, params)
 
 
 def read_publish_settings(conn: Connection[Any]) -> PublishSettings:
@@ -102,7 +102,7 @@ def publish_http_batch(
 def _execute_via_libpq(conn: Connection[Any], params: Mapping[str, object]) -> PGresult:
     """Run the statement straight in libpq, because its values are already in wire format."""
     statement, values = cast(
-        "tuple[bytes, list[bytes]]", to_raw_cursor_args(_SQL.publish_calls, params)
+        "tuple[bytes, list[bytes]]", to_raw_cursor_args(_SQL.publish_api_calls, params)
     )
     binary = [Format.BINARY] * len(values)
     if conn.prepare_threshold is None:  # behind a pooler, statements are not prepared
@@ -173,6 +173,8 @@ def _read_example_payload(conn: Connection[Any], event_type: str, tenant: str | 
     entries = get_event_types_by_name(conn, [event_type])
     if not entries:
         raise InvalidInputError("event_type", f"the catalogue has no event type {event_type}")
-    if conn.execute(_SQL.is_closed, {"tenant": tenant, "type": event_type}).fetchone():
+    if conn.execute(
+        _SQL.is_event_type_closed_to_tenant, {"tenant": tenant, "type": event_type}
+    ).fetchone():
         raise InvalidInputError("event_type", f"{event_type} is not open to tenant {tenant!r}")
     return entries[0].stored_or_generated_example

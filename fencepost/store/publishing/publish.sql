@@ -1,7 +1,9 @@
--- Publishing and its settings. Producers have their own search_path, so their statements name the schema. Those statements
--- return no uuid, json or bigint columns, because applications often register their own decoders for these types.
+-- Publishing and its settings.
+-- Producers have their own search_path, so their statements name the schema.
+-- Those statements return no uuid, json or bigint columns,
+-- because applications often register their own decoders for these types.
 
--- name: write_publish_settings
+-- name: save_publish_settings
 UPDATE webhook_publish_settings
    SET require_sealed = %(require_sealed)s, max_payload_bytes = %(max_payload_bytes)s
  WHERE (require_sealed, max_payload_bytes) IS DISTINCT FROM (%(require_sealed)s, %(max_payload_bytes)s::integer);
@@ -12,32 +14,32 @@ SELECT require_sealed, max_payload_bytes FROM webhook_publish_settings;
 -- name: read_payload_keys
 SELECT id, number, kms_key, wrapped FROM {schema}.webhook_payload_keys();
 
--- name: read_rights
+-- name: read_function_privileges
 -- Whether the login may call these functions. A database at an older revision lacks them, and
 -- some logins are only allowed to publish.
 SELECT has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_worker_keys'), 'EXECUTE'),
        has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_refusing_schema'), 'EXECUTE'),
        has_function_privilege(to_regproc(quote_ident(%(schema)s) || '.webhook_is_compressing'), 'EXECUTE');
 
--- name: read_keys_and_version
+-- name: read_keys_and_catalogue
 SELECT ({keys})::text, ({version})::text, {compress};
 
 -- name: is_compressing
 {schema}.webhook_is_compressing()
 
--- name: worker_keys
+-- name: worker_keys_query
 SELECT json_agg(json_build_array(key_checks)) FROM {schema}.webhook_worker_keys()
 
 -- name: catalogue_version
 ({schema}.webhook_refusing_schema(NULL)).version
 
--- name: read_schema
+-- name: read_payload_schema
 SELECT version, schema FROM {schema}.webhook_refusing_schema(%(type)s::text);
 
--- name: is_key_used
+-- name: is_idempotency_key_used
 SELECT {schema}.webhook_is_key_used(%(key)s::text, %(tenant)s::text);
 
--- name: node
+-- name: node_argument
 -- The publishing functions' argument "node", which is the producer's host name. It also stores the trace in
 -- transaction-local settings: inside an argument, set_config runs before the publishing function does.
 CASE WHEN %(traceparent)s::text IS NULL
@@ -50,7 +52,7 @@ SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
   FROM {schema}.webhook_publish_sealed(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
            %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           {node}) p;
+           {node_argument}) p;
 
 -- name: publish_sealed_many
 -- Missing idempotency keys and MACs are sent as empty values: with array_nulls off, NULL would be parsed as a string.
@@ -59,49 +61,51 @@ SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
            array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           {node}) p;
+           {node_argument}) p;
 
--- name: publish_sealed_for
+-- name: publish_sealed_with_options
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM {schema}.webhook_publish_sealed_for(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(idempotency_key)s::text,
            %(payload_bytes)s::integer, %(key_id)s::text, %(sealed)s::bytea, %(mac)s::bytea,
-           {node}, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
+           {node_argument}, %(tenant)s::text, %(refs)s::bytea, %(subscription)s::uuid) p;
 
--- name: publish_sealed_many_for
+-- name: publish_sealed_many_with_options
 SELECT p.first_event_id::text, p.is_duplicate, p.is_alike, p.first_mac, p.place::integer, p.refusal
   FROM {schema}.webhook_publish_sealed_many_for(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(content_types)s::text[],
            array_replace(%(idempotency_keys)s::text[], '', NULL), %(payload_bytes)s::integer[],
            %(key_ids)s::text[], %(sealed)b::bytea[], array_replace(%(macs)b::bytea[], '', NULL),
-           {node}, array_replace(%(tenants)s::text[], '', NULL),
+           {node_argument}, array_replace(%(tenants)s::text[], '', NULL),
            array_replace(%(refs)b::bytea[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) p;
 
--- name: publish_calls
+-- name: publish_api_calls
 SELECT stamp, array_to_string(places, ' ')
   FROM webhook_publish_calls(
            %(stamp)s, %(node)s, %(token_ids)s, %(event_ids)s, %(event_types)s, %(content_types)s, %(idempotency_keys)s,
            %(sizes)s, %(key_ids)s, %(payloads)s, %(macs)s, %(tenants)s, %(refs)s, %(traceparents)s);
 
--- name: find_refusal
+-- name: find_refused_event
 SELECT r.place::integer, r.refusal
   FROM {schema}.webhook_publish_refusal(
            array_replace(%(tenants)s::text[], '', NULL), array_replace(%(subscriptions)s::text[], '', NULL)::uuid[]) r;
 
--- name: publish_test
+-- name: publish_test_to_subscription
 SELECT {schema}.webhook_publish_test(
            %(event_id)s::uuid, %(event_type)s::text, %(content_type)s::text, %(payload_bytes)s::integer,
            %(key_id)s::text, %(sealed)s::bytea, %(node)s::text, %(subscription_id)s::uuid);
 
--- name: publish_own
+-- name: publish_internal_events
 SELECT {schema}.webhook_publish_own(
            %(event_ids)s::uuid[], %(event_types)s::text[], %(payload_bytes)s::integer[], %(key_ids)s::text[],
            %(sealed)b::bytea[], %(node)s::text);
 
--- name: read_published
--- Lists the published events, for an application's tests. Outbox ids give the publishing order. Events that a worker has already
--- fanned out have no outbox row, and come first.
-SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::text, r.sealed, e.tenant, e.only_subscription_id::text
+-- name: read_published_events
+-- Lists the published events, for an application's tests.
+-- Outbox ids give the publishing order.
+-- Events that a worker has already fanned out have no outbox row, and come first.
+SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::text,
+       r.sealed, e.tenant, e.only_subscription_id::text
   FROM {schema}.webhook_events e
   LEFT JOIN {schema}.webhook_outboxes o ON o.event_id = e.id
   LEFT JOIN {schema}.webhook_payloads p ON p.event_id = e.id
@@ -109,5 +113,5 @@ SELECT e.event_type, e.content_type, e.id::text, o.payload, p.sealed, r.clear::t
  WHERE %(tenant)s::text IS NULL OR e.tenant = %(tenant)s
  ORDER BY o.id NULLS FIRST, e.id;
 
--- name: is_closed
+-- name: is_event_type_closed_to_tenant
 SELECT true WHERE %(type)s = ANY (webhook_closed_types(%(tenant)s, %(type)s))

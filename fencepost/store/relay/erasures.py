@@ -40,20 +40,20 @@ def list_queued(conn: Connection[Any], lease: SourceLease) -> Sequence[Erasure]:
     """Return as many of this node's erasures as one scan of the source looks for."""
     params = {"name": lease.name, "id": str(lease.source_id), "limit": _ERASURES_PER_SCAN}
     try:
-        return fetch_all(conn, Erasure, _SQL.list_queued, params)
+        return fetch_all(conn, Erasure, _SQL.list_queued_erasures, params)
     except errors.UndefinedTable:  # the node is not migrated yet
         return []
 
 
 def list_successors(conn: Connection[Any], tenants: Collection[str | None]) -> dict[str, float]:
     """Return those of the removed tenants that were created again, with the Unix time of that."""
-    return dict(conn.execute(_SQL.list_successors, {"tenants": list(tenants)}).fetchall())
+    return dict(conn.execute(_SQL.list_recreated_tenants, {"tenants": list(tenants)}).fetchall())
 
 
 def confirm(conn: Connection[Any], erasures: Sequence[Erasure]) -> None:
     """Record that their source has no rows of these erasures."""
     with suppress(errors.UndefinedTable):
-        conn.execute(_SQL.confirm, {"ids": [each.id for each in erasures]})
+        conn.execute(_SQL.confirm_erasures, {"ids": [each.id for each in erasures]})
 
 
 def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:
@@ -63,7 +63,7 @@ def list_awaited_sources(conn: Connection[Any], tenant: str) -> Sequence[str]:
 
 def prune(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of the old erasures that no source will confirm."""
-    return delete_batch(conn, _SQL.prune, keep=keep)
+    return delete_batch(conn, _SQL.prune_erasures_of_removed_sources, keep=keep)
 
 
 class Candidates(NamedTuple):
@@ -87,7 +87,7 @@ def find_rows(outbox: SourceOutboxTable, erasures: Sequence[Erasure], *, after: 
     keys = [each.idempotency_key for each in erasures if each.idempotency_key]
     id_times = [each.event.bytes[:6] for each in erasures if each.event]
     found = outbox.run_statement(
-        _SQL.find_rows,
+        _SQL.find_rows_to_erase,
         after=after,
         last=last,
         limit=MAX_BATCH_ROWS,

@@ -1,13 +1,14 @@
 -- The removed tenants and erased events whose rows a source may still have. Triggers queue them: a tenant on the owner,
 -- and an event on the node that erased it.
 
--- name: list_queued
-SELECT id, tenant, event, idempotency_key FROM webhook_source_erasures WHERE source IN (%(name)s, %(id)s) LIMIT %(limit)s
+-- name: list_queued_erasures
+SELECT id, tenant, event, idempotency_key FROM webhook_source_erasures
+ WHERE source IN (%(name)s, %(id)s) LIMIT %(limit)s
 
--- name: list_successors
+-- name: list_recreated_tenants
 SELECT id, date_part('epoch', created_at) FROM webhook_tenants WHERE id = ANY (%(tenants)s) AND removed_at IS NULL
 
--- name: confirm
+-- name: confirm_erasures
 DELETE FROM webhook_source_erasures WHERE id = ANY (%(ids)s)
 
 -- name: list_awaited_sources
@@ -17,8 +18,9 @@ SELECT s.name FROM webhook_sources s
                 WHERE r.source_id = s.id AND r.left_row_id IS NOT NULL AND r.tenant = %(tenant)s)
  ORDER BY s.name
 
--- name: prune
--- Nobody confirms the entries of a removed source. A relay deletes any row that was kept for this long.
+-- name: prune_erasures_of_removed_sources
+-- Deletes the old queued erasures of removed sources, which no relay will confirm.
+-- They are no longer needed, because a relay deletes any row that was kept for this long.
 DELETE FROM webhook_source_erasures
  WHERE id IN (SELECT q.id FROM webhook_source_erasures q
                WHERE q.queued_at < fencepost_now() - %(keep)s AND q.source NOT IN (SELECT name FROM webhook_sources)
@@ -28,7 +30,7 @@ DELETE FROM webhook_source_erasures
 -- This statement and the rest run on the source.
 SELECT current_setting('server_encoding')
 
--- name: find_rows
+-- name: find_rows_to_erase
 -- Text is compared as bytes, since the source's encoding may lack a character. An event's id may be derived from its
 -- row, and then only its millisecond is known. An oversized row is deleted with its refusal.
 SELECT o.id, CASE WHEN NOT {is_waiting} THEN date_part('epoch', o.relayed_at) END

@@ -26,25 +26,27 @@ _MAX_SCANNED_ROWS: Final = 50_000
 def delete_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
     """Delete outbox rows that Fencepost has durably stored, as events or as refused rows."""
     if rows:
-        _delete(outbox, _SQL.delete, rows)
+        _delete(outbox, _SQL.delete_rows, rows)
 
 
 def erase_rows(outbox: SourceOutboxTable, rows: Sequence[Row]) -> None:
     """Delete rows, and wait for the source's disk: a crash must not undo what is called erased."""
-    _delete(outbox, f"{_SQL.commit_durably}\n{_SQL.delete}", rows)
+    _delete(outbox, f"{_SQL.commit_durably}\n{_SQL.delete_rows}", rows)
 
 
 def mark_relayed(outbox: SourceOutboxTable, rows: Sequence[Row], at: datetime | None) -> None:
     """Mark rows as relayed at ``at``, in Fencepost's database time. None keeps them forever."""
     if rows:
-        outbox.run_statement(_expand(_SQL.mark), at=at or "infinity", **_row_id_params(rows))
+        outbox.run_statement(
+            _expand(_SQL.mark_relayed), at=at or "infinity", **_row_id_params(rows)
+        )
 
 
 def read_rows(
     outbox: SourceOutboxTable, params: OutboxReadParams, ids: Collection[int]
 ) -> OutboxReadResult:
     """Read as many of these rows as fit in a batch."""
-    return outbox.read_batch(_SQL.read_rows, params, ids=array_literal(ids))
+    return outbox.read_batch(_SQL.rows_by_id_query, params, ids=array_literal(ids))
 
 
 def read_rows_relayed_since(
@@ -52,7 +54,9 @@ def read_rows_relayed_since(
 ) -> OutboxReadResult:
     """Read the first rows that were kept after ``since`` or are oversized, in a bounded scan."""
     scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
-    marked = outbox.run_statement(_SQL.list_marked, since=since, limit=MAX_BATCH_ROWS, **scan)
+    marked = outbox.run_statement(
+        _SQL.list_ids_relayed_since, since=since, limit=MAX_BATCH_ROWS, **scan
+    )
     ids = [id_ for (id_,) in marked]
     scanned_to = ids[-1] if len(ids) == MAX_BATCH_ROWS else find_scan_end(outbox, **scan)
     return replace(read_rows(outbox, params, ids), scanned_to=scanned_to)
@@ -64,7 +68,7 @@ def requeue_rows(outbox: SourceOutboxTable, rows: Sequence[Row], *, oversized_fr
         return 0
     ids = array_literal([row.id for row in rows])
     left_ids = array_literal([row.id for row in rows if row.size > oversized_from])
-    return len(outbox.run_statement(_SQL.unmark, ids=ids, left_ids=left_ids))
+    return len(outbox.run_statement(_SQL.requeue_rows, ids=ids, left_ids=left_ids))
 
 
 def read_rows_relayed_before(
@@ -73,10 +77,12 @@ def read_rows_relayed_before(
     """Read the first kept rows that were relayed before ``before``, in a bounded scan."""
     scan = {"after": after, "max_scanned": _MAX_SCANNED_ROWS}
     kept = outbox.run_statement(
-        _expand(_SQL.list_kept), before=before, limit=MAX_BATCH_ROWS, **scan
+        _expand(_SQL.list_kept_rows), before=before, limit=MAX_BATCH_ROWS, **scan
     )
     expired = {id_: relayed_at for id_, relayed_at in kept if relayed_at is not None}
-    read = outbox.read_batch(_expand(_SQL.expired), read_params, ids=array_literal(expired))
+    read = outbox.read_batch(
+        _expand(_SQL.expired_rows_query), read_params, ids=array_literal(expired)
+    )
     scanned_to = None if len(kept) == MAX_BATCH_ROWS else find_scan_end(outbox, **scan)
     rows = [replace(row, relayed_at=expired[row.id]) for row in read.rows]
     return replace(read, rows=rows, scanned_to=scanned_to)
@@ -86,7 +92,7 @@ def read_oversized_row(
     outbox: SourceOutboxTable, reading: OutboxReadParams, id_: int
 ) -> OutboxReadResult:
     """Read a row that was left in the source because it was too large to copy."""
-    return outbox.read_batch(_SQL.oversized, reading, id=id_)
+    return outbox.read_batch(_SQL.oversized_row_query, reading, id=id_)
 
 
 def find_scan_end(outbox: SourceOutboxTable, *, after: int, max_scanned: int) -> int | None:
@@ -105,7 +111,9 @@ def _delete(outbox: SourceOutboxTable, statement: LiteralString, rows: Sequence[
 
 
 def _expand(statement: LiteralString) -> LiteralString:
-    return statement.replace("{is_kept}", _SQL.is_kept).replace("{is_unchanged}", _SQL.is_unchanged)
+    return statement.replace("{is_relayed_and_kept}", _SQL.is_relayed_and_kept).replace(
+        "{is_unchanged}", _SQL.is_unchanged
+    )
 
 
 def _row_id_params(rows: Sequence[Row]) -> Mapping[str, str]:

@@ -8,10 +8,11 @@ SELECT pg_is_in_recovery(),
                   AND (SELECT source <> 'client' FROM pg_settings WHERE name = 'default_transaction_read_only')
              FROM pg_db_role_setting s, unnest(s.setconfig) setting
             WHERE s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
-              AND s.setrole IN (0, quote_ident(session_user)::regrole::oid) AND starts_with(setting, 'default_transaction_read_only=')
+              AND s.setrole IN (0, quote_ident(session_user)::regrole::oid)
+              AND starts_with(setting, 'default_transaction_read_only=')
             ORDER BY s.setrole DESC, s.setdatabase DESC LIMIT 1) IS TRUE
 
--- name: parts
+-- name: table_and_partitions_cte
 -- The table, with its partitions and children.
 WITH RECURSIVE parts(oid) AS (
     SELECT %(oid)s::oid UNION SELECT i.inhrelid FROM pg_inherits i JOIN parts p ON i.inhparent = p.oid
@@ -52,7 +53,7 @@ SELECT p.polname AS name, p.polcmd AS command, p.polpermissive AS is_permissive,
 
 -- name: list_hazards
 -- The bits of tgtype are 1 for ROW, 2 for BEFORE, 8 for DELETE and 16 for UPDATE.
-{parts}
+{table_and_partitions_cte}
 SELECT h.kind, (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace) AS schema, c.relname AS table,
        h.name, h.definition
   FROM pg_class c, LATERAL (
@@ -116,7 +117,7 @@ SELECT r.name AS role, privilege,
 
 -- name: list_other_schemas
 -- The schemas with another table of this name, unless that is a part of ours, or ours is a view of it.
-{parts}
+{table_and_partitions_cte}
 SELECT s.name
   FROM pg_class c, LATERAL (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace OFFSET 0) s(name)
  WHERE c.relname = 'fencepost_outbox' AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'
@@ -128,5 +129,5 @@ SELECT s.name
  LIMIT %(limit)s
 
 -- name: list_relayed_schemas
--- This one runs in Fencepost's database.
+-- Runs in Fencepost's database, not on the source.
 SELECT outbox_schema FROM webhook_sources WHERE address = (SELECT address FROM webhook_sources WHERE id = %(id)s)

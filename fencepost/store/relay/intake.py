@@ -38,10 +38,10 @@ from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 from fencepost.traces import Trace
 
 _SQL: Final = load_named_statements("relay/intake.sql")
-_OWNER_NODE_FACTS_SQL: Final = _SQL.prepare.format(
-    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL, taken=_SQL.taken
+_OWNER_NODE_FACTS_SQL: Final = _SQL.read_owner_node_facts.format(
+    is_our_environment=environments.IS_ENVIRONMENT_ACCEPTED_SQL, find_taken_ids=_SQL.find_taken_ids
 )
-_PUBLISH_SQL: Final = _SQL.publish.format(server=_SQL.server)
+_PUBLISH_SQL: Final = _SQL.publish_batch.format(server=_SQL.server_run_id)
 _MAX_EVENT_TYPE_LENGTH: Final = 128
 
 
@@ -124,7 +124,7 @@ def read_facts_from_owner_node(
 
 def find_taken_ids(conn: Connection[Any], ids: Collection[UUID]) -> list[UUID]:
     """Return the event ids under which a row may be stored on this node."""
-    return [id_ for (id_,) in conn.execute(_SQL.taken, {"ids": encode_uuid_array(ids)})]
+    return [id_ for (id_,) in conn.execute(_SQL.find_taken_ids, {"ids": encode_uuid_array(ids)})]
 
 
 def list_stored(
@@ -134,14 +134,18 @@ def list_stored(
     params = {"ids": encode_uuid_array(ids), "source_id": source_id, "now": now}
     # A prepared plan could be one that scans tables which were small when it was made.
     with conn.cursor(row_factory=class_row(StoredEvent), binary=True) as events:
-        yield from events.execute(_SQL.list_events, params, prepare=False).fetchall()
+        yield from events.execute(_SQL.list_stored_events, params, prepare=False).fetchall()
     with conn.cursor(row_factory=class_row(StoredRefusal), binary=True) as refusals:
-        yield from refusals.execute(_SQL.list_refusals, params, prepare=False).fetchall()
+        yield from refusals.execute(_SQL.list_stored_refusals, params, prepare=False).fetchall()
 
 
 def read_sealed(conn: Connection[Any], stored: StoredEvent | StoredRefusal) -> bytes | None:
     """Return the encrypted content of an event or a refused row, unless it is gone."""
-    statement = _SQL.read_payload if isinstance(stored, StoredEvent) else _SQL.read_refusal
+    statement = (
+        _SQL.read_sealed_payload
+        if isinstance(stored, StoredEvent)
+        else _SQL.read_sealed_refused_row
+    )
     sealed: bytes | None = fetch_value(conn, statement, {"id": stored.id})
     return sealed
 
@@ -149,7 +153,7 @@ def read_sealed(conn: Connection[Any], stored: StoredEvent | StoredRefusal) -> b
 def read_key(conn: Connection[Any], row: Row) -> StoredKey | None:
     """Return a row's idempotency key, if it is in use. Without a key, its id serves as one."""
     params = {"tenant": row.tenant, "key": row.idempotency_key or str(row.event_id)}
-    return fetch_one(conn, StoredKey, _SQL.read_key, params)
+    return fetch_one(conn, StoredKey, _SQL.read_idempotency_key, params)
 
 
 class NodeRecordOfSource(NamedTuple):
@@ -163,7 +167,11 @@ class NodeRecordOfSource(NamedTuple):
 def node_accepts_source_lease(conn: Connection[Any], lease: SourceLease) -> bool:
     """Return whether this node would accept events written under this lease."""
     return bool(
-        fetch_value(conn, _SQL.read_mark.format(server=_SQL.server), lease.fencing_sql_params)
+        fetch_value(
+            conn,
+            _SQL.node_accepts_source_lease.format(server=_SQL.server_run_id),
+            lease.fencing_sql_params,
+        )
     )
 
 
@@ -175,7 +183,7 @@ def store_fencing_token_on_node(conn: Connection[Any], lease: SourceLease) -> No
     source_state = fetch_one(
         conn,
         NodeRecordOfSource,
-        _SQL.raise_token.format(server=_SQL.server),
+        _SQL.store_fencing_token_on_node.format(server=_SQL.server_run_id),
         lease.fencing_sql_params,
     )
     if source_state is None:
@@ -187,7 +195,9 @@ def let_node_accept_events(
     conn: Connection[Any], lease: SourceLease, source_state: NodeRecordOfSource
 ) -> None:
     """Let a node accept events again, once the rows that it may have lost have been requeued."""
-    conn.execute(_SQL.confirm_server, lease.fencing_sql_params | {"server": source_state.server})
+    conn.execute(
+        _SQL.let_node_accept_events, lease.fencing_sql_params | {"server": source_state.server}
+    )
 
 
 class ValidatedOutboxRow(NamedTuple):

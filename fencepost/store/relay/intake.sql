@@ -1,12 +1,15 @@
 -- Turns a source's outbox rows into events. Each statement commits by itself and is idempotent.
 
--- name: prepare
--- Runs on the owner node. Returns which of a batch's event ids are taken, which node each tenant lives on, and the
--- rules for publishing: the size limit, whether encryption is required, whether to compress, and the event types' schemas.
+-- name: read_owner_node_facts
+-- Runs on the owner node.
+-- Returns which of a batch's event ids are taken, which node each tenant lives on, and the rules for publishing:
+-- the size limit, whether encryption is required, whether to compress, and the event types' schemas.
 SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRUE,
-       s.created_at, ARRAY({taken}),
-       (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
-       (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL THEN date_part('epoch', fencepost_now() - t.created_at) END)
+       s.created_at, ARRAY({find_taken_ids}),
+       (SELECT json_object_agg(t.id, t.node) FROM webhook_tenants t
+         WHERE t.id = ANY (%(tenants)s) AND t.node IS NOT NULL),
+       (SELECT json_object_agg(t.id, CASE WHEN t.removed_at IS NULL
+                                          THEN date_part('epoch', fencepost_now() - t.created_at) END)
           FROM webhook_removals r JOIN webhook_tenants t ON t.id = r.tenant WHERE r.tenant = ANY (%(tenants)s)),
        (SELECT json_object_agg(t.name, t.schema::text) FROM webhook_event_types t
          WHERE t.name = ANY (%(types)s) AND t.validation = 'refuse'),
@@ -20,7 +23,7 @@ SELECT fencepost_now(), p.max_payload_bytes, p.require_sealed, p.compress IS TRU
    AND s.fencing_token = %(fencing_token)s                     -- guard: the lease was lost
    AND {is_our_environment}                                    -- guard: a restore has put a copy under the worker
 
--- name: taken
+-- name: find_taken_ids
 -- The ids that an event or a refused row has, or from which its id may be derived: see fencepost/relay/identity.py.
 SELECT i.id
   FROM (SELECT id, (left(id::text, 24) || '000000000000')::uuid, (left(id::text, 24) || 'ffffffffffff')::uuid
@@ -28,7 +31,7 @@ SELECT i.id
  WHERE (SELECT true FROM webhook_events e WHERE e.id BETWEEN i.lowest AND i.highest ORDER BY e.id LIMIT 1)
     OR (SELECT true FROM webhook_source_refusals r WHERE r.id BETWEEN i.lowest AND i.highest ORDER BY r.id LIMIT 1)
 
--- name: list_events
+-- name: list_stored_events
 SELECT e.id, e.tenant, e.event_type, e.content_type, e.only_subscription_id AS subscription, e.idempotency_key,
        e.payload_bytes AS size, e.erased_at IS NOT NULL AS is_erased,
        CASE WHEN e.tenant IS NULL
@@ -41,47 +44,50 @@ SELECT e.id, e.tenant, e.event_type, e.content_type, e.only_subscription_id AS s
   LEFT JOIN LATERAL (SELECT r.sealed, r.clear FROM webhook_references r WHERE r.event_id = e.id LIMIT 1) r ON true
  WHERE e.id = ANY (%(ids)s)
 
--- name: list_refusals
+-- name: list_stored_refusals
 SELECT id, tenant, event_type, state, source_id = %(source_id)s AS is_ours, left_row_id, mac,
        %(now)s - date_part('epoch', (SELECT fencepost_now()) - published_at) AS published
   FROM webhook_source_refusals WHERE id = ANY (%(ids)s)
 
--- name: read_payload
+-- name: read_sealed_payload
 SELECT (SELECT sealed FROM webhook_payloads WHERE event_id = %(id)s)
 
--- name: read_refusal
+-- name: read_sealed_refused_row
 SELECT (SELECT sealed FROM webhook_source_refusals WHERE id = %(id)s)
 
--- name: read_key
+-- name: read_idempotency_key
 SELECT k.event_id, k.mac, (SELECT e.only_subscription_id FROM webhook_events e WHERE e.id = k.event_id) AS subscription
   FROM (SELECT event_id, mac FROM webhook_idempotency_keys WHERE key = %(key)s AND %(tenant)s::text IS NULL
          UNION ALL
         SELECT event_id, mac FROM webhook_tenant_idempotency_keys WHERE key = %(key)s AND tenant = %(tenant)s) k
 
--- name: server
--- Identifies the PostgreSQL server's current run. The value changes with every restart, failover and restore, any of which may lose
--- commits.
+-- name: server_run_id
+-- Identifies the PostgreSQL server's current run.
+-- The value changes with every restart, failover and restore, any of which may lose commits.
 concat(date_part('epoch', pg_postmaster_start_time()), ' ', 'webhook_events'::regclass::oid)
 
--- name: read_mark
-SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m WHERE m.source_id = %(source_id)s
+-- name: node_accepts_source_lease
+SELECT m.fencing_token = %(fencing_token)s AND m.server = {server} FROM webhook_source_marks m
+ WHERE m.source_id = %(source_id)s
 
--- name: raise_token
--- Stores on a node the fencing token of a worker's lease on a source, so that the node refuses the source's earlier lease
--- holders. Waits if an earlier holder is still writing a batch.
+-- name: store_fencing_token_on_node
+-- Stores on a node the fencing token of a worker's lease on a source,
+-- so that the node refuses the source's earlier lease holders.
+-- Waits if an earlier holder is still writing a batch.
 INSERT INTO webhook_source_marks AS m (source_id, fencing_token) VALUES (%(source_id)s, %(fencing_token)s)
     ON CONFLICT (source_id) DO UPDATE SET fencing_token = excluded.fencing_token
  WHERE m.source_id = excluded.source_id
    AND m.fencing_token <= excluded.fencing_token               -- guard: a later holder was here
 RETURNING {server} AS server, m.server IS NOT DISTINCT FROM {server} AS is_intact, m.relayed_at
 
--- name: confirm_server
+-- name: let_node_accept_events
 UPDATE webhook_source_marks SET server = %(server)s WHERE source_id = %(source_id)s
 
--- name: publish
--- Writes a batch of events. Returns no row if the node refuses the worker's lease on the source. Otherwise returns at least one
--- row: one for each refused event and each id or idempotency key that was already used. On the owner it waits
--- only briefly for a producer that holds a key, since all sources share a few connections.
+-- name: publish_batch
+-- Writes a batch of events.
+-- Returns no row if the node refuses the worker's lease on the source.
+-- Otherwise returns at least one row: one for each refused event and each id or idempotency key that was already used.
+-- On the owner it waits only briefly for a producer that holds a key, since all sources share a few connections.
 WITH mark AS (
     UPDATE webhook_source_marks m SET relayed_at = greatest(fencepost_now(), m.relayed_at + interval '1 microsecond')
      WHERE m.source_id = %(source_id)s
@@ -105,6 +111,8 @@ times AS (
 SELECT mark.relayed_at, r.place, r.is_alike, r.first_mac, r.refusal
   FROM mark
   LEFT JOIN LATERAL webhook_relay_events(
-           %(ids)s, %(event_types)s, %(content_types)s, %(keys)s, %(sizes)s::integer[], %(key_ids)s, %(payloads)s, %(macs)s,
-           CASE WHEN mark.relayed_at IS NOT NULL THEN %(node)s::text END, %(tenants)s, %(subscriptions)s::uuid[], %(refs)s,
+           %(ids)s, %(event_types)s, %(content_types)s, %(keys)s, %(sizes)s::integer[],
+           %(key_ids)s, %(payloads)s, %(macs)s,
+           CASE WHEN mark.relayed_at IS NOT NULL THEN %(node)s::text END, %(tenants)s,
+           %(subscriptions)s::uuid[], %(refs)s,
            ARRAY(SELECT at FROM times ORDER BY place), %(traceparents)s) r ON true

@@ -24,7 +24,9 @@ def count_keyless_refusals(conn: Connection[Any], ring: Keyring) -> Counter[str 
     """Count the rows that were refused for want of a key, by that key."""
     counts: Counter[str | None] = Counter()
     after = UUID(int=0)
-    while rows := conn.execute(_SQL.read_keyless, {"after": after}, binary=True).fetchall():
+    while rows := conn.execute(
+        _SQL.read_rows_refused_for_missing_key, {"after": after}, binary=True
+    ).fetchall():
         for id_, sealed in rows:
             # A row is counted under the key of its copy anyway.
             with suppress(KeyUnavailableError, UndecryptableError):
@@ -42,7 +44,7 @@ def count_source_rows(outbox: SourceOutboxTable, ring: Keyring) -> Counter[str |
     after: int | None = ID_BELOW_ALL_ROWS
     while after is not None:
         ((after, heads),) = outbox.run_statement(
-            _SQL.read_heads, after=after, bytes=sealing.MAX_BLOB_HEADER_BYTES
+            _SQL.read_encryption_headers, after=after, bytes=sealing.MAX_BLOB_HEADER_BYTES
         )
         counts.update(_key_of(head, ring) for head in heads or ())
     return counts

@@ -20,7 +20,9 @@ from fencepost.store.relay.sources import SourceLease, SourceLeaseLostError
 from fencepost.store.relay.visits import visit_sources
 
 _SQL: Final = load_named_statements("relay/readers.sql")
-_LIST_NAMES: Final = _SQL.list_names.replace("{may_delete}", _SQL.may_delete)
+_LIST_NAMES: Final = _SQL.list_relay_application_names.replace(
+    "{may_delete}", _SQL.login_may_delete_rows
+)
 _LINGERING_LOOKS: Final = 50  # half a second, in which an idle relay polls twice
 _CHECK_SECONDS: Final = 5.0
 _TAKEN: Final = (
@@ -51,7 +53,9 @@ def look(outbox: SourceOutboxTable, *, lingers: bool) -> Sighting:
         names = outbox.run_statement(_LIST_NAMES, looks=_LINGERING_LOOKS if lingers else 1)
     except psycopg.errors.InsufficientPrivilege:  # a hardened server, where statistics must do
         names = []
-    ((table, run, now, deleted, updated),) = outbox.run_statement(_SQL.read_table)
+    ((table, run, now, deleted, updated),) = outbox.run_statement(
+        _SQL.read_table_identity_and_statistics
+    )
     badges = [
         badge
         for badge in (parse_badge(name) for (name,) in names)
@@ -70,12 +74,12 @@ def read_pool_busy_since(outbox: SourceOutboxTable) -> float:
 
 def wear(outbox: SourceOutboxTable, badge: Badge) -> None:
     """Show a badge on this connection."""
-    outbox.run_statement(_SQL.wear, name=str(badge))
+    outbox.run_statement(_SQL.set_application_name, name=str(badge))
 
 
 def show_badge_in_pool(outbox: SourceOutboxTable) -> None:
     """Keep a pooled connection until the pool's other readers have looked."""
-    outbox.run_statement(_SQL.show_badge_in_pool)
+    outbox.run_statement(_SQL.hold_pooled_connection)
 
 
 def refuse_second_readers(
@@ -87,7 +91,9 @@ def refuse_second_readers(
     """
     if not specs:
         return
-    rows = conn.execute(_SQL.list_readers.format(reader=_SQL.reader), {"names": list(replaced)})
+    rows = conn.execute(
+        _SQL.list_reader_ids.format(reader=_SQL.reader_id), {"names": list(replaced)}
+    )
     ours = {reader for (reader,) in rows}
     results = visit_sources(
         specs, lambda _, outbox: _has_other_reader(outbox, ours), seconds=_CHECK_SECONDS
@@ -108,7 +114,7 @@ def _has_other_reader(outbox: SourceOutboxTable, ours: Collection[int]) -> bool:
 
 def read_standing(conn: Connection[Any], lease: SourceLease, table: int) -> tuple[int, int | None]:
     """Return a badge's ``reader``, and its stored ``since``. Raises SourceLeaseLostError."""
-    statement = _SQL.read_standing.format(reader=_SQL.reader)
+    statement = _SQL.read_reader_seniority.format(reader=_SQL.reader_id)
     params = lease.fencing_sql_params | {"table": table, "lapse": SENIORITY_SECONDS}
     row = conn.execute(statement, params).fetchone()
     if row is None:
@@ -118,10 +124,12 @@ def read_standing(conn: Connection[Any], lease: SourceLease, table: int) -> tupl
 
 def store_standing(conn: Connection[Any], lease: SourceLease, badge: Badge) -> None:
     """Pass a badge's seniority on to the lease's later holders."""
-    conn.execute(_SQL.store_standing, lease.fencing_sql_params | badge._asdict())
+    conn.execute(_SQL.store_reader_seniority, lease.fencing_sql_params | badge._asdict())
 
 
 def give_way(conn: Connection[Any], lease: SourceLease) -> None:
     """Pause a source, and say why. If it kept trying, it would get in during the other's deploy."""
     problem = f"it was paused because {_TAKEN}"
-    conn.execute(_SQL.give_way, lease.fencing_sql_params | {"problem": problem})
+    conn.execute(
+        _SQL.pause_source_as_second_reader, lease.fencing_sql_params | {"problem": problem}
+    )

@@ -75,7 +75,7 @@ def store_refused_rows(
         "left_row_ids": encode_bigint_array(row.id if row.is_left else None for row, _ in refused),
         "ages": encode_float_array(max(0.0, now - row.published) for row, _ in refused),
     }
-    stored = fetch_value(conn, _SQL.record, params)
+    stored = fetch_value(conn, _SQL.store_refused_rows, params)
     if stored is None:
         raise SourceLeaseLostError
     return list(stored)
@@ -90,7 +90,7 @@ def read_rows_to_retry(
         "max_bytes": MAX_RELAY_BATCH_BYTES,
     }
     decrypted_rows = []
-    retrying = conn.execute(_SQL.list_retrying, params, binary=True).fetchall()
+    retrying = conn.execute(_SQL.read_rows_to_retry, params, binary=True).fetchall()
     unpacked_bytes = 0
     for id_, original_id, sealed, age in retrying:
         if unpacked_bytes >= MAX_RELAY_BATCH_BYTES:
@@ -102,7 +102,9 @@ def read_rows_to_retry(
         except (KeyUnavailableError, UndecryptableError) as error:
             is_key_missing = isinstance(error, KeyUnavailableError)
             code = RefusalCode.KEY_MISSING if is_key_missing else RefusalCode.UNDECRYPTABLE
-            conn.execute(_SQL.give_up_retry, {"id": id_, "code": code.value, "reason": str(error)})
+            conn.execute(
+                _SQL.mark_refused_again, {"id": id_, "code": code.value, "reason": str(error)}
+            )
     return decrypted_rows
 
 
@@ -120,7 +122,7 @@ def list_oversized_rows(
     conn: Connection[Any], lease: SourceLease, now: float
 ) -> list[OversizedSourceRow]:
     """Return the oversized rows left in the source that are now to be retried or discarded."""
-    left = conn.execute(_SQL.list_left, lease.fencing_sql_params)
+    left = conn.execute(_SQL.list_oversized_rows, lease.fencing_sql_params)
     return [
         OversizedSourceRow(id_, original_id, row_id, is_retrying, published=now - age)
         for id_, original_id, row_id, is_retrying, age in left
@@ -129,27 +131,27 @@ def list_oversized_rows(
 
 def mark_oversized_rows_deleted(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Record that these discarded, oversized rows have been deleted from their source."""
-    conn.execute(_SQL.forget_left, {"ids": encode_uuid_array(ids)})
+    conn.execute(_SQL.mark_oversized_rows_deleted, {"ids": encode_uuid_array(ids)})
 
 
 def delete_resolved_refusals(conn: Connection[Any], ids: Collection[UUID]) -> None:
     """Delete the refusals whose retry has succeeded."""
-    conn.execute(_SQL.forget_retried, {"ids": encode_uuid_array(ids)})
+    conn.execute(_SQL.delete_resolved_refusals, {"ids": encode_uuid_array(ids)})
 
 
 def retry_rows_that_lacked_key(conn: Connection[Any], lease: SourceLease) -> None:
     """Retry the rows whose encryption key was missing, since the lease's new holder may have it."""
-    conn.execute(_SQL.retry_keyless, lease.fencing_sql_params)
+    conn.execute(_SQL.retry_rows_that_lacked_key, lease.fencing_sql_params)
 
 
 def erase_for_removed_tenants(conn: Connection[Any]) -> bool:
     """Discard and erase a batch of removed tenants' refused rows. Return if more may be left."""
-    return delete_batch(conn, _SQL.erase, reason=TENANT_REMOVED_REASON)
+    return delete_batch(conn, _SQL.erase_for_removed_tenants, reason=TENANT_REMOVED_REASON)
 
 
 def prune_discarded_refusals(conn: Connection[Any], *, keep: timedelta) -> bool:
     """Delete a batch of the records of rows that were discarded more than ``keep`` ago."""
-    return delete_batch(conn, _SQL.forget_discarded, keep=keep)
+    return delete_batch(conn, _SQL.prune_discarded_refusals, keep=keep)
 
 
 # Functions for operators' actions
@@ -188,7 +190,7 @@ def list_refusals(
 
 def explain_refused_event(conn: Connection[Any], event_id: UUID) -> str | None:
     """Explain why an event does not exist, if the relay refused its row. Otherwise return None."""
-    refusal = conn.execute(_SQL.find, {"id": event_id}).fetchone()
+    refusal = conn.execute(_SQL.find_refusal_of_event, {"id": event_id}).fetchone()
     if refusal is None:
         return None
     source, reason, is_discarded = refusal
@@ -214,7 +216,8 @@ def _retry_or_discard_rows(
     conn: Connection[Any], source: Source, selection: RefusedRowSelection, verb: str, actor: str
 ) -> int:
     require_transaction(conn)
-    statement = getattr(_SQL, verb).format(chosen=_SQL.chosen)
+    template = _SQL.retry_refused_rows if verb == "retry" else _SQL.discard_refused_rows
+    statement = template.format(selection_condition=_SQL.selection_condition)
     count = conn.execute(statement, {"source_id": source.id, **asdict(selection)}).rowcount
     if selection.ids is not None and count < len(set(selection.ids)):
         raise NotFoundError(f"Source {source.name} has no such refused row; nothing was changed.")
@@ -229,7 +232,7 @@ def reveal_refused_row(
 ) -> Row:
     """Return a refused row as written, and log the access. Raises like ``unseal_payload``."""
     require_transaction(conn)
-    refusal = conn.execute(_SQL.read_sealed, {"id": id_, "source_id": source.id}).fetchone()
+    refusal = conn.execute(_SQL.reveal_refused_row, {"id": id_, "source_id": source.id}).fetchone()
     if refusal is None:
         raise NotFoundError(f"Source {source.name} has no refused row {id_}.")
     sealed, reason, original_id = refusal

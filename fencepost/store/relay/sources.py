@@ -23,7 +23,7 @@ from fencepost.store.queries import encode_text_array, load_named_statements
 from fencepost.text import escape_to_one_line
 
 _SQL: Final = load_named_statements("relay/sources.sql")
-_TAKE_LEASE_SQL: Final = _SQL.take.format(
+_TAKE_LEASE_SQL: Final = _SQL.take_source_leases.format(
     is_our_environment=environment.IS_ENVIRONMENT_ACCEPTED_SQL
 )
 
@@ -46,7 +46,7 @@ def get_source(conn: Connection[Any], name: str) -> Source:
 
 def read_source_settings(conn: Connection[Any], keyring: Keyring, source: Source) -> SourceSettings:
     """Return a source's settings with its URL. Raises like ``Keyring.unseal_with_context``."""
-    sealed = fetch_value(conn, _SQL.read_url, {"id": source.id}) or b""
+    sealed = fetch_value(conn, _SQL.read_sealed_url, {"id": source.id}) or b""
     url = decrypt_url(keyring, source.id, sealed)
     return SourceSettings(
         name=source.name, url=url, schema=source.schema, keep_seconds=source.keep_seconds
@@ -76,7 +76,7 @@ def add_source(
 ) -> Source:
     """Add a source. Raises ConflictError if its name is taken."""
     require_transaction(conn)
-    if not conn.execute(_SQL.add, _source_column_values(keyring, uuid4(), spec)).rowcount:
+    if not conn.execute(_SQL.add_source, _source_column_values(keyring, uuid4(), spec)).rowcount:
         raise ConflictError(
             f"There is already a source {spec.name!r}; change it with: fencepost source edit"
         )
@@ -88,7 +88,7 @@ def update_source(
 ) -> Source:
     """Replace a source's settings."""
     require_transaction(conn)
-    statement = _SQL.update.format(end_lease=_SQL.end_lease)
+    statement = _SQL.update_source.format(end_lease_assignments=_SQL.end_lease_assignments)
     conn.execute(statement, _source_column_values(keyring, source.id, spec))
     return _audit_and_return_source(conn, "update", spec, actor)
 
@@ -135,7 +135,7 @@ def set_source_paused(conn: Connection[Any], name: str, *, is_paused: bool, acto
     """Pause or resume a source. Resuming a failing source makes the workers try it again."""
     require_transaction(conn)
     source = get_source(conn, name)
-    statement = _SQL.set_paused.format(end_lease=_SQL.end_lease)
+    statement = _SQL.set_source_paused.format(end_lease_assignments=_SQL.end_lease_assignments)
     if conn.execute(statement, {"id": source.id, "is_paused": is_paused}).rowcount:
         verb = "pause" if is_paused else "resume"
         audit_source_action(conn, actor, verb, source)
@@ -145,14 +145,14 @@ def set_source_paused(conn: Connection[Any], name: str, *, is_paused: bool, acto
 def remove_source(conn: Connection[Any], name: str, *, actor: str) -> Source:
     """Remove a source. Raises ConflictError while it has refused rows, which would be lost."""
     require_transaction(conn)
-    conn.execute(_SQL.lock, {"id": get_source(conn, name).id})
+    conn.execute(_SQL.lock_source, {"id": get_source(conn, name).id})
     source = get_source(conn, name)
     if source.refused:
         raise ConflictError(
             f"Source {name} has refused rows ({source.refused:,}), which exist nowhere else;"
             f" retry or discard them first. See: fencepost source refused {name}"
         )
-    conn.execute(_SQL.remove, {"id": source.id})
+    conn.execute(_SQL.remove_source, {"id": source.id})
     audit_source_action(conn, actor, "remove", source, params={"address": source.address})
     return source
 
@@ -206,7 +206,7 @@ class RelayStatus:
 
 def has_unpaused_source(conn: Connection[Any]) -> bool:
     """Return whether there is a source that is not paused."""
-    return bool(fetch_value(conn, _SQL.any_active))
+    return bool(fetch_value(conn, _SQL.has_unpaused_source))
 
 
 def take_source_leases(
@@ -261,7 +261,7 @@ def renew_source_leases(
         "problems": encode_text_array(problems),
         "warnings": encode_text_array(_as_lines(status.warnings) for _, status in reports),
     }
-    return dict(conn.execute(_SQL.renew, params).fetchall())
+    return dict(conn.execute(_SQL.renew_source_leases, params).fetchall())
 
 
 def _as_lines(texts: Sequence[str] | None) -> str | None:

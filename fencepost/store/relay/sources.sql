@@ -6,48 +6,54 @@ SELECT s.id, s.name, s.address, s.outbox_schema AS schema, s.keep_seconds, s.pau
        (s.lease_expires_at < t.now - interval '15 seconds') IS TRUE AS is_abandoned,
        s.problem, s.warnings, s.backlog, s.lag_seconds AS reported_lag, s.read_at,
        greatest(date_part('epoch', t.now - coalesce(s.read_at, s.created_at)), 0) AS unread_seconds, s.clock_ahead,
-       (SELECT count(*) FROM webhook_source_refusals r WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
+       (SELECT count(*) FROM webhook_source_refusals r
+         WHERE r.source_id = s.id AND r.state IN ('refused', 'retrying')) AS refused
   FROM webhook_sources s CROSS JOIN (SELECT fencepost_now() AS now) t
  WHERE s.name = coalesce(%(name)s, s.name)
  ORDER BY s.name
 
--- name: read_url
+-- name: read_sealed_url
 SELECT url_sealed FROM webhook_sources WHERE id = %(id)s
 
--- name: add
+-- name: add_source
 INSERT INTO webhook_sources (id, name, url_sealed, address, outbox_schema, keep_seconds)
 VALUES (%(id)s, %(name)s, %(url_sealed)s, %(address)s, %(schema)s, %(keep_seconds)s)
     ON CONFLICT (name) DO NOTHING
 
--- name: end_lease
+-- name: end_lease_assignments
 -- Every change to a source ends its lease, so that no worker continues with the old settings.
 fencing_token = fencing_token + 1, worker_id = NULL, lease_expires_at = NULL
 
--- name: update
+-- name: update_source
 UPDATE webhook_sources
    SET url_sealed = %(url_sealed)s, address = %(address)s, outbox_schema = %(schema)s,
-       keep_seconds = %(keep_seconds)s, problem = CASE WHEN paused_at IS NOT NULL THEN problem END, {end_lease}
+       keep_seconds = %(keep_seconds)s, problem = CASE WHEN paused_at IS NOT NULL THEN problem END,
+       {end_lease_assignments}
  WHERE id = %(id)s
 
--- name: set_paused
--- Resuming a failing source ends its lease too, and with it the wait for the next try. Both acknowledge a problem.
+-- name: set_source_paused
+-- Resuming a failing source ends its lease too, and with it the wait for the next try.
+-- Pausing and resuming both clear the source's problem.
 UPDATE webhook_sources
-   SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, problem = NULL, shared_at = NULL, {end_lease}
+   SET paused_at = CASE WHEN %(is_paused)s THEN fencepost_now() END, problem = NULL,
+       shared_at = NULL, {end_lease_assignments}
  WHERE id = %(id)s AND ((paused_at IS NOT NULL) <> %(is_paused)s OR problem IS NOT NULL)
 
--- name: lock
--- Locks a source that is about to be removed. Taking the lock waits for any worker that is storing the source's refused rows.
+-- name: lock_source
+-- Locks a source that is about to be removed.
+-- Taking the lock waits for any worker that is storing the source's refused rows.
 SELECT FROM webhook_sources WHERE id = %(id)s FOR UPDATE
 
--- name: remove
+-- name: remove_source
 DELETE FROM webhook_sources WHERE id = %(id)s
 
--- name: any_active
+-- name: has_unpaused_source
 SELECT EXISTS (SELECT FROM webhook_sources WHERE paused_at IS NULL)
 
--- name: take
--- Leases sources that no worker is relaying. The new fencing token is at least the time in milliseconds, so that even after this
--- database is restored it exceeds the tokens that other nodes have stored for the source.
+-- name: take_source_leases
+-- Leases sources that no worker is relaying.
+-- The new fencing token is at least the time in milliseconds,
+-- so that even after this database is restored it exceeds the tokens that other nodes have stored for the source.
 WITH free AS MATERIALIZED (
     SELECT s.id, s.deletions -> s.fencing_token::text AS deletions FROM webhook_sources s
      WHERE s.id <> ALL (%(passed_over)s::uuid[])
@@ -60,14 +66,17 @@ UPDATE webhook_sources s
    SET worker_id = %(worker_id)s, lease_expires_at = fencepost_now() + %(lease)s,
        fencing_token = greatest(s.fencing_token + 1, date_part('epoch', fencepost_now()) * 1000)
   FROM free WHERE s.id = free.id
-RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema, s.keep_seconds, s.problem,
+RETURNING s.id AS source_id, s.name, s.fencing_token, s.url_sealed, s.outbox_schema AS schema,
+          s.keep_seconds, s.problem,
           date_part('epoch', fencepost_now() - s.caught_up_at) AS caught_up_ago,
           date_part('epoch', s.caught_up_at) + s.clock_ahead AS caught_up_by_source, s.checkpoint, free.deletions,
           date_part('epoch', fencepost_now() - s.shared_at) AS shared_ago
 
--- name: renew
--- Renews leases and stores their relays' reports, whose times are given as seconds ago. What a relay does not know yet
--- keeps its stored value. Returns the leases that are still held. A locked source is skipped, so it delays no other.
+-- name: renew_source_leases
+-- Renews leases and stores their relays' reports, whose times are given as seconds ago.
+-- A figure that a relay has not measured yet keeps its stored value.
+-- Returns the leases that are still held.
+-- A locked source is skipped, so it delays no other.
 -- A lease that is released during a backoff runs on without a worker, so that no worker of any version tries early.
 WITH reports AS MATERIALIZED (
     SELECT r.*, (%(problems)s::text[])[r.place] AS problem, (%(warnings)s::text[])[r.place] AS warnings

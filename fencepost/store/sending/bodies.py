@@ -72,7 +72,7 @@ def read_expression_inputs(
         return {}
     rows = fetch_all_with_raw_cursor(
         conn,
-        _SQL.read_contexts,
+        _SQL.read_expression_inputs,
         {"ids": encode_uuid_array(delivery_ids)},
         args_row(DeliveryExpressionInput),
     )
@@ -107,7 +107,7 @@ def store_transformed_bodies(
                 for claimed, body in batch
             ),
         }
-        return fetch_all_with_raw_cursor(conn, _SQL.store_bodies, params, scalar_row)
+        return fetch_all_with_raw_cursor(conn, _SQL.store_transformed_bodies, params, scalar_row)
 
     stored, refused = write_batch_bisecting(conn, bodies, write_batch)
     return set(stored), {claimed.lease.delivery_id: error for (claimed, _), error in refused}
@@ -115,7 +115,7 @@ def store_transformed_bodies(
 
 def delete_transformed_bodies(conn: Connection[Any], delivery_ids: Collection[UUID]) -> None:
     """Delete the stored bodies of replayed deliveries whose transformation has been removed."""
-    conn.execute(_SQL.drop_bodies, {"ids": encode_uuid_array(delivery_ids)})
+    conn.execute(_SQL.delete_transformed_bodies, {"ids": encode_uuid_array(delivery_ids)})
 
 
 def decrypt_transformed_body(keyring: Keyring, delivery_id: UUID, sealed: bytes) -> bytes:
@@ -127,7 +127,9 @@ def read_transformed_body(
     conn: Connection[Any], keyring: Keyring, delivery_id: UUID
 ) -> TransformedBody | None:
     """Return a delivery's transformed body, if it has one. The caller logs the access."""
-    rows = fetch_all_with_raw_cursor(conn, _SQL.get_body, {"id": delivery_id}, tuple_row)
+    rows = fetch_all_with_raw_cursor(
+        conn, _SQL.read_transformed_body, {"id": delivery_id}, tuple_row
+    )
     if not rows:
         return None
     content_type, sealed = rows[0]
@@ -147,7 +149,9 @@ def list_filter_rejections(
     conn: Connection[Any], event_id: UUID, *, limit: int = 200
 ) -> list[FilterRejection]:
     """Return the subscriptions whose filters left an event out."""
-    return fetch_all(conn, FilterRejection, _SQL.list_filtered, {"id": event_id, "limit": limit})
+    return fetch_all(
+        conn, FilterRejection, _SQL.list_filter_rejections, {"id": event_id, "limit": limit}
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,9 +209,9 @@ def read_recent_events_of_types(
 ) -> list[InputEvent | ExpressionTrialResult]:
     """Return the newest events of these types. An undecryptable event becomes ``not_tried``."""
     has_tenant = tenant not in (None, TENANT_WILDCARD)
-    query = _SQL.list_samples.format(
-        whose="e.tenant = %(tenant)s" if has_tenant else "true",
-        kind="e.tenant IS NULL" if tenant is None else "true",
+    query = _SQL.read_recent_events_of_types.format(
+        tenant_condition="e.tenant = %(tenant)s" if has_tenant else "true",
+        no_tenant_condition="e.tenant IS NULL" if tenant is None else "true",
     )
     params = {
         "tenant": tenant,

@@ -1,6 +1,6 @@
 -- What filters and transformations read, and the transformed bodies that they store.
 
--- name: read_contexts
+-- name: read_expression_inputs
 SELECT i.id AS delivery_id, e.tenant, e.created_at, e.only_subscription_id IS NOT NULL AS is_for_one,
        coalesce(b.content_type, e.content_type) AS content_type, b.sealed
   FROM (SELECT unnest(%(ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
@@ -8,8 +8,9 @@ SELECT i.id AS delivery_id, e.tenant, e.created_at, e.only_subscription_id IS NO
  CROSS JOIN LATERAL (SELECT * FROM webhook_events e WHERE e.id = d.event_id OFFSET 0) e
   LEFT JOIN LATERAL (SELECT * FROM webhook_bodies b WHERE b.delivery_id = i.id OFFSET 0) b ON true;
 
--- name: store_bodies
--- A body is stored only if the fencing token is current. Otherwise a stale worker could replace a body that another worker has sent.
+-- name: store_transformed_bodies
+-- A body is stored only if the fencing token is current.
+-- Otherwise a stale worker could replace a body that another worker has sent.
 INSERT INTO webhook_bodies (delivery_id, event_id, content_type, sealed)
 SELECT i.id, l.event_id, i.content_type, i.sealed
   FROM (SELECT unnest(%(ids)s::uuid[]), unnest(%(workers)s::text[]), unnest(%(tokens)s::bigint[]),
@@ -23,14 +24,15 @@ SELECT i.id, l.event_id, i.content_type, i.sealed
     ON CONFLICT (delivery_id) DO UPDATE SET content_type = excluded.content_type, sealed = excluded.sealed
 RETURNING delivery_id;
 
--- name: drop_bodies
+-- name: delete_transformed_bodies
 DELETE FROM webhook_bodies b WHERE b.delivery_id = ANY (%(ids)s::uuid[]);
 
--- name: get_body
+-- name: read_transformed_body
 SELECT b.content_type, b.sealed FROM webhook_bodies b WHERE b.delivery_id = %(id)s;
 
--- name: list_filtered
--- The subscriptions whose filters rejected an event, except those that later got a delivery of the event from a backfill.
+-- name: list_filter_rejections
+-- The subscriptions whose filters rejected an event,
+-- except those that later got a delivery of the event from a backfill.
 SELECT f.subscription_id, s.name, f.condition
   FROM webhook_filtered f
   JOIN webhook_subscriptions s ON s.id = f.subscription_id
@@ -39,11 +41,12 @@ SELECT f.subscription_id, s.name, f.condition
  ORDER BY f.subscription_id
  LIMIT %(limit)s;
 
--- name: list_samples
--- Sample events to try a filter or transformation on. Event types are not indexed, so only the newest events are searched.
+-- name: read_recent_events_of_types
+-- Sample events to try a filter or transformation on.
+-- Event types are not indexed, so only the newest events are searched.
 SELECT e.id, e.event_type, e.tenant, e.created_at, e.content_type, p.sealed
-  FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {whose} ORDER BY e.id DESC LIMIT %(searched)s) e
-         WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {kind}
+  FROM (SELECT * FROM (SELECT * FROM webhook_events e WHERE {tenant_condition} ORDER BY e.id DESC LIMIT %(searched)s) e
+         WHERE e.only_subscription_id IS NULL AND e.erased_at IS NULL AND {no_tenant_condition}
            AND e.event_type <> ALL ((SELECT webhook_closed_types(%(tenant)s))::text[])
            AND EXISTS (SELECT FROM unnest(%(patterns)s::text[]) AS p(pattern)
                         WHERE e.event_type LIKE p.pattern

@@ -86,7 +86,9 @@ FAILED_SINCE_FILTER_KEY: Final = "failed_since"
 MISSED_SINCE_FILTER_KEY: Final = "missed_since"
 """Keys of bulk actions' stored filters only. ``MISSED_SINCE_FILTER_KEY`` marks a backfill."""
 _PASSED_BY_FILTER_KEY: Final = "passed_by"
-_IS_MISDATED: Final = _SQL.is_misdated.format(misdated=_SQL.misdated)
+_IS_MISDATED: Final = _SQL.is_event_misdated.format(
+    misdated_events_query=_SQL.misdated_events_query
+)
 _PASSED_BY_REVISION: Final = "0108"
 _PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
 
@@ -116,10 +118,12 @@ def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.
     qualifier = () if table is None else (table,)
     column = partial(sql.Identifier, *qualifier)
     mask_unless_own = partial(
-        sql.SQL(_SQL.if_own).format, id=column("id"), started_at=column("started_at")
+        sql.SQL(_SQL.column_masked_unless_own).format,
+        id=column("id"),
+        started_at=column("started_at"),
     )
     masked_columns = {
-        "failure": sql.SQL(_SQL.failure).format(column("failure")),
+        "failure": sql.SQL(_SQL.masked_failure_column).format(column("failure")),
         "reason": mask_unless_own(column=column("reason"), other=None, name=sql.SQL("reason")),
         "started_by": mask_unless_own(
             column=column("started_by"), other="an operator", name=sql.SQL("started_by")
@@ -131,22 +135,28 @@ def action_columns_sql(kind: type[BulkAction], table: str | None = None) -> sql.
 
 def get_bulk_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action."""
-    return _query_action_or_raise(conn, kind, id_, _SQL.get_one)
+    return _query_action_or_raise(conn, kind, id_, _SQL.get_bulk_action)
 
 
 def get_actions(
     conn: Connection[Any], kind: type[ActionT], ids: Sequence[UUID]
 ) -> Sequence[ActionT]:
     """Return the bulk actions with these ids, leaving out ids that do not exist."""
-    return _query_actions(conn, kind, _SQL.get_many, {"ids": list(ids)})
+    return _query_actions(conn, kind, _SQL.get_actions, {"ids": list(ids)})
 
 
 def list_running_actions(
     conn: Connection[Any], kind: type[ActionT], maximum: int
 ) -> Sequence[ActionT]:
     """List the bulk actions that are running or have paused themselves, the oldest first."""
-    is_stuck = sql.SQL(_SQL.is_stuck if kind.thing == "replay" else "false")
-    return _query_actions(conn, kind, _SQL.list_running, {"maximum": maximum}, is_stuck=is_stuck)
+    is_stuck = sql.SQL(_SQL.is_paused_automatically if kind.thing == "replay" else "false")
+    return _query_actions(
+        conn,
+        kind,
+        _SQL.list_running_actions,
+        {"maximum": maximum},
+        is_paused_automatically=is_stuck,
+    )
 
 
 def list_non_draft_actions(
@@ -160,7 +170,7 @@ def list_non_draft_actions(
     """List the bulk actions of a kind, the newest first, without drafts."""
     return fetch_page(
         conn,
-        sql.SQL(_SQL.list_started),
+        sql.SQL(_SQL.list_non_draft_actions),
         {},
         row_factory=class_row(kind),
         position=lambda row: KeysetPosition(row.id),
@@ -174,7 +184,7 @@ def list_non_draft_actions(
 def lock_action(conn: Connection[Any], kind: type[ActionT], id_: UUID) -> ActionT:
     """Return a bulk action, locked against changes and batches until the transaction ends."""
     require_transaction(conn)
-    return _query_action_or_raise(conn, kind, id_, _SQL.lock_one)
+    return _query_action_or_raise(conn, kind, id_, _SQL.lock_action)
 
 
 def draft_action(
@@ -207,7 +217,7 @@ def draft_action(
         period = format_time_bound(failed_since) + format_time_bound(scope.until)
     conditions, params = _filter_and_period_to_sql(scope, period)
     if original is not None:
-        conditions = sql.SQL(_SQL.unmoved_since_original).format(conditions=conditions)
+        conditions = sql.SQL(_SQL.is_unchanged_since_original_draft).format(conditions=conditions)
     period_filter = {FAILED_SINCE_FILTER_KEY: period} if period else {}
     params |= {
         "filter": Jsonb(scope.to_json() | period_filter),
@@ -230,7 +240,7 @@ def _check_workers_support_filter(conn: Connection[Any], scope: DeliveryFilter) 
 
 
 def _is_any_worker_older(conn: Connection[Any], revision: str) -> bool:
-    oldest = fetch_value(conn, _SQL.read_oldest_worker)
+    oldest = fetch_value(conn, _SQL.read_oldest_worker_revision)
     return bool(oldest and oldest < revision)
 
 
@@ -266,9 +276,9 @@ def _filter_and_period_to_sql(
     since, *end = map(datetime.fromisoformat, period)
     delivery_filter = replace(scope, until=None) if end else scope
     conditions, params = filter_to_sql(delivery_filter)
-    conditions = sql.SQL(_SQL.failed_since).format(conditions=conditions)
+    conditions = sql.SQL(_SQL.failed_since_condition).format(conditions=conditions)
     if end:
-        conditions = sql.SQL(_SQL.published_before).format(conditions=conditions)
+        conditions = sql.SQL(_SQL.published_before_condition).format(conditions=conditions)
     return conditions, params | {FAILED_SINCE_FILTER_KEY: since, "published_before": scope.until}
 
 
@@ -362,7 +372,7 @@ def start_action(
         raise InvalidInputError("reason", f"reason is required: say why you {kind.thing} these")
     _check_tenant_not_moving(conn, action)
     started = _update_action(
-        conn, action, _SQL.start, {"state": "RUNNING", **overrides}, actor=actor
+        conn, action, _SQL.start_action, {"state": "RUNNING", **overrides}, actor=actor
     )
     # Fill in started_by and reason: queries hide both from a tenant until the start is in its audit
     # log, and that entry is not written yet.
@@ -386,7 +396,9 @@ def pause_resume_or_cancel(
     action = lock_action(conn, kind, id_)
     if action.state == values["state"]:
         return action
-    updated_action = _update_action(conn, action, _SQL.move, values, from_states=from_states)
+    updated_action = _update_action(
+        conn, action, _SQL.pause_resume_or_cancel, values, from_states=from_states
+    )
     audit_action(conn, updated_action, verb, actor=actor, affected=updated_action.remaining)
     return updated_action
 
@@ -396,7 +408,7 @@ def unchanged_since_draft_sql(kind: type[BulkAction]) -> sql.Composed:
 
     The statement that embeds it must have the parameter ``replay_id`` or ``discard_id``.
     """
-    return sql.SQL(_SQL.unmoved_since_draft).format(
+    return sql.SQL(_SQL.is_unchanged_since_draft).format(
         table=_action_table_identifier(kind), id=sql.Placeholder(f"{kind.thing}_id")
     )
 
@@ -420,7 +432,9 @@ def run_batch_skipping_refused(
         psycopg.Error: the batch failed, and no delivery is to blame.
     """
     query = sql.SQL(statement).format(
-        columns=action_columns_sql(type(action), "r"), picked=select_sql, moves=update_sql
+        columns=action_columns_sql(type(action), "r"),
+        picked_ctes=select_sql,
+        transition_ctes=update_sql,
     )
     try:
         with conn.transaction(), conn.cursor(row_factory=class_row(type(action))) as cur:
@@ -446,14 +460,18 @@ def _skip_locked_or_refused_rows(
     update_sql: sql.Composable,
 ) -> bool:
     """Record the locked and refused deliveries of a batch, and return whether there are any."""
-    trial = sql.SQL(_SQL.try_moves).format(moves=update_sql)
+    trial = sql.SQL(_SQL.try_transitions).format(transition_ctes=update_sql)
     with conn.transaction(force_rollback=True), conn.cursor(row_factory=scalar_row) as cur:
-        skipped_count = cur.execute(_SQL.count_set_aside, {"id": action.id}).fetchone() or 0
+        skipped_count = (
+            cur.execute(_SQL.count_refused_rows_of_action, {"id": action.id}).fetchone() or 0
+        )
         if skipped_count >= MAX_REFUSALS_PER_ACTION:
             return False
         refused_rows.set_short_lock_timeout(conn)
-        ids = cur.execute(sql.SQL(_SQL.read_picked).format(picked=select_sql), params).fetchall()
-        unlocked_ids = cur.execute(_SQL.lock_free, {"ids": ids}).fetchall()
+        ids = cur.execute(
+            sql.SQL(_SQL.read_picked_delivery_ids).format(picked_ctes=select_sql), params
+        ).fetchall()
+        unlocked_ids = cur.execute(_SQL.try_lock_deliveries, {"ids": ids}).fetchall()
         _, failed = refused_rows.write_batch_bisecting(
             conn,
             unlocked_ids,
@@ -466,7 +484,7 @@ def _skip_locked_or_refused_rows(
         conn, cast("refused_rows.WriteStepName", action.thing), errors
     )
     conn.execute(
-        _SQL.pass_over,
+        _SQL.skip_rows_in_action,
         {"id": action.id, "step": action.thing, "ids": list(errors), "locked": locked_ids},
     )
     return bool(errors)
@@ -474,7 +492,7 @@ def _skip_locked_or_refused_rows(
 
 def mark_action_failed(conn: Connection[Any], action: BulkAction, failure: str) -> None:
     """Mark a running bulk action as FAILED."""
-    query = sql.SQL(_SQL.fail).format(table=_action_table_identifier(type(action)))
+    query = sql.SQL(_SQL.mark_action_failed).format(table=_action_table_identifier(type(action)))
     conn.execute(query, {"id": action.id, "failure": failure})
 
 
@@ -685,13 +703,13 @@ def list_replay_parts(
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
     with conn.cursor(row_factory=class_row(SubscriptionReplayProgress)) as cur:
-        return cur.execute(_SQL.list_parts, {"id": replay_id, "limit": limit}).fetchall()
+        return cur.execute(_SQL.list_replay_parts, {"id": replay_id, "limit": limit}).fetchall()
 
 
 def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     with conn.cursor(row_factory=class_row(ReplayPartsSummary)) as cur:
-        summary = cur.execute(_SQL.measure_parts, {"id": replay_id}).fetchone()
+        summary = cur.execute(_SQL.summarize_replay_parts, {"id": replay_id}).fetchone()
         return summary or ReplayPartsSummary(0, 0, 0)
 
 
@@ -760,7 +778,9 @@ class _ReplayPartCursor:
 def read_pending_replay_work(conn: Connection[Any]) -> ReplayPollResult:
     """Return when the next replay batch is due, and whether replays' counters need updating."""
     with conn.cursor(row_factory=class_row(ReplayPollResult)) as cur:
-        return cur.execute(_SQL.read_work).fetchone() or ReplayPollResult(None, has_outcomes=False)
+        return cur.execute(_SQL.read_pending_replay_work).fetchone() or ReplayPollResult(
+            None, has_outcomes=False
+        )
 
 
 def has_live_traffic(conn: Connection[Any]) -> bool:
@@ -770,7 +790,7 @@ def has_live_traffic(conn: Connection[Any]) -> bool:
 
 def lock_due_replay(conn: Connection[Any]) -> Replay | None:
     """Lock and return the most overdue running replay that is not locked already."""
-    query = sql.SQL(_SQL.take_due).format(columns=action_columns_sql(Replay, "r"))
+    query = sql.SQL(_SQL.lock_due_replay).format(columns=action_columns_sql(Replay, "r"))
     with conn.cursor(row_factory=class_row(Replay)) as cur:
         return cur.execute(query).fetchone()
 
@@ -789,14 +809,14 @@ def run_replay_batch(
     deliveries aside.
     """
     with conn.cursor(row_factory=class_row(_ReplayPartCursor)) as cur:
-        part = cur.execute(_SQL.next_part, {"replay_id": replay.id}).fetchone()
+        part = cur.execute(_SQL.read_next_due_replay_part, {"replay_id": replay.id}).fetchone()
     if part is None:
         return replay
     limit = limit or min(maximum, _replay_batch_size(replay, part))
     if MISSED_SINCE_FILTER_KEY in replay.filter:
         return _run_backfill_batch(conn, replay, part, limit)
     part_params = {"replay_id": replay.id, "subscription_id": part.subscription_id}
-    if conn.execute(_SQL.rewind_replay, part_params).rowcount:
+    if conn.execute(_SQL.restart_replay_scan, part_params).rowcount:
         part = replace(part, last_at=None, last_id=None)
     scope = _delivery_filter_of(replay)
     period = replay.filter.get(FAILED_SINCE_FILTER_KEY, ())
@@ -806,9 +826,9 @@ def run_replay_batch(
     # that was delivered.
     scan_conditions = conditions if period else filter_to_sql(_filter_for_index_scan(scope))[0]
     guard = unchanged_since_draft_sql(Replay)
-    select_sql = sql.SQL(_SQL.pick_to_replay).format(
+    select_sql = sql.SQL(_SQL.deliveries_to_replay_ctes).format(
         conditions=conditions,
-        stretch=scan_conditions,
+        scan_conditions=scan_conditions,
         keyset=sql.SQL(_keyset_condition(replay, part, scope)),
         order=sql.SQL(_order_by_sql(replay, scope)),
         guard=guard,
@@ -824,7 +844,7 @@ def run_replay_batch(
         "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
     }
     update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.replay_moves).format(guard=guard)
-    statement = f"{_SQL.requeue_batch}\n{_SQL.advance}"
+    statement = f"{_SQL.run_replay_batch}\n{_SQL.update_replay_progress}"
     return run_batch_skipping_refused(
         conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql
     )
@@ -871,7 +891,7 @@ def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
 def update_replay_counters(conn: Connection[Any]) -> None:
     """Add replayed deliveries' outcomes, which a trigger collects, to their replays' counters."""
     conn.execute(
-        _SQL.fold_outcomes,
+        _SQL.update_replay_counters,
         {
             "recent": AUTO_PAUSE_SAMPLE_SIZE,
             "shown": Replay.max_failures,
@@ -888,7 +908,7 @@ def pause_failing_replays(conn: Connection[Any], *, worker_id: str) -> list[tupl
         "worker_id": worker_id,
     }
     with conn.cursor(row_factory=tuple_row) as cur:
-        rows = cur.execute(_SQL.pause_failing, params).fetchall()
+        rows = cur.execute(_SQL.pause_failing_replays, params).fetchall()
     return [(UUID(id_), reason) for id_, reason in rows]
 
 
@@ -962,20 +982,20 @@ def _store_backfill_draft(
         "actor": actor,
     }
     events = {
-        "wanted": _wanted_events_sql(stored_filter, _SQL.backfill_range),
-        "wanted_misdated": _wanted_events_sql(stored_filter, _IS_MISDATED),
+        "wanted_events_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
+        "wanted_misdated_query": _wanted_events_sql(stored_filter, _IS_MISDATED),
     }
     if _PASSED_BY_FILTER_KEY in stored_filter:
-        _check_old_workers_send_no_others(conn, events["wanted"], params)
+        _check_old_workers_send_no_others(conn, events["wanted_events_query"], params)
     return _store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
 
 
 def _check_old_workers_send_no_others(
     conn: Connection[Any], wanted: sql.Composable, params: Mapping[str, object]
 ) -> None:
-    query = sql.SQL(_SQL.differs_for_old_worker).format(
-        as_any_other=_wanted_events_sql({}, _SQL.backfill_range),
-        wanted=wanted,
+    query = sql.SQL(_SQL.would_old_worker_send_other_events).format(
+        plain_backfill_query=_wanted_events_sql({}, _SQL.backfill_range_condition),
+        wanted_events_query=wanted,
         **_PASSED_BY_FRAGMENTS,
     )
     if _is_any_worker_older(conn, _PASSED_BY_REVISION) and fetch_value(conn, query, params):
@@ -986,8 +1006,12 @@ def _check_old_workers_send_no_others(
 
 
 def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:
-    query = _SQL.wanted_passed_by if _PASSED_BY_FILTER_KEY in stored_filter else _SQL.wanted
-    return sql.SQL(query).format(range=sql.SQL(id_range), **_PASSED_BY_FRAGMENTS)
+    query = (
+        _SQL.passed_by_events_query
+        if _PASSED_BY_FILTER_KEY in stored_filter
+        else _SQL.wanted_events_query
+    )
+    return sql.SQL(query).format(range_condition=sql.SQL(id_range), **_PASSED_BY_FRAGMENTS)
 
 
 def _backfill_sql_params(
@@ -1008,10 +1032,10 @@ def _run_backfill_batch(
     conn: Connection[Any], replay: Replay, part: _ReplayPartCursor, limit: int
 ) -> Replay:
     """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
-    query = sql.SQL(f"{_SQL.backfill_batch}\n{_SQL.advance}").format(
-        range=sql.SQL(_SQL.backfill_range),
-        misdated=sql.SQL(_SQL.misdated),
-        wanted=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.any_row),
+    query = sql.SQL(f"{_SQL.run_backfill_batch}\n{_SQL.update_replay_progress}").format(
+        range_condition=sql.SQL(_SQL.backfill_range_condition),
+        misdated_events_query=sql.SQL(_SQL.misdated_events_query),
+        wanted_events_query=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.any_row),
         columns=action_columns_sql(Replay, "r"),
     )
     params: dict[str, object] = {
@@ -1031,7 +1055,7 @@ def _run_backfill_batch(
             sub = get_subscription(conn, part.subscription_id, with_removed=True)
             params |= _backfill_sql_params(sub, replay.filter)
             is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter
-            if is_of_incident and conn.execute(_SQL.awaits_fan_out, params).rowcount:
+            if is_of_incident and conn.execute(_SQL.is_any_event_awaiting_fan_out, params).rowcount:
                 conn.execute(_SQL.postpone_backfill, params)
                 return replay
             # Do not prepare the statement: the right index depends on the tenant.
@@ -1091,12 +1115,14 @@ def _check_workers_know_unsent(conn: Connection[Any]) -> None:
 def is_any_discard_running(conn: Connection[Any]) -> bool:
     """Return whether any discard is running."""
     with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.is_any_running).fetchone())
+        return bool(cur.execute(_SQL.is_any_discard_running).fetchone())
 
 
 def lock_running_discard(conn: Connection[Any], after: UUID | None = None) -> Discard | None:
     """Lock and return the next running discard that is not locked, or else the oldest."""
-    return next(iter(_query_actions(conn, Discard, _SQL.take_running, {"after": after})), None)
+    return next(
+        iter(_query_actions(conn, Discard, _SQL.lock_running_discard, {"after": after})), None
+    )
 
 
 def run_discard_batch(
@@ -1112,7 +1138,7 @@ def run_discard_batch(
     ``run_batch_skipping_refused`` set some aside. ``looks`` limits how many deliveries are read to
     find those that match a list's filter.
     """
-    conn.execute(_SQL.rewind_discard, {"discard_id": discard.id})
+    conn.execute(_SQL.restart_discard_scan, {"discard_id": discard.id})
     if is_of_unsent(discard):
         force_index_order(conn)  # or each batch may sort the whole backlog
         statement = unsent.BATCH_SQL
@@ -1120,14 +1146,14 @@ def run_discard_batch(
         params = UnsentScope.of(discard).sql_params
         guard: sql.Composable = sql.SQL(_DELIVERY_HISTORY_SQL.any_row)
     else:
-        statement = _SQL.discard_batch
+        statement = _SQL.run_discard_batch
         conditions, params = filter_to_sql(_delivery_filter_of(discard))
         guard = unchanged_since_draft_sql(Discard)
         window = {"discard_id": discard.id, "looks": looks}
-        params["edge"] = fetch_value(conn, _SQL.read_discard_edge, window) if looks else None
+        params["edge"] = fetch_value(conn, _SQL.find_discard_scan_end, window) if looks else None
         if params["edge"]:
-            conditions = sql.SQL(_SQL.up_to_edge).format(conditions=conditions)
-    select_sql = sql.SQL(_SQL.pick_to_discard).format(conditions=conditions, guard=guard)
+            conditions = sql.SQL(_SQL.up_to_scan_end_condition).format(conditions=conditions)
+    select_sql = sql.SQL(_SQL.deliveries_to_discard_cte).format(conditions=conditions, guard=guard)
     update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_moves).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_sql_params(discard.started_by, discard.reason)
@@ -1141,14 +1167,14 @@ def run_discard_batch(
 
 def count_eligible_by_subscription(conn: Connection[Any], id_: UUID) -> Mapping[UUID, int]:
     """Return a replay's count of eligible deliveries by subscription. For a discard it is empty."""
-    return dict(conn.execute(_SQL.count_parts, {"id": id_}).fetchall())
+    return dict(conn.execute(_SQL.count_eligible_by_subscription, {"id": id_}).fetchall())
 
 
 def distinct_subscription_tenants(
     conn: Connection[Any], subs: Sequence[UUID]
 ) -> Sequence[str | None]:
     """Return the subscriptions' distinct tenants. None means deliveries may be on any node."""
-    return fetch_column(conn, _SQL.sole_tenants, {"subs": list(subs)})
+    return fetch_column(conn, _SQL.list_distinct_subscription_tenants, {"subs": list(subs)})
 
 
 def store_counts_per_node(
@@ -1159,10 +1185,10 @@ def store_counts_per_node(
 ) -> ActionT:
     """Store each node's eligible count in this node's portion, which can then be started."""
     params = {"id": portion.id, "nodes": Jsonb(nodes), "life": DRAFT_LIFETIME}
-    (updated_portion,) = _query_actions(conn, type(portion), _SQL.join_portion, params)
+    (updated_portion,) = _query_actions(conn, type(portion), _SQL.store_counts_per_node, params)
     if fractions:
         conn.execute(
-            _SQL.set_fractions,
+            _SQL.set_replay_part_fractions,
             {"id": portion.id, "subs": list(fractions), "fractions": list(fractions.values())},
         )
     return updated_portion
@@ -1182,7 +1208,7 @@ def start_portion(conn: Connection[Any], started: BulkAction) -> bool:
     if isinstance(started, Replay):
         values["rate_per_second"] = started.rate_per_second
         values["is_newest_first"] = started.is_newest_first
-    _update_action(conn, portion, _SQL.start, values, actor=started.started_by)
+    _update_action(conn, portion, _SQL.start_action, values, actor=started.started_by)
     return True
 
 
@@ -1194,7 +1220,7 @@ def change_portion_state(
     portion = lock_action(conn, kind, id_)
     if portion.state not in from_states:
         return False
-    _update_action(conn, portion, _SQL.move, values, from_states=from_states)
+    _update_action(conn, portion, _SQL.pause_resume_or_cancel, values, from_states=from_states)
     return True
 
 
@@ -1209,12 +1235,14 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
         covers = _action_affects_tenant_sql(kind, sql.Placeholder("tenant"))
         params = {"tenant": tenant}
         conn.execute(
-            sql.SQL(_SQL.expire_covering).format(
-                table=_action_table_identifier(kind), covers=covers
+            sql.SQL(_SQL.expire_tenant_drafts).format(
+                table=_action_table_identifier(kind), action_affects_tenant=covers
             ),
             params,
         )
-        for action in _query_actions(conn, kind, _SQL.find_covering, params, covers=covers):
+        for action in _query_actions(
+            conn, kind, _SQL.find_unfinished_action_of_tenant, params, action_affects_tenant=covers
+        ):
             raise ConflictError(
                 f"{_action_kind_and_id(action)} is {action.state} and may include deliveries of"
                 " this tenant; let it finish or cancel it, then move the tenant."
@@ -1223,8 +1251,8 @@ def expire_tenant_drafts(conn: Connection[Any], tenant: str) -> None:
 
 def _check_tenant_not_moving(conn: Connection[Any], action: BulkAction) -> None:
     covers = _action_affects_tenant_sql(type(action), sql.Identifier("m", "tenant"))
-    query = sql.SQL(_SQL.find_moving).format(
-        table=_action_table_identifier(type(action)), covers=covers
+    query = sql.SQL(_SQL.find_moving_tenant).format(
+        table=_action_table_identifier(type(action)), action_affects_tenant=covers
     )
     if tenant := fetch_value(conn, query, {"id": action.id}):
         tenant_label = f"tenant {tenant}" if action.tenant is None else "this account"
@@ -1237,4 +1265,6 @@ def _action_affects_tenant_sql(kind: type[BulkAction], tenant: sql.Composable) -
     has_subscription = (
         _SQL.replay_has_subscription if kind is Replay else _SQL.discard_has_subscription
     )
-    return sql.SQL(_SQL.covers).format(tenant=tenant, has_subscription=sql.SQL(has_subscription))
+    return sql.SQL(_SQL.action_affects_tenant).format(
+        tenant=tenant, has_subscription=sql.SQL(has_subscription)
+    )

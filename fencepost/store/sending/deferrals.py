@@ -44,34 +44,38 @@ def defer_retries(conn: Connection[Any], subscription_by_delivery: Mapping[UUID,
         "ids": encode_uuid_array(subscription_by_delivery),
         "subs": encode_uuid_array(subscription_by_delivery.values()),
     }
-    _review(conn, _list_ids(conn, _SQL.list_of_down_endpoints, params))
+    _review(conn, _list_ids(conn, _SQL.list_deliveries_of_down_endpoints, params))
 
 
 def wake_after_pause(conn: Connection[Any], subs: Collection[UUID]) -> None:
     """Bring forward the retries of endpoints that were paused while down, and have recovered."""
     params = {"subs": encode_uuid_array(subs), "longest_delay": MAX_RETRY_AFTER}
-    _review(conn, _list_ids(conn, _SQL.list_left_asleep, params))
+    _review(conn, _list_ids(conn, _SQL.list_retries_to_wake_after_pause, params))
 
 
 def defer_held(conn: Connection[Any], subs: Collection[UUID]) -> int:
     """Defer a batch of these subscriptions' deliveries that are on hold. Return how many."""
-    return _review(conn, _list_ids(conn, _SQL.list_held, {"subs": encode_uuid_array(subs)}))
+    return _review(
+        conn, _list_ids(conn, _SQL.list_held_deliveries_to_defer, {"subs": encode_uuid_array(subs)})
+    )
 
 
 def review_outdated(conn: Connection[Any]) -> int:
     """End or change a batch of the deferrals whose reason no longer holds. Return how many."""
-    return _review(conn, _list_ids(conn, _SQL.list_outdated, {"nil": UUID(int=0)}))
+    return _review(conn, _list_ids(conn, _SQL.list_outdated_deferrals, {"nil": UUID(int=0)}))
 
 
 def count_down(conn: Connection[Any]) -> int:
     """Return how many endpoints are down, or have been lately."""
-    return fetch_value(conn, _SQL.count_down) or 0
+    return fetch_value(conn, _SQL.count_down_endpoints) or 0
 
 
 def list_to_probe(conn: Connection[Any]) -> list[DownEndpoint]:
     """Return a batch of the endpoints that need a probe. Needs the incidents' lock."""
     params = {"interval": PROBE_INTERVAL, "batch": DELIVERIES_PER_BATCH}
-    return [DownEndpoint(*row) for row in conn.execute(_expand(_SQL.list_to_probe), params)]
+    return [
+        DownEndpoint(*row) for row in conn.execute(_expand(_SQL.list_endpoints_to_probe), params)
+    ]
 
 
 def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> bool:
@@ -85,7 +89,7 @@ def defer_backlogs(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> 
         "interval": PROBE_INTERVAL,
         "longest_delay": MAX_RETRY_AFTER,
     }
-    ids = _list_ids(conn, _SQL.list_undeferred, params)
+    ids = _list_ids(conn, _SQL.list_backlog_to_defer, params)
     return _review(conn, ids) > 0 and len(ids) == DELIVERIES_PER_BATCH
 
 
@@ -104,7 +108,7 @@ def start_probes(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> No
         {"id": incident_id, "probe_id": probe_ids.get(sub), "probes": histories[sub]}
         for sub, incident_id, *_ in endpoints
     ]
-    conn.execute(_SQL.note_probes, {"rows": json.dumps(rows, default=str)})
+    conn.execute(_SQL.record_probes, {"rows": json.dumps(rows, default=str)})
     _review(conn, list(probe_ids.values()), are_probes=True)
 
 
@@ -122,7 +126,7 @@ def _pick_probes(conn: Connection[Any], groups: Mapping[UUID, ProbeGroup]) -> di
 def forget_unknown(conn: Connection[Any], endpoints: Sequence[DownEndpoint]) -> None:
     """Stop taking an endpoint for down while our own failures keep its probes from leaving."""
     ids = encode_uuid_array(each.incident_id for each in endpoints if not each.is_new)
-    conn.execute(_SQL.forget_unknown, {"ids": ids, "after": 10 * PROBE_INTERVAL})
+    conn.execute(_SQL.clear_unconfirmed_down_state, {"ids": ids, "after": 10 * PROBE_INTERVAL})
 
 
 def wait_for_attempts(conn: Connection[Any]) -> None:
@@ -140,7 +144,7 @@ def _list_ids(conn: Connection[Any], query: LiteralString, params: Mapping[str, 
 def _review(conn: Connection[Any], ids: Sequence[UUID], *, are_probes: bool = False) -> int:
     def write_batch(batch: Sequence[UUID]) -> list[UUID]:
         params = {"ids": encode_uuid_array(batch), "are_probes": are_probes}
-        return fetch_column(conn, _expand(_SQL.review), params)
+        return fetch_column(conn, _expand(_SQL.review_deferrals), params)
 
     if not ids:
         return 0
@@ -153,7 +157,7 @@ def _review(conn: Connection[Any], ids: Sequence[UUID], *, are_probes: bool = Fa
 def _expand(statement: LiteralString) -> LiteralString:
     return statement.format(
         is_deferred=IS_DEFERRED_SQL,
-        stopped_at=_SQL.stopped_at,
-        wakes_at=_SQL.wakes_at,
-        due_of_group=_SQL.due_of_group.format(is_deferred=IS_DEFERRED_SQL),
+        clock_stopped_at_query=_SQL.clock_stopped_at_query,
+        early_retry_time_query=_SQL.early_retry_time_query,
+        due_in_probe_group_query=_SQL.due_in_probe_group_query.format(is_deferred=IS_DEFERRED_SQL),
     )

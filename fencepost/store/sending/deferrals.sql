@@ -1,14 +1,15 @@
--- Deferring a delivery moves its due time far ahead, so that claims pass it by. See "Deferrals" in
--- docs/reference/architecture.md, and the columns in migrations/schema/deliveries.sql.
+-- Deferring a delivery moves its due time far ahead, so that claims skip it.
+-- See "Deferrals" in docs/reference/architecture.md, and the columns in migrations/schema/deliveries.sql.
 
 -- name: is_deferred
 -- The predicate of the index webhook_deliveries_deferred.
 d.deferred_from IS NOT NULL AND d.next_attempt_at = d.deferred_until AND d.worker_id IS NULL
 
--- name: review
--- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require. Probes ignore their
--- endpoint's state. "due_at" is a delivery's due time without a deferral, "start_at" the start of its three days, and
--- "counted_to" the moment up to which they have run.
+-- name: review_deferrals
+-- Defers each of these deliveries, or ends its deferral, as holds and its endpoint now require.
+-- Probes ignore their endpoint's state.
+-- "due_at" is a delivery's due time without a deferral, "start_at" the start of its three-day retry window,
+-- and "counted_to" the time up to which that window has been used.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now, webhook_held_types() AS held_types),
 locked AS MATERIALIZED (
@@ -16,7 +17,8 @@ locked AS MATERIALIZED (
       FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS i(id, n)
      CROSS JOIN t
      CROSS JOIN LATERAL (
-           SELECT d.ctid AS place, d.id, d.seq, d.subscription_id, d.event_type, d.lane, d.next_attempt_at, d.updated_at,
+           SELECT d.ctid AS place, d.id, d.seq, d.subscription_id, d.event_type,
+                  d.lane, d.next_attempt_at, d.updated_at,
                   CASE WHEN {is_deferred} THEN d.deferred_for END AS was,
                   CASE WHEN {is_deferred} THEN d.deferred_from ELSE d.next_attempt_at END AS due_at,
                   coalesce(d.first_attempt_at, CASE WHEN d.next_attempt_at = d.deferred_until THEN d.first_due_at END,
@@ -29,22 +31,25 @@ locked AS MATERIALIZED (
 timed AS MATERIALIZED (
     SELECT l.*, w.wakes_at,
            CASE WHEN w.wakes_at IS NOT NULL THEN w.wakes_at
-                WHEN l.was = 'endpoint' THEN greatest(l.due_at, least(l.now, l.next_attempt_at, ({stopped_at})))
+                WHEN l.was = 'endpoint'
+                THEN greatest(l.due_at, least(l.now, l.next_attempt_at, ({clock_stopped_at_query})))
                 ELSE l.due_at END AS counted_to
       FROM locked l
-      LEFT JOIN LATERAL ({wakes_at}) w ON w.wakes_at < l.due_at
+      LEFT JOIN LATERAL ({early_retry_time_query}) w ON w.wakes_at < l.due_at
 ),
 decided AS MATERIALIZED (
     SELECT l.place, l.was, l.wakes_at, l.now, r.reason, v.*,
            CASE r.reason WHEN 'endpoint' THEN v.start_at ELSE v.due_at END + fencepost_deferral_limit(r.reason) AS until
       FROM timed l
-      -- A probe, a last request and a suspect do not wait for their endpoint.
+      -- A down endpoint does not defer a probe, a suspect, or a delivery whose retry window has ended.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN l.reason = 'hold' THEN l.reason
                        WHEN %(are_probes)s OR l.lane = 2 THEN NULL
-                       WHEN l.counted_to < l.start_at + fencepost_deferral_limit(l.reason) THEN l.reason END AS reason) r
+                       WHEN l.counted_to < l.start_at + fencepost_deferral_limit(l.reason)
+                       THEN l.reason END AS reason) r
       -- The microseconds keep the given order. Time since counted_to does not count, so the start moves by as much.
-     CROSS JOIN greatest(l.counted_to, l.now - (cardinality(%(ids)s::uuid[]) - l.n) * interval '1 microsecond') AS c(due_at)
+     CROSS JOIN greatest(l.counted_to, l.now - (cardinality(%(ids)s::uuid[]) - l.n) * interval '1 microsecond')
+           AS c(due_at)
      CROSS JOIN LATERAL (SELECT c.due_at, l.start_at + (c.due_at - l.counted_to) AS start_at) v
      WHERE r.reason IS DISTINCT FROM l.was OR l.wakes_at IS NOT NULL
      LIMIT (SELECT NULL::int)
@@ -55,7 +60,7 @@ moved AS (
            deferred_for = coalesce(c.reason, c.was, 'endpoint'),
            deferred_from = CASE WHEN c.reason IS NOT NULL THEN c.due_at END,
            first_due_at = c.start_at, first_attempt_at = CASE WHEN d.first_attempt_at IS NOT NULL THEN c.start_at END,
-           -- A retry that is brought forward uses no attempt, so attempts never run out before the three days do.
+           -- A retry that is brought forward uses no attempt, so attempts never run out before the retry window ends.
            budget_start = least(d.attempt_count, d.budget_start + num_nonnulls(c.wakes_at)),
            seq = d.seq + 2 * num_nonnulls(c.wakes_at),
            updated_at = CASE WHEN c.wakes_at IS NULL THEN d.updated_at ELSE c.now END
@@ -69,14 +74,15 @@ trail AS (
       FROM moved m
      CROSS JOIN LATERAL (
            VALUES (m.seq - 1, 'REPLAYED', jsonb_build_object('operator', 'a worker', 'reason', 'the endpoint is back')),
-                  (m.seq, 'RETRIED', jsonb_build_object('delay_ms', round(extract(epoch FROM m.wakes_at - m.now) * 1000),
-                                                        'due_at', m.wakes_at, 'reason', 'endpoint_back'))) r
+                  (m.seq, 'RETRIED',
+                   jsonb_build_object('delay_ms', round(extract(epoch FROM m.wakes_at - m.now) * 1000),
+                                      'due_at', m.wakes_at, 'reason', 'endpoint_back'))) r
      WHERE m.wakes_at IS NOT NULL
 )
 SELECT id FROM moved
 
--- name: stopped_at
--- When a pause, a hold or a failure of ours stopped the clock of delivery l, if one did.
+-- name: clock_stopped_at_query
+-- When a pause, a hold or a failure on our side stopped the clock of delivery l's retry window, or NULL.
 SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
              (SELECT i.last_failure_at FROM webhook_incidents i
                WHERE i.subscription_id = s.id AND i.closed_at IS NULL AND i.down_since IS NULL),
@@ -85,9 +91,11 @@ SELECT least(CASE WHEN s.state = 'paused' THEN s.paused_at END,
                WHERE h.released_at IS NULL AND fencepost_is_held(l.event_type, fencepost_patterns(h.event_types))))
   FROM webhook_subscriptions s WHERE s.id = l.subscription_id
 
--- name: wakes_at
--- When the retry l may go, now that its endpoint is back. One that had been failing for three times as long as the outage
--- lasted has a fault of its own, and keeps its schedule. So does one whose Retry-After a worker of 0.5.0 did not record.
+-- name: early_retry_time_query
+-- When the retry l may be sent, now that its endpoint has recovered.
+-- A delivery keeps its schedule if it had already been failing for three times the outage's length,
+-- because its failures have another cause.
+-- It also keeps its schedule if a worker of 0.5.0 did not record its Retry-After.
 SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * interval '1 millisecond') AS wakes_at
   FROM webhook_delivery_attempts a
  WHERE l.reason IS NULL AND l.due_at > l.now
@@ -102,12 +110,12 @@ SELECT greatest(l.now, l.updated_at + (a.detail -> 'retry_after_ms')::bigint * i
    AND (SELECT s.retry_preset = 'three-days' FROM webhook_subscriptions s WHERE s.id = l.subscription_id)
 OFFSET 0
 
--- name: list_of_down_endpoints
+-- name: list_deliveries_of_down_endpoints
 SELECT i.id FROM unnest(%(ids)s::uuid[], %(subs)s::uuid[]) AS i(id, sub)
  WHERE (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = i.sub)
 
--- name: list_left_asleep
--- These endpoints' retries that were deferred until a pause, and are not due yet.
+-- name: list_retries_to_wake_after_pause
+-- These endpoints' retries whose deferral was ended by a pause, and that are not due yet.
 SELECT d.id
   FROM unnest(%(subs)s::uuid[]) AS s(id)
  CROSS JOIN (VALUES (0), (1)) AS l(lane)
@@ -118,7 +126,7 @@ SELECT d.id
           AND d.next_attempt_at = d.deferred_until AND d.deferred_from IS NULL
         ORDER BY d.next_attempt_at DESC LIMIT %(batch)s) d
 
--- name: list_held
+-- name: list_held_deliveries_to_defer
 -- These subscriptions' deliveries that are on hold, and not deferred for it yet.
 SELECT d.id
   FROM unnest(%(subs)s::uuid[]) AS s(id)
@@ -131,11 +139,13 @@ SELECT d.id
         ORDER BY d.next_attempt_at LIMIT %(batch)s) d
  LIMIT %(batch)s
 
--- name: list_outdated
--- The deferred deliveries whose reason has ended or changed, oldest first for each subscription. The skip scan takes one
--- step for each subscription. During a hold the answer depends on the type, so it takes one for each type.
+-- name: list_outdated_deferrals
+-- The deferred deliveries whose reason has ended or changed, oldest first for each subscription.
+-- The skip scan takes one step for each subscription.
+-- During a hold the answer depends on the type, so it takes one for each type.
 WITH RECURSIVE
-t AS MATERIALIZED (SELECT fencepost_now() AS now, h.types, h.types <> '{{}}' AS has_hold FROM webhook_held_types() AS h(types)),
+t AS MATERIALIZED (SELECT fencepost_now() AS now, h.types, h.types <> '{{}}' AS has_hold
+                     FROM webhook_held_types() AS h(types)),
 groups AS (
     SELECT '' AS reason, NULL::uuid AS sub, '' COLLATE "C" AS event_type
     UNION ALL
@@ -145,27 +155,31 @@ groups AS (
            SELECT d.deferred_for, d.subscription_id, d.event_type COLLATE "C" FROM webhook_deliveries d
             WHERE {is_deferred}
               AND (d.deferred_for, d.subscription_id, d.event_type COLLATE "C")
-                  > (g.reason, coalesce(g.sub, %(nil)s), CASE WHEN (SELECT has_hold FROM t) THEN g.event_type ELSE '~' END)
+                  > (g.reason, coalesce(g.sub, %(nil)s),
+                     CASE WHEN (SELECT has_hold FROM t) THEN g.event_type ELSE '~' END)
             ORDER BY 1, 2, 3 LIMIT 1) following
 ),
 outdated AS MATERIALIZED (
     SELECT g.*, t.has_hold, t.now, greatest(2, %(batch)s / count(*) OVER ()) AS share
       FROM groups g CROSS JOIN t
      WHERE CASE WHEN fencepost_is_held(g.event_type, t.types) THEN g.reason = 'endpoint'
-                WHEN g.reason = 'endpoint' THEN (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = g.sub) IS NULL
+                WHEN g.reason = 'endpoint'
+                THEN (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = g.sub) IS NULL
                 ELSE g.reason = 'hold' END
      LIMIT %(batch)s
 )
 SELECT d.id
   FROM outdated g
  CROSS JOIN LATERAL (
-       -- Only the index of due times has all types in order. The other one finds the rest, and may repeat some.
+       -- Only the index of due times has all types in order.
+       -- The index of deferrals finds the rest, and may repeat some.
        SELECT d.*
          FROM (VALUES (0), (1), (2)) AS l(lane)
         CROSS JOIN LATERAL (
               SELECT d.id, d.next_attempt_at FROM webhook_deliveries d
                WHERE NOT g.has_hold AND d.worker_id IS NULL AND d.subscription_id = g.sub AND d.lane = l.lane
-                 AND d.next_attempt_at > CASE g.reason WHEN 'hold' THEN g.now + fencepost_deferral_limit('endpoint') ELSE g.now END
+                 AND d.next_attempt_at
+                     > CASE g.reason WHEN 'hold' THEN g.now + fencepost_deferral_limit('endpoint') ELSE g.now END
                  AND CASE WHEN {is_deferred} THEN d.deferred_for = g.reason END
                ORDER BY d.next_attempt_at LIMIT g.share) d
        UNION ALL
@@ -177,9 +191,10 @@ SELECT d.id
  GROUP BY d.next_attempt_at, d.id
  ORDER BY d.next_attempt_at
 
--- name: list_to_probe
--- The down endpoints that have just gone down, or whose next probe is due. A probe that was rejected, filtered out or
--- discarded did not find the endpoint down, so the next one follows at once.
+-- name: list_endpoints_to_probe
+-- The down endpoints that have just gone down, or whose next probe is due.
+-- A probe that was rejected, filtered out or discarded did not find the endpoint down,
+-- so the next probe follows immediately.
 -- Requests to down endpoints get about half of the workers' slots at most, since they may all hang.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -207,27 +222,30 @@ SELECT i.* FROM due i
                   AND (SELECT true FROM webhook_down_endpoints e WHERE e.subscription_id = d.subscription_id))))
           FROM webhook_workers w WHERE w.state = 'running' AND w.beat_at > (SELECT now FROM t) - %(interval)s)
 
--- name: count_down
--- An upper bound of the down endpoints.
+-- name: count_down_endpoints
+-- An upper bound on the number of down endpoints.
 SELECT count(*) FROM webhook_incidents i WHERE i.closed_at IS NULL AND i.down_since IS NOT NULL
 
--- name: forget_unknown
--- An endpoint whose probes have not been leaving our side is no longer known to be down, so its events keep their time.
--- Its next failure makes it down again.
+-- name: clear_unconfirmed_down_state
+-- An endpoint whose probes keep failing with local errors is no longer known to be down,
+-- so its deliveries stop using up their retry window.
+-- The endpoint's next failure marks it as down again.
 UPDATE webhook_incidents i SET down_since = NULL, probed_at = NULL
  WHERE i.id = ANY (%(ids)s::uuid[]) AND i.last_failure_at < fencepost_now() - %(after)s
    AND (SELECT d.last_error = 'local_error' FROM webhook_deliveries d WHERE d.id = i.probe_id)
 
--- name: list_undeferred
--- The deliveries of these down endpoints that should wait, but do not yet. Fan-outs and settlements defer their own, so
--- after the first time only those that are nearly due are read. What somebody asked to be sent gets its request.
+-- name: list_backlog_to_defer
+-- The deliveries of these down endpoints that should be deferred, but are not yet.
+-- Fan-outs and settlements defer the deliveries that they write, so later passes read only those that are nearly due.
+-- Tests and deliveries that were just replayed are not deferred.
 SELECT d.id
   FROM unnest(%(subs)s::uuid[], %(are_new)s::boolean[]) AS s(id, is_new)
  CROSS JOIN (VALUES (0), (1)) AS l(lane)
  CROSS JOIN LATERAL (
        SELECT d.id FROM webhook_deliveries d
         WHERE d.worker_id IS NULL AND d.subscription_id = s.id AND d.lane = l.lane
-          AND d.next_attempt_at < (SELECT fencepost_now()) + CASE WHEN s.is_new THEN %(longest_delay)s ELSE 2 * %(interval)s END
+          AND d.next_attempt_at
+              < (SELECT fencepost_now()) + CASE WHEN s.is_new THEN %(longest_delay)s ELSE 2 * %(interval)s END
           AND CASE WHEN fencepost_is_test(d.event_type) THEN false
                    WHEN d.next_attempt_at >= d.first_attempt_at + fencepost_deferral_limit('endpoint') THEN false
                    WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_from IS NULL
@@ -261,18 +279,18 @@ SELECT x.ids[1 + round(g.fraction * (cardinality(x.ids) - 1))]
        AS g(sub, event_type, is_tried, fraction, n)
  CROSS JOIN LATERAL (
        SELECT array_agg(d.id ORDER BY d.deferred_from DESC, d.position DESC) AS ids
-         FROM (({due_of_group} ORDER BY d.deferred_from LIMIT 100)
+         FROM (({due_in_probe_group_query} ORDER BY d.deferred_from LIMIT 100)
                UNION
-               ({due_of_group} ORDER BY d.deferred_from DESC LIMIT 100)) d) x
+               ({due_in_probe_group_query} ORDER BY d.deferred_from DESC LIMIT 100)) d) x
  ORDER BY g.n
 
--- name: due_of_group
+-- name: due_in_probe_group_query
 SELECT d.id, d.deferred_from, d.position FROM webhook_deliveries d
  WHERE {is_deferred} AND d.deferred_for = 'endpoint' AND d.subscription_id = g.sub
    AND d.event_type COLLATE "C" = g.event_type AND (d.last_error IS NOT NULL) = g.is_tried
    AND d.deferred_from <= (SELECT fencepost_now())
 
--- name: note_probes
+-- name: record_probes
 UPDATE webhook_incidents i SET probed_at = fencepost_now(), probe_id = p.probe_id, probes = p.probes
   FROM jsonb_to_recordset(%(rows)s) AS p(id uuid, probe_id uuid, probes jsonb)
  WHERE i.id = p.id AND i.down_since IS NOT NULL

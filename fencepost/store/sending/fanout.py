@@ -32,17 +32,20 @@ from fencepost.store.queries import (
 from fencepost.store.sending.leases import ClaimedDelivery, FreeWorkerCapacity, SealedPayload
 
 _SQL = load_named_statements("sending/fanout.sql")
-_CAN_FAN_OUT_EVENT_SQL: Final = _SQL.is_ready.format(tenant="o.tenant")
+_CAN_FAN_OUT_EVENT_SQL: Final = _SQL.can_fan_out_event.format(tenant="o.tenant")
 _READY_ROWS_SQL_BY_OUTBOX: Final = {
-    "in_outbox": _SQL.waiting.format(
-        outbox="webhook_outbox", is_ready=_SQL.is_ready.format(tenant="NULL::text")
+    "ready_outbox_rows": _SQL.ready_outbox_rows_query.format(
+        outbox="webhook_outbox",
+        can_fan_out_event=_SQL.can_fan_out_event.format(tenant="NULL::text"),
     ),
-    "in_tenant_outbox": _SQL.waiting.format(
-        outbox="webhook_tenant_outbox", is_ready=_CAN_FAN_OUT_EVENT_SQL
+    "ready_tenant_outbox_rows": _SQL.ready_outbox_rows_query.format(
+        outbox="webhook_tenant_outbox", can_fan_out_event=_CAN_FAN_OUT_EVENT_SQL
     ),
 }
-_POLL_OUTBOX_SQL = _SQL.look.format(held=_SQL.held, is_ready=_CAN_FAN_OUT_EVENT_SQL)
-_FAN_OUT_SQL = _SQL.fan_out.format(is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL)
+_POLL_OUTBOX_SQL = _SQL.poll_outbox.format(
+    embargoed_tenants_cte=_SQL.embargoed_tenants_cte, can_fan_out_event=_CAN_FAN_OUT_EVENT_SQL
+)
+_FAN_OUT_SQL = _SQL.fan_out.format(is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL)
 
 MAX_BATCH_DELIVERIES_PER_TENANT: Final = 1000
 """The most deliveries of one tenant in a fan-out batch. New events wait for a batch to end."""
@@ -145,7 +148,7 @@ def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Seq
         return rows
     taken_event_ids = set()  # events that another worker has fanned out since the rows were read
     for id_, payload, stored in fetch_all_with_raw_cursor(
-        conn, _SQL.read_payloads, {"ids": encode_uuid_array(large_rows)}, tuple_row
+        conn, _SQL.load_large_payloads, {"ids": encode_uuid_array(large_rows)}, tuple_row
     ):
         row = large_rows[id_]
         if row.payload is None:
@@ -159,7 +162,8 @@ def load_large_payloads(conn: Connection[Any], rows: Sequence[OutboxRow]) -> Seq
 
 def _count_matches_per_row(conn: Connection[Any], rows: Sequence[OutboxRow]) -> dict[int, int]:
     counts = {
-        kind: count for kind, (count,) in _query_per_type_and_tenant(conn, _SQL.count_matches, rows)
+        kind: count
+        for kind, (count,) in _query_per_type_and_tenant(conn, _SQL.count_matches_per_row, rows)
     }
     counts_by_row: dict[int, int] = {}
     for row in rows:
@@ -201,12 +205,14 @@ def _interleave_rows_by_tenant(
 
 def has_ordered_global_subscription(conn: Connection[Any]) -> bool:
     """Return whether an ordered subscription for all tenants forbids reordering their events."""
-    return conn.execute(_SQL.keeps_one_order).fetchone() == (True,)
+    return conn.execute(_SQL.has_ordered_global_subscription).fetchone() == (True,)
 
 
 def try_lock_fan_out(conn: Connection[Any]) -> bool:
     """Take the fan-out lock for this transaction. Return False if another worker holds it."""
-    row = conn.execute(_SQL.take_fan_out.format(give_way=SHORT_LOCK_TIMEOUT_SQL)).fetchone()
+    row = conn.execute(
+        _SQL.try_lock_fan_out.format(short_lock_timeout=SHORT_LOCK_TIMEOUT_SQL)
+    ).fetchone()
     return row is not None and bool(row[0])
 
 
@@ -227,9 +233,9 @@ def read_outbox(
 @cache
 def _outbox_rows_sql(query: LiteralString, *, lock: bool) -> LiteralString:
     return query.format(
-        held=_SQL.held,
-        describe=_SQL.describe,
-        keeps_one_order=_SQL.keeps_one_order,
+        embargoed_tenants_cte=_SQL.embargoed_tenants_cte,
+        event_details_query=_SQL.event_details_query,
+        has_ordered_global_subscription=_SQL.has_ordered_global_subscription,
         lock="FOR UPDATE OF o SKIP LOCKED" if lock else "",
         **_READY_ROWS_SQL_BY_OUTBOX,
     )
@@ -291,7 +297,7 @@ def list_filters_by_event(
 ) -> list[tuple[OutboxRow, list[SubscriptionFilter]]]:
     """Return the events that match a subscription with a filter, each with those filters."""
     filters = defaultdict(list)
-    for kind, columns in _query_per_type_and_tenant(conn, _SQL.list_filters, rows):
+    for kind, columns in _query_per_type_and_tenant(conn, _SQL.list_filters_by_event, rows):
         filters[kind].append(SubscriptionFilter(*columns))
     return [
         (row, event_filters)
@@ -458,28 +464,30 @@ def ask_producers_to_notify(conn: Connection[Any], *, seconds: int) -> int:
     Only a producer with a lower transaction id can have missed the request.
     """
     with conn.cursor(row_factory=scalar_row) as cur:
-        return cast("int", cur.execute(_SQL.fall_asleep, {"seconds": seconds}).fetchone())
+        return cast(
+            "int", cur.execute(_SQL.ask_producers_to_notify, {"seconds": seconds}).fetchone()
+        )
 
 
 def ask_producers_to_keep_notifying(conn: Connection[Any], *, seconds: int) -> None:
     """Ask producers to keep sending NOTIFY for the next ``seconds``."""
-    conn.execute(_SQL.stay_asleep, {"seconds": seconds})
+    conn.execute(_SQL.ask_producers_to_keep_notifying, {"seconds": seconds})
 
 
 def ask_producers_not_to_notify(conn: Connection[Any]) -> None:
     """Tell producers to stop sending NOTIFY."""
-    conn.execute(_SQL.wake_up)
+    conn.execute(_SQL.ask_producers_not_to_notify)
 
 
 def send_test_pg_notify(conn: Connection[Any]) -> None:
     """Send a test NOTIFY on the channel that producers use."""
-    conn.execute(_SQL.ring)
+    conn.execute(_SQL.send_test_pg_notify)
 
 
 def listen_for_notifications(conn: Connection[Any]) -> None:
     """LISTEN for producers' notifications. The connection must not go through a pooler."""
     with conn.cursor(row_factory=scalar_row) as cur:
-        name = cast("str", cur.execute(_SQL.bell).fetchone())
+        name = cast("str", cur.execute(_SQL.read_notify_channel_name).fetchone())
         cur.execute(sql.SQL("LISTEN {}").format(sql.Identifier(name)))
 
 

@@ -1,5 +1,6 @@
--- Each node of a fleet has its own rows. A hold is started once and released once, so copies merge in any order.
--- Released holds stay: without the row, a node that was away would bring the hold back.
+-- Each node of a fleet has its own rows.
+-- A hold is started once and released once, so copies merge in any order.
+-- Released holds stay: without the row, a node that was unreachable would bring the hold back.
 
 -- name: list_holds
 SELECT id, event_types, reason, started_by, started_at, released_by, released_at
@@ -48,16 +49,19 @@ waiting AS (
     (SELECT 'deferred' AS place, d.event_id, d.event_type, d.is_ordered, d.subscription_id, d.position, d.id
        FROM webhook_deliveries d WHERE {is_deferred} AND d.deferred_for = 'hold' LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'queue', d.event_id, CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END,
+    (SELECT 'queue', d.event_id,
+            CASE WHEN ({is_deferred} AND d.deferred_for = 'hold') IS NOT TRUE THEN d.event_type END,
             d.is_ordered, d.subscription_id, d.position, d.id
        FROM webhook_deliveries d WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
       ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT %(limit)s)
     UNION ALL
-    (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id), false, NULL, NULL, NULL
+    (SELECT 'outbox', o.event_id, (SELECT e.event_type FROM webhook_events e WHERE e.id = o.event_id),
+            false, NULL, NULL, NULL
        FROM webhook_outboxes o LIMIT %(limit)s)
 ),
 judged AS (
-    SELECT w.*, fencepost_is_held(w.event_type, p.own) AS is_own, fencepost_is_held(w.event_type, p.others) AS is_others,
+    SELECT w.*, fencepost_is_held(w.event_type, p.own) AS is_own,
+           fencepost_is_held(w.event_type, p.others) AS is_others,
            (SELECT true FROM webhook_discarded_events x
              WHERE (w.place = 'outbox' OR p.is_discarding) AND x.event_id = w.event_id
                AND (w.place = 'outbox' OR x.state = 'RUNNING') LIMIT 1) IS NULL AS is_kept
@@ -69,7 +73,8 @@ in_order AS (
     WINDOW ahead AS (PARTITION BY subscription_id ORDER BY position, id)
 ),
 counted AS (
-    SELECT place, count(*) = %(limit)s AS is_capped, count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS held
+    SELECT place, count(*) = %(limit)s AS is_capped,
+           count(*) FILTER (WHERE is_own AND NOT is_others AND is_kept) AS held
       FROM judged GROUP BY place
 )
 SELECT coalesce(sum(held) FILTER (WHERE place <> 'outbox'), 0)::bigint AS deliveries,

@@ -46,37 +46,45 @@ from fencepost.store.sending.refused_rows import (
 from fencepost.subscriptions.options import SendingOptions
 
 _SQL = load_named_statements("sending/leases.sql")
-_IS_VISITABLE_SQL = _SQL.is_open.format(has_test=_SQL.visitable_has_test)
+_IS_VISITABLE_SQL = _SQL.can_send_for_subscription.format(has_test=_SQL.has_test_in_joined_row)
 _LISTED_IDS = "%(listed_subscriptions)s::uuid[]"
 _SHORTLIST_SQL = {
-    "first_subscription": _SQL.next_listed.format(listed=_LISTED_IDS, after="%(cursor)s::uuid"),
-    "next_subscription": _SQL.next_listed.format(listed=_LISTED_IDS, after="v.subscription_id"),
-    "next_tenant": _SQL.next_listed.format(listed="%(listed_tenants)s::text[]", after="v.tenant"),
+    "first_subscription": _SQL.next_shortlist_entry.format(
+        listed=_LISTED_IDS, after="%(cursor)s::uuid"
+    ),
+    "next_subscription": _SQL.next_shortlist_entry.format(
+        listed=_LISTED_IDS, after="v.subscription_id"
+    ),
+    "next_tenant": _SQL.next_shortlist_entry.format(
+        listed="%(listed_tenants)s::text[]", after="v.tenant"
+    ),
 }
-_CLAIM_SQL = _SQL.claim_due.format(
-    visited=_SQL.visited_without_tenants.format(**_SHORTLIST_SQL),
-    able=_SQL.able_without_tenants,
-    summary=_SQL.summary_without_tenants,
-    by_key="",
-    is_open=_IS_VISITABLE_SQL,
-    is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
+_CLAIM_SQL = _SQL.claim_due_deliveries.format(
+    visit_ctes=_SQL.visit_ctes_without_tenants.format(**_SHORTLIST_SQL),
+    allowance_ctes=_SQL.allowance_ctes_without_tenants,
+    summary_ctes=_SQL.summary_ctes_without_tenants,
+    force_key_lookup="",
+    can_send_for_subscription=_IS_VISITABLE_SQL,
+    is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
-_CLAIM_WITH_TENANTS_SQL = _SQL.claim_due.format(
-    visited=_SQL.visited_with_tenants.format(
-        waits_with_tenant=_SQL.waits_with_tenant,
-        by_due_time=_SQL.by_due_time,
-        is_open=_SQL.is_open.format(has_test=_SQL.circled_has_test),
+_CLAIM_WITH_TENANTS_SQL = _SQL.claim_due_deliveries.format(
+    visit_ctes=_SQL.visit_ctes_with_tenants.format(
+        is_waiting_tenant_delivery=_SQL.is_waiting_tenant_delivery,
+        tenant_due_index_condition=_SQL.tenant_due_index_condition,
+        can_send_for_subscription=_SQL.can_send_for_subscription.format(
+            has_test=_SQL.has_unfinished_test
+        ),
         **_SHORTLIST_SQL,
     ),
-    able=_SQL.able_with_tenants,
-    summary=_SQL.summary_with_tenants,
+    allowance_ctes=_SQL.allowance_ctes_with_tenants,
+    summary_ctes=_SQL.summary_ctes_with_tenants,
     # OFFSET 0 forces lookups by key. Otherwise each claim could hash-join all the subscriptions.
-    by_key="OFFSET 0",
-    is_open=_IS_VISITABLE_SQL,
-    is_our_environment=IS_ENVIRONMENT_ACCEPTED_SQL,
+    force_key_lookup="OFFSET 0",
+    can_send_for_subscription=_IS_VISITABLE_SQL,
+    is_environment_accepted=IS_ENVIRONMENT_ACCEPTED_SQL,
 )
 _READ_ENDPOINTS_SQL = _SQL.read_endpoints.format(
-    options=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
+    option_columns=", ".join(f"s.{each.name}" for each in fields(SendingOptions))
 )
 
 SubscriptionOrTenantId = UUID | str
@@ -411,7 +419,7 @@ def find_first_live_positions(
         "late": _DELIVERY_OVERDUE_AFTER,
         "rows": max(1, _FIRST_LIVE_SCAN_LIMIT // len(starts)),
     }
-    rows = conn.execute(_SQL.find_live, params)
+    rows = conn.execute(_SQL.find_first_live_positions, params)
     return {id_: FirstLiveDeliveryPosition(due_at, position) for id_, due_at, position in rows}
 
 
@@ -635,11 +643,13 @@ def record_attempt_starts(
         }
         return fetch_all_with_raw_cursor(conn, query, params, args_row(AttemptStartResult))
 
-    rows, refused = write_batch_bisecting(conn, attempts, partial(write_batch, _SQL.attempt_many))
+    rows, refused = write_batch_bisecting(
+        conn, attempts, partial(write_batch, _SQL.record_attempt_starts)
+    )
     missed: list[AttemptStartResult] = []
     if len(rows) + len(refused) < len(attempts):
         missed, unchecked = write_batch_bisecting(
-            conn, attempts, partial(write_batch, _SQL.check_attempts)
+            conn, attempts, partial(write_batch, _SQL.check_skipped_attempt_starts)
         )
         refused += unchecked
     if refused:
@@ -658,8 +668,8 @@ def record_attempt_starts(
             )
             for id_, error in errors.items()
         ]
-    # ``rows`` goes last to override ``missed``, in which check_attempts reports the attempts that
-    # were just written as repeats.
+    # ``rows`` goes last to override ``missed``, in which check_skipped_attempt_starts reports the
+    # attempts that were just written as repeats.
     return {row.id: row for row in missed + rows}
 
 
@@ -668,11 +678,11 @@ def renew_leases(
 ) -> frozenset[Lease]:
     """Renew leases and return the lost ones. Locked rows are left for the next heartbeat."""
     missed = _run_statement_on_leases(
-        conn, _SQL.renew_many, leases, worker_id=worker_id, lease=lease
+        conn, _SQL.renew_leases, leases, worker_id=worker_id, lease=lease
     )
     if not missed:
         return missed
-    return _run_statement_on_leases(conn, _SQL.list_lost, missed, worker_id=worker_id)
+    return _run_statement_on_leases(conn, _SQL.list_lost_leases, missed, worker_id=worker_id)
 
 
 def _run_statement_on_leases(
@@ -741,7 +751,9 @@ def reclaim_expired_leases(
         "silence": silence,
         "batch": batch,
     }
-    expired = fetch_all_with_raw_cursor(conn, _SQL.find_expired, params, args_row(_ExpiredLease))
+    expired = fetch_all_with_raw_cursor(
+        conn, _SQL.find_expired_leases, params, args_row(_ExpiredLease)
+    )
     if not expired:
         return []
     jitter = rng or Random()  # noqa: S311 - no secret
@@ -755,7 +767,7 @@ def reclaim_expired_leases(
             "delays": encode_float_array(one.retry_delay_seconds(jitter) for one in batch),
         }
         return fetch_all_with_raw_cursor(
-            conn, _SQL.reap_expired, reclaim_params, args_row(ReclaimedDelivery)
+            conn, _SQL.reclaim_expired_leases, reclaim_params, args_row(ReclaimedDelivery)
         )
 
     reaped, refused = write_batch_bisecting(conn, expired, reclaim_batch)
@@ -765,7 +777,7 @@ def reclaim_expired_leases(
 
 def read_server_start_and_now(conn: Connection[Any]) -> tuple[datetime, datetime]:
     """Return the PostgreSQL server's start time and its current time."""
-    row = conn.execute(_SQL.server_start).fetchone()
+    row = conn.execute(_SQL.read_server_start_and_now).fetchone()
     assert row is not None  # noqa: S101 - a SELECT without FROM has one row
     return row[0], row[1]
 
@@ -820,7 +832,9 @@ def read_sealed_payloads(
 ) -> dict[UUID, SealedPayload]:
     """Read payloads by event id. For a payload above ``max_bytes``, read only its size."""
     params = {"event_ids": encode_uuid_array(event_ids), "max_bytes": max_bytes}
-    rows = fetch_all_with_raw_cursor(conn, _SQL.read_payloads, params, args_row(SealedPayload))
+    rows = fetch_all_with_raw_cursor(
+        conn, _SQL.read_sealed_payloads, params, args_row(SealedPayload)
+    )
     return {row.event_id: row for row in rows}
 
 

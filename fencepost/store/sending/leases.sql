@@ -1,23 +1,27 @@
 -- Every claim increments the delivery's fencing token. Every later write is guarded by id, worker_id and that token.
 --
 -- Idioms that keep batches free of deadlocks, and plans independent of stale statistics:
--- - Each row is locked by its own primary-key lookup, with SKIP LOCKED. The planner never flattens a lateral subquery that
---   locks, and coalesce(worker_id, '') keeps it from choosing the index of leased rows.
+-- - Each row is locked by its own primary-key lookup, with SKIP LOCKED.
+--   The planner never flattens a lateral subquery that locks,
+--   and coalesce(worker_id, '') keeps it from choosing the index of leased rows.
 -- - The UPDATE then finds the row by ctid, which saves a second lookup. A row that changed after the statement began is
 --   skipped, as if it were locked.
--- - LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one array element instead of ten. With ten, the
---   plan would scan a table that is still small, and look so costly that every small batch would be planned again.
+-- - LIMIT (SELECT NULL::int) limits nothing, but makes a generic plan expect one array element instead of ten.
+--   With ten, the plan would scan a table that is still small,
+--   and look so costly that every small batch would be planned again.
 --
 -- No index mentions the state: a waiting delivery has a due time and no worker, and a leased delivery has a worker.
 --
--- A retry schedule ends a fixed time after first_attempt_at, and only requests, retry delays and waiting for a down endpoint
--- count toward that time. So each write moves first_attempt_at forward by any other wait: for a worker, a pause or a limit, or
--- after a failure on our side.
+-- A retry schedule ends a fixed time after first_attempt_at,
+-- and only requests, retry delays and waiting for a down endpoint count toward that time.
+-- So each write moves first_attempt_at forward by any other wait:
+-- for a worker, a pause or a limit, or after a failure on our side.
 
--- name: attempt_many
--- Check and renew each lease, and record its attempt, before the request is sent. "details" holds one JSON value per endpoint for
--- the trail's column detail, with the attempt number 1, which is replaced for later attempts. "endpoints" gives each delivery's
--- index into "details".
+-- name: record_attempt_starts
+-- Check and renew each lease, and record its attempt, before the request is sent.
+-- "details" holds one JSON value per endpoint for the trail's column detail, with the attempt number 1,
+-- which is replaced for later attempts.
+-- "endpoints" gives each delivery's index into "details".
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
@@ -55,8 +59,9 @@ trail AS (
 )
 SELECT m.id, m.attempt_count, m.first_attempt_at, m.now, false AS is_repeat FROM moved m;
 
--- name: check_attempts
--- Runs when attempt_many skipped part of a batch. Each lease is either already attempted, or ours but locked or on hold, or lost.
+-- name: check_skipped_attempt_starts
+-- Runs when record_attempt_starts skipped part of a batch.
+-- Each lease is either already attempted, or ours but locked or on hold, or lost.
 -- A lost lease is recorded as a fenced write and not returned.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -86,9 +91,10 @@ SELECT i.id, 0, t.now, t.now, i.is_ours IS NOT NULL AS is_repeat, i.is_ours IS N
   FROM checked i CROSS JOIN t
  WHERE i.is_ours OR i.is_locked;
 
--- name: renew_many
--- Renews leases, and returns those that were not renewed, including locked ones. Recently taken or renewed leases are skipped, so that
--- the heartbeat does not lock them just as their attempt or outcome is being written.
+-- name: renew_leases
+-- Renews leases, and returns those that were not renewed, including locked ones.
+-- Recently taken or renewed leases are skipped,
+-- so that the heartbeat does not lock them just as their attempt or outcome is being written.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (SELECT * FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)),
@@ -111,21 +117,24 @@ renewed AS (
      WHERE d.id = h.id
     RETURNING d.id, d.fencing_token
 )
--- Match the fencing token as well as the id: after a freeze, a worker can hold a stale and a current lease on one delivery.
+-- Match the fencing token as well as the id:
+-- after a freeze, a worker can hold a stale and a current lease on one delivery.
 SELECT i.id, i.token FROM i WHERE NOT EXISTS (SELECT FROM renewed r WHERE r.id = i.id AND r.fencing_token = i.token);
 
--- name: list_lost
--- Returns the leases that this worker has lost. It takes no lock, so a delivery that another session has locked is not reported as
--- lost.
+-- name: list_lost_leases
+-- Returns the leases that this worker has lost.
+-- It takes no lock, so a delivery that another session has locked is not reported as lost.
 SELECT i.id, i.token
   FROM unnest(%(ids)s::uuid[], %(tokens)s::bigint[]) AS i(id, token)
   LEFT JOIN webhook_deliveries d ON d.id = i.id
  WHERE (d.worker_id, d.fencing_token) IS DISTINCT FROM (%(worker_id)s::text, i.token);
 
--- name: find_expired
--- Finds expired leases. A running worker's lease expires if the delivery's row was locked during renewals, or if the worker
--- abandoned the delivery. Only that worker knows which, so other workers leave the lease alone. SKIP LOCKED leaves out the rows
--- that reap_expired could not lock either.
+-- name: find_expired_leases
+-- Finds expired leases.
+-- A running worker's lease expires if the delivery's row was locked during renewals,
+-- or if the worker abandoned the delivery.
+-- Only that worker knows which, so other workers leave the lease alone.
+-- SKIP LOCKED leaves out the rows that reclaim_expired_leases could not lock either.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 expired AS MATERIALIZED (
@@ -135,8 +144,10 @@ expired AS MATERIALIZED (
        AND (d.id, d.fencing_token) NOT IN (SELECT * FROM unnest(%(kept_ids)s::uuid[], %(kept_tokens)s::bigint[]))
        AND (d.worker_id = %(worker_id)s
             OR d.worker_id <> ALL (ARRAY(SELECT w.worker_id FROM webhook_workers w
-                                          WHERE w.state <> 'stopped' AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
-       AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
+                                          WHERE w.state <> 'stopped'
+                                            AND w.beat_at > (SELECT now FROM t) - %(silence)s)))
+       AND d.id NOT IN (SELECT r.id FROM webhook_refused_rows r
+                         WHERE r.step = 'reap' AND r.retry_at > (SELECT now FROM t))
      ORDER BY d.subscription_id, d.id                  -- matches the index of leased rows
      LIMIT %(batch)s
        FOR NO KEY UPDATE OF d SKIP LOCKED
@@ -145,8 +156,8 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
        e.max_attempts, s.backoff_base_seconds, s.backoff_cap_seconds, s.retry_preset
   FROM expired e
   LEFT JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = e.subscription_id OFFSET 0) s ON true
-  -- Count how many of the delivery's leases since its last outcome expired because their worker crashed. A later heartbeat or a
-  -- fenced write proves that a lease's holder did not crash.
+  -- Count how many of the delivery's leases since its last outcome expired because their worker crashed.
+  -- A later heartbeat or a fenced write proves that a lease's holder did not crash.
  CROSS JOIN LATERAL (
        SELECT count(*) AS crashes
          FROM (SELECT a.worker_id, a.fencing_token, a.created_at FROM webhook_delivery_attempts a
@@ -155,10 +166,12 @@ SELECT e.id, e.fencing_token, e.expiries + 1, earlier.crashes + (e.worker_id <> 
         WHERE a.worker_id <> %(worker_id)s
           AND (SELECT w.beat_at > a.created_at FROM webhook_workers w WHERE w.worker_id = a.worker_id) IS NOT TRUE
           AND (SELECT true FROM webhook_fenced_writes f
-                WHERE f.delivery_id = e.id AND f.worker_id = a.worker_id AND f.fencing_token = a.fencing_token) IS NULL) earlier;
+                WHERE f.delivery_id = e.id AND f.worker_id = a.worker_id
+                  AND f.fencing_token = a.fencing_token) IS NULL) earlier;
 
--- name: reap_expired
--- Ends expired leases. The interrupted attempt does not count toward max_attempts, and the retry schedule is extended by the lost time.
+-- name: reclaim_expired_leases
+-- Ends expired leases.
+-- The interrupted attempt does not count toward max_attempts, and the retry schedule is extended by the lost time.
 -- A delivery whose delay is NULL goes to the DLQ.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -199,14 +212,15 @@ trail AS (
     UNION ALL
     SELECT m.id, m.seq, m.current_state, %(worker_id)s, m.fencing_token,
            CASE WHEN m.reason IS NULL
-                THEN jsonb_build_object('delay_ms', round(extract(epoch FROM m.delay) * 1000), 'due_at', m.next_attempt_at,
+                THEN jsonb_build_object('delay_ms', round(extract(epoch FROM m.delay) * 1000),
+                                        'due_at', m.next_attempt_at,
                                         'reason', 'lease_expired')
                 ELSE jsonb_build_object('reason', m.reason) END, m.now
       FROM moved m
 )
 SELECT m.id, m.current_state, m.from_state, m.holder, m.reason FROM moved m;
 
--- name: server_start
+-- name: read_server_start_and_now
 SELECT pg_postmaster_start_time() AS started_at, fencepost_now() AS now;
 
 -- name: is_any_waiting
@@ -215,47 +229,58 @@ SELECT true FROM webhook_deliveries d
  WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
  ORDER BY d.subscription_id, d.lane, d.next_attempt_at LIMIT 1;
 
--- name: claim_due
--- Lease due deliveries. Each subscription without a tenant, and then each tenant, gets a turn, so that no backlog delays the
--- others. "The claim" in docs/reference/architecture.md explains the steps. n numbers the turns, and k the subscriptions within a
--- tenant's turn. "slots" is how many more requests the worker can start. The CTEs visited, able and summary each have a cheaper
--- variant for installations without tenants.
+-- name: claim_due_deliveries
+-- Lease due deliveries.
+-- Each subscription without a tenant, and then each tenant, gets a turn, so that no backlog delays the others.
+-- "The claim" in docs/reference/architecture.md explains the steps.
+-- n numbers the turns, and k the subscriptions within a tenant's turn.
+-- "slots" is how many more requests the worker can start.
+-- The CTEs visited, able and summary each have a cheaper variant for installations without tenants.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 refused AS MATERIALIZED (
     SELECT r.id FROM webhook_refused_rows r WHERE r.step = 'claim' AND r.retry_at > (SELECT now FROM t)
 ),
-{visited},
--- Skip paused subscriptions that have no test. A removed subscription's deliveries are claimed regardless of due time, limits and
--- order, since they only go to the DLQ. The webhook_flows row, through which workers share a subscription's limits, is read only
--- if the subscription is ordered or has its own limit.
+{visit_ctes},
+-- Skip paused subscriptions that have no test.
+-- A removed subscription's deliveries are claimed regardless of due time, limits and order,
+-- since they only go to the DLQ.
+-- The webhook_flows row, through which workers share a subscription's limits,
+-- is read only if the subscription is ordered or has its own limit.
 visitable AS MATERIALIZED (
     SELECT v.*, s.resumed_at, s.max_in_flight, s.rate_limit_per_second AS rate, s.state = 'paused' AS is_paused,
            s.ordered AND s.removed_at IS NULL AS is_ordered,
-           CASE WHEN (s.ordered OR s.max_in_flight IS NOT NULL OR s.rate_limit_per_second IS NOT NULL) AND s.removed_at IS NULL
+           CASE WHEN (s.ordered OR s.max_in_flight IS NOT NULL OR s.rate_limit_per_second IS NOT NULL)
+                     AND s.removed_at IS NULL
                 THEN (SELECT f.version FROM webhook_flows f WHERE f.subscription_id = s.id) END AS version,
            CASE WHEN s.removed_at IS NULL THEN t.now ELSE 'infinity' END AS due_by,
            tests.ids AS test_ids, coalesce(cardinality(tests.ids), 0) AS tests, tests.due_at AS test_due_at
       FROM visited v
-     CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {by_key}) s
+     CROSS JOIN LATERAL (SELECT * FROM webhook_subscriptions s WHERE s.id = v.subscription_id {force_key_lookup}) s
      CROSS JOIN t
-      -- Only the four oldest unfinished tests may start, including those in flight, so that hanging tests cannot fill a worker.
+      -- Only the four oldest unfinished tests may start, including those in flight,
+      -- so that hanging tests cannot fill a worker.
      CROSS JOIN LATERAL (
            SELECT array_agg(d.id) FILTER (WHERE d.is_waiting AND d.due_at <= t.now) AS ids,
                   min(d.due_at) FILTER (WHERE d.due_at > t.now) AS due_at
-             FROM (SELECT d.id, d.next_attempt_at AS due_at, d.worker_id IS NULL AND d.id NOT IN (SELECT id FROM refused) AS is_waiting
+             FROM (SELECT d.id, d.next_attempt_at AS due_at,
+                          d.worker_id IS NULL AND d.id NOT IN (SELECT id FROM refused) AS is_waiting
                      FROM webhook_deliveries d
-                    WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = v.subscription_id
+                    WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type)
+                      AND d.subscription_id = v.subscription_id
                     ORDER BY d.next_attempt_at, d.id LIMIT 4) d) tests
-     WHERE (({is_open}) OR s.removed_at IS NOT NULL)
-       AND {is_our_environment}
+     WHERE (({can_send_for_subscription}) OR s.removed_at IS NOT NULL)
+       AND {is_environment_accepted}
        AND (%(listed_tenants)s::text[] IS NULL
-            OR v.tenant = ANY (%(listed_tenants)s::text[]) OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
-       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])   -- skip those whose latest edit has not reached this node
+            OR v.tenant = ANY (%(listed_tenants)s::text[])
+            OR v.subscription_id = ANY (%(listed_subscriptions)s::uuid[]))
+       -- Skip those whose latest edit has not reached this node.
+       AND s.id <> ALL ((SELECT webhook_held_subscriptions())::uuid[])
 ),
--- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room"). An ordered
--- subscription can start only its oldest unfinished delivery ("head"). Tests need no room, and are never the head. Their column
--- is_ordered is set like any other, because workers of 0.5.0 would otherwise never send them.
+-- Find each subscription's next deliveries, and how many more requests this worker may start for it ("room").
+-- An ordered subscription can start only its oldest unfinished delivery ("head").
+-- Tests need no room, and are never the head.
+-- Their column is_ordered is set like any other, because workers of 0.5.0 would otherwise never send them.
 open AS MATERIALIZED (
     SELECT v.*, h.waited_at, h.waited_for, h.live_at, h.live_position,
            CASE WHEN v.due_by = 'infinity' THEN %(slots)s
@@ -263,15 +288,17 @@ open AS MATERIALIZED (
                 ELSE least(greatest(0, coalesce(h.share, %(share)s) - coalesce(h.held, 0)), %(slots)s) END AS room,
            coalesce(live.due_at <= v.due_by, false) AS has_live,
            coalesce(replays.due_at <= v.due_by, false) AND %(takes_replays)s AS has_replays, head.id AS head_id,
-           top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at, head.due_at AS head_due_at
+           top.lane AS top_lane, live.due_at AS live_due_at, replays.due_at AS replays_due_at,
+           head.due_at AS head_due_at
       FROM visitable v
       LEFT JOIN unnest(%(known_subscriptions)s::uuid[], %(known_held)s::bigint[], %(known_shares)s::bigint[],
                        %(known_waited_at)s::timestamptz[], %(known_waited_for)s::text[],
                        %(known_live_at)s::timestamptz[], %(known_live_positions)s::bigint[])
                 AS h(subscription_id, held, share, waited_at, waited_for, live_at, live_position)
         ON h.subscription_id = v.subscription_id
-      -- Find the next delivery of each lane, even if it is not due yet: an idle worker sleeps until it is due. ORDER BY with LIMIT
-      -- keeps the plan stable, whereas EXISTS can hash the whole index and an unordered LIMIT can scan the table.
+      -- Find the next delivery of each lane, even if it is not due yet: an idle worker sleeps until it is due.
+      -- ORDER BY with LIMIT keeps the plan stable,
+      -- whereas EXISTS can hash the whole index and an unordered LIMIT can scan the table.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN v.lane = 0 AND NOT v.is_ordered THEN v.due_at END AS due_at) live
       LEFT JOIN LATERAL (
@@ -290,11 +317,13 @@ open AS MATERIALIZED (
               AND d.subscription_id = v.subscription_id AND v.is_ordered AND NOT fencepost_is_test(d.event_type)
             ORDER BY d.subscription_id, d.position, d.id LIMIT 1) head ON true
 ),
--- Apply each subscription's limits that span workers: rate, concurrency and order. The locked webhook_flows row must have the version
--- in our snapshot. Otherwise another claim has run since, and the in-flight counts are stale.
+-- Apply each subscription's limits that span workers: rate, concurrency and order.
+-- The locked webhook_flows row must have the version in our snapshot.
+-- Otherwise another claim has run since, and the in-flight counts are stale.
 flows AS MATERIALIZED (
     SELECT o.subscription_id, o.rate, b.tokens, o.is_ordered AND k.held_in_order > 0 AS awaits_outcome,
-           least(least(o.room, CASE WHEN o.is_ordered THEN (k.held_in_order = 0)::int END) + o.tests, o.max_in_flight - k.held,
+           least(least(o.room, CASE WHEN o.is_ordered THEN (k.held_in_order = 0)::int END) + o.tests,
+                 o.max_in_flight - k.held,
                  CASE WHEN o.rate IS NOT NULL THEN floor(b.tokens) END)::bigint AS allowance,
            CASE WHEN o.is_ordered THEN 'order' ELSE 'slot' END AS limit_name
       FROM open o
@@ -303,30 +332,34 @@ flows AS MATERIALIZED (
            SELECT f.version, f.tokens, f.refilled_at FROM webhook_flows f
             WHERE f.subscription_id = o.subscription_id
               FOR NO KEY UPDATE OF f SKIP LOCKED) f
-      -- The rate limit's token bucket holds half a second of tokens (at least two), so a burst exceeds the rate by at most a
-      -- twentieth over ten seconds.
+      -- The rate limit's token bucket holds half a second of tokens (at least two),
+      -- so a burst exceeds the rate by at most a twentieth over ten seconds.
      CROSS JOIN LATERAL (
            SELECT CASE WHEN o.rate IS NOT NULL THEN
                        least(greatest(2, o.rate / 2),
-                             f.tokens + o.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END AS tokens) b
+                             f.tokens + o.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END
+                  AS tokens) b
       LEFT JOIN LATERAL (
            SELECT count(*) AS held, count(*) FILTER (WHERE NOT fencepost_is_test(d.event_type)) AS held_in_order
              FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.subscription_id = o.subscription_id
               AND (o.max_in_flight IS NOT NULL OR o.is_ordered)) k ON true
-     WHERE o.version IS NOT NULL AND (o.has_live OR o.has_replays OR o.top_lane = 2 OR o.head_id IS NOT NULL OR o.tests > 0)
+     WHERE o.version IS NOT NULL
+       AND (o.has_live OR o.has_replays OR o.top_lane = 2 OR o.head_id IS NOT NULL OR o.tests > 0)
        AND f.version = o.version                       -- guard: nobody has taken since
 ),
--- "real_due_by" is the time by which deliveries other than tests must be due. It keeps them from using what was allowed for a test.
+-- "real_due_by" is the time by which deliveries other than tests must be due.
+-- It keeps them from using what was allowed for a test.
 allowed AS (
-    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room + o.tests ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance,
+    SELECT o.*, CASE WHEN o.version IS NULL THEN o.room + o.tests
+                     ELSE greatest(0, coalesce(f.allowance, 0)) END AS own_allowance,
            CASE WHEN o.room = 0 OR f.awaits_outcome THEN '-infinity' ELSE o.due_by END AS real_due_by
       FROM open o
       LEFT JOIN flows f ON f.subscription_id = o.subscription_id
 ),
-{able},
--- A suspect delivery may crash its worker, so a worker leases only one group of suspects at a time. The group's size halves with each
--- further lease expiry, to isolate the culprit.
+{allowance_ctes},
+-- A suspect delivery may crash its worker, so a worker leases only one group of suspects at a time.
+-- The group's size halves with each further lease expiry, to isolate the culprit.
 suspects AS MATERIALIZED (
     SELECT place, subscription_id, n, k, tenant, due_by, resumed_at, waited_at, waited_for
       FROM (SELECT *, row_number() OVER so_far AS place_in_group, max(expiries) OVER so_far AS max_expiries
@@ -335,10 +368,12 @@ suspects AS MATERIALIZED (
                      CROSS JOIN LATERAL (
                            SELECT d.ctid AS place, d.expiries
                              FROM webhook_deliveries d
-                            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
+                            WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                              AND d.subscription_id = o.subscription_id
                               AND d.lane = 2 AND d.next_attempt_at <= o.due_by
                               AND CASE WHEN fencepost_is_test(d.event_type) THEN d.id = ANY (o.test_ids)
-                                       ELSE d.next_attempt_at <= o.real_due_by AND (NOT o.is_ordered OR d.id = o.head_id) END
+                                       ELSE d.next_attempt_at <= o.real_due_by
+                                            AND (NOT o.is_ordered OR d.id = o.head_id) END
                               AND o.top_lane = 2 AND d.id NOT IN (SELECT id FROM refused)
                             ORDER BY d.next_attempt_at
                             LIMIT least(%(suspects)s, o.allowance)
@@ -347,9 +382,10 @@ suspects AS MATERIALIZED (
             WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) x
      WHERE place_in_group <= ceil(%(suspects)s / 2 ^ least(30, greatest(0, max_expiries - %(suspect_from)s)))
 ),
--- Of the requests that a subscription may start, reserve a fifth for replays, retries and backlog, and give the rest to newly
--- published deliveries. If it may start fewer than five, that fifth is an average over several claims. What new deliveries leave
--- unused goes to the older ones too.
+-- Of the requests that a subscription may start, reserve a fifth for replays, retries and backlog,
+-- and give the rest to newly published deliveries.
+-- If it may start fewer than five, that fifth is an average over several claims.
+-- What new deliveries leave unused goes to the older ones too.
 rooms AS MATERIALIZED (
     SELECT o.n, o.k, o.tenant, o.subscription_id, o.resumed_at, o.due_by, o.waited_at, o.waited_for, o.has_replays,
            o.head_id, o.live_at, o.live_position, o.real_due_by, o.tests, o.test_ids, o.is_ordered,
@@ -357,20 +393,21 @@ rooms AS MATERIALIZED (
       FROM able o
      WHERE o.allowance > 0 AND (o.has_live OR o.has_replays OR o.head_id IS NOT NULL OR o.tests > 0)
 ),
--- Lock the due deliveries. Ordered subscriptions without a tenant come last, and get what is left of the worker's capacity.
+-- Lock the due deliveries.
+-- Ordered subscriptions without a tenant come last, and get what is left of the worker's capacity.
 due AS (
     SELECT d.place, l.subscription_id, l.n, l.k, l.tenant, l.due_by, l.resumed_at, l.waited_at, l.waited_for
       FROM (SELECT *, (room + %(turn)s) / 5 AS fifth FROM rooms ORDER BY head_id IS NOT NULL AND tenant IS NULL, n, k) l
-      -- After tests, take newly published deliveries, which may overtake their subscription's backlog. Start where find_live saw
-      -- the first of them.
+      -- After tests, take newly published deliveries, which may overtake their subscription's backlog.
+      -- Start where find_first_live_positions saw the first of them.
      CROSS JOIN LATERAL (
            SELECT ARRAY(
                   SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
                      AND d.lane = 0 AND NOT l.is_ordered AND l.live_at IS NOT NULL
                      AND d.next_attempt_at BETWEEN l.live_at AND l.real_due_by AND NOT fencepost_is_test(d.event_type)
-                     -- The tests of state and position share one CASE, so that statistics on current_state cannot make a sort
-                     -- look cheaper than reading the index in order.
+                     -- The tests of state and position share one CASE, so that statistics on
+                     -- current_state cannot make a sort look cheaper than reading the index in order.
                      AND CASE WHEN d.current_state = 'ENCRYPTED'
                               THEN d.next_attempt_at > l.live_at OR coalesce(d.position, 0) >= l.live_position END
                      AND d.id NOT IN (SELECT id FROM refused)
@@ -379,12 +416,14 @@ due AS (
                      FOR NO KEY UPDATE OF d SKIP LOCKED) AS places
            OFFSET 0) ahead
      CROSS JOIN LATERAL (
-           -- If an ordered subscription's oldest delivery is locked or set aside after an error, no later delivery overtakes it.
+           -- If an ordered subscription's oldest delivery is locked or set aside after an error,
+           -- no later delivery overtakes it.
            SELECT d.place
              FROM (SELECT d.ctid AS place FROM webhook_deliveries d
                     WHERE (l.tests > 0 OR l.head_id IS NOT NULL)
                       AND d.id = ANY (CASE WHEN l.room > l.tests THEN l.test_ids || l.head_id ELSE l.test_ids END)
-                      AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2 AND d.id NOT IN (SELECT id FROM refused)
+                      AND d.current_state IN ('ENCRYPTED', 'RETRIED') AND d.lane <> 2
+                      AND d.id NOT IN (SELECT id FROM refused)
                       AND d.next_attempt_at <= CASE WHEN d.id = l.head_id THEN l.real_due_by ELSE l.due_by END
                       FOR NO KEY UPDATE OF d SKIP LOCKED) d
            UNION ALL
@@ -396,7 +435,8 @@ due AS (
             CROSS JOIN LATERAL (
                   SELECT d.ctid AS place FROM webhook_deliveries d
                    WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = l.subscription_id
-                     AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by AND NOT fencepost_is_test(d.event_type)
+                     AND d.lane = part.lane AND d.next_attempt_at <= l.real_due_by
+                     AND NOT fencepost_is_test(d.event_type)
                      AND d.ctid <> ALL (ahead.places) AND d.id NOT IN (SELECT id FROM refused)
                    ORDER BY d.next_attempt_at
                    LIMIT part.room
@@ -405,8 +445,9 @@ due AS (
            LIMIT l.room) d
      LIMIT %(slots)s - (SELECT count(*) FROM suspects)
 ),
--- Pass the locked deliveries through an array, which the planner estimates at ten rows, so that the UPDATE never scans the table. The
--- planner's estimate for "due" itself grows with the backlog.
+-- Pass the locked deliveries through an array,
+-- which the planner estimates at ten rows, so that the UPDATE never scans the table.
+-- The planner's estimate for "due" itself grows with the backlog.
 picked AS MATERIALIZED (
     SELECT p.*, (SELECT array_agg(resumed_at) FROM tenants)[v.n] AS tenant_resumed_at,
            (SELECT array_agg(waited_at) FROM tenants)[v.n] AS tenant_waited_at,
@@ -427,16 +468,19 @@ moved AS (
       FROM picked p
      WHERE d.ctid = p.place AND coalesce(d.id = ANY ((SELECT %(only)s::uuid[])::uuid[]), true)
        AND (NOT fencepost_is_held(d.event_type, (SELECT webhook_held_types())) OR p.due_by = 'infinity')
-    RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token, d.seq, d.attempt_count, d.budget_start,
+    RETURNING d.id, d.event_id, d.event_type, d.subscription_id, d.fencing_token,
+              d.seq, d.attempt_count, d.budget_start,
               d.max_attempts, d.first_attempt_at, d.lane, d.expiries, p.n, p.k, p.tenant, p.due_by, p.now,
-              d.lane = 0 AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
+              d.lane = 0
+              AND d.next_attempt_at <= greatest(p.resumed_at, p.tenant_resumed_at, p.now - %(late)s) AS is_late,
               CASE WHEN p.tenant_resumed_at >= greatest(d.next_attempt_at, p.resumed_at) THEN 'paused'
                    WHEN p.resumed_at >= d.next_attempt_at OR d.next_attempt_at = d.deferred_until THEN NULL
                    WHEN p.tenant_waited_at >= greatest(d.next_attempt_at, p.waited_at) THEN p.tenant_waited_for
               END AS tenant_waited_for,
               CASE WHEN p.resumed_at >= d.next_attempt_at AND NOT fencepost_is_test(d.event_type) THEN 'paused'
                    WHEN d.next_attempt_at = d.deferred_until THEN d.deferred_for
-                   WHEN p.waited_at >= d.next_attempt_at AND p.waited_for = 'order' AND fencepost_is_test(d.event_type) THEN 'slot'
+                   WHEN p.waited_at >= d.next_attempt_at AND p.waited_for = 'order' AND fencepost_is_test(d.event_type)
+                   THEN 'slot'
                    WHEN p.waited_at >= d.next_attempt_at THEN p.waited_for
                    WHEN %(slots_full_at)s >= d.next_attempt_at THEN 'slot'
                    ELSE 'worker' END AS waited_for
@@ -455,7 +499,8 @@ trail AS (
     INSERT INTO webhook_delivery_attempts (delivery_id, seq, state, worker_id, fencing_token, detail, created_at)
     SELECT m.id, m.seq, 'LEASED', %(worker_id)s, m.fencing_token,
            CASE WHEN m.tenant_waited_for IS NOT NULL
-                THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s), 'waited_for', m.tenant_waited_for,
+                THEN jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s),
+                                        'waited_for', m.tenant_waited_for,
                                         'tenant_wait', true)
                 -- Build the JSON once per wait reason instead of once per delivery.
                 ELSE (SELECT jsonb_object_agg(why, jsonb_build_object('lease_seconds', extract(epoch FROM %(lease)s),
@@ -474,47 +519,52 @@ kept_back AS (
      CROSS JOIN LATERAL (SELECT w.tokens - coalesce(m.n, 0) AS tokens) l
      WHERE (w.allowance <= coalesce(m.n, 0) AND w.allowance < o.room + o.tests) OR (o.is_ordered AND m.n IS NULL)
 ),
-{summary},
+{summary_ctes},
 coming AS (
     SELECT extract(epoch FROM min(d.due_at) - t.now)::float8 AS due_in
       FROM t
-      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at]) AS d(due_at))
+      LEFT JOIN (open o CROSS JOIN LATERAL unnest(ARRAY[o.live_due_at, o.replays_due_at, o.head_due_at, o.test_due_at])
+                 AS d(due_at))
         ON d.due_at > t.now
      GROUP BY t.now
 )
 -- Return one row for each leased delivery, and one row for the summary.
-SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id, m.attempt_count, m.budget_start,
-       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant, m.expiries, m.waited_for = 'endpoint', s.*
+SELECT m.id, m.fencing_token, m.n, m.is_late, m.event_id, m.event_type, m.subscription_id,
+       m.attempt_count, m.budget_start,
+       m.max_attempts, m.first_attempt_at, m.lane = 2 AS is_suspect, m.tenant,
+       m.expiries, m.waited_for = 'endpoint', s.*
   FROM moved m
   FULL JOIN (
        SELECT v.*, t.now, k.subscriptions, k.reasons, k.ready_in, least(c.due_in, v.tenant_due_in) AS due_in,
               CASE WHEN (SELECT count(*) FROM picked) > (SELECT count(*) FROM moved)
                    THEN ARRAY(SELECT subscription_id FROM picked) END AS may_be_held,
-              -- If "only", the ids that may be leased, is empty, this is a dry run: this column lists what would have been
-              -- leased.
+              -- If "only", the ids that may be leased, is empty, this is a dry run:
+              -- this column lists what would have been leased.
               CASE WHEN cardinality(%(only)s::uuid[]) = 0 THEN ARRAY(
-                   SELECT ARRAY[d.id, p.subscription_id] FROM picked p JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
+                   SELECT ARRAY[d.id, p.subscription_id] FROM picked p
+                     JOIN webhook_deliveries d ON d.ctid = p.place) END AS picked
          FROM t CROSS JOIN summary v CROSS JOIN kept_back k CROSS JOIN coming c) s ON false;
 
--- name: is_open
--- Whether this worker may send for a subscription: it is active or has a test, and uses no option that needs a newer worker.
+-- name: can_send_for_subscription
+-- Whether this worker may send for a subscription:
+-- it is active or has a test, and uses no option that needs a newer worker.
 (s.state = 'active' OR {has_test}) AND (s.needs_revision > %(revision)s) IS NOT TRUE
 
--- name: visitable_has_test
+-- name: has_test_in_joined_row
 num_nonnulls(tests.ids, tests.due_at) > 0
 
--- name: circled_has_test
+-- name: has_unfinished_test
 (SELECT true FROM webhook_deliveries d
   WHERE d.next_attempt_at IS NOT NULL AND fencepost_is_test(d.event_type) AND d.subscription_id = s.id
   ORDER BY d.next_attempt_at LIMIT 1) IS TRUE
 
--- name: next_listed
--- The entry of a sorted shortlist that follows a subscription or tenant. Without a list, nobody is skipped.
+-- name: next_shortlist_entry
+-- The entry of a sorted shortlist that follows a subscription or tenant. Without a shortlist, none is skipped.
 CASE WHEN {listed} IS NULL THEN {after} ELSE ({listed})[width_bucket({after}, {listed}) + 1] END
 
--- name: visited_without_tenants
--- Finds the subscriptions with waiting deliveries. If any tenant exists it returns no rows, and leases.py runs the variant with
--- tenants.
+-- name: visit_ctes_without_tenants
+-- Finds the subscriptions with waiting deliveries.
+-- If any tenant exists it returns no rows, and leases.py runs the variant with tenants.
 visited AS (
     (SELECT 1 AS n, 0 AS k, NULL::text AS tenant, d.subscription_id, d.lane, d.next_attempt_at AS due_at
        FROM webhook_deliveries d
@@ -537,30 +587,33 @@ visited AS (
 ),
 tenants (tenant, resumed_at, waited_at, waited_for) AS (SELECT '', now, now, '' FROM t WHERE false)
 
--- name: able_without_tenants
+-- name: allowance_ctes_without_tenants
 able AS MATERIALIZED (SELECT *, own_allowance AS allowance FROM allowed)
 
--- name: summary_without_tenants
+-- name: summary_ctes_without_tenants
 summary AS (
     SELECT count(*) AS visited, (array_agg(subscription_id ORDER BY n DESC))[1] AS last, NULL::float8 AS tenant_due_in,
            EXISTS (SELECT FROM webhook_tenants) AS has_tenants
       FROM visited
 )
 
--- name: waits_with_tenant
--- Matches tenants' waiting deliveries, and implies the predicate of their partial indexes. It uses expressions that have no
--- statistics: the plain columns' statistics usually say that nothing waits, and the planner would then sort all waiting deliveries.
+-- name: is_waiting_tenant_delivery
+-- Matches tenants' waiting deliveries, and implies the predicate of their partial indexes.
+-- It uses expressions that have no statistics:
+-- the plain columns' statistics usually say that nothing waits, and the planner would then sort all waiting deliveries.
 d.worker_id IS NULL AND isfinite(d.next_attempt_at)::int <> 0 AND length(d.tenant) <> 0
 
--- name: by_due_time
+-- name: tenant_due_index_condition
 -- Matches a tenant's waiting deliveries, written so that only the index webhook_deliveries_next_of_tenant can serve it.
 coalesce(d.tenant, '') = v.tenant AND coalesce(d.tenant, '') <> '' AND coalesce(d.worker_id, '') = ''
 
--- name: visited_with_tenants
--- Step through the subscriptions that have waiting deliveries, in id order. Those that belong to a tenant are marked is_owned,
+-- name: visit_ctes_with_tenants
+-- Step through the subscriptions that have waiting deliveries, in id order.
+-- Those that belong to a tenant are marked is_owned,
 -- and are handled with that tenant's other subscriptions in "circled" instead.
 walked AS (
-    SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at, false AS is_owned, 0 AS n
+    SELECT %(cursor)s::uuid AS subscription_id, 0::smallint AS lane, NULL::timestamptz AS due_at,
+           false AS is_owned, 0 AS n
     UNION ALL
     SELECT f.subscription_id, f.lane, f.due_at, owned.subscription_id IS NOT NULL, v.n + 1
       FROM walked v
@@ -577,7 +630,7 @@ walked AS (
             LIMIT 1) f
       LEFT JOIN LATERAL (
            SELECT d.subscription_id FROM webhook_deliveries d
-            WHERE {waits_with_tenant}
+            WHERE {is_waiting_tenant_delivery}
               AND (d.tenant, d.subscription_id)
                   >= ((SELECT s.tenant FROM webhook_subscriptions s WHERE s.id = f.subscription_id), f.subscription_id)
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
@@ -585,19 +638,21 @@ walked AS (
      WHERE v.n <= %(visits)s + v.is_owned::int    -- read one subscription past the limit, to learn whether any are left
 ),
 walked_tenants AS (
-    SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id, NULL::timestamptz AS first_due_at, max(n) AS n
+    SELECT %(tenant_cursor)s::text COLLATE "C" AS tenant, NULL::uuid AS first_id,
+           NULL::timestamptz AS first_due_at, max(n) AS n
       FROM walked WHERE n <= %(visits)s
     UNION ALL
     SELECT f.*, v.n + 1
       FROM walked_tenants v
      CROSS JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at FROM webhook_deliveries d
-            WHERE {waits_with_tenant} AND d.tenant > v.tenant AND d.tenant >= {next_tenant}
+            WHERE {is_waiting_tenant_delivery} AND d.tenant > v.tenant AND d.tenant >= {next_tenant}
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f
      WHERE v.n < %(visits)s
 ),
--- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits. A removed tenant has no pause or limits.
+-- "allowance" is how many deliveries a tenant's limits still permit, or NULL without limits.
+-- A removed tenant has no pause or limits.
 tenants AS MATERIALIZED (
     SELECT v.*, f.version, f.served, s.resumed_at, s.rate, b.tokens, a.allowance, h.waited_at, h.waited_for,
            least(coalesce(h.room, %(tenant_room)s), a.allowance) AS room
@@ -610,7 +665,8 @@ tenants AS MATERIALIZED (
      CROSS JOIN LATERAL (
            SELECT CASE WHEN s.rate IS NOT NULL THEN
                        least(greatest(2, s.rate / 2),
-                             f.tokens + s.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END AS tokens) b
+                             f.tokens + s.rate * greatest(0, extract(epoch FROM t.now - f.refilled_at))) END
+                  AS tokens) b
      CROSS JOIN LATERAL (
            SELECT least(s.max_in_flight - count(*), floor(b.tokens)) AS allowance FROM webhook_deliveries d
             WHERE d.worker_id IS NOT NULL AND d.tenant = v.tenant AND s.max_in_flight IS NOT NULL) a
@@ -619,28 +675,32 @@ tenants AS MATERIALIZED (
         ON h.tenant = v.tenant
      WHERE v.first_id IS NOT NULL AND s.paused_reason IS NULL
 ),
--- Go round-robin through each tenant's subscriptions. Stop after a full circle, after "depth" subscriptions with something due,
--- or after "skips" with nothing due. A tenant that may start no more requests is skipped, so its many subscriptions cost nothing.
+-- Go round-robin through each tenant's subscriptions.
+-- Stop after a full circle, after "depth" subscriptions with something due, or after "skips" with nothing due.
+-- A tenant that may start no more requests is skipped, so its many subscriptions cost nothing.
 circled AS (
     SELECT tenant, n, first_id, first_due_at, served AS subscription_id, NULL::uuid AS start_id,
            NULL::timestamptz AS due_at, false AS is_due, 0 AS k, 0 AS skipped
       FROM tenants WHERE room > 0
     UNION ALL
-    SELECT v.tenant, v.n, v.first_id, v.first_due_at, s.id, coalesce(v.start_id, s.id), s.due_at, s.is_due, v.k + s.is_due::int,
+    SELECT v.tenant, v.n, v.first_id, v.first_due_at, s.id, coalesce(v.start_id, s.id),
+           s.due_at, s.is_due, v.k + s.is_due::int,
            v.skipped + (NOT s.is_due)::int
       FROM circled v
       LEFT JOIN LATERAL (
            SELECT d.tenant, d.subscription_id, d.next_attempt_at AS due_at FROM webhook_deliveries d
-            WHERE {waits_with_tenant}
+            WHERE {is_waiting_tenant_delivery}
               AND (d.tenant, d.subscription_id) > (v.tenant, v.subscription_id) AND v.subscription_id IS NOT NULL
             ORDER BY d.tenant, d.subscription_id, d.next_attempt_at
             LIMIT 1) f ON f.tenant = v.tenant
-      -- If a subscription was assigned to its tenant after its creation (tenant_since), its older deliveries are missing from the
-      -- index by tenant and may be due earlier. So such a subscription always counts as due.
+      -- If a subscription was assigned to its tenant after its creation (tenant_since),
+      -- its older deliveries are missing from the index by tenant and may be due earlier.
+      -- So such a subscription always counts as due.
      CROSS JOIN LATERAL (
            SELECT s.id, coalesce(f.due_at, v.first_due_at) AS due_at,
-                  s.removed_at IS NOT NULL OR {is_open}
-                  AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t) OR s.tenant_since IS NOT NULL) AS is_due
+                  s.removed_at IS NOT NULL OR {can_send_for_subscription}
+                  AND (coalesce(f.due_at, v.first_due_at) <= (SELECT now FROM t)
+                       OR s.tenant_since IS NOT NULL) AS is_due
              FROM webhook_subscriptions s WHERE s.id = coalesce(f.subscription_id, v.first_id) OFFSET 0) s
      WHERE v.k < %(depth)s AND v.skipped < %(skips)s AND s.id IS DISTINCT FROM v.start_id
 ),
@@ -649,12 +709,13 @@ circled AS (
 stopped AS MATERIALIZED (
     SELECT v.tenant, v.n, v.k, v.subscription_id,
            (SELECT d.next_attempt_at FROM webhook_deliveries d
-             WHERE {by_due_time} AND d.next_attempt_at > (SELECT now FROM t)
+             WHERE {tenant_due_index_condition} AND d.next_attempt_at > (SELECT now FROM t)
              ORDER BY d.next_attempt_at LIMIT 1) AS next_due_at
       FROM circled v WHERE v.skipped = %(skips)s
 ),
--- The subscriptions with something due. If "circled" gave up on a tenant, add the subscriptions of the tenant's oldest and newest
--- due deliveries, in an order that changes from claim to claim.
+-- The subscriptions with something due.
+-- If "circled" gave up on a tenant, add the subscriptions of the tenant's oldest
+-- and newest due deliveries, in an order that changes from claim to claim.
 found AS (
     SELECT n, k, tenant, subscription_id FROM circled WHERE is_due
     UNION ALL
@@ -665,11 +726,11 @@ found AS (
                   row_number() OVER (ORDER BY uuid_hash_extended(
                       e.subscription_id, (SELECT f.version FROM tenants f WHERE f.tenant = v.tenant))) AS k
              FROM ((SELECT d.subscription_id FROM webhook_deliveries d
-                     WHERE {by_due_time} AND d.next_attempt_at <= (SELECT now FROM t)
+                     WHERE {tenant_due_index_condition} AND d.next_attempt_at <= (SELECT now FROM t)
                      ORDER BY d.next_attempt_at LIMIT %(skips)s)
                    UNION
                    (SELECT d.subscription_id FROM webhook_deliveries d
-                     WHERE {by_due_time} AND d.next_attempt_at <= (SELECT now FROM t)
+                     WHERE {tenant_due_index_condition} AND d.next_attempt_at <= (SELECT now FROM t)
                      ORDER BY d.next_attempt_at DESC LIMIT %(skips)s)) e
             WHERE e.subscription_id NOT IN (SELECT c.subscription_id FROM circled c WHERE c.is_due)) e
 ),
@@ -677,7 +738,8 @@ visited AS (
     SELECT n, 0 AS k, NULL AS tenant, subscription_id, lane, due_at
       FROM walked v
      WHERE n BETWEEN 1 AND %(visits)s AND NOT is_owned
-       -- A tenant's pause also stops the deliveries that were created before the subscription was assigned to that tenant.
+       -- A tenant's pause also stops the deliveries
+       -- that were created before the subscription was assigned to that tenant.
        AND (SELECT (SELECT p.paused_reason FROM webhook_tenants p WHERE p.id = s.tenant AND p.removed_at IS NULL)
               FROM webhook_subscriptions s WHERE s.id = v.subscription_id) IS NULL
     UNION ALL
@@ -689,34 +751,41 @@ visited AS (
             ORDER BY d.lane, d.next_attempt_at LIMIT 1) d
 )
 
--- name: able_with_tenants
+-- name: allowance_ctes_with_tenants
 -- "wanted" is how many deliveries a subscription could start if nothing limited its tenant.
 wanting AS MATERIALIZED (
     SELECT o.*,
            CASE WHEN o.is_ordered
                 THEN least(o.own_allowance,
-                           o.tests + ((o.head_due_at <= o.real_due_by AND o.head_id NOT IN (SELECT id FROM refused)) IS TRUE)::int)
+                           o.tests + ((o.head_due_at <= o.real_due_by
+                                       AND o.head_id NOT IN (SELECT id FROM refused)) IS TRUE)::int)
                 ELSE (SELECT least(o.own_allowance, o.tests + count(*))
-                        FROM (VALUES (0, o.has_live), (1, o.has_replays), (2, o.top_lane = 2 AND %(suspects)s > 0)) AS l(lane, is_open)
+                        FROM (VALUES (0, o.has_live), (1, o.has_replays), (2, o.top_lane = 2 AND %(suspects)s > 0))
+                             AS l(lane, is_open)
                        CROSS JOIN LATERAL (
                              SELECT FROM webhook_deliveries d
-                              WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL AND d.subscription_id = o.subscription_id
-                                AND d.lane = l.lane AND d.next_attempt_at <= o.real_due_by AND d.id NOT IN (SELECT id FROM refused)
+                              WHERE d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
+                                AND d.subscription_id = o.subscription_id
+                                AND d.lane = l.lane AND d.next_attempt_at <= o.real_due_by
+                                AND d.id NOT IN (SELECT id FROM refused)
                                 AND NOT fencepost_is_test(d.event_type)
                               ORDER BY d.next_attempt_at LIMIT o.own_allowance) d
                        WHERE l.is_open) END AS wanted
       FROM allowed o
 ),
--- Lock the tenant's webhook_tenant_flows row, to count this claim against its limits or to record which of its subscriptions the
--- claim got to. The worker's free capacity is divided by one more than the number of tenants with work (by at most eight), so
--- that some remains for a tenant whose work comes later.
+-- Lock the tenant's webhook_tenant_flows row,
+-- to count this claim against its limits or to record which of its subscriptions the claim got to.
+-- The worker's free capacity is divided by one more than the number of tenants with work (by at most eight),
+-- so that some remains for a tenant whose work comes later.
 turns AS MATERIALIZED (
     SELECT v.tenant, f.version IS NOT NULL AS is_locked,
            CASE WHEN v.allowance IS NOT NULL AND f.version IS NULL THEN 0
                 ELSE least(v.room, ceil(%(free)s::float8 / least(8, 1 + count(*) FILTER (WHERE o.wanted > 0) OVER ())))
            END::bigint AS room, o.found, o.wanted
-      FROM (SELECT tenant, count(*) FILTER (WHERE NOT is_stopped) AS found, sum(wanted) AS wanted, bool_or(is_stopped) AS is_stopped
-              FROM (SELECT tenant, wanted, false FROM wanting UNION ALL SELECT tenant, 0, true FROM stopped) AS o(tenant, wanted, is_stopped)
+      FROM (SELECT tenant, count(*) FILTER (WHERE NOT is_stopped) AS found,
+                   sum(wanted) AS wanted, bool_or(is_stopped) AS is_stopped
+              FROM (SELECT tenant, wanted, false FROM wanting UNION ALL SELECT tenant, 0, true FROM stopped)
+                   AS o(tenant, wanted, is_stopped)
              GROUP BY tenant) o
       JOIN tenants v ON v.tenant = o.tenant
       LEFT JOIN LATERAL (
@@ -726,31 +795,34 @@ turns AS MATERIALIZED (
               AND f.version = v.version                -- guard: nobody has taken from the tenant since
               FOR NO KEY UPDATE OF f SKIP LOCKED) f ON true
 ),
--- A tenant's subscriptions share the number of requests that it may start: each gets what those before it in this claim have
--- left.
+-- A tenant's subscriptions share the number of requests that it may start:
+-- each gets what those before it in this claim have left.
 able AS MATERIALIZED (
     SELECT o.*,
            greatest(0, least(o.own_allowance, coalesce(u.room, %(common_room)s::bigint) + o.wanted
-                                              - sum(o.wanted) OVER (PARTITION BY o.tenant ORDER BY o.n, o.k)))::bigint AS allowance
+                                              - sum(o.wanted) OVER (PARTITION BY o.tenant ORDER BY o.n, o.k)))::bigint
+           AS allowance
       FROM wanting o
       LEFT JOIN turns u ON u.tenant = o.tenant
 )
 
--- name: summary_with_tenants
--- Work out what is left of each tenant's limits. A delivery that is claimed only to go to the DLQ costs no rate-limit token.
+-- name: summary_ctes_with_tenants
+-- Work out what is left of each tenant's limits.
+-- A delivery that is claimed only to go to the DLQ costs no rate-limit token.
 tenants_taken AS MATERIALIZED (
     SELECT tenant, count(*) AS taken, count(*) FILTER (WHERE isfinite(due_by)) AS sent,
            (array_agg(subscription_id ORDER BY k DESC))[1] AS served, max(k) AS served_k
       FROM moved WHERE tenant IS NOT NULL GROUP BY tenant
 ),
 tenants_left AS MATERIALIZED (
-    SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens, v.allowance - coalesce(m.taken, 0) AS allowance, m.served,
-           m.served_k
+    SELECT v.tenant, v.rate, v.tokens - coalesce(m.sent, 0) AS tokens,
+           v.allowance - coalesce(m.taken, 0) AS allowance, m.served, m.served_k
       FROM tenants v
       LEFT JOIN tenants_taken m ON m.tenant = v.tenant
 ),
--- Store each tenant's rate-limit tokens, and the subscription after which the next claim resumes ("served"). That also advances
--- if nothing was leased for the tenant although the worker had capacity, to get past the subscriptions that could not send.
+-- Store each tenant's rate-limit tokens, and the subscription after which the next claim resumes ("served").
+-- That also advances if nothing was leased for the tenant although the worker had capacity,
+-- to get past the subscriptions that could not send.
 tenants_spent AS (
     UPDATE webhook_tenant_flows f
        SET version = f.version + 1, tokens = coalesce(l.tokens, f.tokens), refilled_at = (SELECT now FROM t),
@@ -766,7 +838,8 @@ tenants_spent AS (
 summary AS MATERIALIZED (
     SELECT (SELECT max(n) FROM walked_tenants) AS visited,
            (SELECT bool_and(n <= %(visits)s + is_owned::int) FROM walked) AS is_walk_over,
-           (SELECT subscription_id FROM walked WHERE n <= %(visits)s AND (n = %(visits)s OR NOT is_owned) ORDER BY n DESC LIMIT 1) AS last,
+           (SELECT subscription_id FROM walked
+             WHERE n <= %(visits)s AND (n = %(visits)s OR NOT is_owned) ORDER BY n DESC LIMIT 1) AS last,
            (SELECT max(tenant) FROM walked_tenants) AS last_tenant, (SELECT max(tenant) FROM picked) AS picked_tenant,
            array_agg(tenant) AS tenants, array_agg(CASE WHEN tokens < 1 THEN 'rate' ELSE 'slot' END) AS tenant_reasons,
            least(min((1 - tokens) / rate) FILTER (WHERE tokens < 1),
@@ -776,10 +849,12 @@ summary AS MATERIALIZED (
       FROM tenants_left WHERE allowance <= 0
 )
 
--- name: find_live
--- For each subscription with overdue deliveries, returns the first delivery that may overtake them ("live"), or else where to
--- continue the search. Such a delivery was never claimed, and its event was published after the subscription and its tenant were
--- last resumed and after the worker began to claim. Nothing is written, however large the backlog.
+-- name: find_first_live_positions
+-- For each subscription with overdue deliveries, returns the first delivery that may overtake them ("live"),
+-- or else where to continue the search.
+-- Such a delivery was never claimed, and its event was published after the subscription
+-- and its tenant were last resumed and after the worker began to claim.
+-- Nothing is written, however large the backlog.
 WITH t AS MATERIALIZED (SELECT fencepost_now() AS now)
 SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at, live.position
   FROM unnest(%(subscriptions)s::uuid[], %(starts)s::timestamptz[]) AS i(id, start)
@@ -804,9 +879,10 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
         WHERE d.current_state = 'ENCRYPTED'
           AND (SELECT e.created_at < b.since FROM webhook_events e WHERE e.id = d.event_id) IS NOT TRUE
         ORDER BY d.next_attempt_at, d.position LIMIT 1) live ON true
-  -- The due time at which the next search for a newly published delivery starts. A fan-out that is still running can add
-  -- deliveries that are due before a retry seen here, so retries from the last five seconds are ignored. Fan-outs themselves
-  -- commit in due-time order.
+  -- The due time at which the next search for a newly published delivery starts.
+  -- A fan-out that is still running can add deliveries that are due before a retry seen here,
+  -- so retries from the last five seconds are ignored.
+  -- Fan-outs themselves commit in due-time order.
  CROSS JOIN LATERAL (
        SELECT max(d.next_attempt_at) + interval '1 microsecond' AS until
          FROM (SELECT d.next_attempt_at, d.current_state FROM webhook_deliveries d
@@ -815,7 +891,7 @@ SELECT s.id, coalesce(live.due_at, greatest(b.start, searched.until)) AS due_at,
                 ORDER BY d.next_attempt_at LIMIT %(rows)s) d
         WHERE d.current_state = 'ENCRYPTED' OR d.next_attempt_at < t.now - interval '5 seconds') searched;
 
--- name: read_payloads
+-- name: read_sealed_payloads
 SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e.traceparent, e.tracestate,
        CASE WHEN e.payload_bytes > %(max_bytes)s::bigint THEN NULL ELSE p.sealed END,
        CASE WHEN p.sealed IS NULL THEN 0 ELSE e.payload_bytes END
@@ -824,13 +900,17 @@ SELECT i.id AS event_id, e.content_type, e.erased_at IS NOT NULL AS is_erased, e
   LEFT JOIN LATERAL (SELECT p.sealed FROM webhook_payloads p WHERE p.event_id = i.id OFFSET 0) p ON true;
 
 -- name: read_endpoints
-SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed, s.certificate_sealed, {options},
-       s.keeps_bodies, s.config_version, s.needs_revision, s.state = 'paused' AS is_paused, s.removed_at IS NOT NULL AS is_removed,
+SELECT s.id, s.endpoint_sealed, s.endpoint_masked, s.headers_sealed, s.oauth2_sealed,
+       s.certificate_sealed, {option_columns},
+       s.keeps_bodies, s.config_version, s.needs_revision, s.state = 'paused' AS is_paused,
+       s.removed_at IS NOT NULL AS is_removed,
        (SELECT n.paused_reason FROM webhook_tenants n WHERE n.id = s.tenant) IS NOT NULL AS is_tenant_paused,
        coalesce(s.tenant, '*') <> '*' AS has_tenant, s.tenant IS NOT DISTINCT FROM '*' AS is_for_every_tenant,
        coalesce((SELECT array_agg(k.id ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
-                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{{}}') AS secret_ids,
+                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())),
+                '{{}}') AS secret_ids,
        coalesce((SELECT array_agg(k.sealed ORDER BY k.created_at DESC, k.id DESC) FROM webhook_signing_secrets k
-                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())), '{{}}') AS secrets_sealed
+                  WHERE k.subscription_id = s.id AND (k.expires_at IS NULL OR k.expires_at > fencepost_now())),
+                '{{}}') AS secrets_sealed
   FROM (SELECT unnest(%(subscription_ids)s::uuid[]) LIMIT (SELECT NULL::int)) AS i(id)
   JOIN webhook_subscriptions s ON s.id = i.id;

@@ -178,7 +178,7 @@ def record_database_refusals(
         "shortest": MIN_RETRY_DELAY,
         "longest": MAX_RETRY_DELAY,
     }
-    conn.execute(_SQL.note_refused, params)
+    conn.execute(_SQL.record_database_refusals, params)
     for reason in dict.fromkeys(reasons.values()):
         ids = [id_ for id_, row_reason in reasons.items() if row_reason == reason]
         log.error("row.refused step=%s count=%d first=%s error=%r", step, len(ids), ids[0], reason)
@@ -187,26 +187,26 @@ def record_database_refusals(
 def read_refused_row_groups(conn: Connection[Any]) -> Sequence[RefusedRowGroup]:
     """Return the refused rows grouped by step and error, the largest groups first."""
     with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
-        return cur.execute(_SQL.read_refused, {"few": _MAX_REASONS_LISTED}).fetchall()
+        return cur.execute(_SQL.read_refused_row_groups, {"few": _MAX_REASONS_LISTED}).fetchall()
 
 
 def read_refusals_of_row(conn: Connection[Any], id_: UUID) -> Sequence[RefusedRowGroup]:
     """Return the database errors for which workers currently skip one delivery or event."""
     with conn.cursor(row_factory=class_row(RefusedRowGroup)) as cur:
         return cur.execute(
-            _SQL.read_refusals, {"steps": [*get_args(WriteStepName)], "id": id_}
+            _SQL.read_refusals_of_row, {"steps": [*get_args(WriteStepName)], "id": id_}
         ).fetchall()
 
 
 def clear_refusals_of_rows(conn: Connection[Any], step: WriteStepName, ids: Sequence[UUID]) -> None:
     """Delete the refusal records of rows that have now been written successfully."""
     if ids:
-        conn.execute(_SQL.clear_refused, {"step": step, "ids": list(ids)})
+        conn.execute(_SQL.clear_refusals_of_rows, {"step": step, "ids": list(ids)})
 
 
 def delete_stale_refusals(conn: Connection[Any]) -> bool:
     """Delete a batch of the records of rows that the database no longer refuses."""
-    return delete_batch(conn, _SQL.forget_refused, after=_REFUSAL_RETENTION)
+    return delete_batch(conn, _SQL.delete_stale_refusals, after=_REFUSAL_RETENTION)
 
 
 def _split_in_half(rows: Sequence[RowT]) -> list[Sequence[RowT]]:

@@ -31,8 +31,8 @@ from fencepost.store.sending.refused_rows import write_batch_bisecting
 from fencepost.subscriptions.states import ChangeCause
 
 _SQL = queries.load_named_statements("sending/settlements.sql")
-_SETTLE_MANY = with_automatic_stop(_SQL.settle_many, ChangeCause.GONE)
-_PAUSE_GONE = with_automatic_stop(_SQL.pause_gone, ChangeCause.GONE)
+_SETTLE_MANY = with_automatic_stop(_SQL.record_lease_outcomes, ChangeCause.GONE)
+_PAUSE_GONE = with_automatic_stop(_SQL.pause_gone_subscriptions, ChangeCause.GONE)
 
 _CAUSES_THAT_END_ATTEMPT = frozenset(
     {Cause.SUCCEED, Cause.RETRY, Cause.EXHAUST, Cause.REJECT, Cause.REFUSE}
@@ -120,7 +120,9 @@ def record_lease_outcomes(
         "postponed": encode_float_array([item.postponed_seconds for item in settlements]),
         "details": Jsonb([item.detail for item in settlements], queries.to_json_bytes),
     }
-    (written_indexes,) = fetch_all_with_raw_cursor(conn, _SQL.deliver_many, params, scalar_row)
+    (written_indexes,) = fetch_all_with_raw_cursor(
+        conn, _SQL.record_plain_successes, params, scalar_row
+    )
     results = [OutcomeWriteResult(lease.delivery_id, lease.fencing_token) for lease in leases]
     if len(written_indexes) < len(leases):
         written = {leases[n] for n in written_indexes}
@@ -216,7 +218,10 @@ def record_missing_encryption_keys(conn: Connection[Any], reasons: Mapping[UUID,
     """Record, for each delivery that could not be sent, which encryption key is missing."""
 
     def write_batch(ids: Sequence[UUID]) -> Sequence[UUID]:
-        conn.execute(_SQL.note_keyless, {"ids": list(ids), "whys": [reasons[id_] for id_ in ids]})
+        conn.execute(
+            _SQL.record_missing_encryption_keys,
+            {"ids": list(ids), "whys": [reasons[id_] for id_ in ids]},
+        )
         return ids
 
     # Skip any row that the database refuses to write: the delivery's trail also names the missing
@@ -228,10 +233,11 @@ def read_missing_encryption_keys(conn: Connection[Any]) -> Sequence[MissingEncry
     """Return the few missing keys that block the most deliveries."""
     with conn.cursor(row_factory=class_row(MissingEncryptionKeyBacklog)) as cur:
         return cur.execute(
-            _SQL.read_keyless, {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED}
+            _SQL.read_missing_encryption_keys,
+            {"maximum": MAX_ROWS_COUNTED + 1, "few": _MAX_MISSING_KEYS_LISTED},
         ).fetchall()
 
 
 def prune_missing_key_records(conn: Connection[Any]) -> bool:
     """Delete a batch of old missing-key records, whose deliveries were sent or discarded."""
-    return delete_batch(conn, _SQL.forget_keyless, after=_MISSING_KEY_RECORD_TTL)
+    return delete_batch(conn, _SQL.prune_missing_key_records, after=_MISSING_KEY_RECORD_TTL)

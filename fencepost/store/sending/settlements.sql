@@ -1,17 +1,19 @@
--- Statements that end leases. The trail records the worker id and fencing token that the caller passed, not the delivery row's, so that
--- a write that slipped past the fencing check would be visible in the trail.
+-- Statements that end leases.
+-- The trail records the worker id and fencing token that the caller passed, not the delivery row's,
+-- so that a write that slipped past the fencing check would be visible in the trail.
 --
 -- A success that was postponed for a larger batch is dated back in the trail, but never to before its attempt.
 
--- name: deliver_many
--- A fast path of settle_many for plain successes, with a much lower start-up cost. Returns the positions in the batch (the
--- parameter "numbers") of the outcomes that it wrote.
+-- name: record_plain_successes
+-- A fast path of record_lease_outcomes for plain successes, with a much lower start-up cost.
+-- Returns the positions in the batch (the parameter "numbers") of the outcomes that it wrote.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 held AS MATERIALIZED (
     SELECT l.place, i.n, i.token, i.status, i.latency, (SELECT now FROM t), i.detail, i.postponed, l.attempted_at
       FROM (SELECT unnest(%(numbers)s::bigint[]), unnest(%(ids)s::uuid[]), unnest(%(tokens)s::bigint[]),
-                   unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]), jsonb_array_elements(%(details)s::jsonb),
+                   unnest(%(statuses)s::bigint[]), unnest(%(latencies)s::bigint[]),
+                   jsonb_array_elements(%(details)s::jsonb),
                    unnest(%(postponed)s::float8[]))
            AS i(n, id, token, status, latency, detail, postponed)
      CROSS JOIN LATERAL (
@@ -25,7 +27,8 @@ held AS MATERIALIZED (
 ),
 moved AS (
     UPDATE webhook_deliveries d
-       SET current_state = 'DELIVERED', worker_id = NULL, lease_expires_at = NULL, seq = d.seq + 1, next_attempt_at = NULL,
+       SET current_state = 'DELIVERED', worker_id = NULL, lease_expires_at = NULL,
+           seq = d.seq + 1, next_attempt_at = NULL,
            expiries = 0, lane = CASE WHEN d.lane = 2 THEN 0 ELSE d.lane END, last_status = h.status, last_error = NULL,
            moved_in = pg_current_xact_id(), updated_at = h.now
       FROM held h
@@ -40,8 +43,9 @@ trail AS (
 )
 SELECT ARRAY(SELECT n FROM moved);
 
--- name: settle_many
--- Records every way in which a worker can end its lease, fenced as in leases.sql. Locked deliveries are skipped and reported.
+-- name: record_lease_outcomes
+-- Records every way in which a worker can end its lease, fenced as in leases.sql.
+-- Locked deliveries are skipped and reported.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 i AS MATERIALIZED (
@@ -83,7 +87,8 @@ moved AS (
            dead_at = CASE WHEN h.to_state = 'DLQ' THEN t.now END,
            dead_reason = CASE WHEN h.to_state = 'DLQ' THEN h.reason END,
            -- A failed test leaves no dead letter to act on.
-           discarded_at = CASE WHEN h.fact = 'DISCARDED' OR h.to_state = 'DLQ' AND fencepost_is_test(d.event_type) THEN t.now END,
+           discarded_at = CASE WHEN h.fact = 'DISCARDED' OR h.to_state = 'DLQ' AND fencepost_is_test(d.event_type)
+                               THEN t.now END,
            moved_in = pg_current_xact_id(), updated_at = t.now
       FROM held h CROSS JOIN t
      WHERE d.ctid = h.place
@@ -115,16 +120,20 @@ kept AS (
     INSERT INTO webhook_responses (delivery_id, attempt, sealed, created_at)
     SELECT m.id, m.attempt_count, m.response, t.now FROM moved m CROSS JOIN t WHERE m.response IS NOT NULL
 ),
--- The subscriptions to pause after a 410 Gone. A locked one is skipped so that it cannot block the batch; pause_gone pauses it later.
-to_stop (id, reason, judged_resumed_at) AS (SELECT DISTINCT m.subscription_id, {gone_reason}, NULL::timestamptz FROM moved m WHERE m.pauses),
-{stop_automatically},
--- The outcomes that were not written. Match the fencing token too: after a worker froze, its batch can hold the outcomes of both
--- a stale and a current lease on one delivery.
+-- The subscriptions to pause after a 410 Gone.
+-- A locked one is skipped so that it cannot block the batch; pause_gone_subscriptions pauses it later.
+to_stop (id, reason, judged_resumed_at) AS (
+    SELECT DISTINCT m.subscription_id, {gone_reason}, NULL::timestamptz FROM moved m WHERE m.pauses
+),
+{automatic_stop_ctes},
+-- The outcomes that were not written.
+-- Match the fencing token too:
+-- after a worker froze, its batch can hold the outcomes of both a stale and a current lease on one delivery.
 missed AS MATERIALIZED (
     SELECT i.* FROM i WHERE (i.id, i.token) NOT IN (SELECT id, token FROM moved)
 ),
--- An unwritten outcome whose lease is still ours in this snapshot was skipped because its delivery's row was locked. If the lease
--- was lost after the snapshot, the next try at writing the outcome finds that out.
+-- An unwritten outcome whose lease is still ours in this snapshot was skipped because its delivery's row was locked.
+-- If the lease was lost after the snapshot, the next try at writing the outcome finds that out.
 locked AS MATERIALIZED (
     SELECT i.id, i.token
       FROM missed i
@@ -140,8 +149,9 @@ fenced AS (
            jsonb_strip_nulls(jsonb_build_object('status', i.status, 'latency_ms', i.latency, 'error', i.error)), t.now
       FROM missed i
      CROSS JOIN t
-      -- Do not record a fenced write if an earlier try at writing this outcome has committed. Look for the trail row that
-      -- explains the outcome (such as FAILED), because this worker also writes RETRIED and DLQ rows when it ends expired leases.
+      -- Do not record a fenced write if an earlier try at writing this outcome has committed.
+      -- Look for the trail row that explains the outcome (such as FAILED),
+      -- because this worker also writes RETRIED and DLQ rows when it ends expired leases.
       LEFT JOIN LATERAL (
            SELECT true AS is_ours FROM webhook_delivery_attempts a
             WHERE a.delivery_id = i.id AND a.worker_id = %(worker_id)s
@@ -152,31 +162,33 @@ fenced AS (
     ON CONFLICT ON CONSTRAINT webhook_fenced_writes_once DO NOTHING
     RETURNING delivery_id, fencing_token
 )
--- Return one row per outcome. The locked and fenced flags use IN, which PostgreSQL hashes; a join that expects few rows would compare
--- every pair.
+-- Return one row per outcome.
+-- The locked and fenced flags use IN, which PostgreSQL hashes; a join that expects few rows would compare every pair.
 SELECT m.id, m.token, true AS settled, false AS locked, false AS fenced, p.id IS NOT NULL AS paused,
        CASE WHEN m.pauses AND p.id IS NULL THEN m.subscription_id END AS still_to_pause
   FROM moved m
   LEFT JOIN paused p ON p.id = m.subscription_id
 UNION ALL
-SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked), (i.id, i.token) IN (SELECT * FROM fenced), false, NULL
+SELECT i.id, i.token, false, (i.id, i.token) IN (SELECT * FROM locked),
+       (i.id, i.token) IN (SELECT * FROM fenced), false, NULL
   FROM missed i;
 
--- name: pause_gone
--- Pauses the subscriptions that settle_many found locked, and returns those that are still locked.
+-- name: pause_gone_subscriptions
+-- Pauses the subscriptions that record_lease_outcomes found locked, and returns those that are still locked.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 to_stop (id, reason, judged_resumed_at) AS (SELECT unnest(%(ids)s::uuid[]), {gone_reason}, NULL::timestamptz),
-{stop_automatically}
+{automatic_stop_ctes}
 SELECT s.id
   FROM webhook_subscriptions s
  WHERE s.id = ANY (%(ids)s) AND s.state = 'active' AND s.removed_at IS NULL
    AND NOT EXISTS (SELECT FROM paused p WHERE p.id = s.id);
 
--- name: note_keyless
--- Records that deliveries lack an encryption key. A record is valid until its delivery's seq (its count of trail rows) advances.
--- One more claim and release adds three rows, so "since", the start of the wait for the key, is kept if seq grew by at most
--- three.
+-- name: record_missing_encryption_keys
+-- Records that deliveries lack an encryption key.
+-- A record is valid until its delivery's seq (its count of trail rows) advances.
+-- One more claim and release adds three rows,
+-- so "since", the start of the wait for the key, is kept if seq grew by at most three.
 INSERT INTO webhook_keyless_deliveries AS k (delivery_id, seq, why, since, noted_at)
 SELECT d.id, d.seq, i.why, fencepost_now(), fencepost_now()
   FROM unnest(%(ids)s::uuid[], %(whys)s::text[]) AS i(id, why)
@@ -187,10 +199,12 @@ ON CONFLICT (delivery_id) DO UPDATE
    SET seq = excluded.seq, why = excluded.why, noted_at = excluded.noted_at,
        since = CASE WHEN excluded.seq <= k.seq + 3 THEN k.since ELSE excluded.since END;
 
--- name: read_keyless
--- Counts the deliveries that wait for each missing encryption key. It checks only a sample of webhook_keyless_deliveries, and
--- scales the counts up to the whole table.
-SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint AS count,
+-- name: read_missing_encryption_keys
+-- Counts the deliveries that wait for each missing encryption key.
+-- It checks only a sample of webhook_keyless_deliveries, and scales the counts up to the whole table.
+SELECT k.why,
+       (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deliveries)::numeric / %(maximum)s))::bigint
+       AS count,
        min(k.since) AS since
   FROM (SELECT delivery_id, seq, why, since FROM webhook_keyless_deliveries LIMIT %(maximum)s) k
  CROSS JOIN LATERAL (
@@ -200,8 +214,10 @@ SELECT k.why, (count(*) * greatest(1, (SELECT count(*) FROM webhook_keyless_deli
  ORDER BY count(*) DESC, k.why
  LIMIT %(few)s;
 
--- name: forget_keyless
--- A delivery that still waits for its encryption key has its row here refreshed within minutes, so old rows are obsolete.
+-- name: prune_missing_key_records
+-- A delivery that still waits for its encryption key has its row here refreshed within minutes,
+-- so old rows are obsolete.
 DELETE FROM webhook_keyless_deliveries
  WHERE delivery_id IN (SELECT k.delivery_id FROM webhook_keyless_deliveries k
-                        WHERE k.noted_at < fencepost_now() - %(after)s::interval LIMIT %(limit)s FOR UPDATE SKIP LOCKED);
+                        WHERE k.noted_at < fencepost_now() - %(after)s::interval
+                        LIMIT %(limit)s FOR UPDATE SKIP LOCKED);

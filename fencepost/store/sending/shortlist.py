@@ -13,10 +13,12 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.sending.leases import SubscriptionOrTenantId
 
 _SQL: Final = load_named_statements("sending/shortlist.sql")
-_HAS_TEST: Final = load_named_statements("sending/leases.sql").circled_has_test
-_DESCRIBE: Final = _SQL.describe.format(has_test=_HAS_TEST)
-_LIST_DUE: Final = _SQL.list_due.format(describe=_DESCRIBE)
-_LIST_NEWLY_DUE: Final = _SQL.list_newly_due.format(describe=_DESCRIBE)
+_HAS_TEST: Final = load_named_statements("sending/leases.sql").has_unfinished_test
+_DESCRIBE: Final = _SQL.subscription_details_query.format(has_test=_HAS_TEST)
+_LIST_DUE: Final = _SQL.list_due_subscriptions.format(subscription_details_query=_DESCRIBE)
+_LIST_NEWLY_DUE: Final = _SQL.list_newly_due_subscriptions.format(
+    subscription_details_query=_DESCRIBE
+)
 
 
 class DueSubscription(NamedTuple):

@@ -1,6 +1,6 @@
--- Both lists have at least one row, whose first columns describe the whole search.
+-- Both list statements return at least one row, whose first columns describe the whole search.
 
--- name: list_due
+-- name: list_due_subscriptions
 -- A skip scan reads the earliest due time of each lane. A removed subscription's deliveries are always due.
 WITH RECURSIVE
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -24,10 +24,11 @@ due AS MATERIALIZED (
      ORDER BY l.due_at
 )
 SELECT *
-  FROM (SELECT count(*), date_part('epoch', min(l.due_at) FILTER (WHERE l.due_at > t.now) - min(t.now)) FROM lanes l, t) c
-  LEFT JOIN ({describe}) s ON true
+  FROM (SELECT count(*), date_part('epoch', min(l.due_at) FILTER (WHERE l.due_at > t.now) - min(t.now))
+          FROM lanes l, t) c
+  LEFT JOIN ({subscription_details_query}) s ON true
 
--- name: list_newly_due
+-- name: list_newly_due_subscriptions
 -- Fan-outs commit in the order of their times, so the next call can begin at the newest that this one saw.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
@@ -42,10 +43,10 @@ due AS MATERIALIZED (
      WHERE m.worker_id IS NULL AND m.due_at <= (SELECT now FROM t)
      GROUP BY m.subscription_id
 )
-SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({describe}) s ON true
+SELECT * FROM (SELECT max(created_at) FROM made) c LEFT JOIN ({subscription_details_query}) s ON true
 
--- name: describe
--- Leaves out the paused subscriptions of "due". A test or a removal is never kept waiting.
+-- name: subscription_details_query
+-- Leaves out the paused subscriptions of "due". A subscription that has a test or was removed is always listed.
 SELECT s.id, nullif(s.tenant, '*'), s.is_failing AND NOT s.is_urgent, s.is_urgent IS TRUE
   FROM due l
  CROSS JOIN LATERAL (

@@ -15,22 +15,22 @@ from fencepost.store.queries import load_named_statements
 _SQL: Final = load_named_statements("sending/unsent.sql")
 _MAX_ROWS_READ: Final = 50_000
 
-MATCHES_SQL: Final = _SQL.matches
-DRAFT_SQL: Final = _SQL.draft.replace("{matches}", MATCHES_SQL)
-BATCH_SQL: Final = _SQL.batch.replace("{matches}", MATCHES_SQL)
+MATCHES_SQL: Final = _SQL.matches_discard_rule
+DRAFT_SQL: Final = _SQL.draft_unsent_discard.replace("{matches_discard_rule}", MATCHES_SQL)
+BATCH_SQL: Final = _SQL.run_unsent_discard_batch.replace("{matches_discard_rule}", MATCHES_SQL)
 
 
 def read_counts(conn: Connection[Any], discard: BulkAction) -> UnsentCounts | None:
     """Return this node's counts, or None for another kind of bulk action."""
     if not is_of_unsent(discard):
         return None
-    return fetch_one(conn, UnsentCounts, _SQL.read_counts, {"id": discard.id})
+    return fetch_one(conn, UnsentCounts, _SQL.read_discard_counts, {"id": discard.id})
 
 
 def count_outside(conn: Connection[Any], scope: UnsentScope) -> OutsideCount:
     """Count this node's waiting events of a scope's types that its period leaves out."""
     params = scope.sql_params | {"limit": _MAX_ROWS_READ}
-    return fetch_all(conn, OutsideCount, _SQL.count_outside, params)[0]
+    return fetch_all(conn, OutsideCount, _SQL.count_events_outside_period, params)[0]
 
 
 def copy_finished_rules(source: Connection[Any], target: Connection[Any]) -> None:

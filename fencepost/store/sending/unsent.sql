@@ -1,7 +1,8 @@
--- A discard of unsent events is a bulk discard with a row in webhook_discard_rules. Its batches take the deliveries that
--- exist, while webhook_held_types keeps workers off them. The fan-out discards those that it makes later.
+-- A discard of unsent events is a bulk discard with a row in webhook_discard_rules.
+-- Its batches discard the existing deliveries, while webhook_held_types keeps workers from sending them.
+-- The fan-out discards the deliveries that it creates later.
 
--- name: matches
+-- name: matches_discard_rule
 -- Each state is written as the predicate of its index. The hour allows for the clock of a tenant's former node.
 (d.worker_id IS NOT NULL OR d.worker_id IS NULL AND d.next_attempt_at IS NOT NULL
  OR d.dead_at >= %(since)s - interval '1 hour' AND d.discarded_at IS NULL)
@@ -9,14 +10,14 @@ AND d.id >= fencepost_uuid7_floor(greatest(%(since)s - interval '1 hour', 'epoch
 AND fencepost_is_held(d.event_type, %(patterns)s)
 AND (SELECT e.created_at >= %(since)s AND e.created_at < %(until)s FROM webhook_events e WHERE e.id = d.event_id)
 
--- name: draft
+-- name: draft_unsent_discard
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 drafted AS (
     INSERT INTO webhook_discards (id, filter, snapshot, reason, matched, eligible, created_by, created_at, expires_at)
     SELECT coalesce(%(portion_of)s, fencepost_uuid7(t.now)), %(filter)s, pg_current_snapshot(), %(reason)s,
            c.count, c.count, %(actor)s, t.now, t.now + %(life)s
-      FROM (SELECT count(*) FROM webhook_deliveries d WHERE {matches}) c CROSS JOIN t
+      FROM (SELECT count(*) FROM webhook_deliveries d WHERE {matches_discard_rule}) c CROSS JOIN t
     RETURNING *
 ),
 rule AS (
@@ -31,12 +32,12 @@ rule AS (
 )
 SELECT {columns} FROM drafted
 
--- name: batch
--- Like discard_batch of bulk.sql, but it starts over for as long as a matching delivery is leased or locked.
+-- name: run_unsent_discard_batch
+-- Like run_discard_batch of bulk.sql, but it starts over for as long as a matching delivery is leased or locked.
 -- Deliveries that the draft did not count go into discarded_later.
 WITH
-{picked},
-{moves},
+{picked_ctes},
+{transition_ctes},
 step AS MATERIALIZED (
     SELECT (SELECT count(*) FROM moved) AS moved,
            least(r.eligible - r.discarded,
@@ -48,7 +49,7 @@ step AS MATERIALIZED (
 done AS MATERIALIZED (
     SELECT s.*, s.last_id IS NULL AND (
            SELECT count(*) = 0 FROM webhook_deliveries d
-            WHERE {matches} AND d.id NOT IN (SELECT id FROM moved)
+            WHERE {matches_discard_rule} AND d.id NOT IN (SELECT id FROM moved)
               AND d.id NOT IN (SELECT n.id FROM webhook_refused_rows n
                                 WHERE %(discard_id)s = ANY (n.bulk_ids) AND NOT n.is_locked)) AS is_last
       FROM step s
@@ -66,10 +67,10 @@ UPDATE webhook_discards r
  WHERE r.id = %(discard_id)s AND r.state = 'RUNNING'
 RETURNING {columns}
 
--- name: read_counts
+-- name: read_discard_counts
 SELECT awaiting_fan_out, in_sources AS by_source, discarded_later FROM webhook_discard_rules WHERE id = %(id)s
 
--- name: count_outside
+-- name: count_events_outside_period
 -- The events of a discard's types that wait outside its period. Those that another discard covers are left out.
 WITH
 queued AS (

@@ -34,7 +34,7 @@ def list_workers(conn: Connection[Any]) -> Sequence[Worker]:
 
 def list_fenced_writes(conn: Connection[Any], *, limit: int = 50) -> Sequence[FencedWrite]:
     """List the stale writes that fencing refused, newest first."""
-    return fetch_all(conn, FencedWrite, _SQL.list_fenced, {"limit": limit})
+    return fetch_all(conn, FencedWrite, _SQL.list_fenced_writes, {"limit": limit})
 
 
 def heartbeat_status_of(worker: Worker, now: datetime) -> str:
@@ -92,12 +92,12 @@ def record_heartbeat(conn: Connection[Any], report: HeartbeatReport) -> Sequence
         "conventions": Jsonb(report.conventions),
         "failing_jobs": Jsonb(report.failing_jobs),
     }
-    return fetch_value(conn, _SQL.beat, params) or ()
+    return fetch_value(conn, _SQL.record_heartbeat, params) or ()
 
 
 def has_work_to_poll_for(conn: Connection[Any]) -> bool:
     """Return whether there are leases or background jobs that workers must keep polling for."""
-    return bool(fetch_value(conn, _SQL.has_work))
+    return bool(fetch_value(conn, _SQL.has_work_to_poll_for))
 
 
 def list_failing_jobs(conn: Connection[Any]) -> Sequence[FailingBackgroundJob]:
@@ -114,7 +114,7 @@ def find_settings_mismatches(
     ours = conventions.non_default_send_settings
     params = {"ours": Jsonb(ours), "silence": WORKER_HEARTBEAT_TIMEOUT}
     mismatches: dict[str, list[str]] = {}
-    for worker_id, theirs in conn.execute(_SQL.find_unlike_workers, params):
+    for worker_id, theirs in conn.execute(_SQL.find_settings_mismatches, params):
         names = [name for name in sorted(ours | theirs) if ours.get(name) != theirs.get(name)]
         mismatches[worker_id] = [f"FENCEPOST_{name.upper()}" for name in names]
     return mismatches
@@ -155,7 +155,7 @@ def write_endpoint_slowdowns(
         for id_, report in changed.items()
     ]
     params = {"changed": Jsonb(rows), "current": encode_uuid_array(current), "worker_id": worker_id}
-    conn.execute(_SQL.write_slowdowns, params)
+    conn.execute(_SQL.write_endpoint_slowdowns, params)
 
 
 def read_endpoint_slowdowns(
@@ -163,13 +163,13 @@ def read_endpoint_slowdowns(
 ) -> dict[UUID, EndpointThrottling]:
     """Return the slowdown of each given subscription that a running worker has slowed down."""
     params = {"ids": encode_uuid_array(subscription_ids), "silence": WORKER_HEARTBEAT_TIMEOUT}
-    slowdowns = fetch_all(conn, EndpointThrottling, _SQL.read_slowdowns, params)
+    slowdowns = fetch_all(conn, EndpointThrottling, _SQL.read_endpoint_slowdowns, params)
     return {slowdown.subscription_id: slowdown for slowdown in slowdowns}
 
 
 def delete_stale_workers(conn: Connection[Any], *, after: timedelta = timedelta(days=7)) -> bool:
     """Delete a batch of the workers whose last heartbeat is older than ``after``."""
-    return delete_batch(conn, _SQL.forget_workers, after=after)
+    return delete_batch(conn, _SQL.delete_stale_workers, after=after)
 
 
 def find_workers_lacking_seal_key(
@@ -179,7 +179,7 @@ def find_workers_lacking_seal_key(
     if keyring.seals_with_kms_key:
         return []
     params = {"check": keyring.key_check_values(purpose)[0], "silence": WORKER_HEARTBEAT_TIMEOUT}
-    return fetch_column(conn, _SQL.find_workers_without_key, params)
+    return fetch_column(conn, _SQL.find_workers_lacking_seal_key, params)
 
 
 def keyring_workers_can_decrypt(
