@@ -27,14 +27,14 @@ CUT: Final = "connections of the database cut"
 CRASH: Final = "crashes of the database"
 ABSENCE: Final = "crashes that lasted longer than a lease"
 SWITCHOVER: Final = "switchovers to a standby"
-ROOT: Final = "root.pem"  # the authority of the flaky receiver
+CA_FILE: Final = "root.pem"  # the authority of the flaky receiver
 
 
 def environ_of(url: str, keys: str, endpoint_keys: str, folder: Path) -> dict[str, str]:
     """Return the environment for the workers of a soak test."""
     return {
         "PATH": "/usr/bin:/bin",
-        "SSL_CERT_FILE": str(folder / ROOT),
+        "SSL_CERT_FILE": str(folder / CA_FILE),
         "FENCEPOST_DATABASE_URL": url,
         "FENCEPOST_KEYS": keys,
         "FENCEPOST_ENDPOINT_KEYS": endpoint_keys,

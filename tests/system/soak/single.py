@@ -34,7 +34,7 @@ from support.example_receivers import ExampleReceiver
 from support.factories import subscribe
 from support.invariants import broken
 from support.programs import Running
-from support.random_faults import RandomFaults, environ_of
+from support.random_faults import CA_FILE, RandomFaults, environ_of
 from support.waiting import eventually
 
 BATCH: Final = 50
@@ -162,7 +162,7 @@ def flaky_receiver(folder: Path, seed: int) -> Iterator[tuple[str, Running]]:
     """Run a receiver that logs to ``folder / "requests"``, and yield its URL and process."""
     script = ROOT / "tests/support/flaky_receiver.py"
     command = [sys.executable, str(script), "--log", str(folder / "requests"), "--seed", str(seed)]
-    command += ["--root", str(folder / ROOT)]
+    command += ["--root", str(folder / CA_FILE)]
     log = folder / "flaky.log"
     with Running(command, {"PATH": "/usr/bin:/bin"}, log) as process:
         yield eventually(lambda: log.read_text().strip()), process
