@@ -98,7 +98,7 @@ class EventTypeWithUsage(EventType):
     has_schema: bool = False
     last_published_at: datetime | None = None
     mismatches: int = 0  # retained events that broke the schema; counted up to a limit
-    findings: Sequence[Any] = ()  # the newest schema violations, from the store's list_findings
+    findings: Sequence[Any] = ()  # the newest schema violations, from list_payload_check_failures
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from fencepost.errors import InvalidInputError, KeyUnavailableError, Undecryptab
 from fencepost.relay import rows
 from fencepost.relay.rows import Row
 
-_DERIVED_BYTES: Final = 6  # as in `taken` of intake.sql
+_DERIVED_BYTES: Final = 6  # as in `find_taken_ids` of intake.sql
 _MAC_PURPOSE: Final = "fencepost.refused-row.v1"
 _CLOCK_ERROR_SECONDS: Final = 1.0
 _UNREADABLE: Final = (KeyUnavailableError, UndecryptableError)

@@ -36,10 +36,10 @@ EQUIVALENT: Final[dict[str, str]] = {
     "a failure that is sent twice is written twice": (
         "the first write ends the lease, so the lease guard rejects the second"
     ),
-    "bulk.sql, start: without the guard 'started once'": (
+    "bulk.sql, start_action: without the guard 'started once'": (
         "the caller has already locked the bulk action and checked that it is a draft"
     ),
-    "leases.sql, renew_many: without the guard 'still held'": (
+    "leases.sql, renew_leases: without the guard 'still held'": (
         "the constraint held_has_lease allows a worker_id only on a leased delivery"
     ),
     "subscriptions.sql, update_subscription: without the guard 'not removed'": (

@@ -412,8 +412,8 @@ FAULTS: Final = [
     Fault(
         "an endpoint that was resumed keeps failing without a new failure",
         "fencepost/store/health/notices.sql",
-        "WHERE {is_lasting} AND {is_still_failing}",
-        "WHERE {is_lasting}",
+        "WHERE {has_lasted_enough_to_report} AND {is_still_failing}",
+        "WHERE {has_lasted_enough_to_report}",
         (_ACCOUNT, HISTORIES),
     ),
     Fault(
@@ -643,8 +643,8 @@ FAULTS: Final = [
     Fault(
         "an incident offers events that were discarded unsent",
         "fencepost/store/health/accounts.sql",
-        "AND NOT e.is_discarded AND {takes}",
-        "AND {takes}",
+        "AND NOT e.is_discarded AND {matches_type_patterns}",
+        "AND {matches_type_patterns}",
         ("tests/worker/outages/test_after_a_bad_deploy.py",),
     ),
     Fault(

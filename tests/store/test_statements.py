@@ -12,7 +12,9 @@ SOURCES = {
     for path in (ROOT / package).rglob("*.py")
 }
 BY_PREFIX = {
-    "lists.sql": ("counted_", "duration_"),
+    "demo.sql": ("copy_",),
+    "lists.sql": ("is_counted_as_", "duration_"),
+    "old_records.sql": ("delete_old_",),
     "verify.sql": ("delivery_", "event_", "whole_"),
 }
 LOADED = re.compile(r'^(\w+)(?:: Final)? = (?:queries\.)?load\w*\("([\w/.]+)"\)$', re.MULTILINE)

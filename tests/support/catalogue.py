@@ -4,7 +4,7 @@
 
     # A worker
     6 killed after the outcome | SIGKILL at the moment `settled`
-      system/chaos/crashes: killed after the outcome nothing more is sent
+      system/chaos/crashes: kill after recording the outcome causes no duplicate
 
 is a subject, a trial with its number and a note, and ``tests/system/chaos/test_crashes.py`` with its
 ``test_killed_after_the_outcome_nothing_more_is_sent``. ``not tried:`` says why there is no test.
@@ -99,83 +99,83 @@ FAULTS: Final = read("""
 # A worker
 
 1 killed before its claim commits | SIGKILL within the statement; its session ends, or lives
-  system/chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: statement is atomic when its worker is killed
 2 killed after its claim | SIGKILL at the moment `claimed`
-  system/chaos/crashes: killed before attempted no attempt is used
+  system/chaos/crashes: kill after the claim uses no attempt
 3 killed before the request leaves | SIGKILL at the moment `attempted`
-  system/chaos/crashes: killed before the request left the receiver sees one
+  system/chaos/crashes: kill just before sending causes no duplicate
 4 killed while waiting for a response | SIGKILL with five requests open
-  system/chaos/interleavings: c04 leases come back without their workers row
+  system/chaos/interleavings: c04 leases are reclaimed even if the workers row is deleted
 5 killed after the response, before the outcome is recorded | SIGKILL at the moment `answered`
-  system/chaos/crashes: killed after attempted the attempt is given back and the duplicate is told
+  system/chaos/crashes: kill after the response refunds the attempt and sends a duplicate
 6 killed after the outcome | SIGKILL at the moment `settled`
-  system/chaos/crashes: killed after the outcome nothing more is sent
+  system/chaos/crashes: kill after recording the outcome causes no duplicate
 7 killed within a batch | SIGKILL while heartbeats or outcomes are written and not committed
-  system/chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: statement is atomic when its worker is killed
 8 killed within a fan-out | SIGKILL while an event's deliveries are written and not committed
-  system/chaos/statements: killed within a statement it happens whole or not at all
+  system/chaos/statements: statement is atomic when its worker is killed
 9 API killed between commit and response | its process exits at that point
-  dashboard/api/client: an answer lost with its server publishes once
+  dashboard/api/client: retry after a server crash publishes once
 10 frozen for longer than its lease | SIGSTOP, another worker, SIGCONT
-  system/chaos/crashes: a stopped worker is fenced out and its delivery stays the others
-  system/chaos/crashes: a worker stopped between claim and request sends nothing it has lost
+  system/chaos/crashes: frozen worker is fenced out after another takes over
+  system/chaos/crashes: worker frozen after its claim does not send on a lost lease
 11 frozen just before it sends a request | SIGSTOP at the moment `attempted`
-  system/chaos/interleavings: a request that was about to leave stays when its lease is over
+  system/chaos/interleavings: request is not sent if its lease expired just before sending
   system/chaos/exactly_once: a request of a worker that was fenced out changes nothing
 12 all workers frozen | SIGSTOP for longer than a lease, with requests open
-  system/chaos/stalls: when all workers slept nothing is lost and limits hold
-  system/chaos/interleavings: a worker that slept alone keeps what it holds
+  system/chaos/stalls: freezing all workers loses no event and keeps max in flight
+  system/chaos/interleavings: sole worker keeps its leases after a freeze
   system/chaos/crashes: a request that times out while its worker is frozen uses no attempt
 13 its heartbeat dies, hangs or is slow | the thread ends or waits for ever; a trigger that sleeps
-  system/chaos/stalls: a worker without heartbeats claims nothing more and loses what it has
-  system/chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
+  system/chaos/stalls: worker without heartbeats stops claiming and loses its leases
+  system/chaos/interleavings: c19 worker with slow heartbeats loses its lease and is fenced out
 14 its claim thread hangs while heartbeats continue | the thread waits for ever at the moment `claimed`
-  system/chaos/stalls: what a hanging worker has claimed is not kept for ever
-  worker/service_manager: a loop that hangs is not vouched for
+  system/chaos/stalls: hung workers lease expires despite its heartbeats
+  worker/service_manager: watchdog pings stop while a loop hangs
 42 a payload crashes every worker that claims it | SIGKILL whenever it is claimed
-  system/chaos/crashes: what kills its worker every time ends as a crash loop and its neighbours live
+  system/chaos/crashes: poison delivery goes to the dlq as crash loop and others arrive
 47 told to stop: idle, busy, twice, without a database | SIGTERM
-  system/chaos/crashes: a drain ends with 0 and a second signal leaves at once
+  system/chaos/crashes: drain exits with 0 and a second signal exits immediately
   system/chaos/interleavings: c17 a draining worker keeps its leases until its last answer
-  worker/worker_faults: a drain ends what an outage left in hand
-  worker/worker_faults: a drain without a database ends well when nothing is held
+  worker/worker_faults: drain releases leases left over from a database outage
+  worker/worker_faults: idle worker exits cleanly during a database outage
 48 out of descriptors, threads or memory | limits of the process; SIGKILL, as for memory
-  system/chaos/shortages: without descriptors no attempt is used
-  worker/transport/local_faults: no thread to send with
-  cli/worker_processes: one that is killed is started again and its work is taken over
+  system/chaos/shortages: running out of file descriptors uses no attempt
+  worker/transport/local_faults: failure to start the sending thread is a local error
+  cli/worker_processes: killed worker is restarted and its leases are reclaimed
 49 its log's disk is full | standard error becomes `/dev/full`
-  system/chaos/shortages: a log that takes nothing more stops no delivery
+  system/chaos/shortages: worker keeps delivering when its log device is full
 50 two workers have the same name | as on a machine that was cloned
-  system/chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
+  system/chaos/clocks: workers with the same name and wrong clocks use the database clock
 51 a call blocks all of its threads | for longer than a lease
-  system/chaos/stalls: a process that lets none of its threads run is fenced out
+  system/chaos/stalls: worker stalled while holding the gil is fenced out
 
 # A clock
 
 15 a worker's clock is an hour off | set while it runs
-  system/chaos/clocks: workers of one name and wrong clocks sign and lease by the databases
+  system/chaos/clocks: workers with the same name and wrong clocks use the database clock
 16 the database's clock jumps by an hour | ahead, and back
-  system/chaos/clocks: the databases clock may jump
+  system/chaos/clocks: deliveries finish after the database clock jumps
 52 a clock jumps while people log in | the database's, by which sessions end
-  access/logins: a session ends when it idles and after half a day
+  access/logins: a session expires after 30 idle minutes or 12 hours
 
 # PostgreSQL
 
 17 crashes under load | an immediate stop, with fsync; started again
-  system/chaos/outage: postgresql stopped under load
+  system/chaos/outage: postgresql restart under load loses no acknowledged event
   system/chaos/soak: nothing is lost under random faults
 18 restarts under load | a fast stop; started again
-  system/chaos/outage: postgresql stopped under load
+  system/chaos/outage: postgresql restart under load loses no acknowledged event
 19 terminates sessions repeatedly | `pg_terminate_backend` at random moments
-  system/chaos/storm: a storm breaks no rule
+  system/chaos/storm: invariants hold under random faults and operator actions
   system/chaos/soak: nothing is lost under random faults
 20 commits, but the result is lost | a proxy drops the connection before each statement's result
-  worker/sending/lost_answers: a lost answer costs no delivery and sends none twice
-  worker/sending/lost_answers: a fan out whose commit was not answered happened once
-  worker/sending/lost_answers: a reaper whose answer was lost has reaped once
-  dashboard/api/outage: a session that dies under a request leaves nothing behind
+  worker/sending/lost_answers: lost database response neither loses nor duplicates a delivery
+  worker/sending/lost_answers: fan out is not repeated after a lost commit response
+  worker/sending/lost_answers: leases are reclaimed once despite a lost database response
+  dashboard/api/outage: connection lost during a request rolls back its event and key
 21 is unreachable, and packets are silently dropped | a cut cable between two hosts
-  system/hosts/two_hosts: together they keep limits and one that is cut off is fenced out
+  system/hosts/two_hosts: limits hold across hosts and a partitioned worker is fenced out
 22 is slow, so that every connection is busy | locks on the data being read
   worker/leases/interleavings: a locked subscription holds up no outcome and is paused afterwards
   dashboard/api/outage: a read that takes too long is stopped with advice
@@ -183,100 +183,100 @@ FAULTS: Final = read("""
   system/chaos/shortages: a worker that gets too few connections waits for them
   system/chaos/outage: a worker that starts before its database waits for it
 24 has no disk left | a small file system that is filled from outside
-  system/hosts/full_disk: what was acknowledged before a disk was full arrives
+  system/hosts/full_disk: acknowledged events are delivered after the disk was full
 25 deadlocks, conflicts, waits for locks | two sessions in both orders
   publishing/publish_races: batches that share keys never deadlock
-  publishing/publish_races: repeatable read refuses a key it cannot see
-  worker/leases/interleavings: two workers that hear the same two 410s never wait for each other
+  publishing/publish_races: concurrent key under repeatable read is a serialization failure
+  worker/leases/interleavings: concurrent 410 outcomes do not block each other
 26 keeps an old snapshot | a reader whose transaction stays open under load
-  system/chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 27 is not vacuumed | an old snapshot keeps vacuum from removing dead rows
-  system/chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 28 is migrated while workers run | by every revision since 0.5.0; a column changes its type
-  system/chaos/upgrade: an earlier worker goes on and either takes over from the other
-  worker/worker_faults: a column that changes its type is taken as it is
+  system/chaos/upgrade: previous and current workers take over each others leases
+  worker/worker_faults: worker keeps delivering after columns are altered or added
 29 has data that an older worker cannot read | a signature scheme and a payload of a later version
-  worker/sending/cases: c07 what this version does not know is left to one that does
+  worker/sending/cases: c07 unknown scheme or ciphertext version uses no attempt
 30 is restored to an earlier moment | its files are copied, and put back while workers run
-  system/chaos/restore: after a restore what was sent since then comes again and is paid once
+  system/chaos/restore: events sent after the backup are resent and processed once
 53 fails over to a standby | an immediate stop; the standby has every commit, or lacks the last ones
   system/chaos/failover: with a synchronous standby nothing acknowledged is lost
-  system/chaos/failover: a token that was lost with the primary opens nothing to its first holder
-  system/chaos/failover: a worker that gets its lost token again delivers and goes on
+  system/chaos/failover: old holder is fenced out when failover reissues its fencing token
+  system/chaos/failover: worker keeps delivering after failover loses its claim
 
 # A receiver
 
 31 hangs: on connecting, after the request, within the status line | raw sockets
-  worker/transport/deadlines: no head in time is a timeout
+  worker/transport/deadlines: incomplete response head at the deadline is a timeout
   worker/transport/early_responses: a success without reading or hanging up is a timeout
   worker/transport/reuse: the first failure drops the hosts idle connections
 32 trickles headers, a body, a handshake or 1xx responses | a byte now and then, without end
-  worker/transport/deadlines: a dripping body leaves the status
+  worker/transport/deadlines: status is kept when a slow body hits the deadline
   worker/transport/tls: a handshake that hangs or drips ends in time
   worker/transport/answers: a flood of interim answers is a bad response
 33 resets the connection, anywhere | RST before, within and after the request
   worker/transport/crowds: no request arrives twice however its connection dies
-  worker/transport/connections: a reset before the request was read is reset
-  worker/transport/early_responses: a receiver that hangs up after its success is named
-  worker/sending/cases: c29 a receiver that resets for ever is given up after its budget
+  worker/transport/connections: reset during the upload is reported as a reset
+  worker/transport/early_responses: early 200 and close is a success with a note
+  worker/sending/cases: c29 repeated connection resets dead letter after max attempts
 34 speaks another protocol | SSH, HTTP/2, TLS on a plain port, and the reverse
-  worker/transport/answers: what is no status line is a bad response
-  worker/transport/tls: what does not speak tls gets no payload
+  worker/transport/answers: invalid status line is a bad response
+  worker/transport/tls: server without tls gets no payload
   worker/transport/tls: plain http to a tls port is a bad response
 35 sends an endless response or a compression bomb | endless bodies, gzip, a redirect's body of 200 MB
-  worker/transport/answers: of an endless body 64 kilobytes are read
-  worker/transport/answers: a gzip bomb stays what it is on the wire
+  worker/transport/answers: endless body is truncated with bounded memory
+  worker/transport/answers: gzip bomb is not decompressed
   worker/transport/answers: the body of a redirect is not read to its end
 36 redirects: in a loop, to a metadata address, to an invalid URL | every 3xx
   worker/transport/answers: no redirect is followed
 37 presents an invalid certificate | expired, for another host, self-signed, old TLS
-  worker/transport/tls: a certificate out of order is refused
+  worker/transport/tls: expired mismatched or untrusted certificate is rejected
   worker/transport/tls: old versions of tls are refused
   worker/transport/tls: no common cipher is refused
 38 has a name that does not resolve, or resolves to a forbidden address | no such name, a DNS timeout, private addresses
   worker/transport/names: a name that does not exist is a dns failure
-  worker/transport/deadlines: a look up that hangs ends with its budget
-  worker/transport/names: one forbidden address refuses the whole answer
-  worker/transport/names: a name that is rebound between two look ups is judged each time
+  worker/transport/deadlines: hanging dns lookup fails after its time budget
+  worker/transport/names: host is rejected if any of its addresses is forbidden
+  worker/transport/names: dns rebinding is caught by checking each lookup
 39 hangs along with hundreds of others | receivers that never answer beside one that does
-  worker/transport/crowds: receivers that hang get their requests at once and delay no other
-  worker/sending/cases: c50 one that hangs leaves room to another
+  worker/transport/crowds: hanging requests run concurrently and delay no other receiver
+  worker/sending/cases: c50 hanging receiver does not block another receiver
 40 recovers with a large backlog | 503 for all, then 200
-  system/chaos/ramp: a backlog ramps up and delays nobody else
+  system/chaos/ramp: backlog ramps up without delaying other subscriptions
 43 responds with bytes that a text column cannot store | NULs, any bytes, hundreds of headers
   worker/transport/answers: bytes of any kind in headers can be stored
-  worker/worker_faults: a row that is refused costs no other and is not logged
-  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
+  worker/worker_faults: refused outcome blocks no others and its content is not logged
+  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
 
 # A source
 
 54 a source freezes | SIGSTOP of the relay's session
-  system/chaos/relay: a frozen source delays no other and says so
+  system/chaos/relay: frozen source delays no other source and is reconnected
 55 our database loses events whose rows were relayed | a standby that lacks the last commits
-  system/chaos/relay: kept rows bring back what an asynchronous failover has lost
+  system/chaos/relay: kept outbox rows restore events lost in an asynchronous failover
 56 the worker that relays it freezes, and wakes | SIGSTOP for longer than its lease, under load
-  system/chaos/relay: a worker that freezes under load hands over and breaks no order
+  system/chaos/relay: another worker takes over a frozen workers source in order
 
 # Keys and people
 
 41 a payload is corrupted, or its key is missing | a flipped bit; a keyring without the key
-  worker/worker: a harmed ciphertext never leaves
-  worker/worker: a missing key releases and the key delivers
+  worker/worker: corrupted ciphertext is dead lettered without a request
+  worker/worker: delivery is released without its key and sent once it is back
 44 AWS KMS is down, slow or denies access | a local mock of KMS
-  encryption/kms/wrapped_keys: what is here serves while kms is away
+  encryption/kms/wrapped_keys: cached keys keep working during a kms outage
   encryption/kms/wrapped_keys: a key that kms refuses to open is not replaced
-  encryption/kms_errors: a timeout is waited for
+  encryption/kms_errors: a timeout raises kms unavailable
 45 a subscription changes while deliveries are pending | secret rotated, URL edited, removed
-  worker/sending/changing_keys: a pending retry is signed with the secrets of its own moment
-  worker/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
-  worker/sending/cases: c46 a removed subscription ends what waits and keeps its history
+  worker/sending/changing_keys: retry is signed with the secrets valid when it is sent
+  worker/sending/retry_cases: c122 retry uses and records the edited url
+  worker/sending/cases: c46 removing a subscription dead letters retries and keeps trails
 46 a bulk replay is started twice, and its page closed | in a browser
-  system/browser/bulk_replay: two starts at once are one replay
-  system/browser/bulk_replay: it goes on without its page and ends when told to
+  system/browser/bulk_replay: two concurrent starts run the replay once
+  system/browser/bulk_replay: replay continues with its page closed and stops when cancelled
 
 # Outages and holds
 57 our proxy answers 503, or our resolver fails, for every host | two workers, six customers
-  system/chaos/our_outages: a failing route of ours is blamed on no customer
+  system/chaos/our_outages: failure of our proxy or resolver leaves no endpoint incident
 58 a worker crashes during a hold | SIGKILL with requests in flight
   system/chaos/our_outages: a hold outlasts a crash with requests in flight
 """)
@@ -292,135 +292,135 @@ CASES: Final = read("""
 # Leases, crashes and restarts
 
 1 an endpoint slower than the lease gets a duplicate from a second worker | svix/svix-webhooks#2181
-  system/chaos/crashes: a slow answer outlives its lease by heartbeats
+  system/chaos/crashes: heartbeats keep the lease during a slow response
 4 leases of a worker that left the registry are never found | procrastinate-org/procrastinate#1518
-  system/chaos/interleavings: c04 leases come back without their workers row
+  system/chaos/interleavings: c04 leases are reclaimed even if the workers row is deleted
 6 the heartbeat interval is longer than the lease | janbjorge/pgqueuer#323
-  worker/sending/cases: c06 there is no heartbeat to set wrong
+  worker/sending/cases: c06 heartbeat interval is not configurable
 7 an old worker discards jobs of a kind that it does not know | riverqueue/river#1105
-  worker/sending/cases: c07 what this version does not know is left to one that does
+  worker/sending/cases: c07 unknown scheme or ciphertext version uses no attempt
 9 the job that recovers stalled jobs crashes and keeps its lock | procrastinate-org/procrastinate#1408
   system/chaos/interleavings: c09 a reaper killed at work leaves no lock behind
 10 a long-running job is considered stalled only because of its age | hexpm/hexpm#1825
-  system/chaos/crashes: a slow answer outlives its lease by heartbeats
+  system/chaos/crashes: heartbeats keep the lease during a slow response
 11 a job delayed for longer than a lease is delivered repeatedly | celery/kombu#337
   worker/sending/cases: c11 a retry far ahead is made once and when it is due
 13 a notification is lost, and the stored event is never sent | svix/svix-webhooks#1511
-  publishing/notifications: a bell that breaks is not trusted and nobody sleeps on
-  publishing/notifications: without a doorbell nobody listens and nobody is asked to ring
+  publishing/notifications: listener polls and reconnects after losing its connection
+  publishing/notifications: worker with doorbell off delivers without listen or notify
 15 after a restart of the database workers look alive and do nothing | svix/svix-webhooks#1844
-  system/chaos/outage: postgresql stopped under load
-  dashboard/server/database_away: a server that comes back is used again
+  system/chaos/outage: postgresql restart under load loses no acknowledged event
+  dashboard/server/database_away: dashboard reconnects when the database is back
 17 heartbeats end when a worker begins to stop | rails/solid_queue#568
   system/chaos/interleavings: c17 a draining worker keeps its leases until its last answer
 18 the service manager kills a worker before it has finished | graphile/worker#526
-  project/systemd_units: c18 a worker has the time to finish what it has sent
+  project/systemd_units: c18 worker stop timeout exceeds the request deadline
 19 a slow database delays heartbeats, and work is done twice | blehnen/DotNetWorkQueue#294
-  system/chaos/interleavings: c19 a worker whose heartbeats are too slow writes nothing it has lost
+  system/chaos/interleavings: c19 worker with slow heartbeats loses its lease and is fenced out
 22 a duplicate record makes its whole batch fail | hookdeck/outpost#953
-  worker/leases/interleavings: c22 the same outcome twice in one batch costs no other
+  worker/leases/interleavings: c22 duplicate outcome in a batch does not fail the batch
 23 a delivery that waits for a free slot is considered lost | rmyndharis/OpenWA#1607
-  system/chaos/interleavings: what waits for a slot is never sent twice
+  system/chaos/interleavings: deliveries waiting for a slot are not sent twice
 25 a whole batch runs under a lease that is sized for one job | reapit/foundations#10832
-  system/chaos/interleavings: what waits for a slot is never sent twice
+  system/chaos/interleavings: deliveries waiting for a slot are not sent twice
 26 recovery stops after the first hundred jobs | dograh-hq/dograh#478
-  worker/sending/cases: c26 five thousand expired leases all come back
+  worker/sending/cases: c26 five thousand expired leases are all reclaimed
 27 a stale worker completes a job that another worker now holds | frain-dev/convoy, queue.go
-  worker/leases/leases: a stale worker writes nothing and is noted
-  worker/leases/leases: each part of a lease is asked for
+  worker/leases/leases: stale worker changes nothing and its fenced write is recorded
+  worker/leases/leases: writes require both the right worker and the right token
 
 # Retries, pauses and fairness
 
 29 retries never end, and none is recorded | frain-dev/convoy#1833
-  worker/sending/cases: c29 a receiver that resets for ever is given up after its budget
+  worker/sending/cases: c29 repeated connection resets dead letter after max attempts
 30 a malformed Retry-After raises an exception | urllib3/urllib3#1822
-  deliveries/retry: unreadable and past values are ignored
-  deliveries/retry: no value makes it raise
+  deliveries/retry: invalid or past retry after is ignored
+  deliveries/retry: parse retry after never raises
   deliveries/outcomes: two retry after headers are joined and so unreadable
 32 a Retry-After that is a date is not understood | eth-cscs/pyfirecrest#118
-  deliveries/retry: readable values are read and clamped
+  deliveries/retry: valid retry after is parsed and capped at a day
 33 Retry-After is read on 429 and not on 503 | hook0/hook0, main.rs
   deliveries/outcomes: retry after counts on every status that is retried
-  worker/worker: retry after is a floor
+  worker/worker: retry after is the minimum delay
 35 a 410 is tried again for days | Standard Webhooks, status codes
-  worker/worker: what no retry mends is dead at once and 410 pauses
+  worker/worker: 404 dead letters the delivery and 410 pauses the subscription
   worker/leases/settlements: a 410 pauses its subscription once and says why
 36 a name that cannot be resolved ends a delivery | hookdeck/outpost#314
-  worker/sending/retry_cases: c36 a name that comes back is delivered to after its failures
+  worker/sending/retry_cases: c36 delivery succeeds once dns resolves again
 37 a refused connection is not recorded as an attempt | hookdeck/outpost#828
-  worker/sending/retry_cases: c37 a closed port uses attempts and each is told
+  worker/sending/retry_cases: c37 each refused connection is recorded as a failed attempt
 39 deliveries that failed together are all retried at the same time | hook0/hook0, documentation
-  deliveries/retry: jitter spreads what failed together
+  deliveries/retry: jitter spreads simultaneous retries evenly
 41 subscriptions of one event share one retry | hookdeck/outpost#609
-  worker/sending/cases: c41 three subscriptions of one event fail each for itself
+  worker/sending/cases: c41 deliveries of one event count their attempts independently
 42 a second manual replay is dropped as a duplicate of the first | hookdeck/outpost#670
   worker/sending/retry_cases: c42 each replay by hand is a request and names its operator
 43 a manual replay of a pending retry creates two retry schedules | hookdeck/outpost#144
-  worker/sending/retry_cases: c43 one sent now by hand has one schedule afterwards
+  worker/sending/retry_cases: c43 manual retry does not start a second retry schedule
 45 a restart resets the attempt count | nexoraorg/chenaikit#260
-  system/chaos/interleavings: c45 restarts begin no new budget
+  system/chaos/interleavings: c45 worker restarts do not reset the attempt budget
 46 an endpoint is deleted while deliveries wait for it | keygen-sh/keygen-api#139
-  worker/sending/cases: c46 a removed subscription ends what waits and keeps its history
+  worker/sending/cases: c46 removing a subscription dead letters retries and keeps trails
 47 events of a paused endpoint vanish | hookdeck/outpost#611
-  worker/sending/cases: c47 what is published while paused is held and stays in peoples hands
+  worker/sending/cases: c47 paused deliveries wait for the resume and can be discarded
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
   health/pausing: the first failure after five days pauses once
-  worker/leases/interleavings: two workers that hear the same two 410s never wait for each other
+  worker/leases/interleavings: concurrent 410 outcomes do not block each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
-  worker/sending/cases: c50 one that hangs leaves room to another
+  worker/sending/cases: c50 hanging receiver does not block another receiver
 51 every failure sends an alert, so alerts get ignored | hookdeck/outpost#995
-  health/alerts: what lasts opens one alert that closes when it is well
-  health/alerts: what comes back before it was well for long is the same alert
+  health/alerts: lasting problem opens one alert that closes on recovery
+  health/alerts: problem that returns quickly continues the open alert
 52 an endpoint is disabled without a notification | ay-framework#182
-  health/alerts: c52 one that pauses itself is told once to who asked
-  dashboard/views/bulk_progress: one that paused itself says why wherever it is shown
+  health/alerts: c52 pause after a 410 sends one alert event
+  dashboard/views/bulk_progress: automatically paused replay shows its reason on every page
 54 retries and attempts are mixed up, and one too many is made | formbricks/formbricks#9123
-  worker/worker: the budget ends in the dlq after exactly as many requests
+  worker/worker: delivery is dead lettered after exactly max attempts
 56 it is undefined which statuses are retried | cvat-ai/cvat#10578
-  deliveries/outcomes: three 4xx are tried again
-  deliveries/outcomes: other 4xx are not
+  deliveries/outcomes: 408 425 and 429 are retried
+  deliveries/outcomes: other 4xx are not retried
   deliveries/outcomes: every 5xx is tried again
-  deliveries/outcomes: a subscription overrides the lists
+  deliveries/outcomes: subscription can override which statuses are retried
 
 # Receivers and networks
 
 57 a body that arrives a byte at a time never times out | psf/requests#3520
-  worker/transport/deadlines: a dripping body leaves the status
+  worker/transport/deadlines: status is kept when a slow body hits the deadline
 59 a small compressed response fills the memory | urllib3/urllib3#3745
-  worker/transport/answers: a gzip bomb stays what it is on the wire
+  worker/transport/answers: gzip bomb is not decompressed
 60 a body is read and stored, however large | hookdeck/outpost#974
-  worker/transport/answers: of an endless body 64 kilobytes are read
+  worker/transport/answers: endless body is truncated with bounded memory
 61 a NUL in a response makes PostgreSQL reject the attempt's row | psycopg/psycopg2#1243
-  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
+  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
 62 a non-ASCII header breaks response parsing | hook0/hook0, f8c1659f
   worker/transport/answers: bytes of any kind in headers can be stored
 64 the body of a 204 is read as the next response | encode/httpx#1474
-  worker/transport/answers: a body that nobody expected poisons nothing
+  worker/transport/answers: body after a 204 does not corrupt the next response
 65 a malformed header raises an exception | encode/httpx#1363
-  worker/transport/answers: a line that is no header hides none of the others
-  worker/transport/answers: a head beyond all measure or sense is a bad response
+  worker/transport/answers: malformed header line is skipped and other headers are kept
+  worker/transport/answers: oversized head or conflicting lengths are a bad response
 66 a redirect is followed, or taken for a success | sourcegraph/sourcegraph-public-snapshot#46346
   worker/transport/answers: no redirect is followed
 68 proxies and passwords of the environment are used | psf/requests#3929
-  worker/transport/connections: no proxy netrc or environment has a say
+  worker/transport/connections: proxy environment variables and netrc are ignored
 69 a malformed host name raises an exception inside the HTTP client | psf/requests#5744
-  subscriptions/urls: what is no url of an endpoint is refused
-  worker/transport/connections: a url that should never have been stored is refused
+  subscriptions/urls: malformed or non http urls are rejected
+  worker/transport/connections: invalid or forbidden url is rejected without connecting
 71 a newline in a header value injects another header | rmyndharis/OpenWA#403
-  subscriptions/custom_headers: values that cannot be sent as they are are refused
-  subscriptions/custom_headers: names that are no tokens are refused
+  subscriptions/custom_headers: invalid header values are rejected
+  subscriptions/custom_headers: invalid header names are rejected
 72 a custom header overrides the signature or Content-Length | open-mercato/open-mercato#2922
   subscriptions/custom_headers: reserved headers are refused in any case
 73 an invalid header that was stored earlier crashes the worker | hook0/hook0, cf2e3ab6
-  worker/worker: what was written past the checks is refused when it is sent
+  worker/worker: invalid stored url or header is rejected before sending
 77 a private address in another notation passes the check | documenso/documenso#2901
-  subscriptions/urls: hosts that hide or cannot be looked up are refused
+  subscriptions/urls: internal obfuscated or malformed hosts are rejected
 78 of several addresses only the first is checked | VibeNVR#297
-  worker/transport/names: one forbidden address refuses the whole answer
+  worker/transport/names: host is rejected if any of its addresses is forbidden
 80 certificate verification is never tested | postel-sh/postel#128
-  worker/transport/tls: a certificate out of order is refused
+  worker/transport/tls: expired mismatched or untrusted certificate is rejected
   worker/transport/tls: old versions of tls are refused
-  worker/transport/tls: what does not speak tls gets no payload
+  worker/transport/tls: server without tls gets no payload
 
 # Payloads, signatures and keys
 
@@ -429,26 +429,26 @@ CASES: Final = read("""
 83 NaN is accepted, and refused by receivers | salesagent#2084
   dashboard/api/bad_input: bad input is refused
 84 one form of a payload is signed, and another sent | attendee#227
-  system/acceptance/real_input: every byte arrives signed and what failed arrives after a bulk replay
+  system/acceptance/real_input: payloads arrive intact and signed including after a bulk replay
 85 lengths are counted in characters instead of bytes | octokit#1155
   subscriptions/signing: every text body verifies
-  receiver/verify: the libraries judge alike
+  receiver/verify: timestamp tolerance agrees with the official libraries
 87 very small payloads have wrong signatures | svix/svix-webhooks#742
   subscriptions/signing: every text body verifies
-  publishing/publish_sql: what is at the border is taken in
+  publishing/publish_sql: arguments at their limits are accepted
 89 an old secret still signs after it has expired | svix/svix-webhooks#614
   subscriptions/subscriptions: rotation keeps the old secret signing for the overlap
-  worker/sending/signatures_sent: it is accepted throughout a double rotation
+  worker/sending/signatures_sent: signatures verify throughout two secret rotations
 91 a retry is signed with the secret of its first attempt | ay-framework#407
-  worker/sending/changing_keys: a pending retry is signed with the secrets of its own moment
+  worker/sending/changing_keys: retry is signed with the secrets valid when it is sent
 92 a new key leaves some tables unreadable | windmill-labs/windmill#11218
-  cli/keys: everything opens with the new keys alone
-  cli/keys: a rotation that was killed is run again
+  cli/keys: after rotation all data decrypts with only the new keys
+  cli/keys: interrupted rotation is completed by a second run
 93 a missing key falls back to a hard-coded one | textbee/textbee#316
-  settings/settings: what a program needs is asked for at once and says how to make it
+  settings/settings: missing secrets are reported together with how to create them
   settings/settings: a secret file that others can read is refused
 94 a missing key is taken for a failure of the endpoint | paytaca/watchtower-cash#460
-  worker/worker: a missing key releases and the key delivers
+  worker/worker: delivery is released without its key and sent once it is back
   worker/sending/changing_keys: without its key a delivery waits and uses no attempt
 96 a payload is re-encoded before it is sent | frain-dev/convoy, dispatcher.go
   dashboard/api/ingest: the content type is kept as it was sent
@@ -457,67 +457,67 @@ CASES: Final = read("""
 # PostgreSQL as a queue
 
 97 two concurrent requests with one idempotency key are both accepted | frain-dev/convoy#2747
-  publishing/publish_races: fifty at once are one event
+  publishing/publish_races: concurrent publishes with one key create one event
 99 a payload too large for NOTIFY makes its insert fail | oban-bg/oban#791
-  worker/sending/retry_cases: c99 neither size nor number keeps an event from its signal
+  worker/sending/retry_cases: c99 large payload and 1000 events in one commit are delivered
 100 the LISTEN connection is lost, and the worker never wakes | QueueClassic/queue_classic#184
-  publishing/notifications: a bell that is not heard is not trusted
-  store/pooler: the bell does not listen through a pooler
+  publishing/notifications: notify counts as broken when no test notification arrives
+  store/pooler: notify listener does not listen through the pooler
 101 an old transaction keeps dead rows, and claims get slow | NikolayS/pgque, benchmarks
-  system/chaos/bloat: dead rows go and indexes stay under twice their size
+  system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
 102 claims slow down as finished jobs accumulate | riverqueue/river#59
   worker/leases/plans: no plan reads a table or a whole index
 103 an idempotency key silently expires and creates another event | hookdeck/outpost#520
-  publishing/publish_races: a key is free again once its event is removed
+  publishing/publish_races: idempotency key is reusable after a concurrent delete
 
 # Replays and history
 
 104 a bulk action affects rows outside its filter | bensheldon/good_job#578
-  deliveries/bulk/requeue: all that match are sent again and nothing else
+  deliveries/bulk/requeue: replay requeues only the matching deliveries
 106 a bulk action affects only one page | oban-bg/oban#1104
-  system/browser/replay: all that match are replayed behind an exact count
+  system/browser/replay: replaying all matches requires typing the exact count
 108 a replay that is pressed twice sends twice | Xconfess/Xconfess#885
-  deliveries/single_actions: pressed twice it is replayed once and says by whom
-  deliveries/single_actions: two operators at once replay a delivery once
-  deliveries/bulk/replay_step: started twice it is one replay
+  deliveries/single_actions: second replay is a conflict that names the first operator
+  deliveries/single_actions: concurrent replays requeue a delivery once
+  deliveries/bulk/replay_step: starting a replay twice is idempotent
 110 a bulk replay delays new events | Hookdeck, bulk retry
-  worker/leases/claims: replays get a fifth and the live ones the rest
-  deliveries/bulk/replay_step: the rate is that of each subscription
+  worker/leases/claims: replays get a fifth of the slots beside live deliveries
+  deliveries/bulk/replay_step: replay rate applies per subscription
 112 a timeline's duration keeps growing after its end, or is counted twice | riverqueue/riverui#364
-  deliveries/segments: the parts follow each other and fill the time
+  deliveries/segments: segments cover the time between rows without gaps
 114 a filter by time is off by the reader's zone | rails/mission_control-jobs#278
-  system/browser/pages: c114 a time that is shown filters by that moment
+  system/browser/pages: c114 displayed local time works as a filter value
   deliveries/filters: a moment without an offset is utc
 115 untrusted text runs as a script | CVE-2024-32887, Sidekiq
-  dashboard/views/pages: hostile text is shown and not run
-  dashboard/views/hostile_answers: any bytes of an answer are kept and shown as text
-  dashboard/views/dlq: no cell is a formula
+  dashboard/views/pages: html in names and queries is escaped
+  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
+  dashboard/views/dlq: csv cell that looks like a formula is escaped
 116 a refresh changes the row that an open confirmation applies to | sidekiq/sidekiq#6768
-  system/browser/selection: c116 what comes in changes neither the question nor whom it is about
+  system/browser/selection: c116 new dead letters do not change an open replay draft
 117 open tabs use up the connections of the browser, and pages hang | bigskysoftware/htmx#2510
-  system/browser/streams: c117 a dozen tabs are opened and looked through
+  system/browser/streams: c117 twelve tabs do not exhaust the browsers connections
 118 open streams use up the threads of the server | benoitc/gunicorn#1186
-  system/browser/streams: the others are refused and poll and pages answer
+  system/browser/streams: streams over the limit get 503 and pages fall back to polling
 120 a search through all errors takes the dashboard down | bensheldon/good_job#1769
-  dashboard/views/search: what is nothing says what was looked at
-  dashboard/server/database_away: a slow query is stopped and says what to do
+  dashboard/views/search: empty result explains which fields were searched
+  dashboard/server/database_away: query timeout gets 503 with advice to narrow the range
 122 an attempt shows the current URL instead of the one that it used | frain-dev/convoy#2793
-  worker/sending/retry_cases: c122 a retry goes to the url of its own moment and says so
+  worker/sending/retry_cases: c122 retry uses and records the edited url
 123 retention empties one table, and others grow | svix/svix-webhooks#1933
-  history/retention: what is finished and old goes with all that belongs to it
+  history/retention: old finished event is deleted with all its rows
 124 erased data survives in copies | the-momentum/open-wearables#1610
-  history/erasure: payload and answers go and the trail stays
+  history/erasure: erasure deletes payload and responses and keeps the trail
 126 a negative number wraps around to a huge one | hook0/hook0, 59bbe4e9
-  dashboard/metrics: c126 no number falls below nothing
+  dashboard/metrics: c126 no metric is negative after the clock is set back
 127 each scrape reads a whole table | frain-dev/convoy#2807
-  history/list_plans: c127 a scrape reads neither a table nor all that is dead
+  history/list_plans: c127 metrics scrape scans neither a table nor the whole dlq
 128 one row that cannot be replayed fails the bulk action, and is not named | riverqueue/riverui#623
-  deliveries/bulk/requeue: rows that left their state are skipped and later ones left alone
+  deliveries/bulk/requeue: replay skips deliveries changed or added after the draft
 129 an action that is invalid in the current state causes a crash | bensheldon/good_job#1624
-  deliveries/single_actions: what is on its way is not replayed
-  dashboard/views/actions: what changed meanwhile is said
+  deliveries/single_actions: new or leased delivery cannot be replayed
+  dashboard/views/actions: replaying a delivery in flight gets 409 with its state
 131 history can be edited, and actions leave no trace | Pulsefy/Soter#945
   system/acceptance/refusals: neither superuser nor worker can falsify a delivery
-  deliveries/single_actions: every action is logged once and none that was refused
+  deliveries/single_actions: successful actions are audited once and conflicts are not
 """)
 """Grouped by subject. Each note says where the bug was found."""

@@ -222,7 +222,9 @@ def _compose_rule_query(kind: AlertKind) -> sql.Composed:
         first_internal_counter=FIRST_INTERNAL_EVENT_COUNTER_ID,
         all_subscriptions_id=ALL_SUBSCRIPTIONS_ID,
         is_tracked_by_this_node=sql.SQL(_SQL.is_tracked_by_this_node),
-        waits_with_tenant=sql.SQL(load_named_statements("sending/leases.sql").waits_with_tenant),
+        is_waiting_tenant_delivery=sql.SQL(
+            load_named_statements("sending/leases.sql").is_waiting_tenant_delivery
+        ),
     )
 
 

@@ -183,7 +183,7 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
        SELECT extract(epoch FROM fencepost_now() - greatest(n.paused_at, d.created_at))::float8 AS seconds
          FROM webhook_deliveries d
         -- BETWEEN instead of =, because stale statistics may show no tenants.
-        WHERE d.tenant BETWEEN n.id AND n.id AND {waits_with_tenant}
+        WHERE d.tenant BETWEEN n.id AND n.id AND {is_waiting_tenant_delivery}
           AND NOT fencepost_is_test(d.event_type)
         ORDER BY d.tenant, d.id
         LIMIT 1) w

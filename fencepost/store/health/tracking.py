@@ -432,7 +432,7 @@ def _expand_sql_fragments(statement: LiteralString) -> sql.Composed:
         is_tracked_by_this_node=sql.SQL(
             load_named_statements("health/alerts.sql").is_tracked_by_this_node
         ),
-        state=sql.SQL(load_named_statements("configuration/subscriptions.sql").state),
+        state=sql.SQL(load_named_statements("configuration/subscriptions.sql").state_expression),
         is_newest_incident=sql.SQL(_SQL.is_newest_incident),
         may_span_nodes=sql.SQL(_SQL.may_span_nodes),
         subscription_stopped_at=sql.SQL(_SQL.subscription_stopped_at),

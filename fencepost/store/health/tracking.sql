@@ -299,7 +299,7 @@ to_stop (id, reason, judged_resumed_at) AS (
     SELECT f.id, f.reason, coalesce(f.resumed_at, '-infinity')
       FROM unnest(%(subs)s::uuid[], %(reasons)s::text[], %(resumes)s::timestamptz[]) AS f(id, reason, resumed_at)
 ),
-{stop_automatically}
+{automatic_stop_ctes}
 SELECT id FROM paused
 
 -- name: delete_old_incidents

@@ -843,7 +843,7 @@ def run_replay_batch(
         "limit": limit,
         "looks": max(limit, MAX_REPLAY_BATCH_SIZE),
     }
-    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.replay_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.replay_ctes).format(guard=guard)
     statement = f"{_SQL.run_replay_batch}\n{_SQL.update_replay_progress}"
     return run_batch_skipping_refused(
         conn, replay, statement, params, select_sql=select_sql, update_sql=update_sql
@@ -868,23 +868,27 @@ def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:
 
 def _keyset_condition(replay: Replay, part: _ReplayPartCursor, scope: DeliveryFilter) -> str:
     if part.last_id is None:
-        return _PAGING_SQL_FILE.from_the_start
+        return _PAGING_SQL_FILE.first_page_keyset
     if scope.is_sorted_by_dlq_time:
         return (
-            _PAGING_SQL_FILE.entered_before
+            _PAGING_SQL_FILE.dlq_older_keyset
             if replay.is_newest_first
-            else _PAGING_SQL_FILE.entered_after
+            else _PAGING_SQL_FILE.dlq_newer_keyset
         )
-    return _PAGING_SQL_FILE.older_than if replay.is_newest_first else _PAGING_SQL_FILE.newer_than
+    return (
+        _PAGING_SQL_FILE.older_keyset if replay.is_newest_first else _PAGING_SQL_FILE.newer_keyset
+    )
 
 
 def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
     if scope.is_sorted_by_dlq_time:
         if replay.is_newest_first:
-            return _PAGING_SQL_FILE.last_entered_first
-        return _PAGING_SQL_FILE.first_entered_first
+            return _PAGING_SQL_FILE.dlq_newest_first_order
+        return _PAGING_SQL_FILE.dlq_oldest_first_order
     return (
-        _PAGING_SQL_FILE.newest_first if replay.is_newest_first else _PAGING_SQL_FILE.oldest_first
+        _PAGING_SQL_FILE.newest_first_order
+        if replay.is_newest_first
+        else _PAGING_SQL_FILE.oldest_first_order
     )
 
 
@@ -1035,7 +1039,7 @@ def _run_backfill_batch(
     query = sql.SQL(f"{_SQL.run_backfill_batch}\n{_SQL.update_replay_progress}").format(
         range_condition=sql.SQL(_SQL.backfill_range_condition),
         misdated_events_query=sql.SQL(_SQL.misdated_events_query),
-        wanted_events_query=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.any_row),
+        wanted_events_query=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.no_condition),
         columns=action_columns_sql(Replay, "r"),
     )
     params: dict[str, object] = {
@@ -1144,7 +1148,7 @@ def run_discard_batch(
         statement = unsent.BATCH_SQL
         conditions: sql.Composable = sql.SQL(unsent.MATCHES_SQL)
         params = UnsentScope.of(discard).sql_params
-        guard: sql.Composable = sql.SQL(_DELIVERY_HISTORY_SQL.any_row)
+        guard: sql.Composable = sql.SQL(_DELIVERY_HISTORY_SQL.no_condition)
     else:
         statement = _SQL.run_discard_batch
         conditions, params = filter_to_sql(_delivery_filter_of(discard))
@@ -1154,7 +1158,7 @@ def run_discard_batch(
         if params["edge"]:
             conditions = sql.SQL(_SQL.up_to_scan_end_condition).format(conditions=conditions)
     select_sql = sql.SQL(_SQL.deliveries_to_discard_cte).format(conditions=conditions, guard=guard)
-    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_moves).format(guard=guard)
+    update_sql = sql.SQL(_DELIVERY_HISTORY_SQL.discard_ctes).format(guard=guard)
     params |= {"discard_id": discard.id, "limit": limit}
     params |= discard_sql_params(discard.started_by, discard.reason)
     return run_batch_skipping_refused(

@@ -200,7 +200,7 @@ RETURNING {columns}
 -- name: draft_replay
 -- One statement counts the deliveries and stores its snapshot,
 -- so the replay can exclude exactly the transitions that the count did not see.
--- The reasons why a delivery is ineligible must match replay_moves in history/deliveries.sql.
+-- The reasons why a delivery is ineligible must match replay_ctes in history/deliveries.sql.
 WITH
 t AS MATERIALIZED (SELECT fencepost_now() AS now),
 counted AS MATERIALIZED (
@@ -502,15 +502,15 @@ SELECT e.id
 -- The events that an incident's backfill may send: exactly those that the endpoint's account offers to backfill.
 SELECT e.id
   FROM webhook_published_events e
- WHERE {range_condition} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant}
-   AND {is_wanted} AND e.is_sendable
-   AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {periods}
+ WHERE {range_condition} AND e.created_at BETWEEN %(since)s AND %(until)s AND {was_meant_for_subscription}
+   AND {can_be_sent_now} AND e.is_sendable
+   AND (e.stored_at <= (SELECT max(p.given_up_at) FROM {off_periods_join}
                          WHERE s.id = %(passed_by)s AND p.since = %(since)s)) IS NOT TRUE
 
 -- name: would_old_worker_send_other_events
 -- Whether a worker of 0.5.0 would send an event that the endpoint's account does not offer.
 -- Such a worker runs an incident's backfill as a plain backfill.
-SELECT true FROM ({plain_backfill_query} EXCEPT {wanted_events_query}) e WHERE {is_unsent} LIMIT 1
+SELECT true FROM ({plain_backfill_query} EXCEPT {wanted_events_query}) e WHERE {has_no_delivery} LIMIT 1
 
 -- name: is_any_event_awaiting_fan_out
 -- Whether an event that an incident's backfill has counted is still in the outbox,

@@ -69,12 +69,12 @@ def statistics(request: pytest.FixtureRequest, crowded: Explained) -> Explained:
 
 def hold(conn: Connection[Any], name: str) -> list[UUID]:
     """Put a batch into the state that the statement expects, which no row had at ANALYZE."""
-    if name in ("claim_due", "find_live", "find_expired"):
+    if name in ("claim_due_deliveries", "find_first_live_positions", "find_expired_leases"):
         return []
     room = FreeWorkerCapacity(slots=BATCH, share=BATCH)
     claims = claim_due_deliveries(conn, worker_id="w", lease=LEASE, room=room).claimed
     assert len(claims) == BATCH
-    if name != "attempt_many":
+    if name != "record_attempt_starts":
         record_attempt_starts(
             conn, [(one.lease, "u", 1) for one in claims], worker_id="w", lease=LEASE
         )
@@ -86,7 +86,7 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
     n = len(ids)
     guarded = {"worker_id": "w", "lease": LEASE, "ids": ids, "tokens": [1] * n}
     return {
-        "claim_due": {
+        "claim_due_deliveries": {
             "worker_id": "w",
             "lease": LEASE,
             "revision": head_revision(),
@@ -122,16 +122,16 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "late": timedelta(seconds=1),
             "only": None,
         },
-        "find_live": {
+        "find_first_live_positions": {
             "subscriptions": subs,
             "starts": [],
             "since": LONG_AGO,
             "late": timedelta(),
             "rows": 100,
         },
-        "attempt_many": {**guarded, "endpoints": [1] * n, "details": [Jsonb({})]},
-        "check_attempts": guarded,
-        "deliver_many": {
+        "record_attempt_starts": {**guarded, "endpoints": [1] * n, "details": [Jsonb({})]},
+        "check_skipped_attempt_starts": guarded,
+        "record_plain_successes": {
             **guarded,
             "numbers": list(range(n)),
             "statuses": [200] * n,
@@ -139,17 +139,17 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
             "postponed": [0.0] * n,
             "details": Jsonb([{}] * n),
         },
-        "renew_many": guarded,
-        "list_lost": guarded,
-        "reap_expired": {**guarded, "delays": [0.0] * n, "suspect_from": 2},
-        "find_expired": {
+        "renew_leases": guarded,
+        "list_lost_leases": guarded,
+        "reclaim_expired_leases": {**guarded, "delays": [0.0] * n, "suspect_from": 2},
+        "find_expired_leases": {
             "worker_id": "w",
             "kept_ids": [],
             "kept_tokens": [],
             "silence": LEASE,
             "batch": BATCH,
         },
-        "settle_many": {
+        "record_lease_outcomes": {
             **guarded,
             "from_states": ["ATTEMPTED"] * n,
             "to_states": ["DELIVERED"] * n,
@@ -175,30 +175,30 @@ def parameters(conn: Connection[Any], name: str, ids: list[UUID]) -> dict[str, A
 @pytest.mark.parametrize(
     ("file", "name"),
     [
-        ("leases.sql", "claim_due"),
+        ("leases.sql", "claim_due_deliveries"),
         ("leases.sql", "claim_with_tenants"),
-        ("leases.sql", "find_live"),
-        ("leases.sql", "attempt_many"),
-        ("leases.sql", "renew_many"),
-        ("leases.sql", "list_lost"),
-        ("leases.sql", "find_expired"),
-        ("leases.sql", "reap_expired"),
-        ("leases.sql", "check_attempts"),
-        ("settlements.sql", "deliver_many"),
-        ("settlements.sql", "settle_many"),
+        ("leases.sql", "find_first_live_positions"),
+        ("leases.sql", "record_attempt_starts"),
+        ("leases.sql", "renew_leases"),
+        ("leases.sql", "list_lost_leases"),
+        ("leases.sql", "find_expired_leases"),
+        ("leases.sql", "reclaim_expired_leases"),
+        ("leases.sql", "check_skipped_attempt_starts"),
+        ("settlements.sql", "record_plain_successes"),
+        ("settlements.sql", "record_lease_outcomes"),
     ],
 )
 def test_no_plan_reads_a_table_or_a_whole_index(
     statistics: Explained, file: str, name: str, mode: str
 ) -> None:
     explained, conn = statistics, statistics.conn
-    claims = {"claim_due": _CLAIM_SQL, "claim_with_tenants": _CLAIM_WITH_TENANTS_SQL}
+    claims = {"claim_due_deliveries": _CLAIM_SQL, "claim_with_tenants": _CLAIM_WITH_TENANTS_SQL}
     text, name = (
-        (claims[name], "claim_due")
+        (claims[name], "claim_due_deliveries")
         if name in claims
         else (getattr(load_named_statements(f"sending/{file}"), name), name)
     )
-    if name == "settle_many":
+    if name == "record_lease_outcomes":
         text = _SETTLE_MANY  # with the CTEs that stop a subscription
     with conn.transaction(force_rollback=True):
         params = parameters(conn, name, hold(conn, name))
@@ -213,7 +213,7 @@ def test_no_plan_reads_a_table_or_a_whole_index(
         if node["Node Type"] in ("ModifyTable", "Tid Scan") or not node["Actual Loops"]:
             continue
         assert node["Node Type"] in ("Index Scan", "Index Only Scan"), node
-        if name not in ("claim_due", "find_live", "find_expired"):
+        if name not in ("claim_due_deliveries", "find_first_live_positions", "find_expired_leases"):
             assert node["Index Name"].endswith("_pkey"), node
     # What is read: some pages for each row of the batch, and nothing that grows with the backlog.
     assert 0 < explained.blocks() < 60 * BATCH
