@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from mutants.mutant import HISTORIES, INTERLEAVINGS, LEASES, MODEL, PATHS, TENANT_CLAIMS, Mutant
 
-_ACCOUNT: Final = "tests/dashboard/test_account.py"
-_CASES: Final = "tests/worker/sending/test_cases.py"
+_ACCOUNT: Final = "tests/dashboard/test_missing_events.py"
+_CASES: Final = "tests/worker/sending/test_known_failures.py"
 _CRASHES: Final = "tests/system/chaos/test_crashes.py"
 _CRASH_COSTS: Final = "tests/worker/leases/test_crash_costs.py"
 _REQUEUE: Final = "tests/deliveries/bulk/test_requeue.py"
@@ -90,7 +90,7 @@ FAULTS: Final = [
         "worker/start.py",
         "elif row.is_repeat:",
         "elif False:",
-        ("tests/worker/sending/test_lost_answers.py", MODEL),
+        ("tests/worker/sending/test_lost_database_responses.py", MODEL),
     ),
     Fault(
         "a request leaves although its lease ran out while its attempt was recorded",
@@ -153,7 +153,7 @@ FAULTS: Final = [
         "worker/settle.py",
         "self._write_outcome_batch(self._batch)",
         "batch, self._batch = self._batch, ()\n                self._write_outcome_batch(batch)",
-        ("tests/worker/sending/test_lost_answers.py", MODEL),
+        ("tests/worker/sending/test_lost_database_responses.py", MODEL),
     ),
     Fault(
         "a failure that is sent twice is written twice",
@@ -172,7 +172,7 @@ FAULTS: Final = [
         "                self._queued.append(second)\n"
         "            else:\n"
         "                _call_result_callback(call, reply)\n",
-        ("tests/worker/transport/test_answers.py", _CASES, _WORKER),
+        ("tests/worker/transport/test_responses.py", _CASES, _WORKER),
     ),
     Fault(
         "a redirect is followed",
@@ -187,7 +187,7 @@ FAULTS: Final = [
         "                self._queued.append(second)\n"
         "            else:\n"
         "                _call_result_callback(call, reply)\n",
-        ("tests/worker/transport/test_answers.py",),
+        ("tests/worker/transport/test_responses.py",),
     ),
     Fault(
         "the body is parsed and serialised again",
@@ -505,21 +505,21 @@ FAULTS: Final = [
         "fencepost/connections/session_routing.py",
         "session._flushing = True",
         "session._flushing = False",
-        ("tests/publishing/test_routing.py",),
+        ("tests/publishing/test_session_routing.py",),
     ),
     Fault(
         "a refused commit of a session keeps its event",
         "fencepost/connections/session_routing.py",
         "committing.connection.rollback()",
         "pass",
-        ("tests/publishing/test_routing.py",),
+        ("tests/publishing/test_session_routing.py",),
     ),
     Fault(
         "Django's routers are ignored",
         "fencepost/connections/on_django.py",
         "if is_elsewhere:",
         "if False:",
-        ("tests/publishing/test_routing.py",),
+        ("tests/publishing/test_session_routing.py",),
     ),
     Fault(
         "export does not escape texts in lists",
@@ -799,7 +799,7 @@ FAULTS: Final = [
         "fencepost/store/installation/uninstall.py",
         "if activity.refused_rows:",
         "if False:",
-        ("tests/relay/test_promises.py",),
+        ("tests/relay/test_guarantees.py",),
     ),
     Fault(
         "a silent relay counts as relaying",
@@ -974,7 +974,7 @@ FAULTS: Final = [
         "worker/loop.py",
         "self._clock() + pause",
         "began + pause",
-        ("tests/worker/test_step_turns.py",),
+        ("tests/worker/test_round_robin_steps.py",),
     ),
     Fault(
         "a batch that timed out stays as large",

@@ -99,7 +99,7 @@ FAULTS: Final = read("""
 # A worker
 
 1 killed before its claim commits | SIGKILL within the statement; its session ends, or lives
-  system/chaos/statements: statement is atomic when its worker is killed
+  system/chaos/kill_mid_statement: statement is atomic when its worker is killed
 2 killed after its claim | SIGKILL at the moment `claimed`
   system/chaos/crashes: kill after the claim uses no attempt
 3 killed before the request leaves | SIGKILL at the moment `attempted`
@@ -111,9 +111,9 @@ FAULTS: Final = read("""
 6 killed after the outcome | SIGKILL at the moment `settled`
   system/chaos/crashes: kill after recording the outcome causes no duplicate
 7 killed within a batch | SIGKILL while heartbeats or outcomes are written and not committed
-  system/chaos/statements: statement is atomic when its worker is killed
+  system/chaos/kill_mid_statement: statement is atomic when its worker is killed
 8 killed within a fan-out | SIGKILL while an event's deliveries are written and not committed
-  system/chaos/statements: statement is atomic when its worker is killed
+  system/chaos/kill_mid_statement: statement is atomic when its worker is killed
 9 API killed between commit and response | its process exits at that point
   dashboard/api/client: retry after a server crash publishes once
 10 frozen for longer than its lease | SIGSTOP, another worker, SIGCONT
@@ -131,7 +131,7 @@ FAULTS: Final = read("""
   system/chaos/interleavings: c19 worker with slow heartbeats loses its lease and is fenced out
 14 its claim thread hangs while heartbeats continue | the thread waits for ever at the moment `claimed`
   system/chaos/stalls: hung workers lease expires despite its heartbeats
-  worker/service_manager: watchdog pings stop while a loop hangs
+  worker/systemd: watchdog pings stop while a loop hangs
 42 a payload crashes every worker that claims it | SIGKILL whenever it is claimed
   system/chaos/crashes: poison delivery goes to the dlq as crash loop and others arrive
 47 told to stop: idle, busy, twice, without a database | SIGTERM
@@ -170,9 +170,9 @@ FAULTS: Final = read("""
   system/chaos/storm: invariants hold under random faults and operator actions
   system/chaos/soak: nothing is lost under random faults
 20 commits, but the result is lost | a proxy drops the connection before each statement's result
-  worker/sending/lost_answers: lost database response neither loses nor duplicates a delivery
-  worker/sending/lost_answers: fan out is not repeated after a lost commit response
-  worker/sending/lost_answers: leases are reclaimed once despite a lost database response
+  worker/sending/lost_database_responses: lost database response neither loses nor duplicates a delivery
+  worker/sending/lost_database_responses: fan out is not repeated after a lost commit response
+  worker/sending/lost_database_responses: leases are reclaimed once despite a lost database response
   dashboard/api/outage: connection lost during a request rolls back its event and key
 21 is unreachable, and packets are silently dropped | a cut cable between two hosts
   system/hosts/two_hosts: limits hold across hosts and a partitioned worker is fenced out
@@ -196,7 +196,7 @@ FAULTS: Final = read("""
   system/chaos/upgrade: previous and current workers take over each others leases
   worker/worker_faults: worker keeps delivering after columns are altered or added
 29 has data that an older worker cannot read | a signature scheme and a payload of a later version
-  worker/sending/cases: c07 unknown scheme or ciphertext version uses no attempt
+  worker/sending/known_failures: c07 unknown scheme or ciphertext version uses no attempt
 30 is restored to an earlier moment | its files are copied, and put back while workers run
   system/chaos/restore: events sent after the backup are resent and processed once
 53 fails over to a standby | an immediate stop; the standby has every commit, or lacks the last ones
@@ -213,40 +213,40 @@ FAULTS: Final = read("""
 32 trickles headers, a body, a handshake or 1xx responses | a byte now and then, without end
   worker/transport/deadlines: status is kept when a slow body hits the deadline
   worker/transport/tls: a handshake that hangs or drips ends in time
-  worker/transport/answers: a flood of interim answers is a bad response
+  worker/transport/responses: a flood of interim answers is a bad response
 33 resets the connection, anywhere | RST before, within and after the request
-  worker/transport/crowds: no request arrives twice however its connection dies
+  worker/transport/concurrency: no request arrives twice however its connection dies
   worker/transport/connections: reset during the upload is reported as a reset
   worker/transport/early_responses: early 200 and close is a success with a note
-  worker/sending/cases: c29 repeated connection resets dead letter after max attempts
+  worker/sending/known_failures: c29 repeated connection resets dead letter after max attempts
 34 speaks another protocol | SSH, HTTP/2, TLS on a plain port, and the reverse
-  worker/transport/answers: invalid status line is a bad response
+  worker/transport/responses: invalid status line is a bad response
   worker/transport/tls: server without tls gets no payload
   worker/transport/tls: plain http to a tls port is a bad response
 35 sends an endless response or a compression bomb | endless bodies, gzip, a redirect's body of 200 MB
-  worker/transport/answers: endless body is truncated with bounded memory
-  worker/transport/answers: gzip bomb is not decompressed
-  worker/transport/answers: the body of a redirect is not read to its end
+  worker/transport/responses: endless body is truncated with bounded memory
+  worker/transport/responses: gzip bomb is not decompressed
+  worker/transport/responses: the body of a redirect is not read to its end
 36 redirects: in a loop, to a metadata address, to an invalid URL | every 3xx
-  worker/transport/answers: no redirect is followed
+  worker/transport/responses: no redirect is followed
 37 presents an invalid certificate | expired, for another host, self-signed, old TLS
   worker/transport/tls: expired mismatched or untrusted certificate is rejected
   worker/transport/tls: old versions of tls are refused
   worker/transport/tls: no common cipher is refused
 38 has a name that does not resolve, or resolves to a forbidden address | no such name, a DNS timeout, private addresses
-  worker/transport/names: a name that does not exist is a dns failure
+  worker/transport/dns: a name that does not exist is a dns failure
   worker/transport/deadlines: hanging dns lookup fails after its time budget
-  worker/transport/names: host is rejected if any of its addresses is forbidden
-  worker/transport/names: dns rebinding is caught by checking each lookup
+  worker/transport/dns: host is rejected if any of its addresses is forbidden
+  worker/transport/dns: dns rebinding is caught by checking each lookup
 39 hangs along with hundreds of others | receivers that never answer beside one that does
-  worker/transport/crowds: hanging requests run concurrently and delay no other receiver
-  worker/sending/cases: c50 hanging receiver does not block another receiver
+  worker/transport/concurrency: hanging requests run concurrently and delay no other receiver
+  worker/sending/known_failures: c50 hanging receiver does not block another receiver
 40 recovers with a large backlog | 503 for all, then 200
   system/chaos/ramp: backlog ramps up without delaying other subscriptions
 43 responds with bytes that a text column cannot store | NULs, any bytes, hundreds of headers
-  worker/transport/answers: bytes of any kind in headers can be stored
+  worker/transport/responses: bytes of any kind in headers can be stored
   worker/worker_faults: refused outcome blocks no others and its content is not logged
-  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
+  dashboard/views/untrusted_responses: arbitrary response bytes are stored and shown escaped
 
 # A source
 
@@ -269,7 +269,7 @@ FAULTS: Final = read("""
 45 a subscription changes while deliveries are pending | secret rotated, URL edited, removed
   worker/sending/changing_keys: retry is signed with the secrets valid when it is sent
   worker/sending/retry_cases: c122 retry uses and records the edited url
-  worker/sending/cases: c46 removing a subscription dead letters retries and keeps trails
+  worker/sending/known_failures: c46 removing a subscription dead letters retries and keeps trails
 46 a bulk replay is started twice, and its page closed | in a browser
   system/browser/bulk_replay: two concurrent starts run the replay once
   system/browser/bulk_replay: replay continues with its page closed and stops when cancelled
@@ -296,21 +296,21 @@ CASES: Final = read("""
 4 leases of a worker that left the registry are never found | procrastinate-org/procrastinate#1518
   system/chaos/interleavings: c04 leases are reclaimed even if the workers row is deleted
 6 the heartbeat interval is longer than the lease | janbjorge/pgqueuer#323
-  worker/sending/cases: c06 heartbeat interval is not configurable
+  worker/sending/known_failures: c06 heartbeat interval is not configurable
 7 an old worker discards jobs of a kind that it does not know | riverqueue/river#1105
-  worker/sending/cases: c07 unknown scheme or ciphertext version uses no attempt
+  worker/sending/known_failures: c07 unknown scheme or ciphertext version uses no attempt
 9 the job that recovers stalled jobs crashes and keeps its lock | procrastinate-org/procrastinate#1408
   system/chaos/interleavings: c09 a reaper killed at work leaves no lock behind
 10 a long-running job is considered stalled only because of its age | hexpm/hexpm#1825
   system/chaos/crashes: heartbeats keep the lease during a slow response
 11 a job delayed for longer than a lease is delivered repeatedly | celery/kombu#337
-  worker/sending/cases: c11 a retry far ahead is made once and when it is due
+  worker/sending/known_failures: c11 a retry far ahead is made once and when it is due
 13 a notification is lost, and the stored event is never sent | svix/svix-webhooks#1511
-  publishing/notifications: listener polls and reconnects after losing its connection
-  publishing/notifications: worker with doorbell off delivers without listen or notify
+  worker/fanout/notifications: listener polls and reconnects after losing its connection
+  worker/fanout/notifications: worker with doorbell off delivers without listen or notify
 15 after a restart of the database workers look alive and do nothing | svix/svix-webhooks#1844
   system/chaos/outage: postgresql restart under load loses no acknowledged event
-  dashboard/server/database_away: dashboard reconnects when the database is back
+  dashboard/server/database_unavailable: dashboard reconnects when the database is back
 17 heartbeats end when a worker begins to stop | rails/solid_queue#568
   system/chaos/interleavings: c17 a draining worker keeps its leases until its last answer
 18 the service manager kills a worker before it has finished | graphile/worker#526
@@ -324,7 +324,7 @@ CASES: Final = read("""
 25 a whole batch runs under a lease that is sized for one job | reapit/foundations#10832
   system/chaos/interleavings: deliveries waiting for a slot are not sent twice
 26 recovery stops after the first hundred jobs | dograh-hq/dograh#478
-  worker/sending/cases: c26 five thousand expired leases are all reclaimed
+  worker/sending/known_failures: c26 five thousand expired leases are all reclaimed
 27 a stale worker completes a job that another worker now holds | frain-dev/convoy, queue.go
   worker/leases/leases: stale worker changes nothing and its fenced write is recorded
   worker/leases/leases: writes require both the right worker and the right token
@@ -332,7 +332,7 @@ CASES: Final = read("""
 # Retries, pauses and fairness
 
 29 retries never end, and none is recorded | frain-dev/convoy#1833
-  worker/sending/cases: c29 repeated connection resets dead letter after max attempts
+  worker/sending/known_failures: c29 repeated connection resets dead letter after max attempts
 30 a malformed Retry-After raises an exception | urllib3/urllib3#1822
   deliveries/retry: invalid or past retry after is ignored
   deliveries/retry: parse retry after never raises
@@ -352,7 +352,7 @@ CASES: Final = read("""
 39 deliveries that failed together are all retried at the same time | hook0/hook0, documentation
   deliveries/retry: jitter spreads simultaneous retries evenly
 41 subscriptions of one event share one retry | hookdeck/outpost#609
-  worker/sending/cases: c41 deliveries of one event count their attempts independently
+  worker/sending/known_failures: c41 deliveries of one event count their attempts independently
 42 a second manual replay is dropped as a duplicate of the first | hookdeck/outpost#670
   worker/sending/retry_cases: c42 each replay by hand is a request and names its operator
 43 a manual replay of a pending retry creates two retry schedules | hookdeck/outpost#144
@@ -360,14 +360,14 @@ CASES: Final = read("""
 45 a restart resets the attempt count | nexoraorg/chenaikit#260
   system/chaos/interleavings: c45 worker restarts do not reset the attempt budget
 46 an endpoint is deleted while deliveries wait for it | keygen-sh/keygen-api#139
-  worker/sending/cases: c46 removing a subscription dead letters retries and keeps trails
+  worker/sending/known_failures: c46 removing a subscription dead letters retries and keeps trails
 47 events of a paused endpoint vanish | hookdeck/outpost#611
-  worker/sending/cases: c47 paused deliveries wait for the resume and can be discarded
+  worker/sending/known_failures: c47 paused deliveries wait for the resume and can be discarded
 48 parallel failures pause an endpoint many times, or never | hookdeck/outpost#596
   health/pausing: the first failure after five days pauses once
   worker/leases/interleavings: concurrent 410 outcomes do not block each other
 50 one endpoint that hangs takes every slot | keygen-sh/keygen-api#771
-  worker/sending/cases: c50 hanging receiver does not block another receiver
+  worker/sending/known_failures: c50 hanging receiver does not block another receiver
 51 every failure sends an alert, so alerts get ignored | hookdeck/outpost#995
   health/alerts: lasting problem opens one alert that closes on recovery
   health/alerts: problem that returns quickly continues the open alert
@@ -387,20 +387,20 @@ CASES: Final = read("""
 57 a body that arrives a byte at a time never times out | psf/requests#3520
   worker/transport/deadlines: status is kept when a slow body hits the deadline
 59 a small compressed response fills the memory | urllib3/urllib3#3745
-  worker/transport/answers: gzip bomb is not decompressed
+  worker/transport/responses: gzip bomb is not decompressed
 60 a body is read and stored, however large | hookdeck/outpost#974
-  worker/transport/answers: endless body is truncated with bounded memory
+  worker/transport/responses: endless body is truncated with bounded memory
 61 a NUL in a response makes PostgreSQL reject the attempt's row | psycopg/psycopg2#1243
-  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
+  dashboard/views/untrusted_responses: arbitrary response bytes are stored and shown escaped
 62 a non-ASCII header breaks response parsing | hook0/hook0, f8c1659f
-  worker/transport/answers: bytes of any kind in headers can be stored
+  worker/transport/responses: bytes of any kind in headers can be stored
 64 the body of a 204 is read as the next response | encode/httpx#1474
-  worker/transport/answers: body after a 204 does not corrupt the next response
+  worker/transport/responses: body after a 204 does not corrupt the next response
 65 a malformed header raises an exception | encode/httpx#1363
-  worker/transport/answers: malformed header line is skipped and other headers are kept
-  worker/transport/answers: oversized head or conflicting lengths are a bad response
+  worker/transport/responses: malformed header line is skipped and other headers are kept
+  worker/transport/responses: oversized head or conflicting lengths are a bad response
 66 a redirect is followed, or taken for a success | sourcegraph/sourcegraph-public-snapshot#46346
-  worker/transport/answers: no redirect is followed
+  worker/transport/responses: no redirect is followed
 68 proxies and passwords of the environment are used | psf/requests#3929
   worker/transport/connections: proxy environment variables and netrc are ignored
 69 a malformed host name raises an exception inside the HTTP client | psf/requests#5744
@@ -416,7 +416,7 @@ CASES: Final = read("""
 77 a private address in another notation passes the check | documenso/documenso#2901
   subscriptions/urls: internal obfuscated or malformed hosts are rejected
 78 of several addresses only the first is checked | VibeNVR#297
-  worker/transport/names: host is rejected if any of its addresses is forbidden
+  worker/transport/dns: host is rejected if any of its addresses is forbidden
 80 certificate verification is never tested | postel-sh/postel#128
   worker/transport/tls: expired mismatched or untrusted certificate is rejected
   worker/transport/tls: old versions of tls are refused
@@ -451,7 +451,7 @@ CASES: Final = read("""
   worker/worker: delivery is released without its key and sent once it is back
   worker/sending/changing_keys: without its key a delivery waits and uses no attempt
 96 a payload is re-encoded before it is sent | frain-dev/convoy, dispatcher.go
-  dashboard/api/ingest: the content type is kept as it was sent
+  dashboard/api/publish: the content type is kept as it was sent
   worker/worker: bytes arrive as they were published
 
 # PostgreSQL as a queue
@@ -461,7 +461,7 @@ CASES: Final = read("""
 99 a payload too large for NOTIFY makes its insert fail | oban-bg/oban#791
   worker/sending/retry_cases: c99 large payload and 1000 events in one commit are delivered
 100 the LISTEN connection is lost, and the worker never wakes | QueueClassic/queue_classic#184
-  publishing/notifications: notify counts as broken when no test notification arrives
+  worker/fanout/notifications: notify counts as broken when no test notification arrives
   store/pooler: notify listener does not listen through the pooler
 101 an old transaction keeps dead rows, and claims get slow | NikolayS/pgque, benchmarks
   system/chaos/bloat: dead rows are vacuumed and index size per delivery stays bounded
@@ -490,7 +490,7 @@ CASES: Final = read("""
   deliveries/filters: a moment without an offset is utc
 115 untrusted text runs as a script | CVE-2024-32887, Sidekiq
   dashboard/views/pages: html in names and queries is escaped
-  dashboard/views/hostile_answers: arbitrary response bytes are stored and shown escaped
+  dashboard/views/untrusted_responses: arbitrary response bytes are stored and shown escaped
   dashboard/views/dlq: csv cell that looks like a formula is escaped
 116 a refresh changes the row that an open confirmation applies to | sidekiq/sidekiq#6768
   system/browser/selection: c116 new dead letters do not change an open replay draft
@@ -500,7 +500,7 @@ CASES: Final = read("""
   system/browser/streams: streams over the limit get 503 and pages fall back to polling
 120 a search through all errors takes the dashboard down | bensheldon/good_job#1769
   dashboard/views/search: empty result explains which fields were searched
-  dashboard/server/database_away: query timeout gets 503 with advice to narrow the range
+  dashboard/server/database_unavailable: query timeout gets 503 with advice to narrow the range
 122 an attempt shows the current URL instead of the one that it used | frain-dev/convoy#2793
   worker/sending/retry_cases: c122 retry uses and records the edited url
 123 retention empties one table, and others grow | svix/svix-webhooks#1933
