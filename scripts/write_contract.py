@@ -1,0 +1,151 @@
+"""An import-linter contract: the given packages may read through the store, but not write.
+
+A module of the store has both kinds of function, so this looks at names instead of modules. A name
+writes if it leads, within the store, to SQL that changes rows or the schema.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from grimp import ImportGraph
+from importlinter import Contract, ContractCheck, fields, output
+
+from fencepost.store.queries import load_named_statements
+
+ROOT = Path(__file__).resolve().parents[1]
+STORE = "fencepost.store"
+WRITE = re.compile(
+    r"\b(INSERT INTO|DELETE FROM|MERGE INTO|TRUNCATE|UPDATE \S+(?: AS)?(?: \w+)?\s+SET)\b"
+    r"|^(CREATE|ALTER|DROP|GRANT|REVOKE|REINDEX)\b"
+)
+FUNCTION = re.compile(r"^CREATE FUNCTION (\w+)\(.*?AS (\$\w*\$)(.*?)\2", re.MULTILINE | re.DOTALL)
+SQL_FILE = re.compile(r"[\w/]+\.sql")
+WRITES = "(writes)"
+"""The node that all writing names lead to."""
+
+Graph = dict[str, set[str]]
+"""What each Python name or SQL function refers to."""
+
+
+class NoWrites(Contract):
+    """Forbids the store's writing names and ``audited_transaction`` in ``source_modules``."""
+
+    source_modules = fields.SetField(subfield=fields.StringField())
+    exempt_modules = fields.SetField(subfield=fields.StringField())
+
+    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:  # noqa: ARG002, FBT001
+        """Report each write, and each exemption that is no longer needed."""
+        writers = find_writers()
+        faults = []
+        for package in self.source_modules:
+            for name, source in read_modules(package):
+                writes = find_writes(name, source, writers)
+                if name not in self.exempt_modules:
+                    faults += [f"{name} -> {write}" for write in sorted(writes)]
+                elif not writes:
+                    faults.append(f"{name} needs no exemption")
+        return ContractCheck(kept=not faults, metadata={"faults": sorted(faults)})
+
+    def render_broken_contract(self, check: ContractCheck) -> None:
+        """List the writes."""
+        for fault in check.metadata["faults"]:
+            output.print_error(fault)
+        output.print("Move these writes into fencepost/operations.")
+
+
+def find_writes(name: str, source: str, writers: set[str]) -> set[str]:
+    """Return the writing names that a module uses."""
+    module = Module(name, source)
+    writes = module.find_names(module.tree) & writers
+    return writes | set(re.findall(r"\.(audited_transaction)\(", source))
+
+
+def find_writers() -> set[str]:
+    """Return the store's functions, classes and constants that write."""
+    graph: Graph = {}
+    for path in (ROOT / "migrations/schema").glob("*.sql"):
+        for name, _, body in FUNCTION.findall(path.read_text(encoding="utf-8")):
+            graph.setdefault(name, set()).update(find_sql_references(body))
+    for name, source in read_modules(STORE):
+        graph |= Module(name, source).build_graph()
+    writers = {WRITES}
+    while more := {name for name, uses in graph.items() if uses & writers} - writers:
+        writers |= more
+    return writers
+
+
+def find_sql_references(text: str) -> set[str]:
+    """Return the functions that SQL calls, and ``WRITES`` if it writes by itself."""
+    text = re.sub(r"--.*", "", text).strip()
+    calls = set(re.findall(r"\b((?:webhook|fencepost)_\w+)\(", text))
+    return calls | {WRITES} if WRITE.search(text) else calls
+
+
+def find_inline_sql_references(call: ast.Call) -> set[str]:
+    """Do the same for the texts in a call's arguments."""
+    texts = [str(node.value) for node in ast.walk(call) if isinstance(node, ast.Constant)]
+    return {name for text in texts for name in find_sql_references(text)}
+
+
+def read_modules(package: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and source of each module in a package."""
+    for path in (ROOT / package.replace(".", "/")).rglob("*.py"):
+        name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+        yield name.removesuffix(".__init__"), path.read_text(encoding="utf-8")
+
+
+class Module:
+    """Resolves the names in one module's source."""
+
+    def __init__(self, name: str, source: str) -> None:
+        self.name = name
+        self.tree = ast.parse(source)
+        self.imports: dict[str, str] = {}
+        for node in ast.walk(self.tree):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                self.imports |= {one.asname or one.name: prefix + one.name for one in node.names}
+
+    def find_names(self, code: ast.AST) -> set[str]:
+        """Return the full names of all that the code mentions."""
+        names = set()
+        for node in ast.walk(code):
+            if isinstance(node, ast.Name | ast.Attribute):
+                first, dot, rest = ast.unparse(node).partition(".")
+                names.add(self.imports.get(first, f"{self.name}.{first}") + dot + rest)
+        return names
+
+    def build_graph(self) -> Graph:
+        """Return what each import, top-level definition and loaded statement refers to."""
+        graph = {f"{self.name}.{alias}": {name} for alias, name in self.imports.items()}
+        for node in self.tree.body:
+            match node:
+                case (
+                    ast.FunctionDef(name=short)
+                    | ast.ClassDef(name=short)
+                    | ast.Assign(targets=[ast.Name(id=short)])
+                    | ast.AnnAssign(target=ast.Name(id=short))
+                ):
+                    graph |= self._describe(f"{self.name}.{short}", node)
+        return graph
+
+    def _describe(self, name: str, definition: ast.AST) -> Graph:
+        graph = {name: self.find_names(definition)}
+        parameters = {node.arg for node in ast.walk(definition) if isinstance(node, ast.arg)}
+        for node in ast.walk(definition):
+            match node:
+                case ast.Call(args=[ast.Constant(str(file))]) if SQL_FILE.fullmatch(file):
+                    for statement, text in load_named_statements(file):
+                        graph[f"{name}.{statement}"] = find_sql_references(text)
+                        graph.setdefault(f"{name}.*", set()).add(f"{name}.{statement}")
+                case ast.Call(ast.Name("getattr"), [_, ast.Name(chosen)]) if chosen in parameters:
+                    graph[name].add(f"{self.name}._SQL.*")  # the caller chooses the statement
+                case ast.Call(func=function) if "execute" in ast.unparse(function):
+                    graph[name] |= find_inline_sql_references(node)
+                case ast.Constant(str(text)):  # it may be a statement's name
+                    graph[name].add(f"{self.name}._SQL.{text}")
+        return graph
