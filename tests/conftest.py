@@ -46,8 +46,8 @@ from support import cheap_hashes  # noqa: F401 - before anything hashes
 from support.browser import browser, playwright
 from support.fleet import Servers, make_template
 from support.markup import compact_test_responses
-from support.moves import acting_as, make_step
 from support.records import Records
+from support.transitions import acting_as, make_step
 from support.waiting import Clock
 
 __all__ = ["browser", "playwright"]  # fixtures; one process can have one Playwright

@@ -36,7 +36,7 @@ from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.statistics import rollups
 from fencepost.worker import fanout, payload_checks
 from fencepost.worker.worker import Worker
-from support import doors, factories
+from support import factories, libraries
 from support.costly_schemas import BAD_ORDERS, GOOD_ORDER, ORDER_SCHEMA, expression
 from support.factories import describe, make_subscription
 from support.receiver import Receiver
@@ -119,9 +119,9 @@ def test_a_mismatch_raises_in_every_library_and_leaves_the_transaction_usable(db
     with psycopg.connect(db_url, autocommit=True) as conn:
         describe(conn, schema=SCHEMA, validation="refuse")
         accepted = set()
-        for name in doors.DOORS.keys() - {"sql"}:
+        for name in libraries.DOORS.keys() - {"sql"}:
             producer = Producer(keyring)
-            with doors.DOORS[name](db_url) as transaction:
+            with libraries.DOORS[name](db_url) as transaction:
                 transaction.execute("SET LOCAL ROLE fencepost_producer")
                 with pytest.raises(PayloadMismatchError) as refused:
                     transaction.publish(TYPE, BAD, idempotency_key="new", producer=producer)

@@ -8,8 +8,8 @@ import uuid
 import pytest
 
 from support.commands import Commands
-from support.moves import roll
 from support.records import Records
+from support.transitions import roll
 
 NOBODY = uuid.UUID(int=7)
 

@@ -10,7 +10,7 @@ from alembic.migration import MigrationContext
 
 from fencepost.alembic import without_fencepost
 from support.commands import findings, make_healthy
-from support.doors import engine_url
+from support.libraries import engine_url
 
 
 @pytest.mark.slow

@@ -21,8 +21,8 @@ from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
 from support.dashboard import Api, portal_client, rows_of, tiles
 from support.factories import stop_time
-from support.moves import make_failing, roll
 from support.trails import Told
+from support.transitions import make_failing, roll
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_ro
 from fencepost.worker import metrics as worker_metrics
 from support import ROOT
 from support.factories import pass_time
-from support.moves import roll
 from support.records import Records
+from support.transitions import roll
 
 RULES = (ROOT / "deploy/prometheus/fencepost.rules.yml").read_text(encoding="utf-8")
 

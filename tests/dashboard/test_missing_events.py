@@ -32,8 +32,8 @@ from support.commands import Commands, findings
 from support.dashboard import Api, portal_client
 from support.factories import fan_out, pass_time
 from support.judge import text_of
-from support.moves import acting_as, make_failing, track, tracker
 from support.receiver import Answer, Receiver
+from support.transitions import acting_as, make_failing, track, tracker
 from support.waiting import eventually
 from support.workers import WorkerThread
 from support.world import forms_of

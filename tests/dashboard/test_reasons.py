@@ -42,7 +42,7 @@ from support import ROOT
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import stop_time
-from support.moves import LEASE, WORKER, attempt_claimed, roll, tracker
+from support.transitions import LEASE, WORKER, attempt_claimed, roll, tracker
 
 MINUTE = timedelta(minutes=1)
 

@@ -20,7 +20,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions, write_audit_entry
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.moves import acting_as, attempt, bury, deliver, fail, lease
+from support.transitions import acting_as, attempt, bury, deliver, fail, lease
 from support.waiting import eventually
 
 ACTOR = "user dana"

@@ -22,7 +22,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from support import factories
 from support.factories import make_subscription, pass_time, subscribe, trail
 from support.invariants import check
-from support.moves import LEASE
+from support.transitions import LEASE
 from support.waiting import Clock
 from support.workers import SteppedWorker
 

@@ -22,7 +22,7 @@ from fencepost.worker.health import SendNoticesStep, UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import WORKER
 from support.factories import make_subscription
-from support.moves import tracker
+from support.transitions import tracker
 from support.waiting import eventually
 
 

@@ -5,15 +5,15 @@ from contextlib import closing, contextmanager
 from uuid import UUID, uuid4
 
 import pytest
+from fencepost.store.fleet.transitions import TenantMover
 
 from fencepost.dashboard.context import ctx
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.models import Discard, Replay
 from fencepost.operations import dead_letters
-from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.sending import bulk
-from support import factories, moves
+from support import factories, transitions
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_link
 from support.waiting import eventually
@@ -83,7 +83,7 @@ def start(api, *subs, **terms):
 
 def run(*nodes):
     for node in nodes:
-        with node.records.conn.transaction(), moves.acting_as(node.records.conn, "worker"):
+        with node.records.conn.transaction(), transitions.acting_as(node.records.conn, "worker"):
             node.records.requeue()
             while discard := bulk.lock_running_discard(node.records.conn):
                 bulk.run_discard_batch(node.records.conn, discard)
@@ -196,7 +196,7 @@ def test_replay_rate_of_a_subscription_is_split_between_nodes(fleet, api, sub):
     )
     for node, batches in ((fleet.a, 1), (fleet.b, 2)):
         conn = node.records.conn
-        with conn.transaction(), moves.acting_as(conn, "worker"):
+        with conn.transaction(), transitions.acting_as(conn, "worker"):
             for _ in range(batches):
                 bulk.run_replay_batch(conn, bulk.lock_due_replay(conn))
         assert node.value(wait, sub).total_seconds() == 1

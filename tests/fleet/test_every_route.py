@@ -10,7 +10,7 @@ from fencepost.dashboard.auth import is_view_in_portal
 from fencepost.shapes import NODES_AWAY
 from support import factories
 from support.dashboard import Api, assert_nothing_internal, portal_client
-from support.moves import open_incident
+from support.transitions import open_incident
 from support.waiting import eventually
 
 PLACEHOLDER = re.compile(r"<(?:any\('?([\w-]+).*?\):|\w+:)?(\w+)>")

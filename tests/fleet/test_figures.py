@@ -25,8 +25,8 @@ from fencepost.store.statistics import backlog, figures
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support import ROOT
 from support.dashboard import assert_nothing_internal, portal_client, tiles
-from support.moves import roll
 from support.records import add_minute
+from support.transitions import roll
 from support.waiting import eventually
 
 SPAN = r"(\d[\d,.]*\s(ms|s|min|h|d|y)\b\s?)+"

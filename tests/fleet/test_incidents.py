@@ -11,7 +11,7 @@ from fencepost.worker.health import SettleIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.dashboard import Api
 from support.factories import fan_out, pass_time
-from support.moves import acting_as, track
+from support.transitions import acting_as, track
 
 
 def test_incident_moves_with_its_tenant_and_is_settled_on_the_new_node(fleet, new_app):

@@ -25,9 +25,9 @@ from fencepost.store.statistics import rollups
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands
-from support.moves import track
 from support.receiver import Answer, Receiver
 from support.samples import VALID
+from support.transitions import track
 from support.waiting import eventually
 from support.workers import WorkerThread
 

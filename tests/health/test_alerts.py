@@ -28,8 +28,8 @@ from fencepost.worker.health import UpdateAlertsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import bury, deliver, fail, lease, roll, settle, tracker
 from support.receiver import Receiver
+from support.transitions import bury, deliver, fail, lease, roll, settle, tracker
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 from fencepost.store.configuration import tenants
 from fencepost.store.health.tracking import delete_old_incidents
 from support.factories import pass_time
-from support.moves import make_failing, track
+from support.transitions import make_failing, track
 
 DAY = 86_400
 

@@ -17,9 +17,9 @@ from fencepost.store.schema import migrate
 from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import pass_time, subscribe
-from support.moves import tracker
 from support.programs import Program, migrate_as, of_release
 from support.receiver import Receiver
+from support.transitions import tracker
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -40,9 +40,9 @@ from fencepost.worker.mail import SendMailStep
 from fencepost.worker.worker import Worker
 from support import ROOT
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import bury, deliver, fail, follow_alerts, roll, tracker
 from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
+from support.transitions import bury, deliver, fail, follow_alerts, roll, tracker
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -19,8 +19,8 @@ from fencepost.worker.health import SendNoticesStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import bury, deliver, fail, follow_alerts, roll, track, tracker
 from support.receiver import Receiver
+from support.transitions import bury, deliver, fail, follow_alerts, roll, track, tracker
 from support.workers import WorkerThread
 
 HOUR = 3600

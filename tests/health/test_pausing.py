@@ -8,7 +8,7 @@ import pytest
 from fencepost.health import incidents
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from support.factories import pass_time
-from support.moves import make_failing, track
+from support.transitions import make_failing, track
 
 DAY = 86_400
 PAUSES = "SELECT count(*) FROM webhook_operator_actions WHERE actor LIKE 'worker %%'"

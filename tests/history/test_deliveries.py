@@ -24,7 +24,7 @@ from fencepost.store.history.deliveries import (
 )
 from fencepost.store.lists import read_database_time
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
-from support.moves import attempt, bury, deliver, fail, lease
+from support.transitions import attempt, bury, deliver, fail, lease
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.events import erase_event, get_event
 from support.factories import fan_out, make_subscription, publish, trail
-from support.moves import acting_as, attempt, bury
+from support.transitions import acting_as, attempt, bury
 
 
 @pytest.fixture

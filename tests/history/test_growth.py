@@ -14,8 +14,8 @@ from fencepost.store.schema import MIGRATION_LOCK_KEY
 from fencepost.worker import reindex, retention, upkeep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, stop_time
-from support.moves import track
 from support.traffic import send_events
+from support.transitions import track
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow

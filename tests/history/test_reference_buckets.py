@@ -17,9 +17,9 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.references import MERGE_PAUSE_SECONDS, POLL_SECONDS, ArrangeBucketsStep
 from support.dashboard import start, stop
 from support.factories import make_subscription
-from support.moves import acting_as
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, as_if_upgraded, migrate_as, of_release
+from support.transitions import acting_as
 from support.waiting import eventually
 
 FULL = 16_384

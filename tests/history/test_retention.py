@@ -22,7 +22,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
-from support.moves import acting_as, bury, deliver
+from support.transitions import acting_as, bury, deliver
 
 KEEP = timedelta(days=30)
 DAYS = 24 * 3600.0

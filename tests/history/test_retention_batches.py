@@ -13,8 +13,8 @@ from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish
-from support.moves import acting_as, bury, deliver
 from support.traffic import send_events
+from support.transitions import acting_as, bury, deliver
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 

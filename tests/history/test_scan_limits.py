@@ -17,7 +17,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
 from fencepost.store.statistics.backlog import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
-from support.moves import bury, deliver, fail
+from support.transitions import bury, deliver, fail
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 

@@ -17,7 +17,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import ERASURE_POLL_SECONDS, TenantErasureStep
 from support.factories import fan_out, pass_time
 from support.invariants import check
-from support.moves import acting_as
+from support.transitions import acting_as
 from support.waiting import eventually
 
 PUBLISH = """SELECT webhook_publish('a.b', '{}', idempotency_key => %s, tenant => %s,

@@ -13,7 +13,7 @@ from fencepost.errors import NotFoundError
 from fencepost.store.history.timelines import TRAIL_ROWS_PER_PAGE, read_detailed_delivery
 from fencepost.store.schema import head_revision
 from support.factories import make_deliveries, make_subscription
-from support.moves import deliver, fail
+from support.transitions import deliver, fail
 
 
 def test_detailed_delivery_has_the_whole_trail_and_an_explanation(db: Connection[Any]) -> None:

@@ -10,7 +10,7 @@ from django.template import Engine, RequestContext
 from django.test import RequestFactory
 
 from support.commands import Terminal, steps
-from support.doors import django_at
+from support.libraries import django_at
 from support.manual import OUTSIDE, guide
 from support.ports import free_port
 from support.waiting import eventually

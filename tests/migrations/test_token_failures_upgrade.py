@@ -21,11 +21,11 @@ from fencepost.store.history.deliveries import list_deliveries
 from fencepost.store.statistics import backlog
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
-from support.moves import roll, settle, track
 from support.ports import free_port
 from support.programs import PREVIOUS, Program, as_if_upgraded, of_release
 from support.receiver import Receiver
 from support.sending import Sending
+from support.transitions import roll, settle, track
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow

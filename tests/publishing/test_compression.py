@@ -13,7 +13,7 @@ from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.store.publishing import compression
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from support.doors import DOORS
+from support.libraries import DOORS
 from support.payloads import invoice, is_compressed
 from support.relay import LEASE
 from support.site import open_site

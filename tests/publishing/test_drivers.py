@@ -29,7 +29,7 @@ from fencepost import (
 )
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.receiver import Inbox
-from support import doors
+from support import libraries
 
 AWKWARD = 'Kä\'se \\ "{a,b}" %s $1'
 BATCH = [
@@ -78,12 +78,12 @@ def test_cursors_and_connection_proxies_are_accepted_as_connections(url, produce
     with closing(driver.connect(url)) as conn, conn.cursor() as cursor:
         use_everything(cursor, producer)
     with ExitStack() as stack:
-        engine = sqlalchemy.create_engine(doors.engine_url(url, driver.__name__))
+        engine = sqlalchemy.create_engine(libraries.engine_url(url, driver.__name__))
         stack.callback(engine.dispose)
         for connect in (engine.connect, engine.raw_connection, lambda: Session(engine)):
             with closing(connect()) as conn:
                 use_everything(conn, producer)
-    with doors.through_django(url, driver.__name__), django_connection.cursor() as cursor:
+    with libraries.through_django(url, driver.__name__), django_connection.cursor() as cursor:
         use_everything(cursor, producer)
 
 
@@ -107,7 +107,7 @@ def test_psycopg2_in_autocommit_has_a_transaction_only_inside_with(url, producer
 
 def test_publish_as_first_statement_begins_the_sqlalchemy_asyncpg_transaction(url, producer):
     async def attempt():
-        engine = create_async_engine(doors.engine_url(url, "asyncpg"))
+        engine = create_async_engine(libraries.engine_url(url, "asyncpg"))
         session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
         await apublish(session, "a.b", {}, producer=producer)
         await session.remove()
@@ -162,14 +162,14 @@ def test_every_library_raises_wrong_node_error_with_the_tenants_node(url, produc
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
             AS $$ BEGIN RAISE 'elsewhere' USING ERRCODE = 'WN001', DETAIL = 'b'; END $$;
             CREATE TRIGGER refuse BEFORE INSERT ON webhook_events EXECUTE FUNCTION refuse()""")
-    for name in sorted(doors.DOORS.keys() - {"sql"}):
-        with pytest.raises(WrongNodeError) as raised, doors.DOORS[name](url) as transaction:
+    for name in sorted(libraries.DOORS.keys() - {"sql"}):
+        with pytest.raises(WrongNodeError) as raised, libraries.DOORS[name](url) as transaction:
             transaction.publish("a.b", {}, producer=producer)
         assert (raised.value.node, str(raised.value)) == ("b", "elsewhere")
 
 
 def test_apublish_on_a_django_connection_suggests_sync_to_async(url, producer):
-    with doors.django_at(url), pytest.raises(TypeError, match="sync_to_async"):
+    with libraries.django_at(url), pytest.raises(TypeError, match="sync_to_async"):
         asyncio.run(apublish(django_connection, "a.b", {}, producer=producer))
 
 

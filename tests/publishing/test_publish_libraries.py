@@ -32,7 +32,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.events import check_event_type_globs, glob_to_sql_like
 from fencepost.producer import Producer
 from fencepost.publish import _producer_of_this_process
-from support import doors
+from support import libraries
 from support.factories import report_worker, subscribe
 from support.programs import Program
 from support.receiver import Receiver
@@ -63,9 +63,9 @@ def url(db_url: str, environ: Environ, monkeypatch: pytest.MonkeyPatch) -> Itera
     _producer_of_this_process.cache_clear()
 
 
-@pytest.fixture(params=doors.DOORS)
-def door(request: pytest.FixtureRequest) -> doors.Door:
-    return doors.DOORS[request.param]
+@pytest.fixture(params=libraries.DOORS)
+def door(request: pytest.FixtureRequest) -> libraries.Door:
+    return libraries.DOORS[request.param]
 
 
 def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
@@ -99,7 +99,7 @@ def payload_of(url: str, keyring: Keyring, event_id: UUID) -> bytes:
 
 
 def test_event_becomes_visible_when_its_transaction_commits(
-    url: str, door: doors.Door, keyring: Keyring
+    url: str, door: libraries.Door, keyring: Keyring
 ) -> None:
     with door(url) as transaction:
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
@@ -111,12 +111,12 @@ def test_event_becomes_visible_when_its_transaction_commits(
     assert event_id.version == 7
 
 
-SEALING_DOORS = sorted(doors.DOORS.keys() - {"sql"})
+SEALING_DOORS = sorted(libraries.DOORS.keys() - {"sql"})
 
 
 @pytest.mark.parametrize("door", SEALING_DOORS, indirect=True)
 def test_key_unknown_to_workers_raises_without_aborting_the_transaction(
-    url: str, door: doors.Door, keyring: Keyring
+    url: str, door: libraries.Door, keyring: Keyring
 ) -> None:
     namesake = f"{keyring.sealing_key_id}:{Keyring.generate_key_setting().partition(':')[2]}"
     with psycopg.connect(url) as conn:
@@ -130,7 +130,7 @@ def test_key_unknown_to_workers_raises_without_aborting_the_transaction(
 
 
 def test_new_key_is_not_used_until_workers_have_it(
-    url: str, door: doors.Door, keyring: Keyring, monkeypatch: pytest.MonkeyPatch
+    url: str, door: libraries.Door, keyring: Keyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new key is set everywhere at the same time, and the workers start last."""
     with psycopg.connect(url) as conn:
@@ -144,7 +144,9 @@ def test_new_key_is_not_used_until_workers_have_it(
 
 
 @pytest.mark.bad_input(32)
-def test_rollback_leaves_no_event_payload_or_idempotency_key(url: str, door: doors.Door) -> None:
+def test_rollback_leaves_no_event_payload_or_idempotency_key(
+    url: str, door: libraries.Door
+) -> None:
     def change_your_mind() -> None:
         with door(url) as transaction:
             transaction.execute("INSERT INTO orders VALUES ('order-1')")
@@ -159,10 +161,10 @@ def test_rollback_leaves_no_event_payload_or_idempotency_key(url: str, door: doo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", doors.DOORS)
+@pytest.mark.parametrize("name", libraries.DOORS)
 def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: str) -> None:
     with subprocess.Popen(
-        [sys.executable, str(Path(doors.__file__)), name],
+        [sys.executable, str(Path(libraries.__file__)), name],
         env={**os.environ, "DATABASE_URL": url},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -179,7 +181,9 @@ def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: s
         assert conn.execute("SELECT FROM orders").fetchall() == []
 
 
-def test_payload_bytes_are_stored_unchanged(url: str, door: doors.Door, keyring: Keyring) -> None:
+def test_payload_bytes_are_stored_unchanged(
+    url: str, door: libraries.Door, keyring: Keyring
+) -> None:
     with door(url) as transaction:
         ids = [
             transaction.publish("order.paid", payload, content_type=content_type)
@@ -188,7 +192,9 @@ def test_payload_bytes_are_stored_unchanged(url: str, door: doors.Door, keyring:
     assert [payload_of(url, keyring, id_) for id_ in ids] == [payload for payload, _ in HOSTILE]
 
 
-def test_repeated_idempotency_key_returns_the_first_event_id(url: str, door: doors.Door) -> None:
+def test_repeated_idempotency_key_returns_the_first_event_id(
+    url: str, door: libraries.Door
+) -> None:
     with door(url) as transaction:
         first = transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-1") == first
@@ -198,9 +204,9 @@ def test_repeated_idempotency_key_returns_the_first_event_id(url: str, door: doo
     assert len(rows(url, "SELECT FROM webhook_outbox")) == 2
 
 
-@pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
 def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> None:
-    with doors.DOORS[name](url) as transaction:
+    with libraries.DOORS[name](url) as transaction:
         transaction.publish("order.paid", {"marker": "c1ear-text"}, idempotency_key="k")
     for table in ("events", "payloads", "outbox", "idempotency_keys"):
         dump = str(rows(url, f"SELECT t::text FROM webhook_{table} t"))
@@ -209,9 +215,9 @@ def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> Non
         assert b"c1ear-text".hex() not in dump
 
 
-@pytest.mark.parametrize("name", sorted(doors.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
 def test_idempotency_conflict_raises_without_aborting_the_transaction(url: str, name: str) -> None:
-    with doors.DOORS[name](url) as transaction:
+    with libraries.DOORS[name](url) as transaction:
         transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         for event_type, payload, content_type in (
             ("order.paid", b"[2]", "application/json"),
@@ -254,7 +260,7 @@ def test_async_psycopg_in_autocommit_is_rejected_outside_a_transaction(url: str)
     ("driver", "async_driver"), [("psycopg", "psycopg"), ("psycopg2", "asyncpg")]
 )
 def test_sqlalchemy_in_autocommit_is_rejected(url, driver, async_driver):
-    engine = sqlalchemy.create_engine(doors.engine_url(url, driver))
+    engine = sqlalchemy.create_engine(libraries.engine_url(url, driver))
     autocommit = engine.execution_options(isolation_level="AUTOCOMMIT")
     for bound in (autocommit.connect(), Session(autocommit)):
         with bound, pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
@@ -268,7 +274,7 @@ def test_sqlalchemy_in_autocommit_is_rejected(url, driver, async_driver):
 
     async def attempt() -> None:
         async_engine = create_async_engine(
-            doors.engine_url(url, async_driver), isolation_level="AUTOCOMMIT"
+            libraries.engine_url(url, async_driver), isolation_level="AUTOCOMMIT"
         )
         async with async_engine.connect() as conn:
             with pytest.raises(NotInTransactionError, match="AUTOCOMMIT"):
@@ -281,7 +287,7 @@ def test_sqlalchemy_in_autocommit_is_rejected(url, driver, async_driver):
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_django_in_autocommit_is_rejected_outside_atomic(url, driver):
-    with doors.django_at(url, driver):
+    with libraries.django_at(url, driver):
         with pytest.raises(NotInTransactionError, match="atomic"):
             publish(django_connection, "order.paid", {})
         django_connection.set_autocommit(False)

@@ -21,7 +21,7 @@ from fencepost.events import InvalidJsonError
 from fencepost.publish import NewEvent, Producer, publish_event_batch, publish_test_to_subscription
 from fencepost.store.schema import migrate
 from support.factories import report_worker
-from support.moves import acting_as
+from support.transitions import acting_as
 
 
 @pytest.fixture

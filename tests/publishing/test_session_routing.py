@@ -30,7 +30,7 @@ from sqlalchemy.orm import (
 from fencepost import NotInTransactionError, apublish, publish, testing
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
-from support import doors
+from support import libraries
 
 HEADERS = {"webhook-id": "1"}
 ADVICE = r"session\.connection\(bind_arguments="
@@ -107,7 +107,7 @@ def new_engine(url):
     with ExitStack() as stack:
 
         def make(driver="psycopg", **options):
-            engine = sqlalchemy.create_engine(doors.engine_url(url, driver), **options)
+            engine = sqlalchemy.create_engine(libraries.engine_url(url, driver), **options)
             stack.callback(engine.dispose)
             return engine
 
@@ -178,7 +178,7 @@ def test_routing_session_never_writes_to_its_read_only_engine(
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_an_async_routing_session_joins_its_writer(url, producer, committed, driver):
     async def attempt():
-        writer, reader = (create_async_engine(doors.engine_url(url, driver)) for _ in range(2))
+        writer, reader = (create_async_engine(libraries.engine_url(url, driver)) for _ in range(2))
         engines = {"writer": writer.sync_engine, "reader": reader.sync_engine}
         maker = async_sessionmaker(sync_session_class=RoutingSession, info=engines)
         session = async_scoped_session(maker, asyncio.current_task)
@@ -226,7 +226,7 @@ def two_binds(request, url, new_engine):
     """A session with one engine for orders, which is not its default, and one for notes."""
     if request.param == "flask":
         app = Flask(__name__)
-        app.config["SQLALCHEMY_BINDS"] = dict.fromkeys((None, "orders"), doors.engine_url(url))
+        app.config["SQLALCHEMY_BINDS"] = dict.fromkeys((None, "orders"), libraries.engine_url(url))
         flask_db = SQLAlchemy(app)
         metadata = sqlalchemy.MetaData(info={"bind_key": "orders"})
         with app.app_context(), mock.patch.object(Order.__table__, "metadata", metadata):
@@ -424,7 +424,7 @@ def django_with(url, driver="psycopg", **alias_by_model):
     router = mock.Mock(db_for_write=alias_by_model.get)
     settings = django_db.connections
     with (
-        doors.django_at(url, driver),
+        libraries.django_at(url, driver),
         mock.patch.dict(settings.settings, other=settings.settings["default"]),
         mock.patch.object(django_db.router, "routers", [router] if alias_by_model else []),
         mock.patch.object(apps, "get_models", return_value=list(alias_by_model)),

@@ -14,7 +14,7 @@ from fencepost.publish import _producer_of_this_process
 from fencepost.receiver import Inbox
 from fencepost.store.fleet.moves import EVENT_TABLE_MOVE_RULES
 from fencepost.worker.worker import Worker
-from support import doors
+from support import libraries
 from support.factories import subscribe
 from support.receiver import Answer, Receiver, in_turn
 from support.workers import WorkerThread
@@ -31,7 +31,7 @@ def environment_is_restored():
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_strict_mode_ignores_the_transaction_of_a_django_test_case(db_url, driver):
-    with doors.django_at(db_url, driver):
+    with libraries.django_at(db_url, driver):
         testing.install(connection)
         atomics = DjangoCase._enter_atomics()  # noqa: SLF001 - as it does around each test
         publish(connection, "lax", {})

@@ -14,7 +14,7 @@ from conftest import Environ
 from fencepost import testing
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
-from support import doors
+from support import libraries
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +29,7 @@ def empty_url(
 
 
 async def in_async_session(url: str) -> list[testing.PublishedEvent]:
-    engine = create_async_engine(doors.engine_url(url))
+    engine = create_async_engine(libraries.engine_url(url))
     async with AsyncSession(engine) as session:
         found = await session.run_sync(testing.published)
     await engine.dispose()
@@ -45,12 +45,14 @@ def test_published_lists_the_events_from_every_library(
         with psycopg.connect(empty_url) as conn:
             testing.install(conn)
     try:
-        for door in doors.DOORS.values():
+        for door in libraries.DOORS.values():
             with door(empty_url) as transaction:
                 transaction.publish("a.b", b'{"n": 1}')
                 transaction.publish("a.b", b"\0", content_type="application/octet-stream")
         with psycopg.connect(empty_url, autocommit=True) as conn:
-            assert testing.published(conn) == [("a.b", {"n": 1}), ("a.b", b"\0")] * len(doors.DOORS)
+            assert testing.published(conn) == [("a.b", {"n": 1}), ("a.b", b"\0")] * len(
+                libraries.DOORS
+            )
         assert asyncio.run(in_async_session(empty_url)) == [("a.b", b"\0")]
     finally:
         _producer_of_this_process.cache_clear()

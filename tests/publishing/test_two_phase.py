@@ -16,7 +16,7 @@ from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import Producer
 from fencepost.receiver import Inbox
 from fencepost.store.schema import migrate
-from support import doors
+from support import libraries
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 
@@ -75,7 +75,7 @@ def new_engine(request, url):
     with ExitStack() as stack:
 
         def make(**options):
-            engine = sqlalchemy.create_engine(doors.engine_url(url, request.param), **options)
+            engine = sqlalchemy.create_engine(libraries.engine_url(url, request.param), **options)
             stack.callback(engine.dispose)
             return engine
 
@@ -138,7 +138,7 @@ def test_read_only_default_engine_is_rejected_with_advice(new_engine, producer):
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_an_async_session_commits_in_two_phases(url, producer, committed, driver):
     async def change():
-        orders, notes = (create_async_engine(doors.engine_url(url, driver)) for _ in range(2))
+        orders, notes = (create_async_engine(libraries.engine_url(url, driver)) for _ in range(2))
         async with AsyncSession(binds={Order: orders, Note: notes}, twophase=True) as session:
             for end in (session.rollback, session.commit):
                 session.add(Order())

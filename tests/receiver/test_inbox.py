@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from fencepost import NotInTransactionError
 from fencepost.receiver import Inbox, MalformedHeaderError, MissingHeaderError
-from support import doors
+from support import libraries
 from support.waiting import eventually
 
 EVENT = "0193b6f2-7c1e-7000-8000-000000000001"
@@ -36,9 +36,9 @@ def url(receivers_url: str) -> str:
     return receivers_url
 
 
-@pytest.fixture(params=sorted(doors.DOORS.keys() - {"sql"}))
-def door(request: pytest.FixtureRequest) -> doors.Door:
-    return doors.DOORS[request.param]
+@pytest.fixture(params=sorted(libraries.DOORS.keys() - {"sql"}))
+def door(request: pytest.FixtureRequest) -> libraries.Door:
+    return libraries.DOORS[request.param]
 
 
 def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
@@ -46,7 +46,7 @@ def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
         return conn.execute(statement.encode()).fetchall()
 
 
-def act(transaction: doors.Transaction, headers: dict[str, str]) -> bool:
+def act(transaction: libraries.Transaction, headers: dict[str, str]) -> bool:
     """Handle a request as a receiver does. Return whether it was the first for its event."""
     is_first = transaction.once(headers)
     if is_first:
@@ -54,7 +54,7 @@ def act(transaction: doors.Transaction, headers: dict[str, str]) -> bool:
     return is_first
 
 
-def test_duplicate_request_is_counted_but_not_processed(url: str, door: doors.Door) -> None:
+def test_duplicate_request_is_counted_but_not_processed(url: str, door: libraries.Door) -> None:
     with door(url) as transaction:
         assert act(transaction, request())
         assert rows(url, "SELECT FROM webhook_inbox") == []
@@ -68,7 +68,7 @@ def test_duplicate_request_is_counted_but_not_processed(url: str, door: doors.Do
     ) == [("", EVENT, 3, True)]
 
 
-def test_event_is_processed_again_after_a_rollback(url: str, door: doors.Door) -> None:
+def test_event_is_processed_again_after_a_rollback(url: str, door: libraries.Door) -> None:
     def fail() -> None:
         with door(url) as transaction:
             act(transaction, request())
@@ -84,13 +84,13 @@ def test_event_is_processed_again_after_a_rollback(url: str, door: doors.Door) -
 
 def test_duplicate_is_detected_regardless_of_its_fencing_token(url: str) -> None:
     """Tokens fall after a restore, and a worker that lost the delivery has a lower one, too."""
-    with doors.through_psycopg(url) as transaction:
+    with libraries.through_psycopg(url) as transaction:
         asked = [act(transaction, request() | {"Fencepost-Token": each}) for each in "7619"]
     assert asked == [True, False, False, False]
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_deduplication_is_per_endpoint(url: str, door: doors.Door) -> None:
+def test_deduplication_is_per_endpoint(url: str, door: libraries.Door) -> None:
     with door(url) as transaction:
         assert transaction.once(request(), endpoint="billing")
         assert transaction.once(request(), endpoint="stock")
@@ -108,7 +108,7 @@ def test_missing_or_malformed_webhook_id_is_rejected_before_any_query(value: str
 def test_without_a_transaction_nothing_is_recorded(url: str) -> None:
     with psycopg.connect(url, autocommit=True) as conn, pytest.raises(NotInTransactionError):
         Inbox(conn).once(request())
-    with doors.django_at(url), pytest.raises(NotInTransactionError, match="atomic"):
+    with libraries.django_at(url), pytest.raises(NotInTransactionError, match="atomic"):
         Inbox(django_connection).once(request())
     with pytest.raises(TypeError, match="expected a psycopg"):
         Inbox(None).once(request())
@@ -129,7 +129,7 @@ def waiters(url: str) -> int:
 
 
 def come_meanwhile(
-    url: str, pool: ThreadPoolExecutor, door: doors.Door, headers: dict[str, str]
+    url: str, pool: ThreadPoolExecutor, door: libraries.Door, headers: dict[str, str]
 ) -> Future[bool]:
     """Start a concurrent request, and return once it is blocked on a lock."""
 
@@ -144,22 +144,22 @@ def come_meanwhile(
     return coming
 
 
-def test_a_second_request_waits_for_the_first_to_commit(url: str, door: doors.Door) -> None:
+def test_a_second_request_waits_for_the_first_to_commit(url: str, door: libraries.Door) -> None:
     with ThreadPoolExecutor(1) as pool:
         with door(url) as transaction:
             assert act(transaction, request())
-            second = come_meanwhile(url, pool, doors.through_psycopg, request())
+            second = come_meanwhile(url, pool, libraries.through_psycopg, request())
         assert second.result(30) is False
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_a_second_request_acts_when_the_first_rolls_back(url: str, door: doors.Door) -> None:
+def test_a_second_request_acts_when_the_first_rolls_back(url: str, door: libraries.Door) -> None:
     meanwhile: list[Future[bool]] = []
 
     def fail() -> None:
         with door(url) as transaction:
             assert act(transaction, request())
-            meanwhile.append(come_meanwhile(url, pool, doors.through_psycopg, request()))
+            meanwhile.append(come_meanwhile(url, pool, libraries.through_psycopg, request()))
             raise InterruptedError
 
     with ThreadPoolExecutor(1) as pool:
@@ -181,22 +181,24 @@ def test_concurrent_duplicate_under_repeatable_read_fails_to_serialize(url: str)
 
     barrier = threading.Barrier(2)
     with ThreadPoolExecutor(1) as pool:
-        with doors.through_psycopg(url) as transaction:
+        with libraries.through_psycopg(url) as transaction:
             assert act(transaction, request())
             second = pool.submit(come, psycopg.IsolationLevel.REPEATABLE_READ)
             barrier.wait(30)
         with pytest.raises(psycopg.errors.SerializationFailure):
             second.result(30)
-    with doors.through_psycopg(url) as transaction:
+    with libraries.through_psycopg(url) as transaction:
         assert not act(transaction, request())
 
 
-def test_only_one_of_many_concurrent_duplicates_is_processed(url: str, door: doors.Door) -> None:
+def test_only_one_of_many_concurrent_duplicates_is_processed(
+    url: str, door: libraries.Door
+) -> None:
     start = threading.Barrier(6)
 
     def come(_: int) -> bool:
         start.wait(30)
-        with doors.through_session(url) as transaction:
+        with libraries.through_session(url) as transaction:
             return act(transaction, request())
 
     def here() -> bool:
@@ -216,22 +218,22 @@ def test_only_one_of_many_concurrent_duplicates_is_processed(url: str, door: doo
 
 
 def in_django(url: str, statement: str) -> None:
-    with doors.through_django(url) as transaction:
+    with libraries.through_django(url) as transaction:
         transaction.execute(statement)
 
 
 def in_sqlalchemy(url: str, statement: str) -> None:
-    with doors.through_session(url) as transaction:
+    with libraries.through_session(url) as transaction:
         transaction.execute(statement)
 
 
 def in_psycopg(url: str, statement: str) -> None:
-    with doors.through_psycopg(url) as transaction:
+    with libraries.through_psycopg(url) as transaction:
         transaction.execute(statement)
 
 
 def in_sqlalchemy_on_asyncpg(url: str, statement: str) -> None:
-    with doors.through_async_session(url, "asyncpg") as transaction:
+    with libraries.through_async_session(url, "asyncpg") as transaction:
         transaction.execute(statement)
 
 
@@ -261,12 +263,12 @@ def test_purge_deletes_rows_whose_last_request_is_old(url: str) -> None:
         assert [Inbox(conn).purge(month, limit=3) for _ in range(3)] == [3, 1, 0]
     kept = rows(url, "SELECT webhook_id FROM webhook_inbox ORDER BY 1")
     assert kept == [("new",), ("old-0",)]
-    engine = sqlalchemy.create_engine(doors.engine_url(url))
+    engine = sqlalchemy.create_engine(libraries.engine_url(url))
     with Session(engine) as session:
         assert Inbox(session).purge(timedelta(0)) == 2
         session.commit()
     engine.dispose()
-    with doors.through_django(url):
+    with libraries.through_django(url):
         assert Inbox(django_connection).purge(timedelta(0)) == 0
     assert rows(url, "SELECT FROM webhook_inbox") == []
 

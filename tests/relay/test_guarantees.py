@@ -10,7 +10,7 @@ from fencepost.errors import NotInTransactionError
 from fencepost.publish import Producer
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.commands import Commands
-from support.moves import LEASE
+from support.transitions import LEASE
 
 
 @pytest.fixture

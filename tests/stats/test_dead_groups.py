@@ -23,8 +23,8 @@ from fencepost.store.statistics.backlog import read_dead_letter_groups, recount_
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import acting_as, bury
 from support.postgres import Explained
+from support.transitions import acting_as, bury
 
 pytestmark = pytest.mark.slow
 

@@ -51,7 +51,7 @@ from fencepost.store.statistics.figures import (
     read_rollup_checksum,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import acting_as, deliver, roll
+from support.transitions import acting_as, deliver, roll
 
 NOON = datetime(2026, 11, 30, 12, tzinfo=UTC)
 KEEP = timedelta(days=30)

@@ -26,8 +26,8 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import STATISTICS_ROLLUP_RUN_INTERVAL, StatisticsRollupStep
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
-from support.moves import deliver
 from support.receiver import Receiver
+from support.transitions import deliver
 from support.waiting import eventually
 from support.workers import WorkerThread
 

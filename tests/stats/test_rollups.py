@@ -34,8 +34,8 @@ from fencepost.store.statistics.rollups import (
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import ALL_ROWS, attempt, bury, deliver, fail, roll
 from support.trails import Told, Walker, insert, tell
+from support.transitions import ALL_ROWS, attempt, bury, deliver, fail, roll
 
 SHARES = (0.5, 0.95, 0.99, 1.0)
 Connect = Callable[[], Connection[Any]]

@@ -26,8 +26,8 @@ from fencepost.store.lists import read_database_time
 from fencepost.store.statistics.figures import read_time_window_stats
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.moves import acting_as, bury, deliver, fail, roll
 from support.postgres import rows_read
+from support.transitions import acting_as, bury, deliver, fail, roll
 
 ACTOR = "user dana"
 

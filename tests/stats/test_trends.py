@@ -11,8 +11,8 @@ from fencepost.stats.trends import MAX_BACKLOG_COUNTED, BacklogTrend, past_backl
 from fencepost.store.statistics.figures import read_counters_and_histograms
 from fencepost.store.statistics.trends import read_backlog_trend
 from support.factories import stop_time
-from support.moves import roll
 from support.records import Records, add_minute
+from support.transitions import roll
 
 
 def test_rollups_add_up_to_the_backlog_after_every_kind_of_transition(records: Records) -> None:

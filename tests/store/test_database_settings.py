@@ -20,7 +20,7 @@ from fencepost.store.connections import connect
 from fencepost.store.schema import head_revision, migrate
 from fencepost.testing import published
 from fencepost.worker.worker import Worker
-from support import doors
+from support import libraries
 from support.commands import Commands
 from support.factories import subscribe
 from support.receiver import Answer, Receiver, in_turn
@@ -74,7 +74,7 @@ def test_a_payload_arrives_whole_from_every_producer(
         connect(unusual_url, role="owner") as owner,
     ):
         subscribe(owner, endpoint_keyring, receiver.url, event_type_patterns=[r"file\_moved"])
-        for n, door in enumerate(doors.DOORS.values()):
+        for n, door in enumerate(libraries.DOORS.values()):
             with door(unusual_url) as transaction:
                 transaction.execute("SET LOCAL search_path = public")
                 transaction.publish(
@@ -83,7 +83,7 @@ def test_a_payload_arrives_whole_from_every_producer(
         with connect(unusual_url, role="producer") as ours, ours.transaction():
             events = [NewEvent("file_moved", payload), NewEvent("file_moved", payload)]
             publish_event_batch(ours, events, producer=producer)
-        requests = receiver.wait_for(len(doors.DOORS) + 2)
+        requests = receiver.wait_for(len(libraries.DOORS) + 2)
     assert {request.body for request in requests} == {payload}
 
 
@@ -126,11 +126,11 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
         fencepost.run("subscription", "add", "Käse", url, "--backoff-base-seconds", "0.1")
         eventually(lambda: owner.execute("SELECT 1 FROM webhook_workers").fetchone())
         for door in (
-            doors.through_psycopg,
-            doors.through_async_psycopg,
-            doors.through_django,
-            doors.through_psycopg2,
-            doors.through_asyncpg,
+            libraries.through_psycopg,
+            libraries.through_async_psycopg,
+            libraries.through_django,
+            libraries.through_psycopg2,
+            libraries.through_asyncpg,
         ):
             with door(empty_url) as transaction:
                 producer = Producer.of(settings(empty_url))
@@ -146,12 +146,12 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
 def test_every_library_refuses_a_tenant_that_the_encoding_lacks(empty_url, keyring):
     migrate(empty_url)
     producer = Producer(keyring)
-    for name in sorted(doors.DOORS.keys() - {"sql"}):
-        with doors.DOORS[name](empty_url) as transaction:
+    for name in sorted(libraries.DOORS.keys() - {"sql"}):
+        with libraries.DOORS[name](empty_url) as transaction:
             transaction.publish("a.b", {}, tenant="Käse", producer=producer)
         with (
             pytest.raises(InvalidInputError, match="encoding"),
-            doors.DOORS[name](empty_url) as transaction,
+            libraries.DOORS[name](empty_url) as transaction,
         ):
             transaction.publish("a.b", {}, tenant="🧀", producer=producer)
 

@@ -34,7 +34,7 @@ from fencepost.store.sending import fanout
 from fencepost.worker.fanout import NotifyListener
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
-from support import doors
+from support import libraries
 from support.factories import subscribe
 from support.invariants import check
 from support.postgres import Pooler, pooling
@@ -166,7 +166,7 @@ def of_async_psycopg(url: str) -> Iterator[Act]:
 
 @contextmanager
 def of_sqlalchemy(url: str) -> Iterator[Act]:
-    engine = sqlalchemy.create_engine(doors.engine_url(url), pool_size=1)
+    engine = sqlalchemy.create_engine(libraries.engine_url(url), pool_size=1)
 
     def act(step: Callable[[Any], object]) -> None:
         with Session(engine) as session, session.begin():
@@ -178,7 +178,9 @@ def of_sqlalchemy(url: str) -> Iterator[Act]:
 
 @contextmanager
 def of_async_sqlalchemy(url: str, driver: str = "psycopg", **options: object) -> Iterator[Act]:
-    engine = create_async_engine(doors.engine_url(url, driver), pool_size=1, connect_args=options)
+    engine = create_async_engine(
+        libraries.engine_url(url, driver), pool_size=1, connect_args=options
+    )
 
     async def act(step: Callable[[Any], Awaitable[object]]) -> None:
         async with AsyncSession(engine) as session, session.begin():
@@ -227,7 +229,7 @@ def of_sqlalchemy_on_asyncpg(url: str) -> AbstractContextManager[Act]:
 @contextmanager
 def of_django(url: str) -> Iterator[Act]:
     # Django prepares nothing by itself; these options are how an application asks for it.
-    with doors.django_at(url, prepare_threshold=5, server_side_binding=True):
+    with libraries.django_at(url, prepare_threshold=5, server_side_binding=True):
 
         def act(step: Callable[[Any], object]) -> None:
             with django_transaction.atomic():

@@ -19,7 +19,7 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands
-from support.host import run
+from support.host_app import run
 from support.postgres import pooling
 from support.receiver import Receiver
 from support.waiting import eventually

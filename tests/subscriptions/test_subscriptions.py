@@ -29,7 +29,7 @@ from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
 from support.factories import make_subscription, pass_time
-from support.moves import acting_as
+from support.transitions import acting_as
 
 ACTOR = "user dana"
 URL = "https://example.com/hooks/9f8e7d6c5b4a39281706?token=very-secret"

@@ -24,8 +24,8 @@ from fencepost.store.sending import bulk, fanout
 from fencepost.store.statistics import backlog
 from support.access import routes
 from support.dashboard import portal_client
-from support.moves import open_incident
 from support.records import add_minute
+from support.transitions import open_incident
 
 PLACES = {
     "number": "1",

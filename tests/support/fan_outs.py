@@ -2,7 +2,7 @@
 
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity
-from support.moves import LEASE
+from support.transitions import LEASE
 
 ROOM = FreeWorkerCapacity(slots=100, share=100)
 

@@ -5,7 +5,7 @@ from fencepost.models import ErrorClass
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import fan_out
-from support.moves import attempt_claimed, claim
+from support.transitions import attempt_claimed, claim
 
 _PUBLISH = """
     SELECT webhook_publish('a.b'::text, '{}'::bytea, 'application/json'::text,

@@ -4,7 +4,7 @@ import pytest
 
 from support.dashboard import portal_client
 from support.factories import stop_time
-from support.moves import make_failing
+from support.transitions import make_failing
 
 
 @pytest.fixture(params=["/_f/incidents/{incident}", "/_f/deliveries/rows"], ids=["shared", "own"])

@@ -22,10 +22,10 @@ from fencepost.dashboard.api.openapi import describe_api
 from fencepost.errors import InvalidInputError
 from support import dying_dashboard
 from support.dashboard import Role
-from support.moves import make_failing
+from support.example_pages import play_sources
 from support.receiver import Answer, Receiver, in_turn
 from support.records import Records
-from support.tour import play_sources
+from support.transitions import make_failing
 
 
 @pytest.fixture(name="fencepost", scope="module")

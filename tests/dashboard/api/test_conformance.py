@@ -12,8 +12,8 @@ import pytest
 
 from support import ROOT
 from support.dashboard import Role
+from support.example_pages import tour
 from support.records import Records
-from support.tour import tour
 
 TESTS = ROOT / "tests"
 SHORT = (

@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
-from support.moves import roll
+from support.transitions import roll
 
 
 def test_stats_count_only_the_given_subscription_and_time_window(

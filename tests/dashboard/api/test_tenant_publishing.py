@@ -17,7 +17,7 @@ from fencepost.client import Fencepost
 from fencepost.publish import NewEvent, Producer, publish_event_batch
 from fencepost.store.access import accounts
 from fencepost.worker.worker import Worker
-from support import doors, invariants
+from support import invariants, libraries
 from support.commands import Commands
 from support.factories import describe
 from support.receiver import Receiver
@@ -69,7 +69,7 @@ def every_door(api, site, owner, database, api_settings, commands):
 
     with Fencepost(site, api.tokens["operator"]) as client:
         yield {
-            **{name: partial(in_library, door) for name, door in doors.DOORS.items()},
+            **{name: partial(in_library, door) for name, door in libraries.DOORS.items()},
             "batch": in_batch,
             "sql with jsonb": as_jsonb,
             "http": lambda **to: api.publish(TYPE, b"{}", query_string=pairs(**to))["id"],

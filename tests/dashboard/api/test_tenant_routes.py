@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.moves import make_failing
+from support.transitions import make_failing
 
 NEW = {"name": "shop", "url": "https://hooks.example.test/in"}
 

@@ -15,8 +15,8 @@ from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.statistics import rollups
 from support.dashboard import matches, rows_of
 from support.factories import stop_time
-from support.moves import roll
 from support.records import add_minute
+from support.transitions import roll
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from fencepost.settings import Settings
 from support import factories
 from support.access import routes
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
-from support.tour import INSIDE, pages, portal_tour
+from support.example_pages import INSIDE, pages, portal_tour
 
 pytestmark = pytest.mark.slow
 

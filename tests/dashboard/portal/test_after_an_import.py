@@ -6,7 +6,7 @@ from fencepost.store.sending.leases import record_attempt_starts
 from support.commands import Commands
 from support.dashboard import Api, portal_client
 from support.factories import describe
-from support.moves import LEASE, WORKER, claim
+from support.transitions import LEASE, WORKER, claim
 
 GITLAB = {
     "http_method": "PUT",

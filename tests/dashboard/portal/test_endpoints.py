@@ -16,7 +16,7 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.sending import fanout, settlements
 from support.dashboard import assert_nothing_internal, portal_client
 from support.factories import describe, pass_time, stop_time
-from support.moves import track
+from support.transitions import track
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -15,8 +15,8 @@ from fencepost.store.configuration.subscriptions import get_subscription, pause_
 from fencepost.worker.worker import Worker
 from support.commands import Commands, findings
 from support.dashboard import portal_client
+from support.example_pages import portal_tour
 from support.receiver import Receiver
-from support.tour import portal_tour
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -12,8 +12,8 @@ from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.dashboard.ui.errors import safe_redirect_path
 from support import ROOT
+from support.example_pages import FOR_STRANGERS, faults, tour
 from support.records import PASSWORD
-from support.tour import FOR_STRANGERS, faults, tour
 
 pytestmark = pytest.mark.slow
 

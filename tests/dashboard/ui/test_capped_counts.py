@@ -14,7 +14,7 @@ from fencepost.store.health import alerts
 from fencepost.store.sending import refused_rows, settlements
 from fencepost.store.statistics import backlog
 from support.factories import make_deliveries, make_subscription
-from support.moves import roll
+from support.transitions import roll
 
 
 @pytest.mark.slow

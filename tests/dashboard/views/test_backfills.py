@@ -14,7 +14,7 @@ from fencepost.store.history import deliveries, events, retention
 from fencepost.store.history.verify import verify_database
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
-from support import factories, moves
+from support import factories, transitions
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, portal_client
 
@@ -31,7 +31,7 @@ def publish(records, kind="a.b", tenant="acme", *, to=None, count=1, waits=False
 
 def start(records, sub, since="-7d"):
     conn = records.conn
-    with conn.transaction(), moves.acting_as(conn, "dashboard"):
+    with conn.transaction(), transitions.acting_as(conn, "dashboard"):
         draft = bulk.draft_backfill(
             conn, sub, bulk.parse_past_time(conn, "since", since), actor="t"
         )
@@ -39,7 +39,7 @@ def start(records, sub, since="-7d"):
 
 
 def batch(conn, replay, limit=None):
-    with conn.transaction(), moves.acting_as(conn, "worker"):
+    with conn.transaction(), transitions.acting_as(conn, "worker"):
         return bulk.run_replay_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
 
 
@@ -123,7 +123,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
     records.conn.execute("UPDATE webhook_subscriptions SET event_types = '{*}'")
     backfill = batch(records.conn, start(records, sub))
     for event in published:
-        moves.deliver(
+        transitions.deliver(
             records.conn,
             [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )

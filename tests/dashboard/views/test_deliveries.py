@@ -14,8 +14,8 @@ from flask.testing import FlaskClient
 from fencepost.dashboard.ui import lists
 from fencepost.store.history import deliveries
 from support.factories import pass_time
-from support.moves import roll
 from support.records import Records
+from support.transitions import roll
 
 pytestmark = pytest.mark.slow
 

@@ -17,9 +17,9 @@ from fencepost.store.statistics import backlog, dead_types
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import pass_time
-from support.moves import make_failing
 from support.receiver import Receiver
 from support.records import Records
+from support.transitions import make_failing
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -12,8 +12,8 @@ import pytest
 from flask import Flask
 from flask.testing import FlaskClient
 
-from support.moves import make_failing
 from support.records import Records
+from support.transitions import make_failing
 
 pytestmark = pytest.mark.slow
 

@@ -25,8 +25,8 @@ from fencepost.store.statistics import backlog
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe
-from support.moves import roll, track
 from support.receiver import Answer, Receiver
+from support.transitions import roll, track
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -21,9 +21,9 @@ from fencepost.store.statistics.backlog import read_last_failures
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe
-from support.moves import alerted, roll, settle, track
 from support.postgres import rows_read
 from support.receiver import Receiver
+from support.transitions import alerted, roll, settle, track
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -19,7 +19,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, matches, portal_client
 from support.factories import pass_time
-from support.moves import make_failing, roll, track, tracker
+from support.transitions import make_failing, roll, track, tracker
 
 
 def text(page, testid, end="</div>"):

@@ -13,8 +13,8 @@ from fencepost.store.sending import bulk, fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, portal_client
-from support.moves import alerted, make_failing, track
 from support.receiver import Receiver, in_turn
+from support.transitions import alerted, make_failing, track
 from support.waiting import eventually
 from support.workers import WorkerThread
 

@@ -19,9 +19,9 @@ from fencepost.stats.histograms import bucket_of_duration, representative_ms_of_
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.dashboard import matches, rows_of, tiles
 from support.factories import pass_time, stop_time
-from support.moves import make_failing, roll
 from support.records import Records, add_minute
 from support.trails import Trail, write
+from support.transitions import make_failing, roll
 
 HX = {"HX-Request": "true"}
 MINUTE = timedelta(minutes=1)

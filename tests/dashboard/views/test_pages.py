@@ -14,9 +14,9 @@ from werkzeug.test import create_environ
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.store.statistics import backlog
+from support.example_pages import FOR_STRANGERS, Tour, pages, tour
 from support.factories import stop_time
 from support.records import Records
-from support.tour import FOR_STRANGERS, Tour, pages, tour
 
 HX = {"HX-Request": "true"}
 

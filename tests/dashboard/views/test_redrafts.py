@@ -11,7 +11,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Replay
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
-from support import factories, moves
+from support import factories, transitions
 from support.dashboard import portal_client
 
 
@@ -22,7 +22,7 @@ def stored(records, url):
 def batch(records, url, limit=100):
     """Run one batch, and return the deliveries that the replay has queued."""
     conn, id_ = records.conn, UUID(url[-36:])
-    with conn.transaction(), moves.acting_as(conn, "worker"):
+    with conn.transaction(), transitions.acting_as(conn, "worker"):
         bulk.run_replay_batch(conn, bulk.lock_action(conn, Replay, id_), limit)
     query = "SELECT id FROM webhook_deliveries WHERE replay_id = %s"
     return {row[0] for row in conn.execute(query, (id_,))}

@@ -19,7 +19,7 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import bulk, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
-from support.moves import acting_as, bury
+from support.transitions import acting_as, bury
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.stats.histograms import bucket_of_duration
 from support.dashboard import matches, rows_of, tiles
 from support.factories import stop_time
-from support.moves import make_failing, roll, track
 from support.records import Records, add_minute
+from support.transitions import make_failing, roll, track
 
 MINUTE = timedelta(minutes=1)
 ROW = re.compile(r'<tr id="row-([^"]*)" data-testid')

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.dashboard.views import subscriptions
 from support.dashboard import matches, tiles
-from support.moves import roll
+from support.transitions import roll
 
 pytestmark = pytest.mark.slow
 

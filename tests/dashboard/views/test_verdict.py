@@ -18,7 +18,7 @@ from fencepost.store.sending.settlements import (
 from fencepost.store.statistics import backlog, failing_types
 from support.dashboard import matches, portal_client, tiles
 from support.factories import publish, stop_time
-from support.moves import roll, track
+from support.transitions import roll, track
 
 pytestmark = pytest.mark.slow
 

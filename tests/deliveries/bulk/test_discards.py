@@ -22,7 +22,7 @@ from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkDiscardStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.moves import acting_as, bury, deliver, fail, replay_during
+from support.transitions import acting_as, bury, deliver, fail, replay_during
 
 DANA, EVE = "user dana", "user eve"
 

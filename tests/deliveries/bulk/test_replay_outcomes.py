@@ -20,7 +20,18 @@ from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.worker.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, stop_time
-from support.moves import DANA, attempt, bury, deliver, draft, fail, finish, lease, make_due, start
+from support.transitions import (
+    DANA,
+    attempt,
+    bury,
+    deliver,
+    draft,
+    fail,
+    finish,
+    lease,
+    make_due,
+    start,
+)
 
 
 @pytest.fixture

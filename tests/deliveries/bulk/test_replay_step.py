@@ -19,7 +19,7 @@ from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
-from support.moves import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
+from support.transitions import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from fencepost.shapes.convert import detailed_replay_json
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.moves import DANA, EVE, bury, deliver, draft, lease, start
+from support.transitions import DANA, EVE, bury, deliver, draft, lease, start
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from fencepost.store.history.deliveries import get_delivery, list_deliveries, re
 from fencepost.store.sending import bulk
 from fencepost.worker.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, trail
-from support.moves import (
+from support.transitions import (
     DANA,
     EVE,
     bury,

@@ -30,9 +30,9 @@ from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.access.logins import make_login_link_token
-from support.doors import DOORS
 from support.installation import Fencepost, HttpApi
 from support.leaks import STEM, find, look, mark, read_docs, read_dump
+from support.libraries import DOORS
 from support.ports import free_port
 from support.waiting import eventually
 

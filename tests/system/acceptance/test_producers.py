@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from fencepost.publish import _producer_of_this_process
-from support.doors import DOORS, Door
 from support.installation import Fencepost
+from support.libraries import DOORS, Door
 from support.waiting import eventually
 
 

@@ -15,9 +15,9 @@ import pytest
 
 from fencepost.publish import _producer_of_this_process
 from support import ROOT
-from support.doors import django_at
 from support.example_receivers import COMMANDS, ExampleReceiver, node_environ
 from support.installation import Fencepost
+from support.libraries import django_at
 from support.waiting import eventually
 
 PAGE = ROOT / "docs/guides/publishing.md"

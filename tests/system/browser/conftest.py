@@ -16,11 +16,11 @@ from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from support.browser import CHECKS, TELL_VIOLATIONS, Watched
 from support.dashboard import Site, portal_link
+from support.example_pages import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
 from support.live_site import LiveSite
 from support.make_site import make_site
 from support.programs import Program, wait_for_workers
 from support.receiver import Receiver, in_turn
-from support.tour import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
 
 __all__ = ["make_site"]  # a fixture
 

@@ -11,7 +11,7 @@ from flask import Flask
 from playwright.sync_api import Page
 
 from support.dashboard import Site
-from support.tour import FOR_STRANGERS, Tour, beginnings
+from support.example_pages import FOR_STRANGERS, Tour, beginnings
 
 FOLDER = Path(os.environ.get("SCREENSHOTS", "screenshots"))
 

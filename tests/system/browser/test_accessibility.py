@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 
 from support.browser import violations
 from support.dashboard import Site
-from support.tour import FOR_STRANGERS, Tour, beginnings, faults
+from support.example_pages import FOR_STRANGERS, Tour, beginnings, faults
 
 pytestmark = pytest.mark.check(14)
 

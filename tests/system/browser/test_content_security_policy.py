@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
-from support.tour import FOR_STRANGERS, Tour
+from support.example_pages import FOR_STRANGERS, Tour
 
 INLINE = "document.querySelectorAll('[style], style, script:not([src])').length"
 OVERFLOW = "document.documentElement.scrollWidth > document.documentElement.clientWidth"

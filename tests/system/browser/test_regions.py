@@ -9,8 +9,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from support.dashboard import Site
-from support.moves import make_failing
 from support.records import PASSWORD
+from support.transitions import make_failing
 
 
 @pytest.mark.parametrize("status", [500, 503, 404])

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, Route, expect
 
 from support.browser import choose, open_menu
 from support.dashboard import Site
-from support.tour import Tour
+from support.example_pages import Tour
 
 MAIN = (
     "overview.index", "deliveries.index", "deliveries.show", "dlq.index", "subscriptions.index",

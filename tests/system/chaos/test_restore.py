@@ -21,7 +21,7 @@ from fencepost.store.history import changes
 from fencepost.store.sending import bulk
 from fencepost.store.statistics.figures import read_all_time_counters
 from fencepost.worker.loop import ReconnectingDbConnection
-from support import moves
+from support import transitions
 from support.commands import Commands, Environ
 from support.factories import publish, subscribe
 from support.invariants import Books, Payments
@@ -112,10 +112,10 @@ def test_bulk_actions_finish_after_a_restore_into_another_cluster(
                 worker.send(signal.SIGTERM)
                 worker.wait()
             dead = [str(id_) for (id_,) in db.execute("SELECT id FROM webhook_deliveries")]
-            started = moves.start(db, moves.draft(db, id=dead[:3]), rate=1.0)
-            drafted = moves.draft(db, id=dead[3:6])
+            started = transitions.start(db, transitions.draft(db, id=dead[:3]), rate=1.0)
+            drafted = transitions.draft(db, id=dead[3:6])
             link = ReconnectingDbConnection(db_url, name="before the move")
-            moves.make_step(link)()
+            transitions.make_step(link)()
             link.close()
             assert bulk.get_bulk_action(db, Replay, started.id).requeued == 1
         restore_dump(superuser_url, other)
@@ -123,8 +123,8 @@ def test_bulk_actions_finish_after_a_restore_into_another_cluster(
         receiver.script = in_turn(200)
         with psycopg.connect(other.superuser_url()) as db:
             there.run("delivery", "replay", dead[3])
-            moves.start(db, drafted)
-            new = moves.start(db, moves.draft(db, id=dead[6:8]))
+            transitions.start(db, drafted)
+            new = transitions.start(db, transitions.draft(db, id=dead[6:8]))
             with Program(environ(other.url()), tmp_path / "there.log", name="there"):
                 for found, requeued, skipped in ((started, 3, 0), (drafted, 2, 1), (new, 2, 0)):
                     assert eventually(partial(_read_done, db, found)) == (requeued, skipped)

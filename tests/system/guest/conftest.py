@@ -10,7 +10,7 @@ import pytest
 
 from fencepost.local.postgres import EmbeddedServer
 from support.fleet import CONFIGURATION
-from support.host import Guest, as_login, run, tool
+from support.host_app import Guest, as_login, run, tool
 from support.receiver import Receiver
 
 

@@ -13,7 +13,7 @@ import pytest
 from fencepost.local.postgres import choose_server_os_user, packaged_bin_dir
 from fencepost.local.postgres_watch import run_as_os_user
 from fencepost.settings.secrets import POSTGRES_DATA_FOLDER
-from support.host import Application, as_login, run
+from support.host_app import Application, as_login, run
 from support.postgres import data_folder, following, halt
 from support.waiting import eventually
 

@@ -12,7 +12,7 @@ from fencepost.store.health import mail
 from fencepost.store.installation import environment
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.fan_outs import fan_out_and_lease
-from support.host import as_login, pay, run
+from support.host_app import as_login, pay, run
 from support.programs import migrate_as, of_release
 from support.receiver import Receiver, in_turn
 from support.waiting import eventually

@@ -13,7 +13,7 @@ from fencepost.store.sending import fanout
 from fencepost.worker import fanout as fan_out_step
 from fencepost.worker import idle, worker
 from support.dashboard import start, stop
-from support.host import PAY, pay, run
+from support.host_app import PAY, pay, run
 from support.ports import free_port
 from support.receiver import Answer, in_turn
 from support.waiting import eventually

@@ -18,7 +18,7 @@ from fencepost.store.schema import head_revision, migrate
 from fencepost.store.sending import fanout
 from fencepost.worker import loop
 from support.factories import pass_time
-from support.host import INVOICES, PAY, Application, as_login, run, tool
+from support.host_app import INVOICES, PAY, Application, as_login, run, tool
 from support.programs import PREVIOUS, Program, command_as, migrate_as, of_release
 from support.waiting import eventually
 

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from support import ROOT
-from support.host import run, tool
+from support.host_app import run, tool
 from support.manual import guide
 
 

@@ -5,7 +5,7 @@ import pytest
 
 from fencepost.store import schema
 from support.factories import pass_time
-from support.host import Application, run, tool
+from support.host_app import Application, run, tool
 from support.receiver import in_turn
 from support.waiting import eventually
 

@@ -4,7 +4,7 @@ import psycopg
 import pytest
 
 from fencepost.errors import SchemaError
-from support.host import Application, as_login, run, tool
+from support.host_app import Application, as_login, run, tool
 from support.programs import RELEASES, migrate_as, of_release
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.host import run
+from support.host_app import run
 from support.programs import PREVIOUS, as_if_upgraded, migrate_as, of_release
 
 AS_RAILS_DOES = ("--schema-only", "--no-privileges", "--no-owner")

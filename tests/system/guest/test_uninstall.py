@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.host import INVOICES, pay, run, tool
+from support.host_app import INVOICES, pay, run, tool
 
 IS_THERE = "SELECT to_regclass('webhook_outboxes') IS NOT NULL"
 ROLES = "SELECT rolname FROM pg_roles WHERE rolname ~ '^fencepost_'"

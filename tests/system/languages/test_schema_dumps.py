@@ -14,7 +14,7 @@ import pytest
 
 from fencepost.local.postgres import EmbeddedServer, packaged_bin_dir
 from fencepost.store.schema import migrate
-from support import host
+from support import host_app
 from support.manual import guide
 from support.toolchains import TOOLCHAINS, rails_database
 
@@ -30,7 +30,7 @@ def plain_server():
         tempfile.TemporaryDirectory(prefix="fencepost-test-") as folder,
         EmbeddedServer(Path(folder) / "home", configuration={"fsync": "off"}) as server,
     ):
-        host.run(server.superuser_url("postgres"), "CREATE ROLE shop LOGIN CREATEDB")
+        host_app.run(server.superuser_url("postgres"), "CREATE ROLE shop LOGIN CREATEDB")
         yield server
 
 
@@ -57,7 +57,7 @@ def test_rails_reads_events_rolls_them_back_and_truncates_them(
     development, plain_server, shell, tmp_path
 ):
     settings, test, commands = blocks("Rails")
-    url = host.as_login(plain_server.superuser_url("rails"), "shop")
+    url = host_app.as_login(plain_server.superuser_url("rails"), "shop")
     app = shutil.copytree(Path(__file__).with_name("rails"), tmp_path / "shop")
     (app / "db").mkdir()
     config = app / "config/application.rb"
@@ -68,25 +68,25 @@ def test_rails_reads_events_rolls_them_back_and_truncates_them(
     }
     (app / "config/database.yml").write_text(json.dumps(databases))
     (app / "test/invoice_test.rb").write_text(test)
-    host.run(development, "CREATE TABLE invoices (id bigint PRIMARY KEY)")
+    host_app.run(development, "CREATE TABLE invoices (id bigint PRIMARY KEY)")
     published = "SELECT event_type FROM webhooks.webhook_published"
 
     assert "1 runs, 1 assertions, 0 failures" in shell(commands, app)
-    assert host.run(url, published) == []
+    assert host_app.run(url, published) == []
 
     publish = "SELECT webhooks.webhook_publish_json(%s, '7', 'the-same-key')"
-    host.run(url, publish, "before")
+    host_app.run(url, publish, "before")
     shell("bin/rails db:truncate_all", app, RAILS_ENV="test")
-    host.run(url, publish, "after")
-    assert host.run(url, published) == ["after"]
+    host_app.run(url, publish, "after")
+    assert host_app.run(url, published) == ["after"]
 
 
 def test_node_reads_events_and_rolls_them_back(db_url, plain_server, shell, copy_of):
     test, commands = blocks("Node with dbmate")
-    url = host.as_login(plain_server.superuser_url("node"), "shop")
+    url = host_app.as_login(plain_server.superuser_url("node"), "shop")
     app = copy_of("tests/system/languages/dbmate")
     (app / "billing.test.js").write_text(test)
     shell("node_modules/.bin/dbmate --no-dump-schema migrate", app, DATABASE_URL=db_url)
 
     assert " pass 1\n" in shell(commands, app, DATABASE_URL=db_url, TEST_DATABASE_URL=url)
-    assert host.run(url, "SELECT id FROM webhook_published") == []
+    assert host_app.run(url, "SELECT id FROM webhook_published") == []

@@ -26,7 +26,7 @@ from support import factories
 from support.factories import make_deliveries, make_subscription, subscribe, trail
 from support.fan_outs import ROOM, fan_out_and_lease
 from support.invariants import check
-from support.moves import LEASE
+from support.transitions import LEASE
 from support.workers import SteppedWorker
 
 URL = "https://example.com/"

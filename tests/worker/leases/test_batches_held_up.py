@@ -33,7 +33,7 @@ from support.factories import (
     trail,
 )
 from support.invariants import check
-from support.moves import DANA, acting_as, bury, make_step
+from support.transitions import DANA, acting_as, bury, make_step
 
 MOVES = {"replay": "REPLAYED", "discard": "DISCARDED"}
 

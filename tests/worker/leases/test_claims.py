@@ -18,7 +18,7 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
 )
 from support.factories import make_deliveries, make_subscription, trail
-from support.moves import LEASE, claim
+from support.transitions import LEASE, claim
 
 
 def test_claim_leases_a_due_delivery_once_and_increments_its_fencing_token(

@@ -14,7 +14,7 @@ from fencepost.store.sending.leases import (
 from fencepost.store.sending.refused_rows import read_refused_row_groups
 from fencepost.worker.claim import SubscriptionBacklogTracker
 from support.factories import make_deliveries, make_subscription, pass_time, publish
-from support.moves import LEASE, attempt_claimed, claim, settle
+from support.transitions import LEASE, attempt_claimed, claim, settle
 
 IN_TURN = "fencepost_now() - interval '1 hour' + n * interval '1 second'"
 LIMITS = [{}, {"max_in_flight": 10}, {"rate_limit_per_second": 20}]

@@ -33,9 +33,9 @@ from support.factories import (
     subscribe,
 )
 from support.invariants import check
-from support.moves import acting_as, attempt_claimed, claim, row_of, settle
 from support.programs import PREVIOUS, of_release
 from support.simulation import LEASE, CrashError, Simulation
+from support.transitions import acting_as, attempt_claimed, claim, row_of, settle
 
 ROUNDS = 3
 """Each round loses up to two leases of a delivery."""

@@ -32,7 +32,7 @@ from fencepost.store.sending.settlements import (
 )
 from fencepost.worker.in_flight import HeldLeaseRegistry
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.moves import LEASE, attempt_claimed, claim, fenced
+from support.transitions import LEASE, attempt_claimed, claim, fenced
 
 
 def failed(lease: Lease, **more: Any) -> LeaseOutcome:

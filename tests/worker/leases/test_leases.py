@@ -23,7 +23,7 @@ from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outco
 from fencepost.worker.heartbeat import ExpiredLeaseReaper
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.moves import LEASE, attempt_claimed, claim, fenced, row_of, settle
+from support.transitions import LEASE, attempt_claimed, claim, fenced, row_of, settle
 
 
 def test_attempt_start_is_counted_and_renews_the_lease(

@@ -32,8 +32,8 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.store.sending.settlements import _SETTLE_MANY
 from support.factories import make_deliveries, make_subscription
-from support.moves import deliver
 from support.postgres import Explained
+from support.transitions import deliver
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 

@@ -16,7 +16,7 @@ from fencepost.subscriptions.options import OPTIONS_BY_NAME
 from fencepost.worker.prepare import DeliveryPreparer
 from support.commands import Commands
 from support.fan_outs import fan_out_and_lease
-from support.moves import LEASE
+from support.transitions import LEASE
 from support.workers import prepare_claimed
 
 ROOM = FreeWorkerCapacity(slots=100, share=100)

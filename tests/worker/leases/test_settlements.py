@@ -12,7 +12,7 @@ from fencepost.deliveries.states import Cause, State
 from fencepost.models import ErrorClass
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from support.factories import make_deliveries, make_subscription, trail
-from support.moves import attempt_claimed, claim, fenced, row_of, settle
+from support.transitions import attempt_claimed, claim, fenced, row_of, settle
 
 
 @pytest.mark.parametrize(

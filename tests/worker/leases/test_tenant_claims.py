@@ -34,8 +34,8 @@ from fencepost.worker.prepare import DeliveryPreparer
 from fencepost.worker.turns import FULL_TURN, SHORT_TURN
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time
-from support.moves import LEASE, acting_as, deliver
 from support.postgres import rows_read
+from support.transitions import LEASE, acting_as, deliver
 from support.waiting import eventually
 from support.workers import prepare_claimed
 

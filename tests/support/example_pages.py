@@ -21,8 +21,8 @@ from fencepost.store.sending import bulk
 from fencepost.store.sending.holds import add_hold
 from support import factories, options
 from support.dashboard import portal_link
-from support.moves import make_failing, track
 from support.records import Records, add_hour
+from support.transitions import make_failing, track
 
 Tour = dict[str, list[str]]
 """Paths by the endpoint of their route."""

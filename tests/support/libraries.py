@@ -1,6 +1,6 @@
 """Publishing and inbox calls through each supported database library.
 
-As a program, ``doors.py NAME`` publishes one event to ``DATABASE_URL`` without committing, prints
+As a program, ``libraries.py NAME`` publishes one event to ``DATABASE_URL`` without committing, prints
 "published" and waits to be killed.
 """
 
