@@ -9,7 +9,7 @@ from argon2 import Type
 
 from fencepost.access import accounts
 from fencepost.errors import InvalidInputError, OverloadedError
-from support.cheap_hashes import DEAR
+from support.cheap_hashes import PRODUCTION_HASHER
 from support.factories import HASH, PASSWORD
 
 
@@ -23,8 +23,12 @@ def test_an_argon2id_hash_matches_only_its_own_password() -> None:
 
 
 def test_hash_parameters_are_the_low_memory_profile_of_rfc_9106() -> None:
-    assert DEAR.type is Type.ID
-    assert (DEAR.memory_cost, DEAR.time_cost, DEAR.parallelism) == (64 * 1024, 3, 4)
+    assert PRODUCTION_HASHER.type is Type.ID
+    assert (
+        PRODUCTION_HASHER.memory_cost,
+        PRODUCTION_HASHER.time_cost,
+        PRODUCTION_HASHER.parallelism,
+    ) == (64 * 1024, 3, 4)
 
 
 @pytest.mark.parametrize("password", ["", "short", "x" * 1025, "é" * 513])

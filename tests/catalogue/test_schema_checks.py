@@ -119,9 +119,9 @@ def test_a_mismatch_raises_in_every_library_and_leaves_the_transaction_usable(db
     with psycopg.connect(db_url, autocommit=True) as conn:
         describe(conn, schema=SCHEMA, validation="refuse")
         accepted = set()
-        for name in libraries.DOORS.keys() - {"sql"}:
+        for name in libraries.LIBRARIES.keys() - {"sql"}:
             producer = Producer(keyring)
-            with libraries.DOORS[name](db_url) as transaction:
+            with libraries.LIBRARIES[name](db_url) as transaction:
                 transaction.execute("SET LOCAL ROLE fencepost_producer")
                 with pytest.raises(PayloadMismatchError) as refused:
                     transaction.publish(TYPE, BAD, idempotency_key="new", producer=producer)

@@ -90,8 +90,8 @@ def test_disabled_guard_trigger_is_reported_with_a_working_fix(
 ) -> None:
     owner.execute("ALTER TABLE webhook_deliveries ENABLE TRIGGER webhook_deliveries_legal_move")
     (found,) = findings(fencepost, allow_networks=None)
-    mend = found.split("Fix: ")[1]
-    owner.execute(mend)
+    fix = found.split("Fix: ")[1]
+    owner.execute(fix)
     assert findings(fencepost, allow_networks=None) == []
 
 

@@ -54,9 +54,9 @@ def test_dead_rows_and_index_bloat_are_reported_with_working_fixes(
     assert swollen
     for found in swollen:
         assert "the index public.webhook_outbox_" in found
-        mend = found.rpartition("Fix: ")[2]
-        assert mend.startswith("REINDEX INDEX CONCURRENTLY public.webhook_outbox_")
-        owner.execute(mend)
+        fix = found.rpartition("Fix: ")[2]
+        assert fix.startswith("REINDEX INDEX CONCURRENTLY public.webhook_outbox_")
+        owner.execute(fix)
     assert findings(fencepost, allow_networks=None) == []
 
 

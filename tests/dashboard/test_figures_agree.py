@@ -21,7 +21,7 @@ from fencepost.store.history.deliveries import read_trail
 from support.commands import Commands
 from support.dashboard import Api, portal_client, rows_of, tiles
 from support.factories import stop_time
-from support.trails import Told
+from support.trails import ExpectedStats
 from support.transitions import make_failing, roll
 
 pytestmark = pytest.mark.slow
@@ -107,13 +107,13 @@ class History:
         if chance.random() < 0.05:
             roll(records.conn)
 
-    def tell(self, window, sub=None, tenant=None):
+    def expected_stats(self, window, sub=None, tenant=None):
         """Return the figures of all that match, and those of each delivery."""
-        whole, each = Told(), {}
+        whole, each = ExpectedStats(), {}
         for id_, its_sub, its_tenant, trail in self.trails:
             if sub in {None, its_sub} and tenant in {None, its_tenant}:
                 whole.add(trail, window)
-                each[id_] = Told()
+                each[id_] = ExpectedStats()
                 each[id_].add(trail, window)
                 each[id_].counts["retried"] = count_retried(trail, window)
                 whole.counts["retried"] += each[id_].counts["retried"]
@@ -204,7 +204,7 @@ def check_bars(api, history, page, sub, tenant):
         for url, count in re.findall(rf'href="([^"]+counted={name})">(\d+)<', table)[-1:]:
             query = parse_qs(urlsplit(html.unescape(url)).query)
             bounds = (type(history.now).fromisoformat(query[key][0]) for key in ("from", "to"))
-            whole, each = history.tell(TimeWindow(*bounds), sub, tenant)
+            whole, each = history.expected_stats(TimeWindow(*bounds), sub, tenant)
             assert int(count) == whole.counts[figure]
             assert listed(api, url) == {id_ for id_ in each if each[id_].counts[figure]}
 
@@ -227,7 +227,7 @@ def test_every_page_and_interface_agrees_with_the_trail(
     ]
     filters = [(None, None), (None, "acme"), (erp, None), (erp, "acme"), (audit, None)]
     for (times, window), (sub, tenant) in product(periods, filters):
-        whole, each = history.tell(window, sub, tenant)
+        whole, each = history.expected_stats(window, sub, tenant)
         chosen = {name: value for name, value in (("sub", sub), ("tenant", tenant)) if value}
         query = urlencode(times | chosen)
 
@@ -257,7 +257,7 @@ def test_every_page_and_interface_agrees_with_the_trail(
                     whole.counts
                 )
 
-    counts = history.tell(TimeWindow(history.began, now + MINUTE), erp)[0].counts
+    counts = history.expected_stats(TimeWindow(history.began, now + MINUTE), erp)[0].counts
     page = portal_client(app, records).get(f"/portal/subscriptions/{erp}").text
     expected = percent(counts["delivered"], counts["delivered"] + counts["failed"])
     assert find(r'data-testid="success">.*?<b>([^<]+)', page) == expected

@@ -52,7 +52,7 @@ def sub(records):
 
 
 @pytest.fixture
-def fickle(records):
+def off_on_410(records):
     """A subscription that a 410 turns off."""
     return records.subscription("erp", tenant="acme", off_when_gone=True).id
 
@@ -313,11 +313,11 @@ def test_a_backfill_says_that_the_filter_may_leave_events_out(operator, post, re
 
 
 def test_later_incidents_mail_counts_discarded_events_of_an_earlier_off_period(
-    api, records, fickle, new_mail
+    api, records, off_on_410, new_mail
 ):
-    leave_20_passed_by(api, records, fickle)
+    leave_20_passed_by(api, records, off_on_410)
     review(records, 5000)
-    make_failing(records, fickle)
+    make_failing(records, off_on_410)
     review(records, 5700)
     assert "keeps failing" in new_mail()[-1]
     deliver_all(records)
@@ -327,8 +327,8 @@ def test_later_incidents_mail_counts_discarded_events_of_an_earlier_off_period(
     assert "20 that passed it by were given up by us." in new_mail()[-1]
 
 
-def test_summary_counts_discarded_events_after_retention_deletes_them(api, records, fickle):
-    url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
+def test_summary_counts_discarded_events_after_retention_deletes_them(api, records, off_on_410):
+    url = leave_20_passed_by(api, records, off_on_410, turned_on_after=10 * DAY)
     api.post(f"{url}/discard-missing")
     review(records, 10 * DAY + 200, 31 * DAY)
     delete_expired_events(records.conn, keep=timedelta(days=30))
@@ -337,28 +337,30 @@ def test_summary_counts_discarded_events_after_retention_deletes_them(api, recor
     assert "20 that passed it by were given up" in incident["summary"]
 
 
-def test_events_missed_while_off_stay_counted_if_their_type_is_unsubscribed(api, records, fickle):
-    url = leave_20_passed_by(api, records, fickle)
-    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
+def test_events_missed_while_off_stay_counted_if_their_type_is_unsubscribed(
+    api, records, off_on_410
+):
+    url = leave_20_passed_by(api, records, off_on_410)
+    api.patch(f"/subscriptions/{off_on_410}", json={"event_types": ["x.y"]})
     review(records, 200, 9000)
     incident = api.get(url)
     assert (incident["stage"], incident["account"]["passed_by"]) == ("settled", 20)
     assert incident["summary"].endswith("20 that passed it by are of types that it no longer takes")
-    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["*"]})
+    api.patch(f"/subscriptions/{off_on_410}", json={"event_types": ["*"]})
     assert api.post(f"{url}/send-missing")["backfills"][0]["eligible"] == 20
 
 
-def test_summary_counts_events_missed_while_off_after_erasure_and_removal(api, records, fickle):
-    url = leave_20_passed_by(api, records, fickle)
-    api.post(f"/events/{api.get(f'/events?passed_by={fickle}')['data'][0]['id']}/erase")
+def test_summary_counts_events_missed_while_off_after_erasure_and_removal(api, records, off_on_410):
+    url = leave_20_passed_by(api, records, off_on_410)
+    api.post(f"/events/{api.get(f'/events?passed_by={off_on_410}')['data'][0]['id']}/erase")
     assert api.get(url)["summary"].endswith("missed 19 events; 1 was erased by token ci admin")
-    api.call("DELETE", f"/subscriptions/{fickle}", status=204)
+    api.call("DELETE", f"/subscriptions/{off_on_410}", status=204)
     review(records, 200)
     assert api.get(url)["summary"] == "acme/erp was removed; 20 events never arrived"
 
 
-def test_incident_settled_too_early_by_0_5_0_is_reopened(api, records, fickle):
-    url = leave_20_passed_by(api, records, fickle)
+def test_incident_settled_too_early_by_0_5_0_is_reopened(api, records, off_on_410):
+    url = leave_20_passed_by(api, records, off_on_410)
     records.conn.execute("UPDATE webhook_incidents SET settled_at = fencepost_now()")
     assert api.get(url)["account"]["missing"] == 20
     review(records, 160)
@@ -379,16 +381,16 @@ def test_an_erased_event_that_waits_for_a_retry_can_be_discarded(api, records, s
     [(1, 0, "active", 21), (1, 1, "off", 0), (2, 1, "off", 0), (3, 1, "active", 21)],
 )
 def test_send_missing_at_the_hourly_replay_limit_is_all_or_nothing(
-    make_app, api, records, fickle, limit, used, state, waiting
+    make_app, api, records, off_on_410, limit, used, state, waiting
 ):
     customer = portal_client(make_app(tenant_replays_per_hour=limit), records)
     for id_ in records.dead(records.subscription(tenant="acme").id, 1)[:used]:
         customer.post(f"/portal/deliveries/{id_}/replay")
-    url = answer_410(records, fickle)
+    url = answer_410(records, off_on_410)
     publish(records, 20)
     assert customer.post(f"/portal{url}/send-missing").status_code == (303 if waiting else 429)
     records.requeue()
-    assert api.get(f"/subscriptions/{fickle}")["state"] == state
+    assert api.get(f"/subscriptions/{off_on_410}")["state"] == state
     assert api.get(url)["account"]["waiting"] == waiting
 
 
@@ -408,8 +410,8 @@ def test_timeline_tells_operator_from_customer_when_token_names_are_equal(app, a
     assert {"You cancelled 3 events", "We cancelled 2 events"} <= set(lines)
 
 
-def test_another_410_after_send_missing_continues_the_same_incident(api, records, fickle):
-    url = answer_410(records, fickle)
+def test_another_410_after_send_missing_continues_the_same_incident(api, records, off_on_410):
+    url = answer_410(records, off_on_410)
     for _ in range(2):
         assert api.post(f"{url}/send-missing")["resumed"]
         records.requeue()
@@ -418,9 +420,9 @@ def test_another_410_after_send_missing_continues_the_same_incident(api, records
     assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
 
 
-def test_late_response_after_a_410_opens_no_second_incident(api, records, fickle):
-    records.attempt(slow := records.claim(records.deliveries(fickle)[0]))
-    answer_410(records, fickle)
+def test_late_response_after_a_410_opens_no_second_incident(api, records, off_on_410):
+    records.attempt(slow := records.claim(records.deliveries(off_on_410)[0]))
+    answer_410(records, off_on_410)
     records.settle(slow, 503)
     track(records.conn)
     assert [each["ended_by"] for each in api.get("/incidents")["data"]] == ["off"]
@@ -494,9 +496,9 @@ def test_send_missing_includes_addressed_internal_and_clock_skewed_events(
 
 
 def test_events_missed_while_off_stay_counted_if_their_type_becomes_private(
-    app, api, records, fickle
+    app, api, records, off_on_410
 ):
-    url = leave_20_passed_by(api, records, fickle)
+    url = leave_20_passed_by(api, records, off_on_410)
     api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
     page = portal_client(app, records).get(f"/portal{url}").text
     for words in (api.get(url)["summary"], text_of(page, "headline", "h1")):
@@ -505,15 +507,15 @@ def test_events_missed_while_off_stay_counted_if_their_type_becomes_private(
 
 
 def test_private_type_counts_as_missed_only_while_the_tenant_has_access(
-    api, operator, records, fickle
+    api, operator, records, off_on_410
 ):
-    url = answer_410(records, fickle)
+    url = answer_410(records, off_on_410)
     publish(records, 1)
     api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
     publish(records, 20)
     api.patch("/tenants/acme", json={"features": ["pro"]})
     publish(records, 2)
-    assert len(api.get(f"/events?passed_by={fickle}")["data"]) == 3
+    assert len(api.get(f"/events?passed_by={off_on_410}")["data"]) == 3
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 4 events", 4)
 
 
@@ -551,18 +553,20 @@ def test_discard_missing_counts_exactly_despite_other_tenants_events(api, record
     assert api.get(url)["summary"].endswith("20 that passed it by were given up by token ci admin")
 
 
-def test_backfill_skips_events_discarded_after_it_started(api, operator, records, fickle):
-    url = leave_20_passed_by(api, records, fickle)
+def test_backfill_skips_events_discarded_after_it_started(api, operator, records, off_on_410):
+    url = leave_20_passed_by(api, records, off_on_410)
     press(operator, url)
     assert press(operator, f"{url}/discard-missing", "discard-missing") == "Discard 20 events"
     assert deliver_all(records) == 0
 
 
-def test_second_send_missing_sends_its_count_while_the_first_still_runs(operator, records, fickle):
-    url = answer_410(records, fickle)
+def test_second_send_missing_sends_its_count_while_the_first_still_runs(
+    operator, records, off_on_410
+):
+    url = answer_410(records, off_on_410)
     publish(records, 5)
     press(operator, url)
-    answer_410(records, fickle)
+    answer_410(records, off_on_410)
     publish(records, 10)
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 17 events", 17)
 
@@ -649,29 +653,29 @@ def test_a_tenants_resume_closes_no_alert(api, records, sub):
     assert list(list_changes(740, 4000, 4020)) == []
 
 
-def test_success_tracked_by_0_5_0_marks_the_incident_recovered(api, records, fickle):
-    url = answer_410(records, fickle)
-    api.post(f"/subscriptions/{fickle}/resume")
-    records.send(records.deliveries(fickle)[0], 200)
+def test_success_tracked_by_0_5_0_marks_the_incident_recovered(api, records, off_on_410):
+    url = answer_410(records, off_on_410)
+    api.post(f"/subscriptions/{off_on_410}/resume")
+    records.send(records.deliveries(off_on_410)[0], 200)
     records.conn.execute("UPDATE webhook_incident_progress SET upto = DEFAULT, pending = DEFAULT")
     review(records, 100)
     assert api.get(url)["stage"] == "recovered"
 
 
-def test_incident_opened_by_0_5_0_inherits_events_missed_while_off(api, records, fickle):
-    first = answer_410(records, fickle)
+def test_incident_opened_by_0_5_0_inherits_events_missed_while_off(api, records, off_on_410):
+    first = answer_410(records, off_on_410)
     publish(records, 20)
-    api.post(f"/subscriptions/{fickle}/resume")
+    api.post(f"/subscriptions/{off_on_410}/resume")
     with patch.object(tracking, "_reopen_after_off"):
-        second = answer_410(records, fickle)
+        second = answer_410(records, off_on_410)
     review(records, 100)
     assert api.get(first)["stage"] == "settled"
     api.post(f"{second}/send-missing", json={"count": 22})
     assert deliver_all(records) == 22
 
 
-def test_send_missing_includes_events_that_await_fan_out(operator, records, fickle):
-    url = answer_410(records, fickle)
+def test_send_missing_includes_events_that_await_fan_out(operator, records, off_on_410):
+    url = answer_410(records, off_on_410)
     records.conn.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
     assert (press(operator, url), deliver_all(records)) == ("Turn on and send 2 events", 1)
     fan_out(records.conn)
@@ -680,13 +684,13 @@ def test_send_missing_includes_events_that_await_fan_out(operator, records, fick
 
 
 def test_event_relayed_after_settling_is_mailed_as_missing_and_can_be_sent(
-    api, records, fickle, new_mail, db_url
+    api, records, off_on_410, new_mail, db_url
 ):
-    answer_410(records, fickle)
+    answer_410(records, off_on_410)
     new_mail()
     (passed,) = publish(records, 1)
-    api.post(f"/subscriptions/{fickle}/resume")
-    recover(records, fickle)
+    api.post(f"/subscriptions/{off_on_410}/resume")
+    recover(records, off_on_410)
     api.post(f"{(url := latest_incident(records))}/discard-missing")
     finish_discards(records)
     review(records, 2500)
@@ -710,9 +714,9 @@ def test_event_relayed_after_settling_is_mailed_as_missing_and_can_be_sent(
     assert deliver_all(records) == 1
 
 
-def test_summary_does_not_claim_that_events_deleted_by_retention_arrived(api, records, fickle):
-    url = leave_20_passed_by(api, records, fickle, turned_on_after=10 * DAY)
-    api.patch(f"/subscriptions/{fickle}", json={"event_types": ["x.y"]})
+def test_summary_does_not_claim_that_events_deleted_by_retention_arrived(api, records, off_on_410):
+    url = leave_20_passed_by(api, records, off_on_410, turned_on_after=10 * DAY)
+    api.patch(f"/subscriptions/{off_on_410}", json={"event_types": ["x.y"]})
     review(records, 10 * DAY + 200, 31 * DAY)
     delete_expired_events(records.conn, keep=timedelta(days=30))
     assert api.get(url)["summary"] == "acme/erp works again"
@@ -734,9 +738,9 @@ def test_no_pause_warning_is_mailed_after_the_url_is_edited(api, records, sub, n
     assert new_mail() == []
 
 
-def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, fickle):
-    url = answer_410(records, fickle)
-    api.call("DELETE", f"/subscriptions/{fickle}", status=204)
+def test_removing_an_endpoint_that_is_off_settles_its_incident(api, records, off_on_410):
+    url = answer_410(records, off_on_410)
+    api.call("DELETE", f"/subscriptions/{off_on_410}", status=204)
     track(records.conn)
     assert api.get(url)["stage"] == "settled"
 
@@ -773,7 +777,7 @@ def test_turning_an_endpoint_off_reports_its_alert_as_closed_not_resolved(api, r
 
 @pytest.mark.parametrize("per_batch", [2, 1000])
 def test_events_with_clock_skewed_ids_are_counted_listed_and_backfilled(
-    app, api, records, fickle, keyring, monkeypatch, per_batch
+    app, api, records, off_on_410, keyring, monkeypatch, per_batch
 ):
     monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", per_batch)
 
@@ -782,11 +786,11 @@ def test_events_with_clock_skewed_ids_are_counted_listed_and_backfilled(
         with records.conn.transaction():
             return str(publish_from_python(records.conn, "a.b", {}, tenant=tenant, producer=wrong))
 
-    url = answer_410(records, fickle)
+    url = answer_410(records, off_on_410)
     ids = [publish_with_clock(hours) for hours in (900, 2, 1, 0, -1, -2, -3, -900)]
     publish_with_clock(-2, "globex")
     fan_out(records.conn)
-    query = f"/events?passed_by={fickle}&from=-1m&to=-0s&limit=6"
+    query = f"/events?passed_by={off_on_410}&from=-1m&to=-0s&limit=6"
     first = api.get(query)
     rest = api.get(f"{query}&after={first['next']}")
     assert [each["id"] for each in first["data"] + rest["data"]] == ids
@@ -794,12 +798,14 @@ def test_events_with_clock_skewed_ids_are_counted_listed_and_backfilled(
     assert (label, deliver_all(records)) == ("Turn on and send 9 events", 9)
 
 
-def test_discard_missing_gets_409_while_a_missed_event_is_uncommitted(api, records, fickle, db_url):
-    url = answer_410(records, fickle)
+def test_discard_missing_gets_409_while_a_missed_event_is_uncommitted(
+    api, records, off_on_410, db_url
+):
+    url = answer_410(records, off_on_410)
     publish(records, 2)
     with psycopg.connect(db_url) as newer, psycopg.connect(db_url) as older:
         older.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
-        api.post(f"/subscriptions/{fickle}/resume")
+        api.post(f"/subscriptions/{off_on_410}/resume")
         newer.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
         api.post(f"{url}/discard-missing", json={"count": 3}, status=409)
         older.commit()
@@ -809,9 +815,9 @@ def test_discard_missing_gets_409_while_a_missed_event_is_uncommitted(api, recor
 
 @pytest.mark.parametrize(("end", "stage"), [("commit", "recovered"), ("rollback", "settled")])
 def test_settling_waits_for_transactions_that_published_while_off(
-    api, records, fickle, db_url, end, stage
+    api, records, off_on_410, db_url, end, stage
 ):
-    url = answer_410(records, fickle)
+    url = answer_410(records, off_on_410)
     with psycopg.connect(db_url) as application:
         application.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
         api.post(f"{url}/send-missing")
@@ -823,9 +829,9 @@ def test_settling_waits_for_transactions_that_published_while_off(
     assert api.get(url)["stage"] == stage
 
 
-def test_backfill_of_a_private_type_gets_409_while_a_0_5_0_worker_runs(api, records, fickle):
+def test_backfill_of_a_private_type_gets_409_while_a_0_5_0_worker_runs(api, records, off_on_410):
     api.post("/event-types", json={"name": "a.b", "feature": "pro"}, status=201)
-    url = answer_410(records, fickle)
+    url = answer_410(records, off_on_410)
     publish(records, 20)
     api.patch("/tenants/acme", json={"features": ["pro"]})
     publish(records, 2)
@@ -881,8 +887,8 @@ def test_event_delivered_during_counting_is_counted_once(api, records, sub):
         assert api.get(url)["account"]["touched"] == touched
 
 
-def test_concurrent_send_missing_calls_send_each_event_once(app, records, fickle):
-    url = answer_410(records, fickle)
+def test_concurrent_send_missing_calls_send_each_event_once(app, records, off_on_410):
+    url = answer_410(records, off_on_410)
     publish(records, 5)
     tokens = {"admin": records.token("admin")}
     both_have_counted = threading.Barrier(2, timeout=30)
@@ -915,9 +921,9 @@ def test_a_tenants_pause_holds_a_removed_endpoints_events_and_discards_none(api,
 
 
 def test_timed_out_search_for_missed_events_falls_back_to_a_capped_search(
-    api, records, fickle, monkeypatch
+    api, records, off_on_410, monkeypatch
 ):
-    url = leave_20_passed_by(api, records, fickle)
+    url = leave_20_passed_by(api, records, off_on_410)
     api.post(f"{url}/discard-missing")
     search = tracking.accounts.read_off_periods
 

@@ -20,7 +20,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions, write_audit_entry
 from fencepost.store.history.deliveries import get_delivery, read_trail
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.transitions import acting_as, attempt, bury, deliver, fail, lease
+from support.transitions import acting_as, attempt, dead_letter, deliver, fail, lease
 from support.waiting import eventually
 
 ACTOR = "user dana"
@@ -53,7 +53,7 @@ def row_of(db: Connection[Any], delivery_id: UUID) -> dict[str, Any]:
     return row
 
 
-@pytest.mark.parametrize(("end", "count"), [(bury, 1), (deliver, 1)])
+@pytest.mark.parametrize(("end", "count"), [(dead_letter, 1), (deliver, 1)])
 def test_replay_gives_a_finished_delivery_a_new_set_of_attempts(
     db: Connection[Any], sub: UUID, end: Callable[..., None], count: int
 ) -> None:
@@ -119,7 +119,7 @@ def test_second_replay_is_a_conflict_that_names_the_first_operator(
     db: Connection[Any], sub: UUID
 ) -> None:
     (made,) = make_deliveries(db, sub)
-    bury(db, [made])
+    dead_letter(db, [made])
     replay(db, made)
     with pytest.raises(ConflictError, match="replayed by user dana at 20"):
         replay(db, made)
@@ -153,7 +153,7 @@ def test_replay_is_rejected_for_a_removed_subscription_or_erased_payload(
     db: Connection[Any], sub: UUID, damage: str, words: str
 ) -> None:
     (made,) = make_deliveries(db, sub)
-    bury(db, [made])
+    dead_letter(db, [made])
     db.execute(damage)
     with pytest.raises(ConflictError, match=words):
         replay(db, made)
@@ -161,7 +161,7 @@ def test_replay_is_rejected_for_a_removed_subscription_or_erased_payload(
     assert get_delivery(db, made).current_state is State.DLQ
 
 
-@pytest.mark.parametrize("move", [None, fail, bury])
+@pytest.mark.parametrize("move", [None, fail, dead_letter])
 def test_a_discarded_delivery_is_dead_and_says_why(
     db: Connection[Any], sub: UUID, move: Callable[..., None] | None
 ) -> None:
@@ -260,7 +260,7 @@ def test_replay_and_discard_require_a_transaction(db_url: str) -> None:
 def test_concurrent_replays_requeue_a_delivery_once(superuser_url: str) -> None:
     with psycopg.connect(superuser_url) as setup:
         (made,) = make_deliveries(setup, make_subscription(setup))
-        bury(setup, [made])
+        dead_letter(setup, [made])
     outcomes: list[object] = []
 
     def press(conn: Connection[Any], name: str) -> None:

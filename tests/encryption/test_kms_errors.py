@@ -68,7 +68,7 @@ def test_the_region_is_taken_from_a_key_arn(client: Any, answers: Stubber) -> No
 
 
 @pytest.mark.parametrize(
-    ("code", "mend"),
+    ("code", "advice"),
     [
         ("AccessDeniedException", "allow this process's role kms:Decrypt on it"),
         ("DisabledException", "enable it"),
@@ -80,16 +80,16 @@ def test_the_region_is_taken_from_a_key_arn(client: Any, answers: Stubber) -> No
     ],
 )
 def test_a_key_error_raises_kms_refused_with_advice(
-    client: Any, answers: Stubber, code: str, mend: str
+    client: Any, answers: Stubber, code: str, advice: str
 ) -> None:
     answers.add_client_error("decrypt", code, "User arn:aws:iam::1:user/x may not")
     with pytest.raises(KmsRefusedError, match=f"refuses Decrypt with {ALIAS} .{code}.") as told:
         KmsClient(lambda _: client).unwrap_key(ALIAS, b"wrapped", CONTEXT)
-    assert mend in str(told.value)
+    assert advice in str(told.value)
 
 
 @pytest.mark.parametrize(
-    ("code", "mend"),
+    ("code", "advice"),
     [
         ("ThrottlingException", "the service returned an error"),
         ("KMSInternalException", "the service returned an error"),
@@ -99,10 +99,10 @@ def test_a_key_error_raises_kms_refused_with_advice(
     ],
 )
 def test_a_service_or_credentials_error_raises_kms_unavailable(
-    client: Any, answers: Stubber, code: str, mend: str
+    client: Any, answers: Stubber, code: str, advice: str
 ) -> None:
     answers.add_client_error("generate_data_key", code)
-    with pytest.raises(KmsUnavailableError, match=f"is unavailable .{code}.: .*{mend}"):
+    with pytest.raises(KmsUnavailableError, match=f"is unavailable .{code}.: .*{advice}"):
         KmsClient(lambda _: client).generate_data_key(ALIAS, CONTEXT)
 
 

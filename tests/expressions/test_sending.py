@@ -71,9 +71,9 @@ def work(db, worker):
         while db.execute(HAS_WORK).fetchone() == (True,):
             for step in ("heartbeat", "fanout", "claim", "quick_lane", "slow_lane", "claim"):
                 worker.steps[step]()
-            for request, _ in list(worker.desk.open.values()):
+            for request, _ in list(worker.transport.open.values()):
                 requests.append(request)
-                worker.desk.answer(request.lease, AttemptResult(status))
+                worker.transport.answer(request.lease, AttemptResult(status))
             if len(worker.in_flight.leases_to_renew()) > worker.in_flight.slots_used:
                 worker.steps["settle"]()
         return requests
@@ -249,11 +249,11 @@ def test_slow_expressions_do_not_delay_other_tenants_deliveries(db, add, send, w
     add(tenant="plain"), add(tenant="light", filter="payload[0] == 0", transform="[payload[1]]")
     send([0, 1], tenant="plain"), send([0, 1], tenant="light")
     take(worker, "fanout", "claim", "claim")
-    assert [request.body for request, _ in worker.desk.open.values()] == [b"[0,1]"]
+    assert [request.body for request, _ in worker.transport.open.values()] == [b"[0,1]"]
     while worker.steps["quick_lane"]() == 0:
         pass
     take(worker, "claim")
-    assert [request.body for request, _ in worker.desk.open.values()] == [b"[0,1]", b"[1]"]
+    assert [request.body for request, _ in worker.transport.open.values()] == [b"[0,1]", b"[1]"]
     assert states(db) == {("LEASED", None, 0)}
     assert len(work()) == 2
     assert states(db) == {("DLQ", f"{field}_failed", 0)}

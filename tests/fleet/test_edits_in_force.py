@@ -159,8 +159,8 @@ def routes(app):
 
 def ways_to_edit(app):
     """Yield each edit with each of its interfaces, and the method and path there."""
-    for door, action, *route in routes(app):
-        yield from ((door, edit, *route) for edit in EDITS if edit.action == action)
+    for interface, action, *route in routes(app):
+        yield from ((interface, edit, *route) for edit in EDITS if edit.action == action)
     yield from (("command", edit, "", "") for edit in EDITS if edit.command)
     yield from (("apply", edit, "", "") for edit in EDITS if edit.applied)
 
@@ -213,7 +213,7 @@ def filled(template, values):
     return json.loads(text)
 
 
-class Doors:
+class Interfaces:
     """Makes an edit, and returns whether the answer said that it is not in force."""
 
     def __init__(self, app, owner, environ):
@@ -227,20 +227,20 @@ class Doors:
         token = form_token(self._operator.get("/settings").text)
         self._operator.environ_base["HTTP_X_CSRF_TOKEN"] = token
 
-    def open(self, door, edit, method, path, values):
+    def open(self, interface, edit, method, path, values):
         """Return a function that makes the edit. A customer logs in first."""
         body, path = filled(edit.body, values), filled(path, values)
         form = body if edit.form is None else filled(edit.form, values)
         if edit.action == "event_type.import":
             form = {"file": (io.BytesIO(json.dumps(body).encode()), "types.json")}
-        if door == "api":
+        if interface == "api":
             return partial(self._call, method, path.removeprefix("/api/v1"), body)
-        if door == "page":
+        if interface == "page":
             return partial(self._post, self._operator, path, form)
-        if door == "portal":
+        if interface == "portal":
             customer = portal_client(self.app, self._records, values["tenant"])
             return partial(self._post, customer, path, form)
-        if door == "apply":
+        if interface == "apply":
             return partial(self._run, "apply -f -", json.dumps(filled(edit.applied, values)))
         typed = f"{PASSWORD}\n" if edit.action.startswith("user.") else json.dumps(body)
         return partial(self._run, filled(edit.command, values), typed)
@@ -299,37 +299,37 @@ def test_events_published_after_an_edit_obey_it_on_a_lagging_node(
 ):
     monkeypatch.setattr(context, "REPLICATION_TIMEOUT_SECONDS", 0)
     shared.a.rows("INSERT INTO webhook_event_types VALUES ('a.b'), ('c.d') ON CONFLICT DO NOTHING")
-    doors = Doors(new_app(shared.a), shared.a, environ)
-    ways = list(ways_to_edit(doors.app))
+    interfaces = Interfaces(new_app(shared.a), shared.a, environ)
+    ways = list(ways_to_edit(interfaces.app))
     if trouble is not lags:  # all interfaces run the same code after an edit
         ways = [way for way in ways if way[0] == "api" and way[1].waits]
 
     def are_all_up():
-        return "Nodes-Away" not in str(doors.api.call("GET", "/nodes").headers)
+        return "Nodes-Away" not in str(interfaces.api.call("GET", "/nodes").headers)
 
     with Receiver() as receiver:
         cases = [
             (way, prepare(shared.a.records, endpoint_keyring, way[1], receiver)) for way in ways
         ]
-        make = [doors.open(*way, values) for way, values in cases]
+        make = [interfaces.open(*way, values) for way, values in cases]
         unedited = prepare(shared.a.records, endpoint_keyring, Edit(""), receiver)["tenant"]
         shared.catch_up()
         with trouble(shared) as before_publishing:
             eventually(are_all_up)
-            for ((door, edit, *_), _), edit_now in zip(cases, make, strict=True):
-                assert edit_now() == edit.is_announced, (door, edit)
+            for ((interface, edit, *_), _), edit_now in zip(cases, make, strict=True):
+                assert edit_now() == edit.is_announced, (interface, edit)
             before_publishing()
             eventually(are_all_up)
-            for (door, edit, *_), values in cases:
+            for (interface, edit, *_), values in cases:
                 status = 422 if edit.action == "tenant.remove" else 202
-                doors.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
+                interfaces.api.publish(f"a.b?tenant={values['tenant']}", b"{}", status=status)
                 if edit.ends_access_of:
                     subject = values[edit.ends_access_of]
                     assert edits.lacks_token_or_session_edit(shared.b.records.conn, subject), (
-                        door,
+                        interface,
                         edit,
                     )
-            doors.api.publish(f"a.b?tenant={unedited}", b"{}")
+            interfaces.api.publish(f"a.b?tenant={unedited}", b"{}")
             free = {values["tenant"] for way, values in cases if not way[1].waits} | {unedited}
             with WorkerThread(Worker(settings(shared.b.url))):
                 eventually(lambda: sent(receiver).keys() >= free)

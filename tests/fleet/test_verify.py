@@ -63,11 +63,11 @@ def test_verify_finds_differing_copies_but_allows_node_local_changes(fleet, brok
         pause_after_410_gone(fleet.b.records.conn, [paused], worker_id="w")
     assert broken(status=0) == {}
 
-    harm = (
+    corruption = (
         f"UPDATE webhook_subscriptions SET name = 'other' WHERE id = '{edited}';"
         " DELETE FROM webhook_login_links; INSERT INTO webhook_event_types (name) VALUES ('a.b')"
     )
-    fleet.b.rows(AS_REPLICATION.format(harm))
+    fleet.b.rows(AS_REPLICATION.format(corruption))
     assert [(row["node"], row["table"], row["copy"]) for row in broken()["copies"]] == [
         ("b", "webhook_subscriptions", "differs"),
         ("b", "webhook_event_types", "extra"),

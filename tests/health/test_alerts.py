@@ -29,7 +29,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.receiver import Receiver
-from support.transitions import bury, deliver, fail, lease, roll, settle, tracker
+from support.transitions import dead_letter, deliver, fail, lease, roll, settle, tracker
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -109,7 +109,7 @@ def report(conn: Connection[Any], *, ahead: float = 0) -> None:
 
 
 def deaths(conn: Connection[Any], sub: UUID, event_type: str) -> RandomFaults:
-    bury(conn, make_deliveries(conn, sub, 120, event_type=event_type))
+    dead_letter(conn, make_deliveries(conn, sub, 120, event_type=event_type))
     try:
         while True:
             yield

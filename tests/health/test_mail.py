@@ -42,7 +42,7 @@ from support import ROOT
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.ports import free_port
 from support.receiver import Answer, Receiver, in_turn
-from support.transitions import bury, deliver, fail, follow_alerts, roll, tracker
+from support.transitions import dead_letter, deliver, fail, follow_alerts, roll, tracker
 from support.waiting import eventually
 from support.workers import WorkerThread
 
@@ -216,7 +216,7 @@ def test_a_reminder_comes_a_day_before_the_pause(db, at):
     sub, told = make_subscription(db, tenant="acme", name="erp"), {}
     for hour in range(0, 6 * 24, 12):
         pass_time(db, hour * 3600)
-        bury(db, make_deliveries(db, sub, 2))
+        dead_letter(db, make_deliveries(db, sub, 2))
         told[hour] = at(hour * 3600 + 5)
         if "was paused" in "".join(told[hour]):
             break
@@ -408,7 +408,7 @@ def test_operator_alerts_are_batched_and_link_to_the_incident(db, db_url, keyrin
         for seconds in (0, 30, 60, 90):
             pass_time(db, seconds)
             sub = make_subscription(db, name=f"s{seconds}")
-            bury(db, make_deliveries(db, sub), status=410)
+            dead_letter(db, make_deliveries(db, sub), status=410)
             pause_after_410_gone(db, [sub], worker_id="a")
             step()
             subjects += at(seconds, dashboard_url="https://ops.shop.test/", **emails)

@@ -20,7 +20,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
 from support.factories import make_deliveries, make_subscription, pass_time, subscribe
 from support.receiver import Receiver
-from support.transitions import bury, deliver, fail, follow_alerts, roll, track, tracker
+from support.transitions import dead_letter, deliver, fail, follow_alerts, roll, track, tracker
 from support.workers import WorkerThread
 
 HOUR = 3600
@@ -131,7 +131,7 @@ def test_a_quiet_endpoint_is_reported_once_while_it_keeps_failing(db, sub):
 
 
 def test_burst_of_dead_letters_causes_a_notice_after_ten_minutes(db, sub):
-    bury(db, make_deliveries(db, sub, 50), status=401)
+    dead_letter(db, make_deliveries(db, sub, 50), status=401)
     for seconds, expected in ((0, []), (590, []), (601, [("failing", "failing")]), (700, [])):
         pass_time(db, seconds)
         assert due(db) == expected
@@ -140,7 +140,7 @@ def test_burst_of_dead_letters_causes_a_notice_after_ten_minutes(db, sub):
 def test_healthy_endpoints_are_preferred_as_notice_recipients(db, sub):
     others = [make_subscription(db, tenant="acme") for _ in range(MAX_RECIPIENT_ENDPOINTS + 2)]
     for failing in others[:2]:
-        bury(db, make_deliveries(db, failing, 2))
+        dead_letter(db, make_deliveries(db, failing, 2))
     track(db)
     pause_after_410_gone(db, [sub], worker_id="a")
     (notice,) = claim_due_notices(db)

@@ -24,7 +24,7 @@ from fencepost.store.history.deliveries import (
 )
 from fencepost.store.lists import read_database_time
 from support.factories import make_deliveries, make_subscription, pass_time, stop_time
-from support.transitions import attempt, bury, deliver, fail, lease
+from support.transitions import attempt, dead_letter, deliver, fail, lease
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def all_states(db: Connection[Any]) -> dict[State, UUID]:
     sub = make_subscription(db)
     found: dict[State, UUID] = {}
     moves: dict[State, Callable[..., object]] = {
-        State.DELIVERED: deliver, State.RETRIED: fail, State.DLQ: bury,
+        State.DELIVERED: deliver, State.RETRIED: fail, State.DLQ: dead_letter,
         State.LEASED: lease, State.ATTEMPTED: attempt,
     }  # fmt: skip
     for state, move in moves.items():
@@ -73,7 +73,7 @@ def walk(
 
 
 def test_the_last_page_is_found_from_the_end(db: Connection[Any]) -> None:
-    bury(db, dead := make_deliveries(db, make_subscription(db), 5))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db), 5))
     made = [*dead, *make_deliveries(db, make_subscription(db), 7)]
     for scope, oldest in (
         (DeliveryFilter(), sorted(made)[:3]),
@@ -114,9 +114,9 @@ def test_pages_of_any_size_hold_every_row_once_in_both_directions(
 ) -> None:
     one, other = make_subscription(db), make_subscription(db)
     for sub in (one, other):
-        bury(db, make_deliveries(db, sub, 5))
+        dead_letter(db, make_deliveries(db, sub, 5))
         fail(db, make_deliveries(db, sub, 4))
-        bury(db, make_deliveries(db, sub, 1))
+        dead_letter(db, make_deliveries(db, sub, 1))
     for scope in (read(**params), read(**params, sub=[str(one), str(other)])):
         forth = [row.id for page in walk(db, scope, limit) for row in page]
         expected = ids(db, scope)
@@ -139,11 +139,11 @@ def test_dead_letters_are_sorted_and_filtered_by_dead_at(db: Connection[Any]) ->
     (early,) = make_deliveries(db, sub)
     fail(db, [early], delay=0)
     (late,) = make_deliveries(db, sub, due="fencepost_now() + interval '10 seconds'")
-    bury(db, [early])
+    dead_letter(db, [early])
     pass_time(db, 20)
-    bury(db, [late])
+    dead_letter(db, [late])
     (third,) = make_deliveries(db, sub)
-    bury(db, [third])
+    dead_letter(db, [third])
     page = list_deliveries(db, read(state="dlq"))
     assert [row.id for row in page.rows] == [third, late, early]
     moment = page.rows[1].dead_at
@@ -209,7 +209,7 @@ def test_min_ms_filter_matches_finished_deliveries_by_total_duration(db: Connect
     pass_time(db, 61)
     assert ids(db, read(min_ms="60000")) == set()
     deliver(db, slow)
-    bury(db, dead := make_deliveries(db, sub))
+    dead_letter(db, dead := make_deliveries(db, sub))
     assert ids(db, read(min_ms="60000")) == set(slow)
     assert ids(db, read(min_ms="90000")) == set()
     assert ids(db, read(min_ms="0")) == {*quick, *slow, *dead}

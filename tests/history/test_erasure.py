@@ -17,7 +17,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.events import erase_event, get_event
 from support.factories import fan_out, make_subscription, publish, trail
-from support.transitions import acting_as, attempt, bury
+from support.transitions import acting_as, attempt, dead_letter
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_erasure_deletes_payload_and_responses_and_keeps_the_trail(
     db: Connection[Any], event: UUID
 ) -> None:
     delivery = delivery_of(db, event)
-    bury(db, [delivery])
+    dead_letter(db, [delivery])
     db.execute(
         "INSERT INTO webhook_responses (delivery_id, attempt, sealed) VALUES (%s, 1, 'sealed')",
         (delivery,),

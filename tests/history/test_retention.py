@@ -22,7 +22,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish, trail
 from support.invariants import check
-from support.transitions import acting_as, bury, deliver
+from support.transitions import acting_as, dead_letter, deliver
 
 KEEP = timedelta(days=30)
 DAYS = 24 * 3600.0
@@ -107,7 +107,7 @@ def test_dead_letter_keeps_its_event_and_sibling_deliveries_until_discarded(
         make_subscription(db)
     event = make_event(db)
     delivered, dead = deliveries_of(db, event)
-    bury(db, [delivered, dead])
+    dead_letter(db, [delivered, dead])
     replay(db, delivered)
     deliver(db, [delivered])
     pass_time(db, 31 * DAYS)
@@ -150,7 +150,7 @@ def test_dead_letter_keeps_its_trail_while_other_trails_are_deleted(db: Connecti
     with db.transaction():
         fan_out(db)
     everyone = [row[0] for row in db.execute("SELECT id FROM webhook_deliveries ORDER BY id")]
-    bury(db, everyone)
+    dead_letter(db, everyone)
     dead, *others = everyone
     for other in others:
         replay(db, other)

@@ -14,7 +14,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.retention import IDLE_POLL_SECONDS, DeleteOldDeliveriesStep
 from support.factories import fan_out, make_subscription, pass_time, publish
 from support.traffic import send_events
-from support.transitions import acting_as, bury, deliver
+from support.transitions import acting_as, dead_letter, deliver
 
 pytestmark = [pytest.mark.slow, pytest.mark.versions]
 
@@ -187,7 +187,7 @@ def test_many_kept_dead_letters_are_reread_only_daily(db, step):
         expire(db)
         retention.delete_expired_trails(db, keep=KEEP)
 
-    make_events(db, 30, end=bury)
+    make_events(db, 30, end=dead_letter)
     db.execute("UPDATE webhook_retention SET kept_rows = 1e7, trail_kept_rows = 1e7")
     finish(step)
     overdue(db, hours=3)
@@ -241,7 +241,7 @@ def test_kept_events_lag_until_an_overdue_full_pass_reaches_them(db, step, kept_
         overdue(db, hours=at)
         return round(retention.read_retention_lag(db, KEEP) / timedelta(hours=1))
 
-    make_events(db, 2, end=bury)
+    make_events(db, 2, end=dead_letter)
     db.execute("UPDATE webhook_retention SET kept_rows = %s", (kept_rows,))
     finish(step)
     assert lag_hours(at=1) == 0

@@ -17,7 +17,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
 from fencepost.store.statistics.backlog import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
-from support.transitions import bury, deliver, fail
+from support.transitions import dead_letter, deliver, fail
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 
@@ -45,7 +45,7 @@ def subs(db: Connection[Any]) -> list[UUID]:
     found = [make_subscription(db), make_subscription(db)]
     for sub, kind in product(found, ("common.thing", "rare.thing", "common.thing")):
         make = partial(make_deliveries, db, sub, event_type=kind)
-        bury(db, dead := make(count=3))
+        dead_letter(db, dead := make(count=3))
         deliveries.discard_delivery(db, dead[1], actor="test")
         deliver(db, make(count=3))
         fail(db, make(count=2))

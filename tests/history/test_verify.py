@@ -128,7 +128,7 @@ def test_valid_history_violates_no_rule(db: Connection[Any], history: History) -
     check(db, history.seen)
 
 
-HARMS = [
+CORRUPTIONS = [
     ("gaps", "DELETE FROM webhook_delivery_attempts WHERE delivery_id = '{well}' AND seq = 4"),
     (
         "moves",
@@ -264,11 +264,11 @@ HARMS = [
 ]
 
 
-@pytest.mark.parametrize(("rule", "harm"), HARMS)
+@pytest.mark.parametrize(("rule", "corruption"), CORRUPTIONS)
 def test_each_rule_detects_its_corruption(
-    db: Connection[Any], history: History, rule: str, harm: str
+    db: Connection[Any], history: History, rule: str, corruption: str
 ) -> None:
-    db.execute(harm.format(**vars(history)))
+    db.execute(corruption.format(**vars(history)))
     assert rule in names(broken(db, history.seen))
 
 
@@ -292,4 +292,4 @@ def test_received_requests_that_contradict_the_trail_are_detected(
 
 
 def test_every_rule_has_a_corruption_case() -> None:
-    assert {rule for rule, _ in HARMS} == INVARIANT_RULES.keys()
+    assert {rule for rule, _ in CORRUPTIONS} == INVARIANT_RULES.keys()

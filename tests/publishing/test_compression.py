@@ -13,7 +13,7 @@ from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
 from fencepost.store.publishing import compression
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from support.libraries import DOORS
+from support.libraries import LIBRARIES
 from support.payloads import invoice, is_compressed
 from support.relay import LEASE
 from support.site import open_site
@@ -37,8 +37,8 @@ def publish_by_sql(site, payload):
 def test_sql_drivers_and_batches_follow_the_compression_setting(site, db_url, choice):
     compression.save_choice(site.db, compress=choice)
     published = {}
-    for door in ("sql", "psycopg", "psycopg2", "asyncpg"):
-        with DOORS[door](db_url) as transaction:
+    for library in ("sql", "psycopg", "psycopg2", "asyncpg"):
+        with LIBRARIES[library](db_url) as transaction:
             for size in (5000, 20_000):
                 payload = invoice(size, len(published))
                 id_ = transaction.publish("small", payload, tenant="small", producer=site.producer)

@@ -162,8 +162,8 @@ def test_every_library_raises_wrong_node_error_with_the_tenants_node(url, produc
             CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
             AS $$ BEGIN RAISE 'elsewhere' USING ERRCODE = 'WN001', DETAIL = 'b'; END $$;
             CREATE TRIGGER refuse BEFORE INSERT ON webhook_events EXECUTE FUNCTION refuse()""")
-    for name in sorted(libraries.DOORS.keys() - {"sql"}):
-        with pytest.raises(WrongNodeError) as raised, libraries.DOORS[name](url) as transaction:
+    for name in sorted(libraries.LIBRARIES.keys() - {"sql"}):
+        with pytest.raises(WrongNodeError) as raised, libraries.LIBRARIES[name](url) as transaction:
             transaction.publish("a.b", {}, producer=producer)
         assert (raised.value.node, str(raised.value)) == ("b", "elsewhere")
 

@@ -63,9 +63,9 @@ def url(db_url: str, environ: Environ, monkeypatch: pytest.MonkeyPatch) -> Itera
     _producer_of_this_process.cache_clear()
 
 
-@pytest.fixture(params=libraries.DOORS)
-def door(request: pytest.FixtureRequest) -> libraries.Door:
-    return libraries.DOORS[request.param]
+@pytest.fixture(params=libraries.LIBRARIES)
+def library(request: pytest.FixtureRequest) -> libraries.Library:
+    return libraries.LIBRARIES[request.param]
 
 
 def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
@@ -99,9 +99,9 @@ def payload_of(url: str, keyring: Keyring, event_id: UUID) -> bytes:
 
 
 def test_event_becomes_visible_when_its_transaction_commits(
-    url: str, door: libraries.Door, keyring: Keyring
+    url: str, library: libraries.Library, keyring: Keyring
 ) -> None:
-    with door(url) as transaction:
+    with library(url) as transaction:
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
         event_id = transaction.publish("order.paid", b'{"order":1}')
         assert rows(url, "SELECT FROM webhook_events") == []
@@ -111,17 +111,17 @@ def test_event_becomes_visible_when_its_transaction_commits(
     assert event_id.version == 7
 
 
-SEALING_DOORS = sorted(libraries.DOORS.keys() - {"sql"})
+SEALING_LIBRARIES = sorted(libraries.LIBRARIES.keys() - {"sql"})
 
 
-@pytest.mark.parametrize("door", SEALING_DOORS, indirect=True)
+@pytest.mark.parametrize("library", SEALING_LIBRARIES, indirect=True)
 def test_key_unknown_to_workers_raises_without_aborting_the_transaction(
-    url: str, door: libraries.Door, keyring: Keyring
+    url: str, library: libraries.Library, keyring: Keyring
 ) -> None:
     namesake = f"{keyring.sealing_key_id}:{Keyring.generate_key_setting().partition(':')[2]}"
     with psycopg.connect(url) as conn:
         report_worker(conn, Keyring.parse(namesake))
-    with door(url) as transaction:
+    with library(url) as transaction:
         with pytest.raises(KeyUnavailableError, match="another key that is also called"):
             transaction.publish("order.paid", b"{}")
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
@@ -130,7 +130,7 @@ def test_key_unknown_to_workers_raises_without_aborting_the_transaction(
 
 
 def test_new_key_is_not_used_until_workers_have_it(
-    url: str, door: libraries.Door, keyring: Keyring, monkeypatch: pytest.MonkeyPatch
+    url: str, library: libraries.Library, keyring: Keyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new key is set everywhere at the same time, and the workers start last."""
     with psycopg.connect(url) as conn:
@@ -138,17 +138,17 @@ def test_new_key_is_not_used_until_workers_have_it(
     monkeypatch.setenv(
         "FENCEPOST_KEYS", f"{Keyring.generate_key_setting()},{os.environ['FENCEPOST_KEYS']}"
     )
-    with door(url) as transaction:
+    with library(url) as transaction:
         event_id = transaction.publish("order.paid", b"{}")
     assert payload_of(url, keyring, event_id) == b"{}"
 
 
 @pytest.mark.bad_input(32)
 def test_rollback_leaves_no_event_payload_or_idempotency_key(
-    url: str, door: libraries.Door
+    url: str, library: libraries.Library
 ) -> None:
     def change_your_mind() -> None:
-        with door(url) as transaction:
+        with library(url) as transaction:
             transaction.execute("INSERT INTO orders VALUES ('order-1')")
             transaction.publish("order.paid", b'{"order":1}', idempotency_key="once")
             raise InterruptedError
@@ -161,7 +161,7 @@ def test_rollback_leaves_no_event_payload_or_idempotency_key(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", libraries.DOORS)
+@pytest.mark.parametrize("name", libraries.LIBRARIES)
 def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: str) -> None:
     with subprocess.Popen(
         [sys.executable, str(Path(libraries.__file__)), name],
@@ -182,9 +182,9 @@ def test_a_producer_killed_before_its_commit_publishes_nothing(url: str, name: s
 
 
 def test_payload_bytes_are_stored_unchanged(
-    url: str, door: libraries.Door, keyring: Keyring
+    url: str, library: libraries.Library, keyring: Keyring
 ) -> None:
-    with door(url) as transaction:
+    with library(url) as transaction:
         ids = [
             transaction.publish("order.paid", payload, content_type=content_type)
             for payload, content_type in HOSTILE
@@ -193,20 +193,20 @@ def test_payload_bytes_are_stored_unchanged(
 
 
 def test_repeated_idempotency_key_returns_the_first_event_id(
-    url: str, door: libraries.Door
+    url: str, library: libraries.Library
 ) -> None:
-    with door(url) as transaction:
+    with library(url) as transaction:
         first = transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-1") == first
-    with door(url) as transaction:
+    with library(url) as transaction:
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-1") == first
         assert transaction.publish("order.paid", b"[1]", idempotency_key="order-2") != first
     assert len(rows(url, "SELECT FROM webhook_outbox")) == 2
 
 
-@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.LIBRARIES.keys() - {"sql"}))
 def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> None:
-    with libraries.DOORS[name](url) as transaction:
+    with libraries.LIBRARIES[name](url) as transaction:
         transaction.publish("order.paid", {"marker": "c1ear-text"}, idempotency_key="k")
     for table in ("events", "payloads", "outbox", "idempotency_keys"):
         dump = str(rows(url, f"SELECT t::text FROM webhook_{table} t"))
@@ -215,9 +215,9 @@ def test_sealed_payload_is_never_stored_in_plaintext(url: str, name: str) -> Non
         assert b"c1ear-text".hex() not in dump
 
 
-@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.LIBRARIES.keys() - {"sql"}))
 def test_idempotency_conflict_raises_without_aborting_the_transaction(url: str, name: str) -> None:
-    with libraries.DOORS[name](url) as transaction:
+    with libraries.LIBRARIES[name](url) as transaction:
         transaction.publish("order.paid", b"[1]", idempotency_key="order-1")
         for event_type, payload, content_type in (
             ("order.paid", b"[2]", "application/json"),

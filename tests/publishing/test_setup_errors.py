@@ -13,7 +13,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.publish import Producer
 from support import libraries
 
-PYTHON = sorted(libraries.DOORS.keys() - {"sql"})
+PYTHON = sorted(libraries.LIBRARIES.keys() - {"sql"})
 
 
 @pytest.mark.parametrize("name", PYTHON)
@@ -24,7 +24,7 @@ def test_missing_schema_error_suggests_migrate(
         for schema in ("public", "of its own"):
             with (
                 pytest.raises(SchemaError, match=r"fencepost migrate.*testing\.install"),
-                libraries.DOORS[name](url) as transaction,
+                libraries.LIBRARIES[name](url) as transaction,
             ):
                 transaction.publish("a.b", {}, producer=Producer(keyring, schema))
 
@@ -35,7 +35,7 @@ def test_missing_producer_role_error_suggests_the_grant(
 ) -> None:
     with (
         psycopg.connect(superuser_url) as conn,
-        libraries.DOORS[library](superuser_url) as transaction,
+        libraries.LIBRARIES[library](superuser_url) as transaction,
     ):
         name = f"{conn.info.dbname}_shop"
         conn.execute(f"CREATE ROLE {name}")

@@ -45,13 +45,13 @@ def test_published_lists_the_events_from_every_library(
         with psycopg.connect(empty_url) as conn:
             testing.install(conn)
     try:
-        for door in libraries.DOORS.values():
-            with door(empty_url) as transaction:
+        for library in libraries.LIBRARIES.values():
+            with library(empty_url) as transaction:
                 transaction.publish("a.b", b'{"n": 1}')
                 transaction.publish("a.b", b"\0", content_type="application/octet-stream")
         with psycopg.connect(empty_url, autocommit=True) as conn:
             assert testing.published(conn) == [("a.b", {"n": 1}), ("a.b", b"\0")] * len(
-                libraries.DOORS
+                libraries.LIBRARIES
             )
         assert asyncio.run(in_async_session(empty_url)) == [("a.b", b"\0")]
     finally:

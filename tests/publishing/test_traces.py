@@ -50,26 +50,26 @@ def states(db):
     return [row[0] for row in rows]
 
 
-@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.LIBRARIES.keys() - {"sql"}))
 def test_traceparent_applies_to_later_events_in_the_transaction(
     db: Connection[Any], db_url: str, keyring: Keyring, name: str
 ) -> None:
     producer = Producer(keyring)
-    with libraries.DOORS[name](db_url) as transaction:
+    with libraries.LIBRARIES[name](db_url) as transaction:
         transaction.publish("a.b", {}, producer=producer)
         transaction.publish("a.b", {}, producer=producer, traceparent=OTHER, idempotency_key="k")
         transaction.publish("a.b", {}, producer=producer)
         transaction.execute(f"SET LOCAL fencepost.traceparent = '{TRACED}'")
         transaction.publish("a.b", {}, producer=producer)
         transaction.publish("a.b", {}, producer=producer, traceparent=INVALID[-1])
-    with libraries.DOORS[name](db_url) as transaction:
+    with libraries.LIBRARIES[name](db_url) as transaction:
         transaction.publish("a.b", {}, producer=producer)
     assert traces(db) == [None, OTHER, OTHER, TRACED, TRACED, None]
 
 
-@pytest.mark.parametrize("name", sorted(libraries.DOORS.keys() - {"sql"}))
+@pytest.mark.parametrize("name", sorted(libraries.LIBRARIES.keys() - {"sql"}))
 def test_a_tracestate_stays_with_its_parent(db, db_url, keyring, name):
-    with libraries.DOORS[name](db_url) as transaction:
+    with libraries.LIBRARIES[name](db_url) as transaction:
         for trace in (
             {"traceparent": 7.5, "tracestate": "a=0"},
             {"traceparent": TRACED, "tracestate": "a=1,b=\0"},

@@ -36,9 +36,9 @@ def url(receivers_url: str) -> str:
     return receivers_url
 
 
-@pytest.fixture(params=sorted(libraries.DOORS.keys() - {"sql"}))
-def door(request: pytest.FixtureRequest) -> libraries.Door:
-    return libraries.DOORS[request.param]
+@pytest.fixture(params=sorted(libraries.LIBRARIES.keys() - {"sql"}))
+def library(request: pytest.FixtureRequest) -> libraries.Library:
+    return libraries.LIBRARIES[request.param]
 
 
 def rows(url: str, statement: str) -> list[tuple[Any, ...]]:
@@ -54,12 +54,14 @@ def act(transaction: libraries.Transaction, headers: dict[str, str]) -> bool:
     return is_first
 
 
-def test_duplicate_request_is_counted_but_not_processed(url: str, door: libraries.Door) -> None:
-    with door(url) as transaction:
+def test_duplicate_request_is_counted_but_not_processed(
+    url: str, library: libraries.Library
+) -> None:
+    with library(url) as transaction:
         assert act(transaction, request())
         assert rows(url, "SELECT FROM webhook_inbox") == []
     for _ in range(2):
-        with door(url) as transaction:
+        with library(url) as transaction:
             assert not act(transaction, request())
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
     assert rows(
@@ -68,16 +70,16 @@ def test_duplicate_request_is_counted_but_not_processed(url: str, door: librarie
     ) == [("", EVENT, 3, True)]
 
 
-def test_event_is_processed_again_after_a_rollback(url: str, door: libraries.Door) -> None:
+def test_event_is_processed_again_after_a_rollback(url: str, library: libraries.Library) -> None:
     def fail() -> None:
-        with door(url) as transaction:
+        with library(url) as transaction:
             act(transaction, request())
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
         fail()
     assert rows(url, "SELECT FROM webhook_inbox") == []
-    with door(url) as transaction:
+    with library(url) as transaction:
         assert act(transaction, request())
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
@@ -90,8 +92,8 @@ def test_duplicate_is_detected_regardless_of_its_fencing_token(url: str) -> None
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_deduplication_is_per_endpoint(url: str, door: libraries.Door) -> None:
-    with door(url) as transaction:
+def test_deduplication_is_per_endpoint(url: str, library: libraries.Library) -> None:
+    with library(url) as transaction:
         assert transaction.once(request(), endpoint="billing")
         assert transaction.once(request(), endpoint="stock")
         assert not transaction.once(request(), endpoint="stock")
@@ -129,12 +131,12 @@ def waiters(url: str) -> int:
 
 
 def come_meanwhile(
-    url: str, pool: ThreadPoolExecutor, door: libraries.Door, headers: dict[str, str]
+    url: str, pool: ThreadPoolExecutor, library: libraries.Library, headers: dict[str, str]
 ) -> Future[bool]:
     """Start a concurrent request, and return once it is blocked on a lock."""
 
     def answer() -> bool:
-        with door(url) as transaction:
+        with library(url) as transaction:
             return act(transaction, headers)
 
     before = waiters(url)
@@ -144,20 +146,24 @@ def come_meanwhile(
     return coming
 
 
-def test_a_second_request_waits_for_the_first_to_commit(url: str, door: libraries.Door) -> None:
+def test_a_second_request_waits_for_the_first_to_commit(
+    url: str, library: libraries.Library
+) -> None:
     with ThreadPoolExecutor(1) as pool:
-        with door(url) as transaction:
+        with library(url) as transaction:
             assert act(transaction, request())
             second = come_meanwhile(url, pool, libraries.through_psycopg, request())
         assert second.result(30) is False
     assert rows(url, "SELECT what FROM effects") == [("paid",)]
 
 
-def test_a_second_request_acts_when_the_first_rolls_back(url: str, door: libraries.Door) -> None:
+def test_a_second_request_acts_when_the_first_rolls_back(
+    url: str, library: libraries.Library
+) -> None:
     meanwhile: list[Future[bool]] = []
 
     def fail() -> None:
-        with door(url) as transaction:
+        with library(url) as transaction:
             assert act(transaction, request())
             meanwhile.append(come_meanwhile(url, pool, libraries.through_psycopg, request()))
             raise InterruptedError
@@ -192,7 +198,7 @@ def test_concurrent_duplicate_under_repeatable_read_fails_to_serialize(url: str)
 
 
 def test_only_one_of_many_concurrent_duplicates_is_processed(
-    url: str, door: libraries.Door
+    url: str, library: libraries.Library
 ) -> None:
     start = threading.Barrier(6)
 
@@ -203,7 +209,7 @@ def test_only_one_of_many_concurrent_duplicates_is_processed(
 
     def here() -> bool:
         start.wait(30)
-        with door(url) as transaction:
+        with library(url) as transaction:
             return act(transaction, request())
 
     with ThreadPoolExecutor(5) as pool:

@@ -24,7 +24,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import Explained
-from support.transitions import acting_as, bury
+from support.transitions import acting_as, dead_letter
 
 pytestmark = pytest.mark.slow
 
@@ -59,9 +59,9 @@ def actually(conn: Connection[Any]) -> list[tuple[object, ...]]:
 
 def make_some(conn: Connection[Any]) -> tuple[UUID, UUID, list[UUID]]:
     shop, gone = make_subscription(conn, name="shop"), make_subscription(conn, name="gone")
-    bury(conn, first := make_deliveries(conn, shop, 3))
-    bury(conn, make_deliveries(conn, shop, 2), status=503)
-    bury(conn, make_deliveries(conn, gone))
+    dead_letter(conn, first := make_deliveries(conn, shop, 3))
+    dead_letter(conn, make_deliveries(conn, shop, 2), status=503)
+    dead_letter(conn, make_deliveries(conn, gone))
     conn.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s", (gone,))
     return shop, gone, first
 
@@ -158,11 +158,11 @@ def test_dlq_is_recounted_every_ten_seconds_across_all_workers(
     one, other = CountDeadLettersStep(link), CountDeadLettersStep(link)
     shop = make_subscription(db)
     with db.transaction():
-        bury(db, make_deliveries(db, shop, 2))
+        dead_letter(db, make_deliveries(db, shop, 2))
     one()
     assert counted(db) == [(shop, "http_4xx", 404, 2)]
     with db.transaction():
-        bury(db, make_deliveries(db, shop))
+        dead_letter(db, make_deliveries(db, shop))
     other()
     assert counted(db) == [(shop, "http_4xx", 404, 2)]
     pass_time(db, 11)

@@ -34,8 +34,8 @@ from fencepost.store.statistics.rollups import (
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
-from support.trails import Told, Walker, insert, tell
-from support.transitions import ALL_ROWS, attempt, bury, deliver, fail, roll
+from support.trails import ExpectedStats, Walker, expected_stats, insert
+from support.transitions import ALL_ROWS, attempt, dead_letter, deliver, fail, roll
 
 SHARES = (0.5, 0.95, 0.99, 1.0)
 Connect = Callable[[], Connection[Any]]
@@ -67,24 +67,24 @@ def figures(conn: Connection[Any], sub: UUID | None = None) -> DeliveryMetrics:
     return read_counters_and_histograms(conn, window, sub)
 
 
-def agree(found: DeliveryMetrics, told: Told) -> None:
+def agree(found: DeliveryMetrics, expected: ExpectedStats) -> None:
     """Compare counts exactly, percentiles within the stated error."""
-    for name, count in told.counts.items():
+    for name, count in expected.counts.items():
         assert getattr(found, name) == count, name
-    assert found.dead_letters_by_reason == dict(told.dead)
+    assert found.dead_letters_by_reason == dict(expected.dead)
     for kind, measures in DURATION_KINDS_IN_SEGMENT.items():
-        compare(found.duration_histogram(*measures), told, kind)
+        compare(found.duration_histogram(*measures), expected, kind)
     for reason in WaitReason:
         if reason is not WaitReason.PAUSED:
             measure = DurationKind[f"WAITING_{reason.upper()}"]
-            compare(found.duration_histogram(measure), told, f"waiting_{reason}")
+            compare(found.duration_histogram(measure), expected, f"waiting_{reason}")
 
 
-def compare(histogram: Histogram, told: Told, kind: str) -> None:
-    assert histogram.total_count == len(told.durations[kind]), kind
+def compare(histogram: Histogram, expected: ExpectedStats, kind: str) -> None:
+    assert histogram.total_count == len(expected.durations[kind]), kind
     for share in SHARES if histogram.total_count else ():
         assert histogram.percentile(share) == pytest.approx(
-            told.nearest_rank(kind, share),
+            expected.nearest_rank(kind, share),
             rel=MAX_RELATIVE_ERROR * (1 + 1e-6),
             abs=FIRST_BUCKET_MAX_MS,
         ), (kind, share)
@@ -138,8 +138,8 @@ def test_rollups_match_the_trails_in_any_commit_order(
     while not roll(db, 100).is_caught_up:
         pass
     for sub, made in of_each.items():
-        agree(figures(db, sub), tell(db, (one.id for one in made)))
-    agree(figures(db), tell(db, (one.id for one in everyone)))
+        agree(figures(db, sub), expected_stats(db, (one.id for one in made)))
+    agree(figures(db), expected_stats(db, (one.id for one in everyone)))
 
 
 def test_first_try_success_is_counted_however_batches_split_its_trail(db):
@@ -159,7 +159,7 @@ def test_first_try_success_is_counted_however_batches_split_its_trail(db):
                     )
         roll(db)
     assert figures(db, sub).first_delivered == len(ids)
-    agree(figures(db, sub), tell(db, ids))
+    agree(figures(db, sub), expected_stats(db, ids))
 
 
 def test_a_commit_that_comes_late_is_added_to_its_own_minute(
@@ -286,7 +286,7 @@ def test_each_attempt_and_backoff_is_a_separate_histogram_sample(db: Connection[
         0,
         4,
     )
-    agree(found, tell(db, ids))
+    agree(found, expected_stats(db, ids))
 
 
 def test_lease_expiries_and_fenced_writes_are_counted(db: Connection[Any]) -> None:
@@ -329,7 +329,7 @@ def test_unread_rows_from_a_cluster_that_was_a_little_ahead_are_counted_once(db)
         "ALTER TABLE webhook_delivery_attempts"
         " ALTER written_in SET DEFAULT pg_current_xact_id()::text::bigint + 500"
     )
-    bury(db, make_deliveries(db, make_subscription(db), 3))
+    dead_letter(db, make_deliveries(db, make_subscription(db), 3))
     for _ in range(4):
         roll(db)
     assert figures(db).dead == 3
@@ -356,7 +356,7 @@ def test_test_events_and_alerts_count_in_no_figure(db, event_type):
     roll(db)
     before = read_time_window_stats(db, sub=sub)
     assert before.figures.delivered == 1
-    for end in (deliver, bury, fail):
+    for end in (deliver, dead_letter, fail):
         end(db, make_deliveries(db, sub, 2, event_type=event_type))
     roll(db)
     for after in (read_time_window_stats(db, sub=sub), read_time_window_stats(db)):

@@ -27,7 +27,7 @@ from fencepost.store.statistics.figures import read_time_window_stats
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import rows_read
-from support.transitions import acting_as, bury, deliver, fail, roll
+from support.transitions import acting_as, dead_letter, deliver, fail, roll
 
 ACTOR = "user dana"
 
@@ -47,7 +47,7 @@ def sub(db: Connection[Any]) -> UUID:
     fail(db, second, delay=15)
     pass_time(db, 20)
     deliver(db, second)
-    bury(db, make_deliveries(db, sub))
+    dead_letter(db, make_deliveries(db, sub))
     (given_up,) = make_deliveries(db, sub)
     with db.transaction():
         deliveries.discard_delivery(db, given_up, actor=ACTOR)
@@ -107,7 +107,7 @@ def test_state_counts_match_the_deliveries_table_in_every_window(
     chance, began = random.Random(21), read_database_time(db)
     subs = [sub, make_subscription(db)]
     for turn in range(60):
-        fate = chance.choice((deliver, deliver, deliver, partial(fail, delay=10**7), bury))
+        fate = chance.choice((deliver, deliver, deliver, partial(fail, delay=10**7), dead_letter))
         fate(db, make_deliveries(db, chance.choice(subs), chance.randint(1, 3)))
         pass_time(db, 3000 * turn)
     roll(db)

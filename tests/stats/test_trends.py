@@ -19,14 +19,14 @@ def test_rollups_add_up_to_the_backlog_after_every_kind_of_transition(records: R
     sub = records.subscription().id
     now = records.value("SELECT fencepost_now()")
     sent, retried, dropped, lost, _ = records.deliveries(sub, 5)
-    revived, buried = records.dead(sub, 2)
+    revived, dead_lettered = records.dead(sub, 2)
     moves = [
         (lambda: records.send(sent, 200), 4),
         (lambda: records.send(retried, 503), 4),
         (lambda: records.send_again(retried), 4),
         (lambda: records.send_again(sent), 5),
         (lambda: records.send_again(revived), 6),
-        (lambda: records.discard(buried), 6),
+        (lambda: records.discard(dead_lettered), 6),
         (lambda: records.discard(dropped), 5),
         (lambda: records.send_again(dropped), 6),
         (lambda: records.attempt(records.claim(lost)), 6),

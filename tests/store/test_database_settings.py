@@ -74,8 +74,8 @@ def test_a_payload_arrives_whole_from_every_producer(
         connect(unusual_url, role="owner") as owner,
     ):
         subscribe(owner, endpoint_keyring, receiver.url, event_type_patterns=[r"file\_moved"])
-        for n, door in enumerate(libraries.DOORS.values()):
-            with door(unusual_url) as transaction:
+        for n, library in enumerate(libraries.LIBRARIES.values()):
+            with library(unusual_url) as transaction:
                 transaction.execute("SET LOCAL search_path = public")
                 transaction.publish(
                     "file_moved", payload, producer=producer, idempotency_key=f"k{n}"
@@ -83,7 +83,7 @@ def test_a_payload_arrives_whole_from_every_producer(
         with connect(unusual_url, role="producer") as ours, ours.transaction():
             events = [NewEvent("file_moved", payload), NewEvent("file_moved", payload)]
             publish_event_batch(ours, events, producer=producer)
-        requests = receiver.wait_for(len(libraries.DOORS) + 2)
+        requests = receiver.wait_for(len(libraries.LIBRARIES) + 2)
     assert {request.body for request in requests} == {payload}
 
 
@@ -125,14 +125,14 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
         url = f"{receiver.url}/hooks?token=secret"
         fencepost.run("subscription", "add", "Käse", url, "--backoff-base-seconds", "0.1")
         eventually(lambda: owner.execute("SELECT 1 FROM webhook_workers").fetchone())
-        for door in (
+        for library in (
             libraries.through_psycopg,
             libraries.through_async_psycopg,
             libraries.through_django,
             libraries.through_psycopg2,
             libraries.through_asyncpg,
         ):
-            with door(empty_url) as transaction:
+            with library(empty_url) as transaction:
                 producer = Producer.of(settings(empty_url))
                 transaction.publish("a.b", payload, producer=producer, idempotency_key="once")
         assert [request.body for request in receiver.wait_for(2)] == [payload, payload]
@@ -146,12 +146,12 @@ def test_a_database_of_another_encoding_is_migrated_and_delivers(empty_url, envi
 def test_every_library_refuses_a_tenant_that_the_encoding_lacks(empty_url, keyring):
     migrate(empty_url)
     producer = Producer(keyring)
-    for name in sorted(libraries.DOORS.keys() - {"sql"}):
-        with libraries.DOORS[name](empty_url) as transaction:
+    for name in sorted(libraries.LIBRARIES.keys() - {"sql"}):
+        with libraries.LIBRARIES[name](empty_url) as transaction:
             transaction.publish("a.b", {}, tenant="Käse", producer=producer)
         with (
             pytest.raises(InvalidInputError, match="encoding"),
-            libraries.DOORS[name](empty_url) as transaction,
+            libraries.LIBRARIES[name](empty_url) as transaction,
         ):
             transaction.publish("a.b", {}, tenant="🧀", producer=producer)
 

@@ -138,7 +138,7 @@ def address(route, ids):
     return re.sub(r"<(\w+)>", lambda found: known[found[1]], route.path)
 
 
-def furnish(app, records, word, tenant):
+def populate(app, records, word, tenant):
     """Create one of everything for an owner, named ``word``, and return the ids."""
     conn, state = records.conn, app.extensions["fencepost"]
     sub = records.subscription(word, tenant=tenant, event_types=[word]).id

@@ -6,8 +6,9 @@
     6 killed after the outcome | SIGKILL at the moment `settled`
       system/chaos/crashes: kill after recording the outcome causes no duplicate
 
-is a subject, a trial with its number and a note, and ``tests/system/chaos/test_crashes.py`` with its
-``test_killed_after_the_outcome_nothing_more_is_sent``. ``not tried:`` says why there is no test.
+is a subject, a trial with its number and a note, and a test: in ``test_crashes.py`` of
+``tests/system/chaos``, ``test_kill_after_recording_the_outcome_causes_no_duplicate``.
+``not tried:`` says why there is no test.
 """
 
 # ruff: noqa: E501 - a test's name stays on one line

@@ -6,5 +6,5 @@ from argon2 import PasswordHasher
 
 from fencepost.access import accounts
 
-DEAR = accounts._PASSWORD_HASHER  # noqa: SLF001 - a test checks the real parameters
+PRODUCTION_HASHER = accounts._PASSWORD_HASHER  # noqa: SLF001 - a test checks the real parameters
 accounts._PASSWORD_HASHER = PasswordHasher(time_cost=1, memory_cost=64, parallelism=1)  # type: ignore[misc]  # noqa: SLF001

@@ -24,7 +24,7 @@ from support.dashboard import portal_link
 from support.records import Records, add_hour
 from support.transitions import make_failing, track
 
-Tour = dict[str, list[str]]
+PagePaths = dict[str, list[str]]
 """Paths by the endpoint of their route."""
 
 NO_PAGES: Final = frozenset(
@@ -37,14 +37,14 @@ NO_PAGES: Final = frozenset(
     }
 )  # fmt: skip
 """Flask endpoints that return files, metrics, streams or redirects instead of pages."""
-FOR_STRANGERS: Final = frozenset({"session.login_form", "session.login_link_page"})
+PUBLIC_PAGES: Final = frozenset({"session.login_form", "session.login_link_page"})
 """Flask endpoints whose pages need no login."""
 INSIDE: Final = "inside-only"
 TENANT: Final = "the-longest-id-".ljust(128, "w")
 FAILING_SOURCE: Final = "the-longest-name-".ljust(40, "w")
 
 
-def tour(records: Records) -> Tour:
+def page_paths(records: Records) -> PagePaths:
     """Create example data, and return the paths of every variant of every page."""
     sub = records.subscription("a subscription with a long name → " + "x" * 60)
     waiting, sent, fenced, given_up = records.deliveries(sub.id, 4)
@@ -196,8 +196,8 @@ def play_sources(records: Records) -> None:
     )
 
 
-def portal_tour(records: Records) -> Tour:
-    """Like ``tour``, for the customer acme. Whatever it must not see is named ``INSIDE``."""
+def portal_page_paths(records: Records) -> PagePaths:
+    """Like ``page_paths``, for the customer acme. Whatever it must not see is named ``INSIDE``."""
     _describe(records)
     for tenant in (INSIDE, None, "*"):
         records.dead(records.subscription(INSIDE, tenant=tenant).id, 1)
@@ -303,7 +303,7 @@ def beginnings(app: Flask) -> list[str]:
     """Return the paths of the pages behind the login that exist on an empty database."""
     found = pages(app)
     return sorted(
-        rule.rule for rule in found if not rule.arguments and rule.endpoint not in FOR_STRANGERS
+        rule.rule for rule in found if not rule.arguments and rule.endpoint not in PUBLIC_PAGES
     )
 
 

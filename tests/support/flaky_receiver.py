@@ -30,7 +30,7 @@ _ANSWERS: Final = {
 }
 
 
-class Fickle(asyncio.Protocol):
+class FlakyConnection(asyncio.Protocol):
     """One connection to the receiver."""
 
     chance: random.Random | None = None
@@ -74,15 +74,15 @@ class Fickle(asyncio.Protocol):
 
 async def serve(log: Path, root: Path, seed: int) -> None:
     """Listen until killed."""
-    Fickle.chance = random.Random(seed)
+    FlakyConnection.chance = random.Random(seed)
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     authority.cert_pem.write_to_path(root)
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGUSR1, lambda: setattr(Fickle, "chance", None))
+    loop.add_signal_handler(signal.SIGUSR1, lambda: setattr(FlakyConnection, "chance", None))
     with log.open("ab") as file:
         server = await loop.create_server(
-            lambda: Fickle(file), "127.0.0.1", 0, backlog=1024, ssl=tls
+            lambda: FlakyConnection(file), "127.0.0.1", 0, backlog=1024, ssl=tls
         )
         print(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", flush=True)
         await server.serve_forever()

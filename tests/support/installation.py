@@ -217,7 +217,7 @@ def as_line(sample: Sample) -> bytes:
     return f"{head[:-1]}, {encoded[1:]}\n".encode()
 
 
-DOORS: Mapping[str, Callable[[Place, Sequence[Sample]], list[UUID]]] = {
+LIBRARIES: Mapping[str, Callable[[Place, Sequence[Sample]], list[UUID]]] = {
     "SQL": publish_in_sql,
     "Python": publish_in_python,
     "HTTP": publish_over_http,

@@ -103,7 +103,7 @@ def _row(received: Received) -> tuple[str, str, int, int]:
 
 
 # Orders and payments, which must match after any fault. Each order commits with its event and has a
-# twin that is rolled back. The receiver pays in its inbox transaction. ``books.check()`` compares
+# twin that is rolled back. The receiver pays in its inbox transaction. ``shop.check()`` compares
 # orders, trails, received requests and payments.
 
 
@@ -144,7 +144,7 @@ class Payer(Receiver):
         return answer
 
 
-class Books:
+class Shop:
     """Orders, their events and their payments.
 
     ``db`` is an autocommit superuser connection to the database that producers and Fencepost share.
@@ -163,7 +163,7 @@ class Books:
         db.execute("CREATE TABLE orders (event_id uuid)")
 
     def receiver(self, script: Script | Answer | int = 200, **subscription: Any) -> Receiver:
-        """Make a receiver and subscribe it; ``with books.receiver(503) as receiver: …``."""
+        """Make a receiver and subscribe it; ``with shop.receiver(503) as receiver: …``."""
         receiver = Payer(self._payments, script)
         self._receivers.append(receiver)
         self.subscribe(receiver, **subscription)

@@ -50,7 +50,7 @@ class AwsKms:
             self._server.server_close()
             self._server = None
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         """Listen again, clear the fault and reset the counts."""
         if self._server is None:
             self.start()

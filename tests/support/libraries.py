@@ -1,7 +1,7 @@
 """Publishing and inbox calls through each supported database library.
 
-As a program, ``libraries.py NAME`` publishes one event to ``DATABASE_URL`` without committing, prints
-"published" and waits to be killed.
+As a program, ``libraries.py NAME`` publishes one event to ``DATABASE_URL`` without committing,
+prints "published" and waits to be killed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Transaction:
     """A synchronous ``Inbox(connection).once``. ``endpoint`` is passed to the inbox."""
 
 
-Door = Callable[[str], AbstractContextManager[Transaction]]
+Library = Callable[[str], AbstractContextManager[Transaction]]
 
 
 @contextmanager
@@ -183,7 +183,7 @@ def through_django(url: str, driver: str = "psycopg") -> Iterator[Transaction]:
         )
 
 
-DOORS: Mapping[str, Door] = {
+LIBRARIES: Mapping[str, Library] = {
     "sql": through_sql,
     "psycopg": through_psycopg,
     "psycopg in autocommit": through_psycopg_in_autocommit,
@@ -289,7 +289,7 @@ async def _started(waiting: Any) -> Any:
 
 
 def _main(name: str) -> None:
-    with DOORS[name](os.environ["DATABASE_URL"]) as transaction:
+    with LIBRARIES[name](os.environ["DATABASE_URL"]) as transaction:
         transaction.execute("INSERT INTO orders VALUES ('order-1')")
         transaction.publish("order.paid", b'{"order":1}')
         print("published", flush=True)  # the test waits for this

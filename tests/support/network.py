@@ -101,7 +101,7 @@ class Cable:
         """Silently drop all packets."""
         self._centre.ip("link", "set", self._name, "down")
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         """Restore the link."""
         self._centre.ip("link", "set", self._name, "up")
 
@@ -152,7 +152,7 @@ class Line:
         self.is_cut = True
         self._end_all()
 
-    def mend(self) -> None:
+    def restore(self) -> None:
         """Accept connections again."""
         self.is_cut = False
 

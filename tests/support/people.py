@@ -156,7 +156,7 @@ class People:
         self.world.send()
         told = self.publish(endpoint, rng)
         worker = simulation.start_requests()
-        for request, _ in worker.desk.open.values():
+        for request, _ in worker.transport.open.values():
             self.world.receive(request)
         simulation.crash(worker)
         simulation.wait(31)

@@ -187,10 +187,12 @@ class Simulation:
 
     def answer(self, which: int, reply: AttemptResult) -> bool:
         """Respond to one open request. Return False if there is none."""
-        there = [(worker.desk, lease) for worker in self.workers for lease in worker.desk.open]
+        there = [
+            (worker.transport, lease) for worker in self.workers for lease in worker.transport.open
+        ]
         if there:
-            desk, lease = there[which % len(there)]
-            desk.answer(lease, reply)
+            transport, lease = there[which % len(there)]
+            transport.answer(lease, reply)
         return bool(there)
 
     # workers
@@ -237,7 +239,7 @@ class Simulation:
         if self.has_events_to_fan_out:
             worker.steps["fanout"]()
         worker.steps["claim"]()
-        while worker.in_flight.slots_used > len(worker.desk.open):
+        while worker.in_flight.slots_used > len(worker.transport.open):
             for name in ("quick_lane", "slow_lane", "claim", "settle"):
                 worker.steps[name]()
         return worker
@@ -253,9 +255,9 @@ class Simulation:
                 self.run_jobs("background")
             worker = self.start_requests()
             self.wait(0.002)
-            started = list(worker.desk.open.items())
+            started = list(worker.transport.open.items())
             for lease, (request, _) in started:
-                worker.desk.answer(lease, reply(request))
+                worker.transport.answer(lease, reply(request))
             while not worker.in_flight.wait_until_no_leases(0):
                 worker.steps["settle"]()
             self.wait(0.002)
@@ -376,8 +378,8 @@ class Simulation:
             self._drains_next = True
             return
         worker.begin_to_drain()
-        for lease in list(worker.desk.open):
-            worker.desk.answer(lease, AttemptResult(200))
+        for lease in list(worker.transport.open):
+            worker.transport.answer(lease, AttemptResult(200))
         while not worker.in_flight.wait_until_no_leases(0):
             worker.steps["settle"]()
         worker.say_goodbye()

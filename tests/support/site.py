@@ -49,8 +49,8 @@ class Site:
         raise AssertionError("the claim never rests")
 
     def answer(self, maximum=None):
-        for lease in list(self.worker.desk.open)[:maximum]:
-            self.worker.desk.answer(lease, AttemptResult(200))
+        for lease in list(self.worker.transport.open)[:maximum]:
+            self.worker.transport.answer(lease, AttemptResult(200))
         self.worker.steps["settle"]()
 
     def states(self):

@@ -228,7 +228,7 @@ def insert(conn: Connection[Any], rows: Iterable[tuple[Any, ...]]) -> None:
 
 
 @dataclass
-class Told:
+class ExpectedStats:
     """Expected statistics, computed from each pair of trail rows.
 
     ``durations`` are in milliseconds. Waits are also listed under ``waiting_<reason>``.
@@ -304,12 +304,12 @@ def _is_counted_outcome(row: TrailRow) -> bool:
     return row.state in {Fact.LEASE_EXPIRED, State.DELIVERED}
 
 
-def tell(conn: Connection[Any], ids: Iterable[UUID]) -> Told:
+def expected_stats(conn: Connection[Any], ids: Iterable[UUID]) -> ExpectedStats:
     """Compute the expected statistics from the deliveries' stored trails."""
-    told = Told()
+    stats = ExpectedStats()
     for id_ in ids:
-        told.add(read_trail(conn, id_))
-    return told
+        stats.add(read_trail(conn, id_))
+    return stats
 
 
 # Storing scripted trails, for tests of long or rare histories

@@ -82,7 +82,7 @@ def fail(conn: Connection[Any], ids: Sequence[UUID], *, delay: float = 3600, **h
     _settle(conn, attempt(conn, ids), Cause.RETRY, **_FAILED | how, delay=wait)
 
 
-def bury(conn: Connection[Any], ids: Sequence[UUID], *, status: int = 404) -> None:
+def dead_letter(conn: Connection[Any], ids: Sequence[UUID], *, status: int = 404) -> None:
     """Fail deliveries permanently, moving them to the DLQ."""
     error = ErrorClass.HTTP_4XX if status < 500 else ErrorClass.HTTP_5XX
     outcome = {**_FAILED, "status": status, "error": error, "reason": "http_4xx"}

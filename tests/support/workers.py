@@ -56,10 +56,10 @@ class WorkerThread:
 # A whole worker without its threads: a test calls its steps one by one, on the test's own clock.
 #
 # ``SteppedWorker(settings, link, …).steps["claim"]()`` does what the claim's loop would do next.
-# Its requests stay in ``desk.open`` until the test responds to them.
+# Its requests stay in ``transport.open`` until the test responds to them.
 
 
-class Desk:
+class FakeTransport:
     """A fake transport, whose requests stay open until the test calls ``answer``.
 
     Args:
@@ -87,7 +87,7 @@ class Desk:
     def close(self, *, wait: float) -> None:
         del wait
         for lease in list(self.open):
-            self.abort(lease)
+            self.abort_request(lease)
 
 
 class SteppedWorker(Worker):
@@ -98,7 +98,7 @@ class SteppedWorker(Worker):
         link: the database connection that all steps share.
         clock: returns monotonic seconds.
         rng: the source of retry jitter and claim order.
-        on_request: as for ``Desk``.
+        on_request: as for ``FakeTransport``.
     """
 
     def __init__(
@@ -112,13 +112,13 @@ class SteppedWorker(Worker):
         on_request: Callable[[OutgoingRequest], None],
     ) -> None:
         self.steps: dict[str, StepFunction] = {}
-        self.desk = Desk(on_request)
+        self.transport = FakeTransport(on_request)
         self.link = link
         with (
             patch("fencepost.worker.worker.monotonic_seconds", clock),
             patch("fencepost.worker.worker.random.SystemRandom", lambda: rng),
         ):
-            super().__init__(settings, name=name, transport=self.desk)
+            super().__init__(settings, name=name, transport=self.transport)
         with link.borrow() as conn:
             environment.record_environment_if_accepted(conn, settings.environment)
 

@@ -20,49 +20,49 @@ def meanwhile(act: Callable[[], None]) -> threading.Thread:
     return thread
 
 
-def take(tray: BatchQueue[int], maximum: int = 100) -> tuple[list[int], bool]:
+def take(queue: BatchQueue[int], maximum: int = 100) -> tuple[list[int], bool]:
     """Take a batch; say whether it came without waiting for long."""
     began = time.monotonic()
-    return tray.take_batch(maximum=maximum, within=LONG), time.monotonic() - began < LONG / 2
+    return queue.take_batch(maximum=maximum, within=LONG), time.monotonic() - began < LONG / 2
 
 
 def test_urgent_item_releases_the_whole_batch_immediately() -> None:
-    tray = BatchQueue[int](enough=10, linger=LONG)
-    tray.put(1, can_wait=True)
-    tray.put(2, can_wait=False)
-    tray.put(3, can_wait=True)
-    assert take(tray) == ([1, 2, 3], True)
+    queue = BatchQueue[int](enough=10, linger=LONG)
+    queue.put(1, can_wait=True)
+    queue.put(2, can_wait=False)
+    queue.put(3, can_wait=True)
+    assert take(queue) == ([1, 2, 3], True)
 
 
 def test_batch_is_returned_once_it_has_enough_items() -> None:
-    tray = BatchQueue[int](enough=3, linger=LONG)
-    tray.put(1, can_wait=True)
-    others = [meanwhile(partial(tray.put, number, can_wait=True)) for number in (2, 2)]
-    batch, was_prompt = take(tray)
+    queue = BatchQueue[int](enough=3, linger=LONG)
+    queue.put(1, can_wait=True)
+    others = [meanwhile(partial(queue.put, number, can_wait=True)) for number in (2, 2)]
+    batch, was_prompt = take(queue)
     for other in others:
         other.join()
     assert (batch, was_prompt) == ([1, 2, 2], True)
 
 
 def test_urgent_item_from_another_thread_ends_the_wait() -> None:
-    tray = BatchQueue[int](enough=100, linger=LONG)
-    tray.put(1, can_wait=True)
-    other = meanwhile(lambda: tray.put(2, can_wait=False))
-    batch, was_prompt = take(tray)
+    queue = BatchQueue[int](enough=100, linger=LONG)
+    queue.put(1, can_wait=True)
+    other = meanwhile(lambda: queue.put(2, can_wait=False))
+    batch, was_prompt = take(queue)
     other.join()
     assert (batch, was_prompt) == ([1, 2], True)
 
 
 def test_partial_batch_is_returned_after_the_linger_time() -> None:
-    tray = BatchQueue[int](enough=100, linger=0.01)
-    tray.put(1, can_wait=True)
-    assert take(tray) == ([1], True)
+    queue = BatchQueue[int](enough=100, linger=0.01)
+    queue.put(1, can_wait=True)
+    assert take(queue) == ([1], True)
 
 
 def test_first_item_wakes_a_waiting_consumer() -> None:
-    tray = BatchQueue[int](enough=100, linger=0.01)
-    first = meanwhile(lambda: tray.put(1, can_wait=True))
-    assert take(tray) == ([1], True)
+    queue = BatchQueue[int](enough=100, linger=0.01)
+    first = meanwhile(lambda: queue.put(1, can_wait=True))
+    assert take(queue) == ([1], True)
     first.join()
 
 
@@ -71,26 +71,26 @@ def test_empty_queue_returns_an_empty_batch() -> None:
 
 
 def test_items_over_the_maximum_go_into_the_next_batch() -> None:
-    tray = BatchQueue[int](enough=2)
+    queue = BatchQueue[int](enough=2)
     for number in range(5):
-        tray.put(number, can_wait=True)
-    assert [tray.take_batch(maximum=2, within=0) for _ in range(3)] == [[0, 1], [2, 3], [4]]
+        queue.put(number, can_wait=True)
+    assert [queue.take_batch(maximum=2, within=0) for _ in range(3)] == [[0, 1], [2, 3], [4]]
 
 
 @pytest.mark.parametrize("can_wait", [True, False])
 def test_items_of_concurrent_producers_arrive_once_and_in_order(*, can_wait: bool) -> None:
-    tray, each = BatchQueue[int](enough=50, linger=0.001), 2000
+    queue, each = BatchQueue[int](enough=50, linger=0.001), 2000
 
     def lay(first: int) -> None:
         for number in range(first, first + each):
-            tray.put(number, can_wait=can_wait)
+            queue.put(number, can_wait=can_wait)
 
     threads = [threading.Thread(target=lay, args=(place * each,)) for place in range(3)]
     for thread in threads:
         thread.start()
     taken: list[int] = []
     while len(taken) < 3 * each:
-        batch, was_prompt = take(tray)
+        batch, was_prompt = take(queue)
         assert batch
         assert was_prompt
         taken += batch
@@ -101,12 +101,12 @@ def test_items_of_concurrent_producers_arrive_once_and_in_order(*, can_wait: boo
 
 
 def test_stale_wake_up_does_not_end_the_next_wait() -> None:
-    tray = BatchQueue[int](enough=2, linger=LONG)
-    tray.put(1, can_wait=True)
-    other = threading.Timer(0.05, partial(tray.put, 2, can_wait=True))
+    queue = BatchQueue[int](enough=2, linger=LONG)
+    queue.put(1, can_wait=True)
+    other = threading.Timer(0.05, partial(queue.put, 2, can_wait=True))
     other.start()  # signals the consumer while the first item lingers
-    assert take(tray) == ([1, 2], True)
+    assert take(queue) == ([1, 2], True)
     other.join()
     began = time.monotonic()
-    assert tray.take_batch(maximum=9, within=0.05) == []
+    assert queue.take_batch(maximum=9, within=0.05) == []
     assert time.monotonic() - began >= 0.05

@@ -235,9 +235,9 @@ def test_event_is_delivered_to_every_matching_subscription(
     assert sorted(got.target for got in receiver.requests) == ["/all", "/invoices"]
 
 
-@pytest.mark.parametrize("harm", ["flip", "cut", "move"])
+@pytest.mark.parametrize("corruption", ["flip", "cut", "move"])
 def test_corrupted_ciphertext_is_dead_lettered_without_a_request(
-    db: Connection[Any], run: Any, endpoint_keyring: Keyring, harm: str
+    db: Connection[Any], run: Any, endpoint_keyring: Keyring, corruption: str
 ) -> None:
     with Receiver() as receiver:
         sub, _ = subscribe(db, endpoint_keyring, receiver.url, state="paused", paused_reason="x")
@@ -259,7 +259,7 @@ def test_corrupted_ciphertext_is_dead_lettered_without_a_request(
                 " length(sealed) - 1) WHERE event_id = %(first)s",
                 "move": "UPDATE webhook_payloads p SET sealed = o.sealed FROM webhook_payloads o"
                 " WHERE p.event_id = %(first)s AND o.event_id = %(second)s",
-            }[harm]
+            }[corruption]
             db.execute(statement, {"first": first, "second": second})
             db.execute(
                 "UPDATE webhook_subscriptions SET state = 'active', paused_reason = NULL"

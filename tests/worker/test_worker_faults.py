@@ -260,7 +260,7 @@ def test_drain_releases_leases_left_over_from_a_database_outage(
             running.stop.set()
             # Claims stop first; by then the lease may have passed to the outcome writer.
             eventually(lambda: "claim" not in {thread.name for thread in threading.enumerate()})
-            line.mend()
+            line.restore()
             assert running.end() == 0
         check(db, receiver.requests)
         assert receiver.requests == []

@@ -16,7 +16,7 @@ from fencepost.dashboard.ui.subscription_form import inputs_with_inline_errors
 from fencepost.operations.subscriptions import CUSTOMER_EDITABLE_FIELDS
 from fencepost.resources import resource_path
 from support import factories
-from support.caller import Caller, address, furnish
+from support.caller import Caller, address, populate
 from support.dashboard import Api, portal_client, start, stop
 from support.ports import free_port
 from support.programs import PREVIOUS, as_if_upgraded, of_release
@@ -79,7 +79,7 @@ def test_a_customer_makes_and_revokes_its_own_tokens(app, records):
 @pytest.mark.slow
 def test_customer_token_gets_403_on_routes_that_the_portal_lacks(app, records, token):
     factories.describe(records.conn, "a.b")
-    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    ids = populate(app, records, "ours", "acme") | {"prefix": "ours"}
     caller, urls = Caller(app, records, "token", token, role="customer"), app.url_map.bind("")
     for route in sorted(caller.routes, key=lambda route: route.method == "DELETE"):
         endpoint, _ = urls.match(address(route, ids), route.method)

@@ -13,7 +13,7 @@ import pytest
 
 from fencepost.dashboard.views.delivery import TAB_LABELS
 from support import factories
-from support.caller import KINDS, Caller, furnish
+from support.caller import KINDS, Caller, populate
 from support.leaks import find
 
 pytestmark = pytest.mark.slow
@@ -38,9 +38,9 @@ def differences(one, other):
     return [line[:400] for line in difflib.unified_diff(one.split("\n"), other.split("\n"), n=0)]
 
 
-def furnish_others(app, records, own):
+def populate_others(app, records, own):
     others = [
-        furnish(app, records, f"{MARK}{n}", tenant) for n, tenant in enumerate((MARK, None, "*"))
+        populate(app, records, f"{MARK}{n}", tenant) for n, tenant in enumerate((MARK, None, "*"))
     ]
     # The delivery to "*" carries the tenant's own event.
     (shared,) = factories.make_deliveries(records.conn, others[2]["subscription_id"])
@@ -86,13 +86,13 @@ def own(app, records):
     factories.stop_time(records.conn, records.value("SELECT fencepost_now()"))
     for name in ("a.b", "ours"):
         factories.describe(records.conn, name)
-    ids = furnish(app, records, "ours", "acme")
+    ids = populate(app, records, "ours", "acme")
     return ids | {"prefix": ids["delivery_id"][:8]}  # time is frozen, so all ids share it
 
 
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_another_tenants_id_gets_the_same_response_as_an_unknown_id(app, records, own, token, by):
-    caller, others = Caller(app, records, by, token), furnish_others(app, records, own)
+    caller, others = Caller(app, records, by, token), populate_others(app, records, own)
     never = {kind: str(uuid4()) for kind in own}
     never |= {"word": "nothing0", "tenant": "nothing1", "cursor": "A" * 76}
     secrets = {MARK, *(value for other in others for value in other.values())}
@@ -150,7 +150,7 @@ def test_tenants_responses_are_unchanged_by_other_tenants_data(app, records, own
     ]
     alone = [caller.ask(route, own, **given) for route, given in questions]
     assert not [asked for asked, text in zip(questions, alone, strict=True) if text[:3] == "404"]
-    furnish_others(app, records, own)
+    populate_others(app, records, own)
     wrong = [
         (route, given, found)
         for (route, given), text in zip(questions, alone, strict=True)

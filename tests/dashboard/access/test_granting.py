@@ -8,7 +8,7 @@ import pytest
 
 from fencepost.access.accounts import TOKEN_SCOPES
 from support import factories
-from support.caller import Caller, furnish
+from support.caller import Caller, populate
 from support.dashboard import Api
 
 LIFE = timedelta(minutes=10)
@@ -37,7 +37,7 @@ def api_of(app, text):
     ids=["life", "scopes"],
 )
 def test_no_route_makes_a_stronger_credential(app, records, token, terms):
-    ids = furnish(app, records, "ours", "acme")
+    ids = populate(app, records, "ours", "acme")
     records.user("colleague", "operator")
     ids["user_id"] = str(records.value("SELECT id FROM webhook_users"))
     caller = Caller(app, records, "token", token, tenant=None, **terms)

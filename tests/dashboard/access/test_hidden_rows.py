@@ -9,7 +9,7 @@ from fencepost.publish import publish
 from fencepost.store.connections import confine_to_tenant, views_of
 from fencepost.store.history import events
 from fencepost.store.sending import fanout
-from support.caller import Caller, furnish
+from support.caller import Caller, populate
 from support.dashboard import Api
 from support.leaks import STEM, find, mark
 
@@ -54,7 +54,7 @@ def test_tenant_views_mask_exactly_the_listed_columns(records):
 
 @pytest.mark.slow
 def test_event_addressed_to_an_operators_subscription_is_hidden_from_tenants(app, records, token):
-    own, state = furnish(app, records, "ours", "acme"), app.extensions["fencepost"]
+    own, state = populate(app, records, "ours", "acme"), app.extensions["fencepost"]
     archive = records.subscription("archive", tenant="*").id
     api = Api(app.test_client(), {"admin": records.token("admin", tenant="acme")})
     cursor = api.post("/listen/poll", json={})["cursor"]

@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.errors import ConflictError
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
-from support.caller import Caller, furnish
+from support.caller import Caller, populate
 from support.dashboard import Api
 from support.leaks import STEM, find, mark
 
@@ -38,7 +38,7 @@ def test_no_route_shows_a_tenant_the_environment_node_or_a_sequence_value(
     app = make_app(environment=mark("environment"), node_name=mark("node"))
     sequences = "SELECT setval(oid, %s) FROM pg_class WHERE relkind = 'S'"
     records.conn.execute(sequences, (COUNTER,))
-    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    ids = populate(app, records, "ours", "acme") | {"prefix": "ours"}
     caller = Caller(app, records, by, token, role=role)
     for route in caller.routes:
         if route.method == "GET":
@@ -48,7 +48,7 @@ def test_no_route_shows_a_tenant_the_environment_node_or_a_sequence_value(
 
 
 def test_a_tenants_cursors_work_but_cannot_be_read(app, records):
-    furnish(app, records, "ours", "acme")
+    populate(app, records, "ours", "acme")
     for tenant in (None, "acme"):
         api = Api(app.test_client(), {"admin": records.token("admin", tenant=tenant)})
         cursor = api.post("/listen/poll", json={})["cursor"]

@@ -12,7 +12,7 @@ import pytest
 
 from support import ROOT
 from support.dashboard import Role
-from support.example_pages import tour
+from support.example_pages import page_paths
 from support.records import Records
 
 TESTS = ROOT / "tests"
@@ -32,7 +32,7 @@ LONG = ("--max-examples", os.environ.get("TEST_EXAMPLES", ""))
 def test_api_conforms_to_its_openapi_document(
     site: str, records: Records, role_tokens: Mapping[Role, str], tmp_path: Path
 ) -> None:
-    tour(records)  # creates records of every kind, so that responses are not empty
+    page_paths(records)  # creates records of every kind, so that responses are not empty
     command = [
         str(Path(sys.executable).with_name("schemathesis")), "run", f"{site}/openapi.json",
         "--header", f"Authorization: Bearer {role_tokens['admin']}",

@@ -40,12 +40,12 @@ def commands(environment, database):
 
 
 @pytest.fixture
-def every_door(api, site, owner, database, api_settings, commands):
+def publishers(api, site, owner, database, api_settings, commands):
     """Functions that publish with ``tenant``, ``refs`` and ``subscription`` and return the id."""
     producer = Producer.of(api_settings)
 
-    def in_library(door, **address):
-        with door(database) as transaction:
+    def in_library(library, **address):
+        with library(database) as transaction:
             return transaction.publish(TYPE, b"{}", producer=producer, **address)
 
     def in_batch(**address):
@@ -69,7 +69,7 @@ def every_door(api, site, owner, database, api_settings, commands):
 
     with Fencepost(site, api.tokens["operator"]) as client:
         yield {
-            **{name: partial(in_library, door) for name, door in libraries.DOORS.items()},
+            **{name: partial(in_library, library) for name, library in libraries.LIBRARIES.items()},
             "batch": in_batch,
             "sql with jsonb": as_jsonb,
             "http": lambda **to: api.publish(TYPE, b"{}", query_string=pairs(**to))["id"],
@@ -80,7 +80,7 @@ def every_door(api, site, owner, database, api_settings, commands):
 
 
 @pytest.mark.slow
-def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings, owner, commands):
+def test_each_customer_gets_exactly_its_own_events(publishers, api, api_settings, owner, commands):
     with Receiver() as receiver:
         for name, tenant in {"acme": "acme", "globex": GLOBEX, "all": "*", "none": None}.items():
             url = f"{receiver.url}/{name}"
@@ -94,11 +94,11 @@ def test_each_customer_gets_exactly_its_own_events(every_door, api, api_settings
             "/named": {"tenant": GLOBEX, "subscription": named},
         }
         expected = {
-            path: {str(publish(**address)) for publish in every_door.values()}
+            path: {str(publish(**address)) for publish in publishers.values()}
             for path, address in addresses.items()
         }
         expected["/all"] = expected["/acme"] | expected["/globex"] | expected["/none"]
-        total = 7 * len(every_door)
+        total = 7 * len(publishers)
         with WorkerThread(Worker(api_settings)):
             receiver.wait_for(total, timeout=60)
     received = defaultdict(set)
@@ -144,9 +144,9 @@ def test_a_mistaken_line_publishes_nothing(api, count_events, field, value):
 
 
 @pytest.mark.slow
-def test_every_interface_converts_integer_ids_to_text(every_door, api):
+def test_every_interface_converts_integer_ids_to_text(publishers, api):
     big = 2**63 - 1
-    for name, publish in every_door.items():
+    for name, publish in publishers.items():
         event = api.get(f"/events/{publish(tenant=big, refs={'invoice': 7})}")
         assert (name, event["tenant"], event["refs"]) == (name, str(big), {"invoice": "7"})
     first, again = batch(api, {"idempotency_key": 7}, {"idempotency_key": "7"})["events"]

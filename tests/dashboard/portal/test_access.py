@@ -18,7 +18,7 @@ from fencepost.settings import Settings
 from support import factories
 from support.access import routes
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_client, portal_link
-from support.example_pages import INSIDE, pages, portal_tour
+from support.example_pages import INSIDE, pages, portal_page_paths
 
 pytestmark = pytest.mark.slow
 
@@ -132,7 +132,7 @@ def test_non_portal_routes_get_404_and_read_only_sessions_cannot_post(app, recor
 
 
 def test_no_page_shows_or_links_to_anything_internal(make_app, records):
-    app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_tour(records)
+    app, places = make_app(environment=INSIDE, node_name=INSIDE), portal_page_paths(records)
     endpoints = {name for name, view in app.view_functions.items() if is_view_in_portal(view)}
     assert set(places) == endpoints & {rule.endpoint for rule in pages(app, in_portal=True)}
     for read_only in (False, True):

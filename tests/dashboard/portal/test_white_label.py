@@ -15,7 +15,7 @@ from fencepost.store.configuration.subscriptions import get_subscription, pause_
 from fencepost.worker.worker import Worker
 from support.commands import Commands, findings
 from support.dashboard import portal_client
-from support.example_pages import portal_tour
+from support.example_pages import portal_page_paths
 from support.receiver import Receiver
 from support.waiting import eventually
 from support.workers import WorkerThread
@@ -107,9 +107,9 @@ def mentions(page):
 
 
 def test_portal_pages_and_assets_never_mention_fencepost(app, records):
-    tour, portal = portal_tour(records), portal_client(app, records)
+    page_paths, portal = portal_page_paths(records), portal_client(app, records)
     assets = {"/portal/embed.js"}
-    for path in (path for paths in tour.values() for path in paths):
+    for path in (path for paths in page_paths.values() for path in paths):
         page = portal.get(path, follow_redirects=True, headers={"Sec-Fetch-Dest": "iframe"})
         assert not mentions(f"{page.headers}{page.text}"), path
         assert not mentions(portal.get(path, follow_redirects=True).text), path

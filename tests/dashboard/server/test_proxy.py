@@ -12,7 +12,7 @@ from fencepost.client import Fencepost
 from fencepost.dashboard.__main__ import GunicornApplication, GunicornMasterSettings
 from fencepost.dashboard.ui.errors import safe_redirect_path
 from support import ROOT
-from support.example_pages import FOR_STRANGERS, faults, tour
+from support.example_pages import PUBLIC_PAGES, faults, page_paths
 from support.records import PASSWORD
 
 pytestmark = pytest.mark.slow
@@ -54,9 +54,9 @@ def test_every_url_on_every_page_and_region_has_the_prefix(app, admin, records):
             if "/_f/" in address:
                 regions.add(html.unescape(address).removeprefix("/webhooks"))
 
-    for endpoint, paths in tour(records).items():
+    for endpoint, paths in page_paths(records).items():
         for path in paths:
-            check(app.test_client() if endpoint in FOR_STRANGERS else admin, path)
+            check(app.test_client() if endpoint in PUBLIC_PAGES else admin, path)
     for path, status in faults().items():
         check(admin, path, status)
     assert regions

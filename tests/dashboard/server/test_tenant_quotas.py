@@ -21,7 +21,7 @@ from fencepost.dashboard.server.tenant_quotas import (
     TenantRequestLimits,
 )
 from fencepost.expressions.sandbox import Sandbox
-from support.caller import Caller, furnish
+from support.caller import Caller, populate
 from support.dashboard import Api, start, stop
 from support.ports import free_port
 from support.waiting import eventually
@@ -48,7 +48,7 @@ def api_of(app, records, tenant):
 @pytest.mark.slow
 @pytest.mark.parametrize("by", ["token", "session"])
 def test_every_route_counts_against_the_tenants_quota(app, records, token, state, by):
-    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    ids = populate(app, records, "ours", "acme") | {"prefix": "ours"}
     caller, other = Caller(app, records, by, token), api_of(app, records, "globex")
     with state.pages.hold_slot("acme"):
         for route in caller.routes:
@@ -112,7 +112,7 @@ def test_no_route_holds_a_connection_while_an_expression_runs(app, records, toke
         pool, run, seen = db.engine.pool, Sandbox.run_within_time_budget, []
     api = api_of(app, records, "acme")
     cursor = api.post("/listen/poll", json={})["cursor"]
-    ids = furnish(app, records, "ours", "acme") | {"prefix": "ours"}
+    ids = populate(app, records, "ours", "acme") | {"prefix": "ours"}
     records.conn.execute("UPDATE webhook_subscriptions SET filter = 'has(payload.a)'")
     caller, evaluating = Caller(app, records, by, token), set()
     monkeypatch.setattr(

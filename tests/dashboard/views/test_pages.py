@@ -14,7 +14,7 @@ from werkzeug.test import create_environ
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
 from fencepost.store.statistics import backlog
-from support.example_pages import FOR_STRANGERS, Tour, pages, tour
+from support.example_pages import PUBLIC_PAGES, PagePaths, page_paths, pages
 from support.factories import stop_time
 from support.records import Records
 
@@ -26,17 +26,17 @@ def asking(target: str, **more: str) -> dict[str, str]:
 
 
 @pytest.fixture
-def places(records: Records) -> Tour:
-    return tour(records)
+def places(records: Records) -> PagePaths:
+    return page_paths(records)
 
 
 @pytest.fixture
-def paths(places: Tour) -> list[str]:
+def paths(places: PagePaths) -> list[str]:
     """The paths of every page that needs a login, in each of its variants."""
-    return [path for name, found in places.items() if name not in FOR_STRANGERS for path in found]
+    return [path for name, found in places.items() if name not in PUBLIC_PAGES for path in found]
 
 
-def test_tour_fixture_covers_every_page(app: Flask, places: Tour) -> None:
+def test_every_page_has_an_example(app: Flask, places: PagePaths) -> None:
     assert {rule.endpoint for rule in pages(app)} == set(places)
 
 

@@ -19,7 +19,7 @@ from fencepost.store.schema import migrate
 from fencepost.store.sending import bulk, fanout
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
-from support.transitions import acting_as, bury
+from support.transitions import acting_as, dead_letter
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +57,7 @@ def sent(records, keyring):
         ids = {tenant: send(conn, keyring, tenant) for tenant in ("acme", "globex")}
         ids["other"] = send(conn, keyring, "acme", "1")
         index(conn, keyring, *ids.values())
-        bury(conn, [id_ for (id_,) in conn.execute("SELECT id FROM webhook_deliveries")])
+        dead_letter(conn, [id_ for (id_,) in conn.execute("SELECT id FROM webhook_deliveries")])
     return {name: str(id_) for name, id_ in ids.items()}
 
 

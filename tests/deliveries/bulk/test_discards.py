@@ -22,7 +22,7 @@ from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkDiscardStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.transitions import acting_as, bury, deliver, fail, replay_during
+from support.transitions import acting_as, dead_letter, deliver, fail, replay_during
 
 DANA, EVE = "user dana", "user eve"
 
@@ -70,7 +70,7 @@ def finish(db: Connection[Any], step: BulkDiscardStep, found: Discard) -> Discar
 
 def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None:
     sub = make_subscription(db)
-    bury(db, dead := make_deliveries(db, sub, 4))
+    dead_letter(db, dead := make_deliveries(db, sub, 4))
     deliver(db, done := make_deliveries(db, sub, 2))
     deliveries.discard_delivery(db, dead[0], actor=DANA)
     before = {one: trail(db, one) for one in [*dead, *done]}
@@ -89,10 +89,10 @@ def test_discard_affects_only_the_deliveries_that_its_draft_counted(
 ) -> None:
     monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
     other, sub = make_subscription(db), make_subscription(db)
-    bury(db, others := make_deliveries(db, other, 3))
-    bury(db, mine := make_deliveries(db, sub, 5))
+    dead_letter(db, others := make_deliveries(db, other, 3))
+    dead_letter(db, mine := make_deliveries(db, sub, 5))
     found = draft(db, sub=[str(sub)])
-    bury(db, late := make_deliveries(db, sub))
+    dead_letter(db, late := make_deliveries(db, sub))
     start(db, found, confirm=5)
     assert step() == 0
     assert bulk.get_bulk_action(db, Discard, found.id).discarded == 2
@@ -115,11 +115,11 @@ def test_discard_affects_only_the_deliveries_that_its_draft_counted(
 def test_discard_skips_a_delivery_that_was_replayed_after_the_draft(
     db: Connection[Any], step: BulkDiscardStep
 ) -> None:
-    bury(db, made := make_deliveries(db, make_subscription(db), 3))
+    dead_letter(db, made := make_deliveries(db, make_subscription(db), 3))
     found = draft(db)
     deliveries.replay_delivery(db, made[0], actor=DANA)
     db.commit()
-    bury(db, [made[0]])  # a dead letter again, but after the draft
+    dead_letter(db, [made[0]])  # a dead letter again, but after the draft
     db.commit()
     start(db, found)
     done = finish(db, step, found)
@@ -130,7 +130,7 @@ def test_discard_skips_a_delivery_that_was_replayed_after_the_draft(
 def test_delivery_replayed_concurrently_with_its_batch_is_skipped(
     db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
-    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
+    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
     found = draft(db)
     start(db, found)
     replay_during(step, superuser_url, dead[1])
@@ -153,7 +153,7 @@ def test_discard_can_select_waiting_deliveries(db: Connection[Any], step: BulkDi
 def test_start_requires_a_reason_the_right_count_and_an_unexpired_draft(
     db: Connection[Any],
 ) -> None:
-    bury(db, make_deliveries(db, make_subscription(db), 2))
+    dead_letter(db, make_deliveries(db, make_subscription(db), 2))
     db.commit()
     with db.transaction():
         found = bulk.draft_discard(db, DeliveryFilter(), actor=DANA)
@@ -171,7 +171,7 @@ def test_start_requires_a_reason_the_right_count_and_an_unexpired_draft(
 
 
 def test_starting_a_discard_twice_is_idempotent(db: Connection[Any], step: BulkDiscardStep) -> None:
-    bury(db, (made := make_deliveries(db, make_subscription(db))))
+    dead_letter(db, (made := make_deliveries(db, make_subscription(db))))
     found = draft(db)
     first = start(db, found)
     assert start(db, found) == first
@@ -187,7 +187,7 @@ def test_cancel_stops_a_discard_between_batches(
     db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
-    bury(db, dead := make_deliveries(db, make_subscription(db), 6))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
     step()
@@ -207,7 +207,7 @@ def test_cancel_stops_a_discard_between_batches(
 def test_discard_with_an_invalid_filter_fails_without_blocking_others(
     db: Connection[Any], step: BulkDiscardStep
 ) -> None:
-    bury(db, make_deliveries(db, make_subscription(db)))
+    dead_letter(db, make_deliveries(db, make_subscription(db)))
     broken, sound = draft(db), draft(db)
     start(db, broken)
     start(db, sound)
@@ -223,7 +223,7 @@ def test_discard_with_an_invalid_filter_fails_without_blocking_others(
 def test_worker_skips_a_discard_that_another_worker_has_locked(
     db: Connection[Any], superuser_url: str, step: BulkDiscardStep
 ) -> None:
-    bury(db, make_deliveries(db, make_subscription(db), 3))
+    dead_letter(db, make_deliveries(db, make_subscription(db), 3))
     found = draft(db)
     start(db, found)
     with psycopg.connect(superuser_url) as other:

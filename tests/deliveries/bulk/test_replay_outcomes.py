@@ -23,7 +23,7 @@ from support.factories import make_deliveries, make_subscription, stop_time
 from support.transitions import (
     DANA,
     attempt,
-    bury,
+    dead_letter,
     deliver,
     draft,
     fail,
@@ -43,7 +43,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_outcomes_are_counted_as_they_come(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 6)))
+    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 6)))
     found = draft(db)
     start(db, found)
     finish(db, replay_step, found)
@@ -61,13 +61,13 @@ def test_outcomes_are_counted_as_they_come(
     assert counts() == (0, 0, 0, 6)
     deliver(db, make_due(db, dead[:3]))
     assert counts() == (3, 0, 0, 3)
-    bury(db, make_due(db, dead[3:5]))
+    dead_letter(db, make_due(db, dead[3:5]))
     assert counts() == (3, 2, 0, 1)
     deliveries.discard_delivery(db, dead[3], actor=DANA)  # it failed before
     assert counts() == (3, 2, 0, 1)
     deliveries.replay_delivery(db, dead[0], actor=DANA)
     assert counts() == (2, 2, 0, 2)
-    bury(db, make_due(db, [dead[0]]))
+    dead_letter(db, make_due(db, [dead[0]]))
     assert counts() == (2, 3, 0, 1)
     now = bulk.get_bulk_action(db, Replay, found.id)
     assert set(now.first_failures[:2]) == {dead[3], dead[4]}  # of one batch, in any order
@@ -80,7 +80,7 @@ def test_outcomes_are_counted_as_they_come(
 def test_delivery_replayed_again_counts_for_the_later_replay(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    bury(db, dead := make_deliveries(db, make_subscription(db), 3))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db), 3))
     first = draft(db)
     start(db, first)
     finish(db, replay_step, first)
@@ -103,7 +103,7 @@ def test_expired_or_released_lease_does_not_count_as_a_failure(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     """Neither an expiry nor a release says anything about the receiver."""
-    bury(db, dead := make_deliveries(db, make_subscription(db), 2))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db), 2))
     found = draft(db)
     start(db, found)
     finish(db, replay_step, found)
@@ -130,7 +130,7 @@ def test_expired_or_released_lease_does_not_count_as_a_failure(
 def test_replay_pauses_itself_when_most_recent_attempts_failed(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
+    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 120)))
     found = draft(db)
     started = start(db, found, rate=100.0)
     assert started.started_at is not None
@@ -142,7 +142,7 @@ def test_replay_pauses_itself_when_most_recent_attempts_failed(
     db.commit()
     replay_step()
     assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # too few to judge by
-    bury(db, make_due(db, dead[49:50]))
+    dead_letter(db, make_due(db, dead[49:50]))
     db.commit()
     replay_step()
     assert bulk.get_bulk_action(db, Replay, found.id).state == "RUNNING"  # 40 of 50

@@ -19,7 +19,17 @@ from fencepost.store.sending import bulk
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
-from support.transitions import DANA, EVE, acting_as, bury, draft, finish, make_step, start, states
+from support.transitions import (
+    DANA,
+    EVE,
+    acting_as,
+    dead_letter,
+    draft,
+    finish,
+    make_step,
+    start,
+    states,
+)
 
 
 @pytest.fixture
@@ -31,7 +41,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_starting_a_replay_twice_is_idempotent(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    bury(db, made := make_deliveries(db, make_subscription(db)))
+    dead_letter(db, made := make_deliveries(db, make_subscription(db)))
     found = draft(db)
     first = start(db, found, rate=5.0)
     assert start(db, found, rate=5.0) == first
@@ -49,7 +59,7 @@ def test_starting_a_replay_twice_is_idempotent(
 def test_replay_rate_holds_across_workers_and_pauses(
     db: Connection[Any], replay_step: BulkReplayStep, db_url: str
 ) -> None:
-    bury(db, make_deliveries(db, make_subscription(db), 7))
+    dead_letter(db, make_deliveries(db, make_subscription(db), 7))
     db.execute(
         "CREATE OR REPLACE FUNCTION fencepost_now() RETURNS timestamptz LANGUAGE sql STABLE"
         " AS $$SELECT '2126-11-30T12:00:00Z'::timestamptz + "
@@ -94,7 +104,7 @@ def test_replay_rate_applies_per_subscription(
 ) -> None:
     subs = [make_subscription(db) for _ in range(3)]
     for sub in subs:
-        bury(db, make_deliveries(db, sub, 5))
+        dead_letter(db, make_deliveries(db, sub, 5))
     found = draft(db)
     start(db, found, rate=2.0)
     stop_time(db, datetime(2026, 11, 30, 12, tzinfo=UTC))
@@ -110,7 +120,7 @@ def test_replay_can_be_paused_resumed_and_cancelled(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 2)
-    bury(db, dead := make_deliveries(db, make_subscription(db), 6))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
     replay_step()
@@ -152,7 +162,7 @@ def test_concurrent_replays_alternate_batches(
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 1)
     subs = [make_subscription(db), make_subscription(db)]
     for sub in subs:
-        bury(db, make_deliveries(db, sub, 3))
+        dead_letter(db, make_deliveries(db, sub, 3))
     found = [draft(db, sub=[str(sub)]) for sub in subs]
     for one in found:
         start(db, one)
@@ -162,7 +172,7 @@ def test_concurrent_replays_alternate_batches(
 
 
 def test_only_one_worker_can_lock_a_due_replay(db: Connection[Any], superuser_url: str) -> None:
-    bury(db, make_deliveries(db, make_subscription(db)))
+    dead_letter(db, make_deliveries(db, make_subscription(db)))
     start(db, draft(db))
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
         assert bulk.lock_due_replay(one) is not None
@@ -174,7 +184,7 @@ def test_only_one_worker_can_lock_a_due_replay(db: Connection[Any], superuser_ur
 def test_replay_with_an_invalid_filter_fails_without_blocking_others(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
-    bury(db, made := make_deliveries(db, make_subscription(db)))
+    dead_letter(db, made := make_deliveries(db, make_subscription(db)))
     broken, sound = draft(db), draft(db)
     start(db, broken)
     start(db, sound)

@@ -18,7 +18,7 @@ from fencepost.shapes.convert import detailed_replay_json
 from fencepost.store.history import deliveries
 from fencepost.store.sending import bulk
 from support.factories import make_deliveries, make_subscription, pass_time, trail
-from support.transitions import DANA, EVE, bury, deliver, draft, lease, start
+from support.transitions import DANA, EVE, dead_letter, deliver, draft, lease, start
 
 
 @pytest.fixture
@@ -33,8 +33,8 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None:
     sub, gone = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 6)
-    bury(db, dead)
-    bury(db, lost := make_deliveries(db, gone, 2))
+    dead_letter(db, dead)
+    dead_letter(db, lost := make_deliveries(db, gone, 2))
     deliver(db, done := make_deliveries(db, sub, 3))
     db.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s", (gone,))
     db.execute(
@@ -61,9 +61,9 @@ def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
     db: Connection[Any],
 ) -> None:
     sub, other, gone = (make_subscription(db) for _ in range(3))
-    bury(db, make_deliveries(db, sub, 4))
-    bury(db, dead := make_deliveries(db, other, 5))
-    bury(db, make_deliveries(db, gone, 3))
+    dead_letter(db, make_deliveries(db, sub, 4))
+    dead_letter(db, dead := make_deliveries(db, other, 5))
+    dead_letter(db, make_deliveries(db, gone, 3))
     deliver(db, make_deliveries(db, other, 2))
     db.execute("UPDATE webhook_subscriptions SET removed_at = now() WHERE id = %s", (gone,))
     db.execute(
@@ -92,7 +92,7 @@ def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
 
 
 def test_relative_bounds_are_fixed_when_drafted(db: Connection[Any]) -> None:
-    bury(db, make_deliveries(db, make_subscription(db)))
+    dead_letter(db, make_deliveries(db, make_subscription(db)))
     since = {"from": ["-1h"]}
     found = draft(db, **since)  # type: ignore[arg-type]
     (pinned,) = found.filter["from"]
@@ -118,7 +118,7 @@ def test_a_draft_expires(db: Connection[Any]) -> None:
 
 
 def test_start_requires_a_reason_if_the_draft_has_none(db: Connection[Any]) -> None:
-    bury(db, make_deliveries(db, make_subscription(db)))
+    dead_letter(db, make_deliveries(db, make_subscription(db)))
     db.commit()
     with db.transaction():
         found = bulk.draft_replay(db, DeliveryFilter(), actor=DANA)
@@ -130,7 +130,7 @@ def test_start_requires_a_reason_if_the_draft_has_none(db: Connection[Any]) -> N
 
 
 def test_a_confirmation_must_be_the_eligible_number(db: Connection[Any]) -> None:
-    bury(db, make_deliveries(db, make_subscription(db), 2))
+    dead_letter(db, make_deliveries(db, make_subscription(db), 2))
     found = draft(db)
     for wrong in (0, 1, 3):
         with pytest.raises(InvalidInputError) as caught:
@@ -140,7 +140,7 @@ def test_a_confirmation_must_be_the_eligible_number(db: Connection[Any]) -> None
 
 
 def test_a_draft_with_nothing_to_send_again_is_not_started(db: Connection[Any]) -> None:
-    bury(db, dead := make_deliveries(db, make_subscription(db)))
+    dead_letter(db, dead := make_deliveries(db, make_subscription(db)))
     deliveries.discard_delivery(db, dead[0], actor=DANA)
     found = draft(db)
     with pytest.raises(ConflictError, match="of 1 deliveries that match its filter none"):
@@ -160,7 +160,7 @@ def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:
 
 
 def test_replays_are_listed_newest_first_without_drafts(db: Connection[Any]) -> None:
-    bury(db, make_deliveries(db, make_subscription(db)))
+    dead_letter(db, make_deliveries(db, make_subscription(db)))
     found = [start(db, draft(db)) for _ in range(3)]
     draft(db)
     bulk.pause_resume_or_cancel(db, Replay, draft(db).id, "cancel", actor=DANA)

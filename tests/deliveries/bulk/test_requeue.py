@@ -20,7 +20,7 @@ from support.factories import make_deliveries, make_subscription, trail
 from support.transitions import (
     DANA,
     EVE,
-    bury,
+    dead_letter,
     deliver,
     draft,
     fail,
@@ -44,8 +44,8 @@ def test_replay_requeues_only_the_matching_deliveries(
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
-    bury(db, dead)
-    bury(db, others := make_deliveries(db, other, 2))
+    dead_letter(db, dead)
+    dead_letter(db, others := make_deliveries(db, other, 2))
     found = draft(db, sub=[str(sub)])
     db.execute("UPDATE webhook_subscriptions SET max_attempts = 8 WHERE id = %s", (sub,))
     start(db, found)
@@ -81,7 +81,7 @@ def test_replay_requeues_oldest_or_newest_first_as_requested(
         deliver(db, made)
     else:  # dead-letter them in reverse order of creation
         for one in reversed(made):
-            bury(db, make_due(db, [one]))
+            dead_letter(db, make_due(db, [one]))
     found = draft(db, state=[state], newest_first=newest_first)
     start(db, found)
     finish(db, replay_step, found)
@@ -94,13 +94,13 @@ def test_replay_skips_deliveries_changed_or_added_after_the_draft(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
-    bury(db, dead := make_deliveries(db, sub, 5))
+    dead_letter(db, dead := make_deliveries(db, sub, 5))
     found = draft(db)
     deliveries.replay_delivery(db, dead[0], actor=DANA)
     deliveries.discard_delivery(db, dead[1], actor=DANA)
     db.commit()
-    bury(db, [dead[0]])  # a dead letter again, but after the draft
-    bury(db, late := make_deliveries(db, sub))
+    dead_letter(db, [dead[0]])  # a dead letter again, but after the draft
+    dead_letter(db, late := make_deliveries(db, sub))
     db.commit()
     start(db, found)
     done = finish(db, replay_step, found)
@@ -112,11 +112,11 @@ def test_dead_letter_committed_after_the_draft_is_not_replayed(
     db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
     sub = make_subscription(db)
-    bury(db, sound := make_deliveries(db, sub))
+    dead_letter(db, sound := make_deliveries(db, sub))
     made = make_deliveries(db, sub, 2)
     db.commit()
     with psycopg.connect(superuser_url) as slow:
-        bury(slow, made)  # moved before the draft, committed after it
+        dead_letter(slow, made)  # moved before the draft, committed after it
         found = draft(db)
         slow.commit()
     assert found.matched == 1
@@ -129,7 +129,7 @@ def test_replay_handles_transaction_ids_restored_from_another_cluster(
     db: Connection[Any], replay_step: BulkReplayStep
 ) -> None:
     """Transaction ids in a dump may be higher than any that this cluster has assigned."""
-    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 4)))
+    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 4)))
     db.execute("UPDATE webhook_deliveries SET moved_in = '1000000000000' WHERE id = %s", (dead[0],))
     found = draft(db, id=[str(one) for one in dead[:2]])
     start(db, found)
@@ -153,7 +153,7 @@ def test_replay_handles_transaction_ids_restored_from_another_cluster(
 def test_delivery_replayed_concurrently_with_its_batch_is_skipped(
     db: Connection[Any], superuser_url: str, replay_step: BulkReplayStep
 ) -> None:
-    bury(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
+    dead_letter(db, dead := sorted(make_deliveries(db, make_subscription(db), 3)))
     found = draft(db)
     start(db, found)
     replay_during(replay_step, superuser_url, dead[1])
@@ -181,7 +181,7 @@ def test_replay_with_few_matches_scans_in_bounded_batches(
 ) -> None:
     monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
-    bury(db, made)
+    dead_letter(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))
     found = draft(db, code=["500"])
     start(db, found)

@@ -25,7 +25,7 @@ def kms(_kms: AwsKms, monkeypatch: pytest.MonkeyPatch) -> Iterator[AwsKms]:
     """A KMS with the keys ``alias/one`` and ``alias/two``, and its call counts reset."""
     for name, value in _kms.environ.items():
         monkeypatch.setenv(name, value)
-    _kms.mend()
+    _kms.restore()
     yield _kms
     _kms.stop()
 

@@ -74,7 +74,7 @@ def test_after_a_kms_failure_requests_do_not_block_and_the_fetch_is_retried(site
     kms.fault = "KMSInternalException"
     site.api.post(f"{path}/reveal-secret", status=409)
     assert set(site.held) == {0}
-    kms.mend()
+    kms.restore()
     site.answering.clear()
     with monkeypatch.context() as patch:
         patch.setattr(wrapping, "_PREFETCH_RETRY_TIMEOUT_SECONDS", 0)
@@ -92,7 +92,7 @@ def test_a_refused_key_is_fetched_again_only_after_a_request_needs_it(site, kms,
     path = site.add_under_new_key()
     kms.fault = "DisabledException"
     site.api.get("/deliveries")
-    kms.mend()
+    kms.restore()
     site.api.get("/deliveries")
     site.api.post(f"{path}/reveal-secret", status=409)
     assert not kms.asked

@@ -32,7 +32,7 @@ from fencepost.settings import Settings
 from fencepost.store.access.logins import make_login_link_token
 from support.installation import Fencepost, HttpApi
 from support.leaks import STEM, find, look, mark, read_docs, read_dump
-from support.libraries import DOORS
+from support.libraries import LIBRARIES
 from support.ports import free_port
 from support.waiting import eventually
 
@@ -181,12 +181,12 @@ def publish(fencepost: Fencepost, api: HttpApi, traces: Traces) -> None:
     traces.hide("payloads", mark("payload"))
 
     def call(name: str) -> None:
-        with DOORS[name](fencepost.environ["FENCEPOST_DATABASE_URL"]) as transaction:
+        with LIBRARIES[name](fencepost.environ["FENCEPOST_DATABASE_URL"]) as transaction:
             transaction.publish("cleartype", payload, idempotency_key=f"clearkey-{name[:5]}")
 
     # Use a thread: async libraries need an event loop, and Playwright may run one in this thread.
     with ThreadPoolExecutor(max_workers=1) as pool:
-        for name in DOORS:
+        for name in LIBRARIES:
             done = pool.submit(call, name)
             if name == "sql":
                 assert isinstance(done.exception(), errors.InsufficientPrivilege)

@@ -11,7 +11,7 @@ import pytest
 
 from fencepost.publish import _producer_of_this_process
 from support.installation import Fencepost
-from support.libraries import DOORS, Door
+from support.libraries import LIBRARIES, Library
 from support.waiting import eventually
 
 
@@ -38,26 +38,26 @@ def test_committed_events_arrive_and_rolled_back_events_do_not(
     # Use a thread: async libraries need an event loop, and Playwright may run one in this thread.
     with ThreadPoolExecutor(max_workers=1) as pool:
         committed = {
-            str(pool.submit(order, door, database_url, name).result()): name
-            for name, door in DOORS.items()
+            str(pool.submit(order, library, database_url, name).result()): name
+            for name, library in LIBRARIES.items()
         }
-        for name, door in DOORS.items():
-            given_up = pool.submit(order, door, database_url, f"{name}, given up", gives_up=True)
+        for name, library in LIBRARIES.items():
+            given_up = pool.submit(order, library, database_url, f"{name}, given up", gives_up=True)
             assert isinstance(given_up.exception(), InterruptedError)
-    eventually(lambda: len(receiver.requests) >= len(DOORS))
+    eventually(lambda: len(receiver.requests) >= len(LIBRARIES))
     eventually(fencepost.is_settled)
     arrived = {got.header("webhook-id"): got.body.decode() for got in receiver.requests}
     assert arrived == {id_: f'{{"order":"{name}"}}' for id_, name in committed.items()}
-    assert len(receiver.requests) == len(DOORS)
+    assert len(receiver.requests) == len(LIBRARIES)
     orders = fencepost.rows("SELECT id FROM orders ORDER BY id")
-    assert [name for (name,) in orders] == sorted(DOORS)
+    assert [name for (name,) in orders] == sorted(LIBRARIES)
     states = fencepost.rows("SELECT current_state, count(*) FROM webhook_deliveries GROUP BY 1")
-    assert states == [("DELIVERED", len(DOORS))]
+    assert states == [("DELIVERED", len(LIBRARIES))]
 
 
-def order(door: Door, url: str, name: str, *, gives_up: bool = False) -> UUID:
+def order(library: Library, url: str, name: str, *, gives_up: bool = False) -> UUID:
     """Insert an order and publish its event, in one transaction."""
-    with door(url) as transaction:
+    with library(url) as transaction:
         transaction.execute(f"INSERT INTO orders VALUES ('{name}')")
         event_id = transaction.publish("order.placed", f'{{"order":"{name}"}}'.encode())
         if gives_up:

@@ -21,7 +21,7 @@ from rich.table import Table
 
 from support import samples
 from support.browser import Watched, choose
-from support.installation import DOORS, PASSWORD, Fencepost, HttpApi
+from support.installation import LIBRARIES, PASSWORD, Fencepost, HttpApi
 from support.programs import ReceiverProgram
 from support.receiver import Received
 from support.samples import Sample
@@ -79,7 +79,7 @@ def test_payloads_arrive_intact_and_signed_including_after_a_bulk_replay(
         subscribe(api, broken, "broken", "prefixed"),
     ]
 
-    sent = publish_through_every_door(fencepost, api)
+    sent = publish_through_every_library(fencepost, api)
     eventually(fencepost.is_settled, within=PATIENCE)
     before = count_states(api, [*endpoints, bystander])
     for endpoint in endpoints:
@@ -124,15 +124,15 @@ def subscribe(
     return Endpoint(name, scheme, receiver, made["id"], made["secret"])
 
 
-def publish_through_every_door(fencepost: Fencepost, api: HttpApi) -> Mapping[str, Sample]:
+def publish_through_every_library(fencepost: Fencepost, api: HttpApi) -> Mapping[str, Sample]:
     payloads = [*samples.HOSTILE, *samples.generate(GENERATED)]
     if file := os.environ.get("TEST_PAYLOADS"):
         payloads += samples.read(Path(file))
     sent: dict[str, Sample] = {}
-    for publish in DOORS.values():
+    for publish in LIBRARIES.values():
         ids = publish(fencepost.place(api), payloads)
         sent |= {str(id_): sample for id_, sample in zip(ids, payloads, strict=True)}
-    assert len(sent) == len(payloads) * len(DOORS)
+    assert len(sent) == len(payloads) * len(LIBRARIES)
     return sent
 
 
@@ -251,5 +251,5 @@ def print_counts(
         table.add_row(name, *cells, str(requests.get(name, "")))
     with capsys.disabled():
         console = Console(width=100)
-        console.print(f"\n{events:,} events, through {', '.join(DOORS)}:")
+        console.print(f"\n{events:,} events, through {', '.join(LIBRARIES)}:")
         console.print(table)

@@ -16,7 +16,7 @@ from fencepost.resources import resource_path
 from fencepost.settings import Settings
 from support.browser import CHECKS, TELL_VIOLATIONS, Watched
 from support.dashboard import Site, portal_link
-from support.example_pages import FOR_STRANGERS, TENANT, Tour, portal_tour, tour
+from support.example_pages import PUBLIC_PAGES, TENANT, PagePaths, page_paths, portal_page_paths
 from support.live_site import LiveSite
 from support.make_site import make_site
 from support.programs import Program, wait_for_workers
@@ -114,9 +114,9 @@ def page(new_page: Callable[..., Page]) -> Page:
 
 
 @pytest.fixture(scope="session")
-def places(site: Site) -> Tour:
+def places(site: Site) -> PagePaths:
     """The paths of every page, with sample data."""
-    return tour(site.records)
+    return page_paths(site.records)
 
 
 @pytest.fixture(scope="session")
@@ -131,13 +131,13 @@ def branded(make_site: Callable[..., Site]) -> Site:
 
 
 @pytest.fixture(scope="session")
-def portal_places(branded: Site) -> Tour:
-    return portal_tour(branded.records)
+def portal_places(branded: Site) -> PagePaths:
+    return portal_page_paths(branded.records)
 
 
 @pytest.fixture
 def portal_pages(
-    new_page: Callable[..., Page], branded: Site, portal_places: Tour
+    new_page: Callable[..., Page], branded: Site, portal_places: PagePaths
 ) -> Callable[..., Iterator[tuple[str, Page, str]]]:
     """Name each page of the portal, with a browser that may open it and its path."""
 
@@ -153,7 +153,7 @@ def portal_pages(
             customer.allow(refusal)  # type: ignore[attr-defined]
         for name, paths in portal_places.items():
             for number, path in enumerate(paths, 1):
-                yield f"{name}-{number}", stranger if name in FOR_STRANGERS else customer, path
+                yield f"{name}-{number}", stranger if name in PUBLIC_PAGES else customer, path
         for name in ("subscriptions", "events", "deliveries", "replays", "tokens"):
             yield f"empty-{name}", newcomer, f"/portal/{name}"
 

@@ -11,7 +11,7 @@ from flask import Flask
 from playwright.sync_api import Page
 
 from support.dashboard import Site
-from support.example_pages import FOR_STRANGERS, Tour, beginnings
+from support.example_pages import PUBLIC_PAGES, PagePaths, beginnings
 
 FOLDER = Path(os.environ.get("SCREENSHOTS", "screenshots"))
 
@@ -26,7 +26,7 @@ def save(page, path):
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_take_pictures(
     new_page: Callable[..., Page],
-    places: Tour,
+    places: PagePaths,
     empty_site: Site,
     app: Flask,
     scheme: str,
@@ -34,10 +34,10 @@ def test_take_pictures(
 ) -> None:
     folder = FOLDER / f"{scheme}-{width}"
     look = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
-    full, door = new_page("admin", **look), new_page(None, **look)
+    full, logged_out = new_page("admin", **look), new_page(None, **look)
     for name, paths in places.items():
         for number, path in enumerate(paths, 1):
-            page = door if name in FOR_STRANGERS else full
+            page = logged_out if name in PUBLIC_PAGES else full
             page.goto(path)
             save(page, folder / f"{name}-{number}.png")
     beginning = new_page("admin", at=empty_site, **look)

@@ -12,7 +12,7 @@ from playwright.sync_api import Page, expect
 
 from support.browser import violations
 from support.dashboard import Site
-from support.example_pages import FOR_STRANGERS, Tour, beginnings, faults
+from support.example_pages import PUBLIC_PAGES, PagePaths, beginnings, faults
 
 pytestmark = pytest.mark.check(14)
 
@@ -37,12 +37,12 @@ def test_axe_check_reports_low_contrast_only_in_the_affected_theme(page):
 
 
 def test_dashboard_pages_have_no_axe_violations(
-    new_page: Callable[..., Page], places: Tour
+    new_page: Callable[..., Page], places: PagePaths
 ) -> None:
     page = new_page("admin")
     found = []
     for name, paths in places.items():
-        for path in paths if name not in FOR_STRANGERS else ():
+        for path in paths if name not in PUBLIC_PAGES else ():
             page.goto(path)
             found += judge(page, path)
     assert not found, "\n".join(found)
@@ -69,11 +69,13 @@ def test_portal_pages_have_no_axe_violations(portal_pages):
     assert not found, "\n".join(found)
 
 
-def test_login_pages_have_no_axe_violations(new_page: Callable[..., Page], places: Tour) -> None:
+def test_login_pages_have_no_axe_violations(
+    new_page: Callable[..., Page], places: PagePaths
+) -> None:
     page = new_page(None)
     page.allow("422")  # type: ignore[attr-defined]
     found = []
-    for path in chain.from_iterable(places[name] for name in FOR_STRANGERS):
+    for path in chain.from_iterable(places[name] for name in PUBLIC_PAGES):
         page.goto(path)
         found += judge(page, path)
     page.goto("/login")

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
-from support.example_pages import FOR_STRANGERS, Tour
+from support.example_pages import PUBLIC_PAGES, PagePaths
 
 INLINE = "document.querySelectorAll('[style], style, script:not([src])').length"
 OVERFLOW = "document.documentElement.scrollWidth > document.documentElement.clientWidth"
@@ -39,18 +39,18 @@ def look(page: Page, paths: Iterable[str]) -> None:
 
 
 def test_dashboard_pages_obey_the_csp_and_do_not_overflow(
-    new_page: Callable[..., Page], places: Tour
+    new_page: Callable[..., Page], places: PagePaths
 ) -> None:
     page = new_page("admin")
-    ours = [found for name, found in places.items() if name not in FOR_STRANGERS]
+    ours = [found for name, found in places.items() if name not in PUBLIC_PAGES]
     look(page, chain.from_iterable(ours))
     expect(page.locator("#live-pill")).to_have_text("live")
 
 
 def test_login_pages_obey_the_csp_and_do_not_overflow(
-    new_page: Callable[..., Page], places: Tour
+    new_page: Callable[..., Page], places: PagePaths
 ) -> None:
-    look(new_page(None), chain.from_iterable(places[name] for name in FOR_STRANGERS))
+    look(new_page(None), chain.from_iterable(places[name] for name in PUBLIC_PAGES))
 
 
 def test_portal_pages_obey_the_csp_and_do_not_overflow(portal_pages):

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, Route, expect
 
 from support.browser import choose, open_menu
 from support.dashboard import Site
-from support.example_pages import Tour
+from support.example_pages import PagePaths
 
 MAIN = (
     "overview.index", "deliveries.index", "deliveries.show", "dlq.index", "subscriptions.index",
@@ -69,7 +69,7 @@ def test_without_scripts_the_controls_that_need_them_are_hidden(
 
 @pytest.mark.parametrize(("width", "times"), [(1280, "local"), (375, "relative")])
 def test_loading_scripts_causes_no_layout_shift(
-    site: Site, places: Tour, new_page: Callable[..., Page], width: int, times: str
+    site: Site, places: PagePaths, new_page: Callable[..., Page], width: int, times: str
 ) -> None:
     page = new_page(timezone_id="America/St_Johns", viewport={"width": width, "height": 900})
     page.context.add_cookies([{"name": "fencepost_times", "value": times, "url": site.url}])

@@ -18,7 +18,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.publish import Producer
 from fencepost.store.schema import migrate
-from support.invariants import Books, Payments
+from support.invariants import Payments, Shop
 from support.postgres import Standby, following
 from support.programs import Program
 
@@ -59,13 +59,13 @@ def payments(receivers_url: str) -> Iterator[Payments]:
 
 
 @pytest.fixture
-def books(
+def shop(
     db: Connection[Any], payments: Payments, endpoint_keyring: Keyring, keyring: Keyring
-) -> Books:
+) -> Shop:
     """Publishes orders, starts receivers that record payments, and compares the two."""
     # Only sealed events are leased directly. `make chaos` takes that path, and CI the other.
     producer = Producer(keyring=keyring) if "TEST_SEALED" in os.environ else None
-    return Books(db, payments, endpoint_keyring, producer)
+    return Shop(db, payments, endpoint_keyring, producer)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from psycopg import Connection
 
 from support.factories import pass_time
-from support.invariants import Books
+from support.invariants import Shop
 from support.programs import Program, wait_for_workers
 from support.receiver import Answer, in_turn
 from support.waiting import eventually
@@ -21,42 +21,42 @@ HOUR = 3600.0
 
 
 def test_workers_with_the_same_name_and_wrong_clocks_use_the_database_clock(
-    books: Books, start: Start
+    shop: Shop, start: Start
 ) -> None:
     """As on a machine that was cloned, whose clock was then set."""
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         for n, shift in enumerate((-HOUR, HOUR)):
             wrong = f"t = sys.modules['time']; now = t.time(); t.time = lambda: now + {shift}"
             start("twin", lease_seconds=3, moment="beat", action=wrong, node_name=f"n{n}")
         for _ in range(30):
-            books.order()
-        eventually(books.are_settled)
+            shop.order()
+        eventually(shop.are_settled)
         assert len(receiver.requests) == 30
         assert all(
             abs(got.at - int(got.header("webhook-timestamp"))) < 5 for got in receiver.requests
         )
-    books.check()
+    shop.check()
 
 
 @pytest.mark.parametrize("shift", [HOUR, -HOUR], ids=["ahead", "back"])
 def test_deliveries_finish_after_the_database_clock_jumps(
-    db: Connection[Any], books: Books, start: Start, shift: float
+    db: Connection[Any], shop: Shop, start: Start, shift: float
 ) -> None:
-    with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
+    with shop.receiver(in_turn(Answer(hold=True), 200)) as receiver:
         a = start("a", lease_seconds=1)
         start("b", lease_seconds=1)
         wait_for_workers(db, 2)  # SIGTERM kills a worker that is still starting
         db.execute("UPDATE webhook_subscriptions SET created_at = created_at - interval '1 day'")
-        books.order()
+        shop.order()
         receiver.wait_for(1)
         pass_time(db, shift)
-        books.order()
+        shop.order()
         receiver.wait_for(2)
         receiver.release()
         if shift > 0:
-            eventually(books.are_settled)
+            eventually(shop.are_settled)
         a.send(signal.SIGTERM)
         assert a.wait() == 0
         pass_time(db, 2 * HOUR)  # reach the due times from before the clock went back
-        eventually(books.are_settled)
-    books.check()
+        eventually(shop.are_settled)
+    shop.check()

@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost.worker.stalls import MIN_PROCESS_FREEZE_SECONDS
 from support.factories import trail
-from support.invariants import Books
+from support.invariants import Shop
 from support.programs import STOP, Program, wait_for_workers
 from support.receiver import Answer, in_turn
 from support.waiting import eventually
@@ -42,11 +42,11 @@ def ended_or(program: Program, condition: Callable[[], bool]) -> bool:
 
 
 def test_frozen_worker_is_fenced_out_after_another_takes_over(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
+    with shop.receiver(in_turn(Answer(hold=True), 200)) as receiver:
         a = start("a", lease_seconds=2, deadline_seconds=60)
-        event_id = books.order()
+        event_id = shop.order()
         receiver.wait_for(1)
         a.send(signal.SIGSTOP)
         start("b", lease_seconds=2)
@@ -66,7 +66,7 @@ def test_frozen_worker_is_fenced_out_after_another_takes_over(
         assert row[1] == 1
         assert row[2] in ("DELIVERED", "heartbeat")
         # Worker a keeps running after it is fenced out.
-        second = books.order()
+        second = shop.order()
         wait_for(db, second, "DELIVERED")
         assert a.is_running
     assert (attempts, token) == (2, 2)
@@ -95,44 +95,44 @@ def test_frozen_worker_is_fenced_out_after_another_takes_over(
     first, again = [got for got in receiver.requests if got.header("webhook-id") == str(event_id)]
     assert first.header("webhook-id") == again.header("webhook-id")
     assert (first.header("fencepost-token"), again.header("fencepost-token")) == ("1", "2")
-    books.check()
+    shop.check()
 
 
 def test_kill_after_the_response_refunds_the_attempt_and_sends_a_duplicate(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(max_attempts=1) as receiver:
+    with shop.receiver(max_attempts=1) as receiver:
         a = start("a", lease_seconds=2, moment="answered")
-        event_id = books.order()
+        event_id = shop.order()
         assert a.wait() == -signal.SIGKILL
         start("b", lease_seconds=2)
         id_, attempts, token, _ = wait_for(db, event_id, "DELIVERED")
     assert (attempts, token) == (2, 2)
     assert len(receiver.requests) == 2
     assert trail(db, id_).count("LEASE_EXPIRED") == 1
-    books.check()
+    shop.check()
 
 
 def test_kill_just_before_sending_causes_no_duplicate(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a", lease_seconds=2, moment="attempted")
-        event_id = books.order()
+        event_id = shop.order()
         assert a.wait() == -signal.SIGKILL
         start("b", lease_seconds=2)
         _, attempts, token, _ = wait_for(db, event_id, "DELIVERED")
     assert (attempts, token) == (2, 2)
     assert len(receiver.requests) == 1
-    books.check()
+    shop.check()
 
 
 def test_kill_after_the_claim_uses_no_attempt(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a", lease_seconds=2, moment="claimed")
-        event_id = books.order()
+        event_id = shop.order()
         assert a.wait() == -signal.SIGKILL
         start("b", lease_seconds=2)
         id_, attempts, token, _ = wait_for(db, event_id, "DELIVERED")
@@ -142,35 +142,35 @@ def test_kill_after_the_claim_uses_no_attempt(
         *("RECEIVED", "ENCRYPTED", "LEASED"),
         *("LEASE_EXPIRED", "RETRIED", "LEASED", "ATTEMPTED", "DELIVERED"),
     ]
-    books.check()
+    shop.check()
 
 
 def test_kill_after_recording_the_outcome_causes_no_duplicate(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a", lease_seconds=2, moment="settled")
-        event_id = books.order()
+        event_id = shop.order()
         assert a.wait() == -signal.SIGKILL
         start("b", lease_seconds=2)
-        wait_for(db, books.order(), "DELIVERED")
+        wait_for(db, shop.order(), "DELIVERED")
         _, attempts, _, _ = wait_for(db, event_id, "DELIVERED")
     assert attempts == 1
     assert Counter(got.header("webhook-id") for got in receiver.requests)[str(event_id)] == 1
-    books.check()
+    shop.check()
 
 
 def test_poison_delivery_goes_to_the_dlq_as_crash_loop_and_others_arrive(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     kill_for_poison = (
         "[os.kill(os.getpid(), signal.SIGKILL) for c in what if c.event_type == 'poison']"
     )
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         with db.transaction():
-            neighbours = [books.order() for _ in range(25)]
-            poison = books.order("poison")
-            neighbours += [books.order() for _ in range(25)]
+            neighbours = [shop.order() for _ in range(25)]
+            poison = shop.order("poison")
+            neighbours += [shop.order() for _ in range(25)]
 
         def is_dead() -> bool:
             return bool(
@@ -191,15 +191,15 @@ def test_poison_delivery_goes_to_the_dlq_as_crash_loop_and_others_arrive(
         _, attempts, _, reason = wait_for(db, poison, "DLQ")
     assert (attempts, reason) == (0, "crash_loop")
     assert str(poison) not in {got.header("webhook-id") for got in receiver.requests}
-    books.check()
+    shop.check()
 
 
 def test_a_request_that_times_out_while_its_worker_is_frozen_uses_no_attempt(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(in_turn(Answer(hold=True), 200), max_attempts=1) as receiver:
+    with shop.receiver(in_turn(Answer(hold=True), 200), max_attempts=1) as receiver:
         a = start("a", deadline_seconds=3, connect_seconds=3)
-        event_id = books.order()
+        event_id = shop.order()
         receiver.wait_for(1)
         a.send(signal.SIGSTOP)
         wakes_at = time.monotonic() + MIN_PROCESS_FREEZE_SECONDS + 0.5
@@ -207,15 +207,15 @@ def test_a_request_that_times_out_while_its_worker_is_frozen_uses_no_attempt(
         a.send(signal.SIGCONT)
         id_, attempts, _, _ = wait_for(db, event_id, "DELIVERED")
     assert (attempts, trail(db, id_).count("FAILED")) == (2, 1)
-    books.check()
+    shop.check()
 
 
 def test_drain_exits_with_0_and_a_second_signal_exits_immediately(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(in_turn(Answer(hold=True))) as receiver:
+    with shop.receiver(in_turn(Answer(hold=True))) as receiver:
         a = start("a")
-        books.order()
+        shop.order()
         receiver.wait_for(1)
         a.send(signal.SIGTERM)
         eventually(lambda: "worker.draining" in a.log.read_text())
@@ -225,37 +225,37 @@ def test_drain_exits_with_0_and_a_second_signal_exits_immediately(
         assert db.execute(
             "SELECT count(*) FROM webhook_deliveries WHERE current_state = 'DELIVERED'"
         ).fetchone() == (1,)
-    with books.receiver(Answer(hold=True), event_type_patterns=["x"]) as second:
+    with shop.receiver(Answer(hold=True), event_type_patterns=["x"]) as second:
         b = start("b")
-        books.order("x")
+        shop.order("x")
         second.wait_for(1)
         b.send(signal.SIGTERM)
         eventually(lambda: "worker.draining" in b.log.read_text())
         b.send(signal.SIGINT)
         assert b.wait(10) == 1
-    books.check()
+    shop.check()
 
 
 def test_heartbeats_keep_the_lease_during_a_slow_response(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(Answer(delay=6)) as receiver:
+    with shop.receiver(Answer(delay=6)) as receiver:
         start("a", lease_seconds=2)
         start("b", lease_seconds=2)
         wait_for_workers(db, 2)
-        id_, attempts, _, _ = wait_for(db, books.order(), "DELIVERED")
+        id_, attempts, _, _ = wait_for(db, shop.order(), "DELIVERED")
     assert attempts == 1
     assert len(receiver.requests) == 1
     assert "LEASE_EXPIRED" not in trail(db, id_)
-    books.check()
+    shop.check()
 
 
 def test_worker_frozen_after_its_claim_does_not_send_on_a_lost_lease(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a", lease_seconds=2, moment="claimed", action=STOP)
-        event_id = books.order()
+        event_id = shop.order()
         eventually(
             lambda: db.execute(
                 "SELECT 1 FROM webhook_deliveries WHERE current_state = 'LEASED'"
@@ -271,4 +271,4 @@ def test_worker_frozen_after_its_claim_does_not_send_on_a_lost_lease(
         )
     assert row == ("ATTEMPTED",)
     assert len(receiver.requests) == 1
-    books.check()
+    shop.check()

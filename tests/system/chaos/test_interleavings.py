@@ -12,7 +12,7 @@ import pytest
 from psycopg import Connection
 
 from support.factories import trail
-from support.invariants import Books
+from support.invariants import Shop
 from support.programs import STOP, Program
 from support.receiver import Answer, in_turn
 from support.waiting import eventually
@@ -42,10 +42,10 @@ def only(db: Connection[Any]) -> UUID:
 
 
 def test_request_is_not_sent_if_its_lease_expired_just_before_sending(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
-        books.order()
+    with shop.receiver() as receiver:
+        shop.order()
         # SIGSTOP takes effect a little later, so keep the thread here until it does.
         stop = f"{STOP}; signal.sigtimedwait([], 0.2)"
         a = start("a", lease_seconds=1, moment="attempted", action=stop)
@@ -55,16 +55,16 @@ def test_request_is_not_sent_if_its_lease_expired_just_before_sending(
         a.send(signal.SIGCONT)
         eventually(lambda: value(db, "SELECT count(*) FROM webhook_fenced_writes"))
         assert [got.header("fencepost-token") for got in receiver.requests] == ["2"]
-        books.check()
+        shop.check()
 
 
 def test_sole_worker_keeps_its_leases_after_a_freeze(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     """The reaper wakes with the heartbeat, and must not reclaim its own worker's leases."""
-    with books.receiver(Answer(hold=True)) as receiver:
+    with shop.receiver(Answer(hold=True)) as receiver:
         a = start("a", lease_seconds=1, deadline_seconds=60)
-        books.order()
+        shop.order()
         receiver.wait_for(1)
         for _ in range(3):
             a.send(signal.SIGSTOP)
@@ -79,17 +79,17 @@ def test_sole_worker_keeps_its_leases_after_a_freeze(
         receiver.release()
         eventually(lambda: in_state(db, "DELIVERED"))
         assert "LEASE_EXPIRED" not in trail(db, only(db))
-        books.check()
+        shop.check()
 
 
 def test_c04_leases_are_reclaimed_even_if_the_workers_row_is_deleted(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(Answer(hold=True)) as receiver:
+    with shop.receiver(Answer(hold=True)) as receiver:
         for n in range(4):  # a single new subscription would not get five concurrent requests
-            books.subscribe(receiver, f"/{n}")
+            shop.subscribe(receiver, f"/{n}")
         a = start("a", lease_seconds=1)
-        books.order()
+        shop.order()
         receiver.wait_for(5)
         a.send(signal.SIGKILL)
         a.wait()
@@ -97,16 +97,16 @@ def test_c04_leases_are_reclaimed_even_if_the_workers_row_is_deleted(
         receiver.release()
         start("b", lease_seconds=1)
         eventually(lambda: in_state(db, "DELIVERED") == 5)
-        books.check()
+        shop.check()
 
 
 def test_c09_a_reaper_killed_at_work_leaves_no_lock_behind(
-    db: Connection[Any], superuser_url: str, books: Books, start: Start
+    db: Connection[Any], superuser_url: str, shop: Shop, start: Start
 ) -> None:
-    with books.receiver():
+    with shop.receiver():
         dead = start("dead", lease_seconds=1, moment="claimed")
         for _ in range(5):
-            books.order()
+            shop.order()
         dead.wait()
         with psycopg.connect(superuser_url) as blocker:
             blocker.execute("LOCK TABLE webhook_delivery_attempts IN SHARE ROW EXCLUSIVE MODE")
@@ -123,15 +123,15 @@ def test_c09_a_reaper_killed_at_work_leaves_no_lock_behind(
             a.wait()
         start("b", lease_seconds=1)
         eventually(lambda: in_state(db, "DELIVERED") == 5)
-        books.check()
+        shop.check()
 
 
 def test_c17_a_draining_worker_keeps_its_leases_until_its_last_answer(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(Answer(delay=3)) as receiver:
+    with shop.receiver(Answer(delay=3)) as receiver:
         a = start("a", lease_seconds=1)
-        books.order()
+        shop.order()
         receiver.wait_for(1)
         start("b", lease_seconds=1)
         a.send(signal.SIGTERM)
@@ -139,11 +139,11 @@ def test_c17_a_draining_worker_keeps_its_leases_until_its_last_answer(
         assert in_state(db, "DELIVERED") == 1
         assert len(receiver.requests) == 1
         assert "LEASE_EXPIRED" not in trail(db, only(db))
-        books.check()
+        shop.check()
 
 
 def test_c19_worker_with_slow_heartbeats_loses_its_lease_and_is_fenced_out(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     db.execute(
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS"
@@ -153,9 +153,9 @@ def test_c19_worker_with_slow_heartbeats_loses_its_lease_and_is_fenced_out(
         "CREATE TRIGGER slow BEFORE UPDATE ON webhook_deliveries FOR EACH ROW"
         " WHEN (OLD.seq = NEW.seq) EXECUTE FUNCTION slow()"
     )
-    with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
+    with shop.receiver(in_turn(Answer(hold=True), 200)) as receiver:
         start("a", lease_seconds=1.5, deadline_seconds=60)
-        books.order()
+        shop.order()
         receiver.wait_for(1)
         # A worker keeps its leases while it can still report, so slow that down as well.
         db.execute(
@@ -174,34 +174,34 @@ def test_c19_worker_with_slow_heartbeats_loses_its_lease_and_is_fenced_out(
         assert note in ((1, "DELIVERED"), (1, "heartbeat"))
         assert trail(db, only(db)) == told
         assert told.count("LEASE_EXPIRED") == 1
-        books.check()
+        shop.check()
 
 
 @pytest.mark.parametrize("concurrency", [1, 4], ids=["c23", "c25"])
 def test_deliveries_waiting_for_a_slot_are_not_sent_twice(
-    db: Connection[Any], books: Books, start: Start, concurrency: int
+    db: Connection[Any], shop: Shop, start: Start, concurrency: int
 ) -> None:
-    with books.receiver(Answer(delay=0.1)) as receiver:
+    with shop.receiver(Answer(delay=0.1)) as receiver:
         for _ in range(60 * concurrency):
-            books.order()
+            shop.order()
         for name in ("a", "b"):
             start(name, lease_seconds=1, concurrency=concurrency)
         eventually(lambda: in_state(db, "DELIVERED") == 60 * concurrency, within=120)
         assert len(receiver.requests) == 60 * concurrency
-        books.check()
+        shop.check()
 
 
 def test_c45_worker_restarts_do_not_reset_the_attempt_budget(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver(500, max_attempts=4) as receiver:
-        books.order()
+    with shop.receiver(500, max_attempts=4) as receiver:
+        shop.order()
         for n in range(4):
             assert start(f"w{n}", lease_seconds=3, moment="settled").wait() == -signal.SIGKILL
         assert in_state(db, "DLQ") == 1
         start("last", lease_seconds=1)
         receiver.script = in_turn(200)
-        books.order()
+        shop.order()
         eventually(lambda: in_state(db, "DELIVERED"))
         assert len(receiver.requests) == 5
-        books.check()
+        shop.check()

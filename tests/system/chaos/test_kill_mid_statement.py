@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from support.invariants import Books, check
+from support.invariants import Shop, check
 from support.programs import Program
 from support.receiver import Answer
 from support.waiting import eventually
@@ -42,7 +42,7 @@ STEPS: Final[Mapping[str, str]] = MappingProxyType(
 def test_statement_is_atomic_when_its_worker_is_killed(
     db: Connection[Any],
     superuser_url: str,
-    books: Books,
+    shop: Shop,
     start: Callable[..., Program],
     step: str,
 ) -> None:
@@ -63,16 +63,16 @@ def test_statement_is_atomic_when_its_worker_is_killed(
     def is_gone(pid: int) -> bool:
         return not db.execute("SELECT FROM pg_stat_activity WHERE pid = %s", (pid,)).fetchall()
 
-    with books.receiver(Answer(delay=1 if step == "heartbeat" else 0)):
+    with shop.receiver(Answer(delay=1 if step == "heartbeat" else 0)):
         if step == "reap":
             dead = start("dead", lease_seconds=1, moment="claimed")
-            books.order()
+            shop.order()
             dead.wait()
         for ends_too in (True, False):  # whether the worker's database session is killed too
             with psycopg.connect(superuser_url, autocommit=True) as keeper:
                 keeper.execute("SELECT pg_advisory_lock(%s)", (GATE,))
                 for _ in range(ORDERS):
-                    books.order()
+                    shop.order()
                 worker = start(f"session-ends-{ends_too}", lease_seconds=1)
                 pid = eventually(waits_at_the_gate)
                 assert pid is not None
@@ -84,5 +84,5 @@ def test_statement_is_atomic_when_its_worker_is_killed(
             eventually(lambda pid=pid: is_gone(pid))  # type: ignore[misc]
             check(db)
         start("heir", lease_seconds=1)
-        eventually(books.are_settled)
-    books.check()
+        eventually(shop.are_settled)
+    shop.check()

@@ -24,7 +24,7 @@ from fencepost.worker.loop import ReconnectingDbConnection
 from support import transitions
 from support.commands import Commands, Environ
 from support.factories import publish, subscribe
-from support.invariants import Books, Payments
+from support.invariants import Payments, Shop
 from support.postgres import data_folder, halt, restore_dump, use_transactions
 from support.programs import Program
 from support.receiver import Answer, Receiver, in_turn
@@ -48,16 +48,16 @@ def test_events_sent_after_the_backup_are_resent_and_processed_once(
         return psycopg.connect(durable.superuser_url(), autocommit=True)
 
     with connect() as db:
-        books = Books(db, payments, endpoint_keyring)
-        receiver = books.receiver(503, max_attempts=1000)
-        tried = books.order()
+        shop = Shop(db, payments, endpoint_keyring)
+        receiver = shop.receiver(503, max_attempts=1000)
+        tried = shop.order()
         receiver.script = lambda got: Answer(503 if got.header("webhook-id") == str(tried) else 200)
         worker = Program(environ(durable.url()), tmp_path / "a.log", name="a")
         with receiver, worker:
             receiver.wait_for(1, timeout=30)
             db.execute(PAUSE)
             eventually(lambda: db.execute(DELIVERIES).fetchall() == [(tried, "RETRIED", 503)])
-            waiting = books.order()
+            waiting = shop.order()
             eventually(lambda: (waiting, "ENCRYPTED", None) in db.execute(DELIVERIES).fetchall())
             halt(durable, signal.SIGINT)
             subprocess.run(["cp", "-a", data, backup], check=True)

@@ -14,7 +14,7 @@ from psycopg import Connection, sql
 
 from support.dashboard import answers
 from support.factories import pass_time
-from support.invariants import Books
+from support.invariants import Shop
 from support.ports import free_port
 from support.programs import Program
 from support.waiting import eventually
@@ -30,35 +30,35 @@ def limit_connections(db: Connection[Any], maximum: int) -> None:
 
 
 def test_a_worker_that_gets_too_few_connections_waits_for_them(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         limit_connections(db, 4)  # a worker has one for each of its steps
         a = start("a", lease_seconds=1)
         for _ in range(20):
-            books.order()
+            shop.order()
         eventually(lambda: "too many connections" in a.log.read_text())
         limit_connections(db, -1)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         assert a.is_running
         assert len(receiver.requests) == 20
-    books.check()
+    shop.check()
 
 
 def test_running_out_of_file_descriptors_uses_no_attempt(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a")
-        books.order()
-        eventually(books.are_settled)
+        shop.order()
+        eventually(shop.are_settled)
         limit = resource.prlimit(a.pid, resource.RLIMIT_NOFILE)
         for path in Path(f"/proc/{a.pid}/fd").iterdir():
             assert int(path.name) < 100
         resource.prlimit(a.pid, resource.RLIMIT_NOFILE, (3, limit[1]))
         with db.transaction():  # one by one, they could all reuse the open connection
             for _ in range(10):
-                books.order()
+                shop.order()
         eventually(
             lambda: (
                 db.execute(
@@ -68,24 +68,24 @@ def test_running_out_of_file_descriptors_uses_no_attempt(
         )
         resource.prlimit(a.pid, resource.RLIMIT_NOFILE, limit)
         pass_time(db, 600)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         assert len(receiver.requests) == 11
     used = db.execute("SELECT DISTINCT attempt_count - budget_start FROM webhook_deliveries")
     assert used.fetchall() == [(1,)]
-    books.check()
+    shop.check()
 
 
-def test_worker_keeps_delivering_when_its_log_device_is_full(books: Books, start: Start) -> None:
+def test_worker_keeps_delivering_when_its_log_device_is_full(shop: Shop, start: Start) -> None:
     full = "os.dup2(os.open('/dev/full', os.O_WRONLY), 2)"
-    with books.receiver() as receiver:
+    with shop.receiver() as receiver:
         a = start("a", moment="beat", action=full)
         for _ in range(10):
-            books.order()
-        eventually(books.are_settled)
+            shop.order()
+        eventually(shop.are_settled)
         a.send(signal.SIGTERM)
         assert a.wait() == 0
         assert len(receiver.requests) == 10
-    books.check()
+    shop.check()
 
 
 def test_dashboard_serves_and_exits_cleanly_when_its_log_device_is_full(

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from psycopg import Connection
 
-from support.invariants import Books
+from support.invariants import Shop
 from support.programs import Program, wait_for_workers
 from support.receiver import Answer, Received, in_turn
 from support.waiting import eventually
@@ -39,55 +39,55 @@ def senders(db: Connection[Any]) -> Counter[str]:
 
 @pytest.mark.parametrize("end", [DIES, HANGS], ids=["dies", "hangs"])
 def test_worker_without_heartbeats_stops_claiming_and_loses_its_leases(
-    db: Connection[Any], books: Books, start: Start, tmp_path: Path, end: str
+    db: Connection[Any], shop: Shop, start: Start, tmp_path: Path, end: str
 ) -> None:
     is_sent = tmp_path / "is sent"
-    with books.receiver(in_turn(Answer(hold=True), 200)) as receiver:
-        books.order()
+    with shop.receiver(in_turn(Answer(hold=True), 200)) as receiver:
+        shop.order()
         action = f"if os.path.exists({str(is_sent)!r}): {end}"
         start("a", lease_seconds=2, moment="beat", action=action)
         receiver.wait_for(1)
         is_sent.touch()
         start("b", lease_seconds=2)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         receiver.release()
         for _ in range(20):
-            books.order()
-        eventually(books.are_settled)
+            shop.order()
+        eventually(shop.are_settled)
         assert senders(db) == {"a": 1, "b": 21}
-    books.check()
+    shop.check()
 
 
 def test_hung_workers_lease_expires_despite_its_heartbeats(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     """The heartbeat still runs, but renews no lease beyond the request's deadline."""
-    with books.receiver():
-        books.order()
+    with shop.receiver():
+        shop.order()
         hasty = {"deadline_seconds": 1, "connect_seconds": 1}
         start("a", lease_seconds=1, moment="claimed", action=HANGS, **hasty)
         eventually(
             lambda: db.execute("SELECT FROM webhook_deliveries WHERE worker_id LIKE 'a-%'").rowcount
         )
         start("b", lease_seconds=1)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         assert senders(db) == {"b": 1}
-    books.check()
+    shop.check()
 
 
 def test_worker_stalled_while_holding_the_gil_is_fenced_out(
-    db: Connection[Any], books: Books, start: Start, tmp_path: Path
+    db: Connection[Any], shop: Shop, start: Start, tmp_path: Path
 ) -> None:
-    with books.receiver() as receiver, (tmp_path / "gate").open("w") as gate:
+    with shop.receiver() as receiver, (tmp_path / "gate").open("w") as gate:
         fcntl.flock(gate, fcntl.LOCK_EX)
         b = start("b", lease_seconds=1)
         wait_for_workers(db, 1)
         b.send(signal.SIGSTOP)
-        books.order()
+        shop.order()
         a = start("a", lease_seconds=1, moment="answered", action=LETS_NOBODY_RUN.format(gate.name))
         receiver.wait_for(1)
         b.send(signal.SIGCONT)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         fcntl.flock(gate, fcntl.LOCK_UN)
         eventually(
             lambda: (
@@ -96,11 +96,11 @@ def test_worker_stalled_while_holding_the_gil_is_fenced_out(
         )
         assert a.is_running
         assert len(receiver.requests) == 2
-    books.check()
+    shop.check()
 
 
 def test_freezing_all_workers_loses_no_event_and_keeps_max_in_flight(
-    db: Connection[Any], books: Books, start: Start
+    db: Connection[Any], shop: Shop, start: Start
 ) -> None:
     numbers, have_slept = count(1), threading.Event()
 
@@ -109,10 +109,10 @@ def test_freezing_all_workers_loses_no_event_and_keeps_max_in_flight(
             have_slept.wait(60)
         return Answer(delay=0.05)
 
-    with books.receiver(answer, max_in_flight=3) as receiver:
+    with shop.receiver(answer, max_in_flight=3) as receiver:
         workers = [start(name, lease_seconds=1) for name in ("a", "b")]
         for _ in range(40):
-            books.order()
+            shop.order()
         receiver.wait_for(12)
         for worker in workers:
             worker.send(signal.SIGSTOP)
@@ -128,7 +128,7 @@ def test_freezing_all_workers_loses_no_event_and_keeps_max_in_flight(
         eventually(receiver.is_idle)  # the limit counts leases, and these requests' have expired
         for worker in workers:
             worker.send(signal.SIGCONT)
-        eventually(books.are_settled)
+        eventually(shop.are_settled)
         assert max(got.crowd for got in receiver.requests) == 3
         assert all(worker.is_running for worker in workers)
-    books.check()
+    shop.check()

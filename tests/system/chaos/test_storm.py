@@ -21,7 +21,7 @@ from psycopg import Connection
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
-from support.invariants import Books
+from support.invariants import Shop
 from support.programs import Program
 from support.receiver import Answer, Received, in_turn
 from support.waiting import eventually
@@ -38,9 +38,9 @@ class Storm:
     """Applies random faults and operator actions to a running installation."""
 
     def __init__(
-        self, db: Connection[Any], url: str, books: Books, start: Start, chance: random.Random
+        self, db: Connection[Any], url: str, shop: Shop, start: Start, chance: random.Random
     ) -> None:
-        self._db, self._books, self._start, self._chance = db, books, start, chance
+        self._db, self._shop, self._start, self._chance = db, shop, start, chance
         self._sub = value(db, "SELECT id FROM webhook_subscriptions")
         db.execute("SELECT setseed(%s)", (chance.random(),))
         self._people = psycopg.connect(url)
@@ -77,7 +77,7 @@ class Storm:
 
     def _publish(self) -> None:
         for _ in range(6):
-            self._books.order()
+            self._shop.order()
 
     def _some(self) -> UUID | None:
         found: UUID | None = value(
@@ -151,20 +151,20 @@ def mixed(chance: random.Random) -> Callable[[Received], Answer]:
 
 
 def test_invariants_hold_under_random_faults_and_operator_actions(
-    db: Connection[Any], superuser_url: str, books: Books, start: Start
+    db: Connection[Any], superuser_url: str, shop: Shop, start: Start
 ) -> None:
     seed = int(os.environ.get("TEST_SEED", "11"))
     print(f"TEST_SEED={seed}")
     chance = random.Random(seed)
     until = time.monotonic() + float(os.environ.get("TEST_STORM_SECONDS", "15"))
-    with books.receiver(mixed(chance)) as receiver:
-        storm = Storm(db, superuser_url, books, start, chance)
+    with shop.receiver(mixed(chance)) as receiver:
+        storm = Storm(db, superuser_url, shop, start, chance)
         pause = threading.Event()
         while time.monotonic() < until or value(db, "SELECT count(*) < 60 FROM orders"):
             storm.blow()
             pause.wait(chance.uniform(0, 0.2))  # vary the timing of the faults
         receiver.script = in_turn(200)
         storm.calm()
-        eventually(books.are_settled, within=60)
-        books.check()
+        eventually(shop.are_settled, within=60)
+        shop.check()
         assert len(receiver.requests) > 20

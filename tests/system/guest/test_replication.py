@@ -24,7 +24,7 @@ def shape(url):
     return [line for line in dump.splitlines() if "clock_timestamp()" not in line]
 
 
-def bury_and_replay(guest, url):
+def dead_letter_and_replay(guest, url):
     guest.receiver.script = in_turn(400)
     eventually(lambda: run(url, "SELECT id FROM webhook_deliveries WHERE dead_at IS NOT NULL"))
     guest.receiver.script = in_turn(200)
@@ -57,7 +57,7 @@ def test_replication_survives_retention_and_the_subscriber_takes_over(
         copying = "SELECT srrelid FROM pg_subscription_rel WHERE srsubstate <> 'r'"
         eventually(lambda: errors() or not green.rows(copying), within=180)
         blue.rows("INSERT INTO webhook_event_types (name, internal) VALUES ('audit.run', true)")
-        bury_and_replay(guest, blue.url)
+        dead_letter_and_replay(guest, blue.url)
     pass_time(blue.records.conn, 0)  # from here on, the clocks differ in one line
     first_day = shape(blue.url)
     old_trail = "SELECT 1 FROM webhook_delivery_attempts WHERE created_at < now() LIMIT 1"
@@ -80,7 +80,7 @@ def test_replication_survives_retention_and_the_subscriber_takes_over(
     counters = "SELECT sequencename, last_value FROM pg_sequences WHERE sequencename ~ '_id_seq'"
     assert dict(green.rows(counters)) == dict(blue.rows(counters))
     with guest.serving(green.url):
-        bury_and_replay(guest, green.url)
+        dead_letter_and_replay(guest, green.url)
 
 
 @pytest.mark.release
@@ -91,7 +91,7 @@ def test_fencepost_installs_and_works_under_a_publication_of_all_tables(guest, s
     run(admin, "SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')")
     guest.move_in(url, "--ordered")
     with guest.serving(url):
-        bury_and_replay(guest, url)
+        dead_letter_and_replay(guest, url)
     with psycopg.connect(admin) as conn:
         pass_time(conn, 40 * DAY)
     with guest.serving(url):

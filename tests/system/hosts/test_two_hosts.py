@@ -184,7 +184,7 @@ def test_limits_hold_across_hosts_and_a_partitioned_worker_is_fenced_out(
     assert len(taken_over) == FIRST_SHARE
     assert not two.rows("SELECT FROM webhook_fenced_writes")
 
-    two.to_database["a"].mend()
+    two.to_database["a"].restore()
     fenced = "SELECT delivery_id FROM webhook_fenced_writes WHERE worker_id LIKE 'a-%%' ORDER BY 1"
     eventually(lambda: two.rows(fenced) == taken_over, within=60)
     before = two.senders("open.x")["a"]

@@ -184,8 +184,8 @@ def worker(db, db_url, settings, sent):
 
 def deliver(worker):
     worker.steps["fanout"]()
-    for lease in list(worker.desk.open):
-        worker.desk.answer(lease, AttemptResult(200))
+    for lease in list(worker.transport.open):
+        worker.transport.answer(lease, AttemptResult(200))
         worker.steps["settle"]()
 
 
@@ -354,7 +354,7 @@ def test_a_response_wakes_the_claim_only_if_something_may_wait(
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
     with mock.patch.object(StepLoopThread, "wake", autospec=True) as wake:
-        worker.desk.answer(next(iter(worker.desk.open)), AttemptResult(status))
+        worker.transport.answer(next(iter(worker.transport.open)), AttemptResult(status))
         worker.steps["settle"]()
     assert ("claim" in [call.args[0].name for call in wake.mock_calls]) == is_woken
 
@@ -372,8 +372,8 @@ def test_a_full_subscription_does_not_make_others_wake_the_claim(
     send(db, 3)
     for step in ("fanout", "claim", "claim"):
         worker.steps[step]()
-    alone, full, _ = worker.desk.open
-    worker.desk.answer(alone, AttemptResult(200))
+    alone, full, _ = worker.transport.open
+    worker.transport.answer(alone, AttemptResult(200))
     assert not worker.is_waiting_for_capacity
-    worker.desk.answer(full, AttemptResult(200))
+    worker.transport.answer(full, AttemptResult(200))
     assert worker.is_waiting_for_capacity

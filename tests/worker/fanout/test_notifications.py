@@ -59,7 +59,7 @@ def db(connect: Connect) -> Connection[Any]:
 
 
 @pytest.fixture
-def ear(connect: Connect) -> Connection[Any]:
+def listener(connect: Connect) -> Connection[Any]:
     """A connection that listens for notifications throughout the test."""
     conn = connect()
     fanout.listen_for_notifications(conn)
@@ -111,8 +111,8 @@ def publish(db: Connection[Any]) -> None:
     db.execute("SELECT webhook_publish('a.b', '{}')")
 
 
-def rings(ear: Connection[Any]) -> int:
-    return len(list(ear.notifies(timeout=0.3)))
+def rings(listener: Connection[Any]) -> int:
+    return len(list(listener.notifies(timeout=0.3)))
 
 
 def empty(db: Connection[Any]) -> None:
@@ -124,34 +124,34 @@ def empty(db: Connection[Any]) -> None:
 
 @pytest.mark.slow
 def test_producer_notifies_only_on_commit_and_when_requested(
-    db: Connection[Any], ear: Connection[Any]
+    db: Connection[Any], listener: Connection[Any]
 ) -> None:
     publish(db)
-    assert rings(ear) == 0
+    assert rings(listener) == 0
     fanout.ask_producers_to_notify(db, seconds=60)
     publish(db)
-    assert rings(ear) == 1
+    assert rings(listener) == 1
     with db.transaction(force_rollback=True):
         publish(db)
-    assert rings(ear) == 0
+    assert rings(listener) == 0
     fanout.ask_producers_not_to_notify(db)
     publish(db)
-    assert rings(ear) == 0
+    assert rings(listener) == 0
 
 
-def test_tenant_event_notifies_on_the_shared_channel(db, ear):
+def test_tenant_event_notifies_on_the_shared_channel(db, listener):
     fanout.ask_producers_to_notify(db, seconds=60)
     db.execute("SELECT webhook_publish('a.b', '{}', tenant => 'acme')")
-    assert list(ear.notifies(timeout=30, stop_after=1))
+    assert list(listener.notifies(timeout=30, stop_after=1))
     assert fanout.poll_outbox(db).is_waiting
 
 
 def test_expired_notify_request_causes_no_notification(
-    db: Connection[Any], ear: Connection[Any]
+    db: Connection[Any], listener: Connection[Any]
 ) -> None:
     fanout.ask_producers_to_notify(db, seconds=-1)
     publish(db)
-    assert rings(ear) == 0
+    assert rings(listener) == 0
 
 
 @pytest.mark.slow
@@ -161,20 +161,20 @@ def test_schema_with_the_longest_name_has_its_own_channel(
     schema = "s" * 63
     migrate(db_url, schema)
     place = {"options": f"-c search_path={schema}"}
-    ear, producer = connect(**place), connect(**place)
-    fanout.listen_for_notifications(ear)
+    listener, producer = connect(**place), connect(**place)
+    fanout.listen_for_notifications(listener)
     fanout.ask_producers_to_notify(producer, seconds=60)
     publish(producer)
-    assert rings(ear) == 1
+    assert rings(listener) == 1
     publish(db)  # the default schema has another channel
-    assert rings(ear) == 0
+    assert rings(listener) == 0
 
 
 # Races between a producer's commit and a worker's notify request
 
 
 def test_insert_before_the_notify_request_is_found_by_polling(
-    sleeper: Sleeper, connect: Connect, ear: Connection[Any]
+    sleeper: Sleeper, connect: Connect, listener: Connection[Any]
 ) -> None:
     producer = connect()
     with producer.transaction():
@@ -182,7 +182,7 @@ def test_insert_before_the_notify_request_is_found_by_polling(
         assert sleeper.look() == 0  # sets the notify request
         pauses = [sleeper.look() for _ in range(4)]
         assert pauses == pytest.approx([0.002, 0.004, 0.008, 0.016])
-    assert rings(ear) == 0
+    assert rings(listener) == 0
     assert sleeper.look() is None
 
 
@@ -213,7 +213,7 @@ def test_fast_polling_covers_transactions_newer_than_the_snapshot(
 
 @pytest.mark.parametrize("level", [IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE])
 def test_producer_with_an_old_snapshot_sees_the_notify_request(
-    level: IsolationLevel, sleeper: Sleeper, connect: Connect, ear: Connection[Any]
+    level: IsolationLevel, sleeper: Sleeper, connect: Connect, listener: Connection[Any]
 ) -> None:
     producer = connect()
     producer.isolation_level = level
@@ -221,25 +221,25 @@ def test_producer_with_an_old_snapshot_sees_the_notify_request(
         producer.execute("SELECT count(*) FROM webhook_events")  # takes a snapshot, but no xid
         sleeper.fall_asleep()
         publish(producer)
-    assert rings(ear) == 1
+    assert rings(listener) == 1
     assert sleeper.look() is None
 
 
 def test_insert_after_the_notify_request_notifies_on_a_late_commit(
-    sleeper: Sleeper, connect: Connect, ear: Connection[Any]
+    sleeper: Sleeper, connect: Connect, listener: Connection[Any]
 ) -> None:
     producer = connect()
     assert sleeper.look() == 0
     with producer.transaction():
         publish(producer)
         assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # no fast polling is needed
-    assert rings(ear) == 1
+    assert rings(listener) == 1
     assert sleeper.look() is None
 
 
 @pytest.mark.slow
 def test_worker_that_cleared_the_notify_request_finds_the_next_insert(
-    sleeper: Sleeper, db: Connection[Any], connect: Connect, ear: Connection[Any]
+    sleeper: Sleeper, db: Connection[Any], connect: Connect, listener: Connection[Any]
 ) -> None:
     other, producer = Sleeper(connect()), connect()
     sleeper.fall_asleep()
@@ -252,7 +252,7 @@ def test_worker_that_cleared_the_notify_request_finds_the_next_insert(
         assert sleeper.look() == POLL_WHILE_LISTENING_SECONDS  # stays idle
         assert other.look() == 0
         assert other.look() != POLL_WHILE_LISTENING_SECONDS
-    assert rings(ear) == 1  # for the first event, none for the second
+    assert rings(listener) == 1  # for the first event, none for the second
     assert other.look() is None
 
 
@@ -266,7 +266,7 @@ def test_open_read_only_transaction_causes_no_fast_polling(
 
 
 def test_polling_backs_off_during_a_long_transaction(
-    sleeper: Sleeper, db: Connection[Any], connect: Connect, ear: Connection[Any]
+    sleeper: Sleeper, db: Connection[Any], connect: Connect, listener: Connection[Any]
 ) -> None:
     long = connect()
     with long.transaction():
@@ -277,7 +277,7 @@ def test_polling_backs_off_during_a_long_transaction(
         sleeper.now += POLL_WHILE_LISTENING_SECONDS
         sleeper.look()  # renews the notify request
         publish(db)
-        assert rings(ear) == 1
+        assert rings(listener) == 1
 
 
 # FanOutStep and NotifyListener

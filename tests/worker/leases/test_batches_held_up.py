@@ -33,7 +33,7 @@ from support.factories import (
     trail,
 )
 from support.invariants import check
-from support.transitions import DANA, acting_as, bury, make_step
+from support.transitions import DANA, acting_as, dead_letter, make_step
 
 MOVES = {"replay": "REPLAYED", "discard": "DISCARDED"}
 
@@ -69,7 +69,7 @@ def start(db, kind, count):
     """Start a bulk action on new dead letters."""
     sub = make_subscription(db)
     with db.transaction():
-        bury(db, dead := make_deliveries(db, sub, count))
+        dead_letter(db, dead := make_deliveries(db, sub, count))
     scope = DeliveryFilter.from_params({"sub": [str(sub)]})
     with db.transaction():
         if kind == "replay":

@@ -47,8 +47,8 @@ class Scene:
         pass_time(self.records.conn, self._clock.now - Clock().now)
         for _ in range(3):
             self.step("heartbeat", "claim", "quick_lane", "slow_lane", "claim")
-            for lease in list(self._worker.desk.open):
-                self._worker.desk.answer(lease, AttemptResult(status))
+            for lease in list(self._worker.transport.open):
+                self._worker.transport.answer(lease, AttemptResult(status))
             self.step("settle")
 
     def releases(self):

@@ -78,9 +78,9 @@ def claim(site, clock):
     """Return how many requests one claim starts, and its seconds."""
     began = clock.now
     site.worker.steps["claim"]()
-    leases = list(site.worker.desk.open)
+    leases = list(site.worker.transport.open)
     for lease in leases:
-        site.worker.desk.answer(lease, AttemptResult(200))
+        site.worker.transport.answer(lease, AttemptResult(200))
     return len(leases), clock.now - began
 
 

@@ -81,8 +81,8 @@ def cut_off_until_reaped(simulation, worker):
 def freeze_until_the_deadline(simulation, worker):
     worker.steps["stalls"]()
     simulation.wait(LEASE / 2)
-    for lease in list(worker.desk.open):
-        worker.desk.answer(
+    for lease in list(worker.transport.open):
+        worker.transport.answer(
             lease, AttemptResult(None, ErrorClass.TIMEOUT, latency_ms=int(LEASE * 500))
         )
 
@@ -96,8 +96,8 @@ def live(simulation, worker):
     simulation.publish(1)
     for step in ("heartbeat", "reaper", "fanout", "claim", "heartbeat"):
         worker.steps[step]()
-    while worker.desk.open:
-        worker.desk.answer(next(iter(worker.desk.open)), AttemptResult(200))
+    while worker.transport.open:
+        worker.transport.answer(next(iter(worker.transport.open)), AttemptResult(200))
     worker.steps["settle"]()
 
 
@@ -165,8 +165,8 @@ def fail_once(simulation, reply):
     simulation.wait(max(0, (retry_of(simulation).next_attempt_at - simulation.now).total_seconds()))
     worker = simulation.workers[0]
     simulation.work(worker)
-    for lease in list(worker.desk.open):
-        worker.desk.answer(
+    for lease in list(worker.transport.open):
+        worker.transport.answer(
             lease, reply if lease.delivery_id == retry_of(simulation).id else AttemptResult(200)
         )
     worker.steps["settle"]()
@@ -279,7 +279,7 @@ def test_hanging_suspects_delay_other_suspects_by_one_interval_only(simulation):
     simulation.witness.payloads |= {id_: b"{}" for (id_,) in published}
     for _ in range(2):
         simulation.work(simulation.workers[0])
-        assert len(simulation.workers[0].desk.open) == 100
+        assert len(simulation.workers[0].transport.open) == 100
         simulation.crash(simulation.workers[0])
         simulation.wait(LEASE + 1)
     worker = simulation.workers[0]
@@ -290,7 +290,7 @@ def test_hanging_suspects_delay_other_suspects_by_one_interval_only(simulation):
     ):
         simulation.wait(wait)
         simulation.work(worker)
-        assert len(worker.desk.open) == sent
+        assert len(worker.transport.open) == sent
 
 
 # The reaper alone

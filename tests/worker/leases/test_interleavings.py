@@ -132,7 +132,7 @@ def test_heartbeat_reports_only_the_older_lease_of_a_delivery_as_lost(db: Connec
 
 
 def test_marking_a_lease_lost_keeps_the_newer_lease_of_its_delivery() -> None:
-    board = HeldLeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
+    registry = HeldLeaseRegistry(concurrency=4, share=4, backlog=4, clock=lambda: 0.0)
     id_, sub = uuid4(), uuid4()
     old, new = (
         ClaimedDelivery(Lease(id_, "a", token), uuid4(), "x", sub, 0, 0, 5, None, is_suspect=False)
@@ -148,9 +148,9 @@ def test_marking_a_lease_lost_keeps_the_newer_lease_of_its_delivery() -> None:
         ready_in=None,
         due_in=None,
     )
-    board.register_claim_and_limit_hits(found, until=9)
-    assert board.mark_leases_lost([old.lease]) == [old.lease]
-    assert board.leases_to_renew() == [new.lease]
+    registry.register_claim_and_limit_hits(found, until=9)
+    assert registry.mark_leases_lost([old.lease]) == [old.lease]
+    assert registry.leases_to_renew() == [new.lease]
 
 
 def test_batch_fences_the_stale_outcome_and_writes_the_current_outcome(db: Connection[Any]) -> None:

@@ -131,11 +131,11 @@ def megabytes(pid, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("events", "endpoints", "door", "least_sent"),
+    ("events", "endpoints", "via", "least_sent"),
     [(1, 1000, "Python", 999), (190, 1, "Python", 60), (190, 1, "SQL", 60)],
 )
 def test_256_kib_to_slow_endpoints_add_at_most_50_mb(
-    superuser_url, environ, keyring, endpoint_keyring, tmp_path, events, endpoints, door, least_sent
+    superuser_url, environ, keyring, endpoint_keyring, tmp_path, events, endpoints, via, least_sent
 ):
     payload, producer = b'"%s"' % (b"x" * (256 * 1024 - 2)), Producer(keyring=keyring)
     given = environ(superuser_url, transport="native", deadline_seconds=120)
@@ -153,7 +153,7 @@ def test_256_kib_to_slow_endpoints_add_at_most_50_mb(
         before = megabytes(worker.pid, "VmRSS")
         with db.transaction():
             for n in range(events):
-                if door == "SQL":
+                if via == "SQL":
                     db.execute("SELECT webhook_publish(%s, %s)", (f"e{n}", payload))
                 else:
                     publish(db, f"e{n}", payload, producer=producer)

@@ -107,7 +107,7 @@ def test_a_delivery_that_is_locked_before_its_attempt_is_sent_once_it_is_free(
     simulation.publish(2)
     locked: list[UUID] = []
     assert simulation.stall(0, "claim", lambda: locked.append(lock_one(other)))
-    assert simulation.workers[0].desk.open  # the rest of the batch was sent
+    assert simulation.workers[0].transport.open  # the rest of the batch was sent
     let_time_pass(simulation)
     assert states(simulation)[locked[0]] == "LEASED"
     other.rollback()

@@ -31,7 +31,7 @@ def test_large_fan_out_delays_another_tenant_by_at_most_one_turn(site, tenant):
         site.answer()
     while site.count()["big"] < 300:
         site.claim_until_idle()
-        assert site.worker.desk.open, "some are never served"
+        assert site.worker.transport.open, "some are never served"
         site.answer()
 
 

@@ -41,7 +41,9 @@ def settle(site, rounds, *, seconds=0.001):
         nonlocal now
         now += seconds
         for status in next(coming, ()):
-            site.worker.desk.answer(next(iter(site.worker.desk.open)), AttemptResult(status))
+            site.worker.transport.answer(
+                next(iter(site.worker.transport.open)), AttemptResult(status)
+            )
         return take(queue, **limits)
 
     with (

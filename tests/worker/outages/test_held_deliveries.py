@@ -72,7 +72,7 @@ def test_a_delivery_that_was_claimed_meanwhile_is_not_deferred(receivers):
     receivers.simulation.wait(120)
     receivers.simulation.beat()
     receivers.simulation.run_jobs("upkeep")
-    (lease,) = receivers.simulation.start_requests().desk.open
+    (lease,) = receivers.simulation.start_requests().transport.open
     row = "SELECT d::text FROM webhook_deliveries d WHERE id = %s", lease.delivery_id
     before = receivers.column(*row)
     defer_retries(receivers.simulation.root, {lease.delivery_id: sub})

@@ -51,7 +51,7 @@ def test_discarded_events_stay_unsent_if_the_hold_ends_before_a_batch(receivers,
     ops.holds.release_hold(ctx, hold.id)
     receivers.simulation.wait(5)
     receivers.simulation.run_jobs("upkeep")
-    assert not receivers.simulation.start_requests().desk.open
+    assert not receivers.simulation.start_requests().transport.open
     for _ in range(3):
         with ctx.transaction() as conn:
             discard = bulk.run_discard_batch(conn, bulk.lock_running_discard(conn), limit=2)

@@ -52,7 +52,9 @@ def crowd(request, receivers, monkeypatch):
 
 
 def in_flight(worker):
-    return {UUID(dict(request.headers)["webhook-id"]) for request, _ in worker.desk.open.values()}
+    return {
+        UUID(dict(request.headers)["webhook-id"]) for request, _ in worker.transport.open.values()
+    }
 
 
 def test_healthy_endpoints_do_not_wait_for_a_round_of_failing_ones(crowd, receivers):
@@ -98,8 +100,8 @@ def test_an_endpoint_that_is_being_served_does_not_wait_for_the_next_search(crow
     events = crowd.publish("z")
     worker.steps["fanout"]()
     worker.steps["claim"]()
-    (lease,) = worker.desk.open
-    worker.desk.answer(lease, AttemptResult(400))
+    (lease,) = worker.transport.open
+    worker.transport.answer(lease, AttemptResult(400))
     worker.steps["settle"]()
     simulation.wait(2)
     worker.steps["claim"]()
@@ -159,7 +161,7 @@ def test_a_tenant_gets_a_turn_for_each_of_its_failing_endpoints(receivers, monke
     for _ in range(30):
         simulation.wait(0.06)
         worker.steps["claim"]()
-    assert len(worker.desk.open) == 40
+    assert len(worker.transport.open) == 40
 
 
 @pytest.fixture
@@ -186,8 +188,8 @@ def send_for(receivers, worker, seconds):
 
 
 def answer_all(worker):
-    for lease in list(worker.desk.open):
-        worker.desk.answer(lease, OK)
+    for lease in list(worker.transport.open):
+        worker.transport.answer(lease, OK)
     worker.steps["settle"]()
 
 
@@ -203,7 +205,7 @@ def test_endpoints_that_begin_to_hang_leave_slots_for_one_that_answers(
     for type_ in types:
         receivers.publish(1, type_)
         send_for(receivers, worker, max(1, 4 / len(types)))
-    assert len(worker.desk.open) == slots
+    assert len(worker.transport.open) == slots
     (well,) = receivers.publish(1, "to.well")
     worker.steps["fanout"]()
     assert well in in_flight(worker)

@@ -42,8 +42,8 @@ class Driven(SteppedWorker):
     def deliver(self, status=200, *headers):
         for step in ("heartbeat", "fanout", "claim"):
             self.steps[step]()
-        for lease in list(self.desk.open):
-            self.desk.answer(lease, AttemptResult(status, headers=headers))
+        for lease in list(self.transport.open):
+            self.transport.answer(lease, AttemptResult(status, headers=headers))
         self.steps["settle"]()
         self.report()
 

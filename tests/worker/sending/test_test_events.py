@@ -60,8 +60,10 @@ class Endpoint:
 
     def answer(self, event_type, status, *headers):
         """Answer the oldest open request of a type, and return its delivery's id."""
-        lease = next(each for each in self.worker.desk.open if self._type_of(each) == event_type)
-        self.worker.desk.answer(lease, AttemptResult(status, headers=headers))
+        lease = next(
+            each for each in self.worker.transport.open if self._type_of(each) == event_type
+        )
+        self.worker.transport.answer(lease, AttemptResult(status, headers=headers))
         self.worker.steps["settle"]()
         return lease.delivery_id
 
@@ -253,9 +255,9 @@ def test_a_proxy_failure_of_a_test_holds_back_no_event(make):
     endpoint = make()
     endpoint.test()
     endpoint.arrivals()
-    (lease,) = endpoint.worker.desk.open
+    (lease,) = endpoint.worker.transport.open
     failure = AttemptResult(None, ErrorClass.LOCAL_ERROR, "no proxy", detail={"proxy": True})
-    endpoint.worker.desk.answer(lease, failure)
+    endpoint.worker.transport.answer(lease, failure)
     endpoint.worker.steps["settle"]()
     endpoint.publish()
     assert endpoint.arrivals() == [REAL]
