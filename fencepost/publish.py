@@ -32,7 +32,7 @@ from fencepost.errors import (
     SchemaError,
     SettingsError,
 )
-from fencepost.events import JSON_CONTENT_TYPE, encode_payload
+from fencepost.events import JSON_CONTENT_TYPE, TEST_EVENT_TYPE, encode_payload
 from fencepost.relay import rows as outbox_rows
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings
@@ -40,8 +40,6 @@ from fencepost.store.queries import load_named_statements
 from fencepost.traces import Trace
 
 log = logging.getLogger(__name__)
-
-TEST_EVENT_TYPE: Final = events.TEST_EVENT_TYPE
 
 _SQL: Final = load_named_statements("publishing/publish.sql")
 _SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
@@ -128,9 +126,8 @@ def publish(
     trace = _given_or_current_trace(traceparent, tracestate)
     if producer.to_outbox:
         return connections.run_statements(_write_to_outbox(event, producer, trace), run)
-    producer = _load_keys_and_get_producer(
-        producer, run, connections.database_cache_key(connection)
-    )
+    database = connections.database_cache_key(connection)
+    producer = _load_keys_and_get_producer(producer, run, database)
     if not producer.catalogue.is_known_valid(event, document):
         with events.advising_on_aliases(payload):
             connections.run_statements(producer.catalogue.check(event), run)
@@ -169,7 +166,7 @@ async def apublish(
     if producer.to_outbox:
         return await connections.run_statements_async(_write_to_outbox(event, producer, trace), run)
     if producer.needs_keys:
-        rows = await run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
+        rows = await run(_SQL.read_payload_keys, {})
         await asyncio.to_thread(producer.load_keys, rows)
     database = connections.database_cache_key(connection)
     producer = await connections.run_statements_async(
@@ -203,9 +200,8 @@ def publish_event_batch(
         _validate_events(events, producer, run)
         steps = (_write_to_outbox(event, producer, trace) for event in events)
         return [Published(connections.run_statements(each, run), duplicate=False) for each in steps]
-    producer = _load_keys_and_get_producer(
-        producer, run, connections.database_cache_key(connection)
-    )
+    database = connections.database_cache_key(connection)
+    producer = _load_keys_and_get_producer(producer, run, database)
     _validate_events(events, producer, run)
     return _write_events(events, producer, run, trace)
 
@@ -236,13 +232,11 @@ def _write_events(
     # A large batch takes several statements, so check all its tenants and subscriptions before
     # writing any event.
     if not use_simple_sql and len(events) > _MAX_EVENTS_PER_STATEMENT:
-        for row in run(
-            _qualify_sql_with_schema(_SQL.find_refused_event, producer.schema),
-            _tenant_and_subscription_params(events),
-        ):
+        for row in run(_SQL.find_refused_event, _tenant_and_subscription_params(events)):
             _raise_if_event_refused(row, total=len(events))
-    template = _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_with_options
-    statement = _qualify_sql_with_schema(template, producer.schema)
+    statement = (
+        _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_with_options
+    )
     published: list[Published] = []
     for start in range(0, len(events), _MAX_EVENTS_PER_STATEMENT):
         batch = [
@@ -279,7 +273,7 @@ def _validate_events(
 
 
 def validate_and_seal_events(
-    run: connections.StatementRunner, events: Sequence[NewEvent], *, producer: Producer
+    execute: connections.StatementRunner, events: Sequence[NewEvent], *, producer: Producer
 ) -> list[SealedEvent | None]:
     """Validate and encrypt each event independently, without writing anything.
 
@@ -287,6 +281,10 @@ def validate_and_seal_events(
     after slow ones, so that it does not hold up the others. Always use ``producer`` with the same
     database, because it caches that database's keys and schemas.
     """
+
+    def run(statement: str, parameters: connections.NamedSqlParameters) -> connections.ResultRows:
+        return execute(_qualify_sql_with_schema(statement, producer.schema), parameters)
+
     producer = _load_keys_and_get_producer(producer, run, None)
     deadline = producer.clock() + _MAX_SHARED_CHECK_NANOSECONDS
 
@@ -328,15 +326,12 @@ def publish_test_to_subscription(
         )
     event = NewEvent(stored_type, encode_payload(payload, JSON_CONTENT_TYPE))
     events.check_payload(event.payload, JSON_CONTENT_TYPE, max_bytes=producer.max_payload_bytes)
-    producer = _load_keys_and_get_producer(
-        producer, run, connections.database_cache_key(connection)
-    )
+    database = connections.database_cache_key(connection)
+    producer = _load_keys_and_get_producer(producer, run, database)
     parameters = dict(
         _sql_params_for_event(producer.seal(event), producer), subscription_id=subscription_id
     )
-    ((event_id,),) = run(
-        _qualify_sql_with_schema(_SQL.publish_test_to_subscription, producer.schema), parameters
-    )
+    ((event_id,),) = run(_SQL.publish_test_to_subscription, parameters)
     return UUID(str(event_id))
 
 
@@ -353,7 +348,7 @@ def publish_internal_events(
     ]
     parameters = _sql_params_for_batch([producer.seal(event) for event in new_events], producer)
     run = _make_statement_runner(connection, producer)
-    run(_qualify_sql_with_schema(_SQL.publish_internal_events, producer.schema), parameters)
+    run(_SQL.publish_internal_events, parameters)
 
 
 def _write_to_outbox(
@@ -385,20 +380,21 @@ def _write_to_outbox(
             row, producer.keyring, compress=producer.compress
         ),
     }
-    yield _qualify_sql_with_schema(_SOURCE_OUTBOX_SQL.write_to_outbox, producer.schema), parameters
+    yield _SOURCE_OUTBOX_SQL.write_to_outbox, parameters
     return row.event_id
 
 
 def _make_statement_runner(
     connection: AnyConnection, producer: Producer
 ) -> connections.StatementRunner:
+    """Return a runner that fills in the producer's schema, and adds advice to errors."""
     run = connections.join_transaction(connection, advice=_UNSUPPORTED_DRIVER_ADVICE)
 
     def run_translating_errors(
         statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.ResultRows:
         with _translate_database_errors(producer):
-            return run(statement, parameters)
+            return run(_qualify_sql_with_schema(statement, producer.schema), parameters)
 
     return run_translating_errors
 
@@ -412,7 +408,7 @@ async def _make_async_statement_runner(
         statement: str, parameters: connections.NamedSqlParameters
     ) -> connections.ResultRows:
         with _translate_database_errors(producer):
-            return await run(statement, parameters)
+            return await run(_qualify_sql_with_schema(statement, producer.schema), parameters)
 
     return run_translating_errors
 
@@ -467,9 +463,7 @@ def _load_keys_and_get_producer(
     producer: Producer, run: connections.StatementRunner, database: object
 ) -> Producer:
     if producer.needs_keys:
-        producer.load_keys(
-            run(_qualify_sql_with_schema(_SQL.read_payload_keys, producer.schema), {})
-        )
+        producer.load_keys(run(_SQL.read_payload_keys, {}))
     return connections.run_statements(_producer_for_database(producer, database), run)
 
 
@@ -491,17 +485,16 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
 
     Each is skipped if this login may not read it.
     """
-    schema = producer.schema
-    (rights,) = yield _SQL.read_function_privileges, {"schema": schema}
+    (rights,) = yield _SQL.read_function_privileges, {"schema": producer.schema}
     can_read_keys, can_read_schemas, can_read_compression = rights
     statement = _SQL.read_keys_and_catalogue.format(
         keys=_SQL.worker_keys_query if can_read_keys else "NULL",
         version=_SQL.catalogue_version if can_read_schemas else "NULL",
         compress=_SQL.is_compressing if can_read_compression else "false",
     )
-    ((keys, version, compress),) = yield _qualify_sql_with_schema(statement, schema), {}
+    ((keys, version, compress),) = yield statement, {}
     read_at = producer.clock() if can_read_schemas else None
-    catalogue = _JsonSchemaCache(schema, version, read_at)
+    catalogue = _JsonSchemaCache(version, read_at)
     return producer.cache_for(database, json.loads(keys or "[]"), catalogue, compress=compress)
 
 
@@ -509,7 +502,6 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
 class _JsonSchemaCache:
     """A cache of the JSON Schemas that one database enforces, each read on first use."""
 
-    schema: str = ""  # the PostgreSQL schema, not a JSON Schema
     version: str | None = None  # None if no event type enforces its JSON Schema
     read_at: int | None = None  # None if this login cannot read JSON Schemas from the database
 
@@ -576,10 +568,7 @@ class _JsonSchemaCache:
         # A repeated publish returns the first event's id, even if the JSON Schema has changed
         # since. Ask before checking, or each event of a batch could use up its time limit.
         parameters = {"key": event.idempotency_key, "tenant": event.tenant}
-        ((is_used,),) = yield (
-            _qualify_sql_with_schema(_SQL.is_idempotency_key_used, self.schema),
-            parameters,
-        )
+        ((is_used,),) = yield _SQL.is_idempotency_key_used, parameters
         return None if is_used else validator
 
     def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
@@ -605,10 +594,7 @@ class _JsonSchemaCache:
 
     def load_validator(self, event_type: str | None) -> StatementGenerator[PayloadSchema | None]:
         """Read the catalogue's version. Return the type's validator if its schema is enforced."""
-        ((version, text),) = yield (
-            _qualify_sql_with_schema(_SQL.read_payload_schema, self.schema),
-            {"type": event_type},
-        )
+        ((version, text),) = yield _SQL.read_payload_schema, {"type": event_type}
         validator = None if text is None else json_schemas.load_stored_schema(text)
         if len(self.validators) >= _MAX_CACHED_VALIDATORS:
             self.validators.clear()
@@ -640,7 +626,7 @@ def _build_publish_statement(
         _SQL.publish_sealed if _can_use_simple_sql(event) else _SQL.publish_sealed_with_options
     )
     parameters = _sql_params_for_event(producer.seal(event), producer, trace)
-    return _qualify_sql_with_schema(statement, producer.schema), parameters
+    return statement, parameters
 
 
 def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
