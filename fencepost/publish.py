@@ -5,37 +5,39 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import cache
-from typing import Any, ClassVar, Final, NamedTuple, Self
+from typing import Final
 from uuid import UUID
 
 from fencepost import connections, events, traces
-from fencepost.catalogue import json_schemas
-from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import AnyConnection, StatementGenerator
 from fencepost.connections.server_errors import PostgresErrorFields
-from fencepost.encryption.keyring import Keyring
-from fencepost.encryption.kms import StoredWrappedKey
-from fencepost.encryption.references import seal_refs
 from fencepost.errors import (
     IdempotencyConflictError,
     InvalidInputError,
-    KeyUnavailableError,
-    PayloadMismatchError,
     SchemaError,
     SettingsError,
 )
-from fencepost.events import JSON_CONTENT_TYPE, TEST_EVENT_TYPE, encode_payload
+from fencepost.events import (
+    JSON_CONTENT_TYPE,
+    TEST_EVENT_TYPE,
+    NewEvent,
+    encode_payload,
+    make_event,
+)
+from fencepost.producer import (
+    Producer,
+    Published,
+    SealedEvent,
+    _producer_of_this_process,
+    error_text_with_event_number,
+    raise_if_event_refused,
+)
 from fencepost.relay import rows as outbox_rows
-from fencepost.settings import Settings
-from fencepost.settings.producing import load_producer_settings
+from fencepost.store.publishing.schema_cache import JsonSchemaCache
 from fencepost.store.queries import load_named_statements
 from fencepost.traces import Trace
 
@@ -44,13 +46,7 @@ log = logging.getLogger(__name__)
 _SQL: Final = load_named_statements("publishing/publish.sql")
 _SOURCE_OUTBOX_SQL: Final = load_named_statements("relay/outbox.sql")
 _MAX_EVENTS_PER_STATEMENT: Final = 1000
-# How long a producer caches which encryption keys the workers have, and whether to compress. Both
-# may change at any time.
-_WORKER_KEYS_TTL_NANOSECONDS: Final = 60_000_000_000
-_CATALOGUE_CACHE_NANOSECONDS: Final = 5_000_000_000
 _MAX_SHARED_CHECK_NANOSECONDS: Final = 250_000_000  # for all events of a shared commit
-_MAX_CACHED_VALIDATORS: Final = 10_000
-_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNSUPPORTED_DRIVER_ADVICE: Final = (
     ". With another driver, call the SQL function in your transaction instead:"
     " SELECT webhook_publish_json('invoice.paid', JSON), or for bytes"
@@ -206,7 +202,7 @@ def publish_event_batch(
     return _write_events(events, producer, run, trace)
 
 
-BatchWriter = Callable[[AnyConnection, Trace | None], list["Published"]]
+BatchWriter = Callable[[AnyConnection, Trace | None], list[Published]]
 """Writes validated events, given a connection to the same database and their trace."""
 
 
@@ -233,7 +229,7 @@ def _write_events(
     # writing any event.
     if not use_simple_sql and len(events) > _MAX_EVENTS_PER_STATEMENT:
         for row in run(_SQL.find_refused_event, _tenant_and_subscription_params(events)):
-            _raise_if_event_refused(row, total=len(events))
+            raise_if_event_refused(row, total=len(events))
     statement = (
         _SQL.publish_sealed_many if use_simple_sql else _SQL.publish_sealed_many_with_options
     )
@@ -243,14 +239,14 @@ def _write_events(
             producer.seal(event) for event in events[start : start + _MAX_EVENTS_PER_STATEMENT]
         ]
         results = run(statement, _sql_params_for_batch(batch, producer, trace))
-        _raise_if_event_refused(results[0], start=start, total=len(events))
+        raise_if_event_refused(results[0], start=start, total=len(events))
         for sealed, row in zip(batch, results, strict=True):
             try:
                 published.append(producer.read_result(sealed.event, row))
             except IdempotencyConflictError as error:
                 position = len(published) + 1
                 raise IdempotencyConflictError(
-                    _error_text_with_event_number(error, position, len(events))
+                    error_text_with_event_number(error, position, len(events))
                 ) from None
     return published
 
@@ -268,7 +264,7 @@ def _validate_events(
                 connections.run_statements(producer.catalogue.check(event), run)
         except InvalidInputError as error:
             raise type(error)(
-                error.field, _error_text_with_event_number(error, position, len(events))
+                error.field, error_text_with_event_number(error, position, len(events))
             ) from None
 
 
@@ -494,118 +490,8 @@ def _read_keys_and_catalogue(producer: Producer, database: object) -> StatementG
     )
     ((keys, version, compress),) = yield statement, {}
     read_at = producer.clock() if can_read_schemas else None
-    catalogue = _JsonSchemaCache(version, read_at)
+    catalogue = JsonSchemaCache(version, read_at)
     return producer.cache_for(database, json.loads(keys or "[]"), catalogue, compress=compress)
-
-
-@dataclass(slots=True)
-class _JsonSchemaCache:
-    """A cache of the JSON Schemas that one database enforces, each read on first use."""
-
-    version: str | None = None  # None if no event type enforces its JSON Schema
-    read_at: int | None = None  # None if this login cannot read JSON Schemas from the database
-
-    # Enforced schemas, by catalogue version and event type. All instances share them, because
-    # the dashboard creates a producer for each request.
-    validators: ClassVar[dict[tuple[str | None, str | None], PayloadSchema | None]] = {}
-
-    def has_expired(self, now: int) -> bool:
-        """Return whether it is time to ``refresh``."""
-        if self.read_at is None:
-            return False
-        return not 0 <= now - self.read_at < _CATALOGUE_CACHE_NANOSECONDS
-
-    def refresh(self, now: int) -> StatementGenerator[None]:
-        """Read the catalogue's version again."""
-        yield from self.load_validator(None)
-        self.read_at = now
-
-    def cached_validator(self, event_type: str) -> PayloadSchema | None:
-        """Return the type's enforced JSON Schema, if the cache has it."""
-        return self.validators.get((self.version, event_type))
-
-    def knows_type(self, event_type: str) -> bool:
-        """Return whether the cache has the type's JSON Schema, or knows that it enforces none."""
-        return self.version is None or (self.version, event_type) in self.validators
-
-    def is_known_valid(self, event: NewEvent, document: object) -> bool:
-        """Return whether the cache proves the payload valid. ``document`` is its parsed JSON."""
-        if self.version is None:
-            return True
-        try:
-            validator = self.validators[self.version, event.event_type]
-            return validator is None or validator.is_quickly_valid(bytes(event.payload), document)
-        except (KeyError, ImportError, InvalidInputError, CheckerUnavailableError):
-            return False
-
-    def check(self, event: NewEvent) -> StatementGenerator[None]:
-        """Raise PayloadMismatchError if the payload violates its type's enforced JSON Schema."""
-        if validator := (yield from self._load_validator_unless_repeated(event)):
-            self._refuse_if_mismatched(event, validator)
-
-    async def check_without_blocking(
-        self, event: NewEvent, document: object, run: connections.AsyncStatementRunner
-    ) -> None:
-        """Like ``is_known_valid`` and then ``check``, but wait for a child process in a thread."""
-        cached = self.cached_validator(event.event_type)
-        if cached is None or cached.is_checked_in_process(bytes(event.payload)):
-            is_valid = self.is_known_valid(event, document)
-        else:
-            is_valid = await asyncio.to_thread(self.is_known_valid, event, document)
-        if is_valid:
-            return
-        loading = self._load_validator_unless_repeated(event)
-        if validator := await connections.run_statements_async(loading, run):
-            await asyncio.to_thread(self._refuse_if_mismatched, event, validator)
-
-    def _load_validator_unless_repeated(
-        self, event: NewEvent
-    ) -> StatementGenerator[PayloadSchema | None]:
-        # Reread the event type's JSON Schema: a stale cache must not reject an event.
-        validator = yield from self.load_validator(event.event_type)
-        if not validator or not event.idempotency_key:
-            return validator
-        # A repeated publish returns the first event's id, even if the JSON Schema has changed
-        # since. Ask before checking, or each event of a batch could use up its time limit.
-        parameters = {"key": event.idempotency_key, "tenant": event.tenant}
-        ((is_used,),) = yield _SQL.is_idempotency_key_used, parameters
-        return None if is_used else validator
-
-    def _refuse_if_mismatched(self, event: NewEvent, validator: PayloadSchema) -> None:
-        """Raise PayloadMismatchError. What cannot be checked here is left for workers to note."""
-        mismatch = None
-        try:
-            mismatch = json_schemas.find_schema_violation(
-                validator, bytes(event.payload), may_quote_keys=True
-            )
-        except CheckerUnavailableError as error:
-            log.warning("A payload of %s is not checked: %s", event.event_type, error)
-        except (ImportError, InvalidInputError) as error:
-            why = "install fencepost[schemas]" if isinstance(error, ImportError) else error
-            log.warning("Payloads of %s are not refused: %s", event.event_type, why)
-            key = self.version, event.event_type
-            if self.validators.get(key) is validator:
-                self.validators[key] = None
-        if not mismatch:
-            return
-        raise PayloadMismatchError(
-            "payload", f"the payload does not match the schema of {event.event_type}: {mismatch}"
-        )
-
-    def load_validator(self, event_type: str | None) -> StatementGenerator[PayloadSchema | None]:
-        """Read the catalogue's version. Return the type's validator if its schema is enforced."""
-        ((version, text),) = yield _SQL.read_payload_schema, {"type": event_type}
-        validator = None if text is None else json_schemas.load_stored_schema(text)
-        if len(self.validators) >= _MAX_CACHED_VALIDATORS:
-            self.validators.clear()
-        self.version = version
-        self.validators[version, event_type] = validator
-        return validator
-
-
-@cache
-def _producer_of_this_process() -> Producer:
-    return Producer.of(load_producer_settings())
 
 
 @cache
@@ -627,18 +513,6 @@ def _build_publish_statement(
     )
     parameters = _sql_params_for_event(producer.seal(event), producer, trace)
     return statement, parameters
-
-
-def _raise_if_event_refused(row: Sequence[Any], *, start: int = 0, total: int = 1) -> None:
-    """Raise InvalidInputError if a result row ends in an event's position and an error message."""
-    match tuple(row):
-        case [*_, int(position), str(refusal)]:
-            name = refusal.partition(" ")[0]
-            raise InvalidInputError(
-                name, _error_text_with_event_number(refusal, start + position, total)
-            )
-        case _:
-            pass
 
 
 def _given_or_current_trace(traceparent: str | None, tracestate: str | None) -> Trace | None:
@@ -701,223 +575,3 @@ def _tenant_and_subscription_params(batch: Sequence[NewEvent]) -> Mapping[str, o
         "tenants": [event.tenant or "" for event in batch],
         "subscriptions": [str(event.subscription or "") for event in batch],
     }
-
-
-def _error_text_with_event_number(error: Exception | str, position: int, total: int) -> str:
-    return str(error) if total == 1 else f"event {position}: {error}"
-
-
-@dataclass(frozen=True, slots=True)
-class NewEvent:
-    """An event that is about to be published."""
-
-    event_type: str
-    payload: bytes = field(repr=False)
-    content_type: str = JSON_CONTENT_TYPE
-    idempotency_key: str | None = None
-    tenant: str | None = None
-    refs: Mapping[str, str] | None = field(default=None, repr=False, hash=False)
-    subscription: UUID | str | None = None
-
-    def __post_init__(self) -> None:
-        for name in ("event_type", "content_type"):
-            object.__setattr__(self, name, events.require_str_argument(name, getattr(self, name)))
-        if self.idempotency_key is not None:
-            key = events.require_str_argument(
-                "idempotency_key", events.id_as_text(self.idempotency_key)
-            )
-            object.__setattr__(self, "idempotency_key", key)
-        if not isinstance(self.payload, bytes | bytearray | memoryview):
-            raise InvalidInputError("payload", "the payload of a NewEvent must be bytes")
-        if self.tenant is not None:
-            object.__setattr__(self, "tenant", events.check_tenant_id(self.tenant))
-        if self.refs is not None:  # store a copy of refs, in case the caller reuses the mapping
-            object.__setattr__(self, "refs", events.check_refs(self.refs))
-        if self.subscription is not None:
-            object.__setattr__(
-                self, "subscription", events.check_subscription_id(self.subscription)
-            )
-
-
-make_event: Final[Callable[..., NewEvent]] = NewEvent
-"""``NewEvent`` with looser argument types, for ids that are numbers or UUIDs and become text."""
-
-
-class Published(NamedTuple):
-    """The new event's id or, for a duplicate, the id of the original."""
-
-    id: UUID
-    duplicate: bool
-
-
-@dataclass(frozen=True, slots=True)
-class SealedEvent:
-    """An encrypted event, ready to insert."""
-
-    event: NewEvent
-    id: UUID
-    key_id: str
-    sealed: bytes = field(repr=False)
-    mac: bytes | None = field(repr=False)
-    """The event's fingerprint, if it has an idempotency key."""
-    refs: bytes | None = field(default=None, repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class Producer:
-    """The keys, schema and limits that a process publishes with."""
-
-    keyring: Keyring
-    schema: str = "public"
-    node: str = "producer"
-    """Recorded in the trail as the event's origin: 1 to 128 printable ASCII characters."""
-    max_payload_bytes: int = 262_144
-    clock: Callable[[], int] = time.time_ns
-    """Returns nanoseconds since 1970, for cache expiry and for the timestamp in event ids.
-
-    Lists and backfills go by the order of ids, and are slower with many of a wrong time.
-    """
-    catalogue: _JsonSchemaCache = field(default_factory=_JsonSchemaCache, repr=False, compare=False)
-    """Internal: set by ``cache_for``."""
-    to_outbox: bool = False
-    """Whether events go to the table ``fencepost_outbox``, from which a worker relays them."""
-    compress: bool = False
-    """Whether to compress payloads for ``fencepost_outbox``. Otherwise the database decides."""
-    _by_database: dict[object, tuple[int, Producer]] = field(
-        default_factory=dict, init=False, repr=False, compare=False
-    )
-    """For each database, an expiry time and the producer that matches its workers' keys."""
-
-    @classmethod
-    def of(cls, settings: Settings) -> Self:
-        """Build a producer from settings. Raise SettingsError if they have no keys."""
-        return cls(
-            keyring=settings.keyring(),
-            schema=settings.schema,
-            node=settings.node_name,
-            max_payload_bytes=settings.max_payload_bytes,
-            to_outbox=settings.outbox,
-            compress=settings.outbox and settings.outbox_compression,
-        )
-
-    def check(self, event: NewEvent) -> object:
-        """Return the payload's JSON value, if any. Raise InvalidInputError for an invalid field."""
-        events.check_event_type(event.event_type)
-        events.check_content_type(event.content_type)
-        if event.idempotency_key is not None:
-            events.check_idempotency_key(event.idempotency_key)
-        return events.check_payload(
-            event.payload, event.content_type, max_bytes=self.max_payload_bytes
-        )
-
-    @property
-    def needs_keys(self) -> bool:
-        """Whether ``load_keys`` must be called before sealing the next event."""
-        return self.keyring.wrapped is not None and self.keyring.wrapped.needs_load_before_sealing
-
-    def load_keys(self, rows: Sequence[Sequence[Any]]) -> None:
-        """Unwrap any new payload keys with AWS KMS."""
-        if self.keyring.wrapped is not None:
-            self.keyring.wrapped.load_stored_keys(
-                [
-                    StoredWrappedKey(id_, number, kms_key, bytes(key))
-                    for id_, number, kms_key, key in rows
-                ]
-            )
-
-    def cached_for(self, database: object) -> Producer | None:
-        """Return the cached producer for a database, or None if its workers' keys must be read."""
-        read_again_at, cached = self._by_database.get(database, (0, None))
-        return cached if self.clock() < read_again_at else None
-
-    def cache_for(
-        self,
-        database: object,
-        rows: Sequence[Sequence[Any]],
-        catalogue: _JsonSchemaCache | None = None,
-        *,
-        compress: bool = False,
-    ) -> Producer:
-        """Cache and return a producer whose key the workers have, or raise KeyUnavailableError."""
-        cached = replace(
-            self,
-            keyring=self.keyring.with_sealing_key_workers_have(rows, "payloads"),
-            catalogue=catalogue or _JsonSchemaCache(),
-            compress=compress,
-        )
-        self._by_database[database] = self.clock() + _WORKER_KEYS_TTL_NANOSECONDS, cached
-        return cached
-
-    def new_id(self) -> UUID:
-        """Return an id for an event."""
-        return uuid7(self.clock() // 1_000_000, os.urandom(10))
-
-    def seal(self, event: NewEvent, event_id: UUID | None = None) -> SealedEvent:
-        """Encrypt an event, by default under a new id. Raise KeyUnavailableError without a key."""
-        event_id = event_id or self.new_id()
-        key_id, sealed = self.keyring.seal_payload(
-            event.payload,
-            event_id=event_id,
-            content_type=event.content_type,
-            event_type=event.event_type,
-            compress=self.compress,
-        )
-        mac = None
-        if event.idempotency_key is not None:
-            mac = events.idempotency_fingerprint(
-                self.keyring,
-                event_type=event.event_type,
-                content_type=event.content_type,
-                payload=event.payload,
-            )
-        refs = seal_refs(self.keyring, event_id, event.refs) if event.refs else None
-        return SealedEvent(event, event_id, key_id, sealed, mac, refs)
-
-    def read_result(self, event: NewEvent, row: Sequence[Any]) -> Published:
-        """Interpret a publish result row. Raise IdempotencyConflictError for a reused key.
-
-        Only the type, content type and length are compared if the original event has no fingerprint
-        (it came from the SQL function and is not fanned out yet) or the fingerprint's key is gone.
-        """
-        _raise_if_event_refused(row)
-        event_id, is_duplicate, is_alike, mac = row[:4]
-        if is_duplicate:
-            self.check_same_event(event, mac, is_alike=is_alike)
-        return Published(UUID(str(event_id)), bool(is_duplicate))
-
-    def check_same_event(
-        self, event: NewEvent, first_mac: bytes | memoryview | None, *, is_alike: bool
-    ) -> None:
-        """Raise IdempotencyConflictError if the event differs from the first with the same key."""
-        if not (is_alike and self._matches_fingerprint(event, first_mac)):
-            raise IdempotencyConflictError(
-                "this idempotency key was used before, with another event type, content type or"
-                " payload, or for another subscription"
-            )
-
-    def _matches_fingerprint(self, event: NewEvent, mac: bytes | memoryview | None) -> bool:
-        if mac is None:
-            return True
-        try:
-            return events.matches_idempotency_fingerprint(
-                self.keyring,
-                bytes(mac),
-                event_type=event.event_type,
-                content_type=event.content_type,
-                payload=event.payload,
-            )
-        except KeyUnavailableError:
-            return True
-
-
-def uuid7(unix_ms: int, random: bytes) -> UUID:
-    """Build a UUIDv7 from a timestamp and ten random bytes (RFC 9562, section 5.7)."""
-    raw = bytearray(unix_ms.to_bytes(6, "big") + random)
-    raw[6] = raw[6] & 0x0F | 0x70
-    raw[8] = raw[8] & 0x3F | 0x80
-    return UUID(bytes=bytes(raw))
-
-
-def uuid7_timestamp(id_: UUID) -> datetime:
-    """Return the creation time of a UUIDv7, to the millisecond."""
-    return _UNIX_EPOCH + timedelta(milliseconds=id_.int >> 80)
