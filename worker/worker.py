@@ -1,4 +1,4 @@
-"""Assembles a worker from settings, runs and drains it, and reports its state to systemd."""
+"""Assembles a worker from settings, runs it and drains it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import secrets
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
@@ -66,7 +66,7 @@ from fencepost.worker.send import AttemptLogBuffer, DeliverySender
 from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.stalls import ProcessFreezeDetector
 from fencepost.worker.start import DeliveryStarter
-from fencepost.worker.status import SystemdStatusStep
+from fencepost.worker.status import SystemdStatusStep, SystemdWatchdogStep
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 
@@ -706,39 +706,3 @@ class Worker:
 def monotonic_seconds() -> float:
     """Return monotonic seconds, for durations. The time of day comes from the database."""
     return time.clock_gettime(_MONOTONIC_CLOCK_ID)
-
-
-class SystemdWatchdogStep:
-    """Pings systemd's watchdog as long as all the given loops make progress.
-
-    Loops keep running during a database outage, so an outage causes no restart.
-    """
-
-    def __init__(
-        self,
-        service: SystemdNotifier,
-        loops: Sequence[StepLoopThread],
-        *,
-        clock: Callable[[], float],
-    ) -> None:
-        self._service = service
-        self._clock = clock
-        self._last_progress = {loop: (loop.turns, clock()) for loop in loops}
-
-    def __call__(self) -> float:
-        """Ping the watchdog, unless a loop is stuck."""
-        now = self._clock()
-        max_stall_seconds = self._service.watchdog_seconds / 2
-        for loop, (turns, _) in self._last_progress.items():
-            if loop.turns != turns:
-                self._last_progress[loop] = loop.turns, now
-        hanging = [
-            loop.name
-            for loop, (_, since) in self._last_progress.items()
-            if now - since > max_stall_seconds and not loop.is_stopping
-        ]
-        if hanging:
-            log.error("worker.hangs loops=%s", ",".join(hanging))
-        else:
-            self._service.notify("WATCHDOG=1")
-        return max_stall_seconds / 3
