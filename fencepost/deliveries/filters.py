@@ -1,19 +1,18 @@
-"""Filters for deliveries and the audit log, and signed pagination cursors."""
+"""Filters for deliveries and the audit log."""
 
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
-import hmac
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 from uuid import UUID
 
+from fencepost.deliveries.pagination import KeysetPosition
 from fencepost.deliveries.places import DELIVERY_PLACES, IncidentSpan, Place
 from fencepost.deliveries.states import Phase, State
 from fencepost.deliveries.timeline import SegmentKind
@@ -23,7 +22,6 @@ from fencepost.models import Delivery, ErrorClass
 from fencepost.text import check_single_line_text
 
 AUDIT_FILTER_NAMES: Final = ("actor", "action", "target", "outcome", "from", "to")
-
 
 AuditOutcome: TypeAlias = Literal["done", "denied", "refused"]
 AUDIT_OUTCOMES: Final[tuple[str, ...]] = get_args(AuditOutcome)
@@ -41,7 +39,6 @@ MAX_SEARCH_TEXT_LENGTH: Final = 200
 MAX_VALUES_PER_FILTER: Final = 100  # how often one query parameter may be repeated
 
 ParsedT = TypeVar("ParsedT")
-RowT = TypeVar("RowT")
 
 _UUID_REGEX: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 RELATIVE_TIME_PATTERN: Final = r"^-([0-9]{1,6}[sm]|[0-9]{1,5}h|[0-9]{1,4}d)$"
@@ -52,8 +49,6 @@ _OFFSET_PLUS_AS_SPACE_REGEX: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d:\d\d)$
 """A UTC offset whose unescaped ``+`` was decoded from a URL as a space."""
 _TIME_UNIT_BY_SUFFIX: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _MIN_TIME_BOUND_YEAR: Final = 1970
-_CURSOR_MAC_BYTES: Final = 16
-_MAX_CURSOR_LENGTH: Final = 800  # characters; enough for a cursor holding the longest tenant id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -729,80 +724,3 @@ class AuditLogFilter:
         """Return a short hash that ties cursors to this filter."""
         canonical = json.dumps(["actions", self.to_params()]).encode()
         return base64.urlsafe_b64encode(hashlib.sha256(canonical).digest()[:12]).decode()
-
-
-# Pagination
-
-
-@dataclass(frozen=True, slots=True)
-class KeysetPosition:
-    """A row's sort key, for keyset pagination."""
-
-    id: UUID | int | str
-    at: datetime | None = None  # the row's time, with a time zone; only in lists sorted by time
-
-
-@dataclass(frozen=True, slots=True)
-class Page(Generic[RowT]):
-    """One page of a list. Pass ``next`` as ``after``, or ``prev`` as ``before``, to get another."""
-
-    rows: Sequence[RowT]
-    next: KeysetPosition | None
-    prev: KeysetPosition | None
-
-
-class CursorCodec:
-    """Encodes positions as opaque cursors, signed with a key derived from ``settings.secret()``.
-
-    With a ``tenant``, they are valid only for that tenant's tokens and sessions.
-    """
-
-    def __init__(self, secret: bytes, tenant: str | None = None) -> None:
-        label = f"fencepost.cursor.v1{tenant or ''}"
-        self._key: Final = hmac.digest(secret, label.encode(), "sha256")
-
-    def encode(self, position: KeysetPosition | None, *, scope: str) -> str | None:
-        """Encode a cursor that is valid only for ``scope``, such as a filter's fingerprint."""
-        if position is None:
-            return None
-        key = position.id if isinstance(position.id, int) else str(position.id)
-        at = None if position.at is None else position.at.astimezone(UTC).isoformat()
-        parts = [key, at, "text"] if isinstance(position.id, str) else [key, at]
-        data = json.dumps(parts, separators=(",", ":"), ensure_ascii=False).encode()
-        return _encode_base64url(self._compute_mac(data, scope) + data)
-
-    def decode(self, text: str | None, *, scope: str, field: str) -> KeysetPosition | None:
-        """Decode a cursor. Raise ``InvalidInputError`` if it is altered or for another scope."""
-        if text is None:
-            return None
-        blob = _decode_base64url(text)
-        data = blob[_CURSOR_MAC_BYTES:]
-        if not hmac.compare_digest(blob[:_CURSOR_MAC_BYTES], self._compute_mac(data, scope)):
-            raise InvalidInputError(
-                field, f"{field} is not a cursor of this list with these filters; leave it out"
-            )
-        key, at, *is_text = json.loads(data)
-        if not (is_text or isinstance(key, int)):
-            key = UUID(key)
-        if at is None:
-            return KeysetPosition(key)
-        return KeysetPosition(key, datetime.fromisoformat(at))
-
-    def _compute_mac(self, data: bytes, scope: str) -> bytes:
-        scoped = len(scope.encode()).to_bytes(4) + scope.encode() + data
-        return hmac.digest(self._key, scoped, "sha256")[:_CURSOR_MAC_BYTES]
-
-
-def _encode_base64url(blob: bytes) -> str:
-    return base64.urlsafe_b64encode(blob).decode().rstrip("=")
-
-
-def _decode_base64url(text: str) -> bytes:
-    """Reverse ``_encode_base64url``. Return empty bytes for anything it could not have produced."""
-    if len(text) > _MAX_CURSOR_LENGTH or not re.fullmatch(r"[A-Za-z0-9_-]+", text):
-        return b""
-    try:
-        blob = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-    except binascii.Error:
-        return b""
-    return blob if _encode_base64url(blob) == text else b""
