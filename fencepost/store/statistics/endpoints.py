@@ -1,0 +1,275 @@
+"""How endpoints have answered: last responses, failure streaks, and the causes of failures."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final, NamedTuple, cast
+from urllib.parse import urlsplit
+from uuid import UUID
+
+from psycopg import Connection, sql
+
+from fencepost.deliveries.dead_letters import DeadGroups, DeadLetterTally
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.states import State
+from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
+from fencepost.health.routes import Route
+from fencepost.stats.figures import TimeWindow
+from fencepost.store import lists
+from fencepost.store.each_node import (
+    earliest_time,
+    latest_time,
+)
+from fencepost.store.health.routes import list_routes
+from fencepost.store.lists import (
+    fetch_all,
+    fetch_column,
+    fetch_one,
+)
+from fencepost.store.queries import encode_uuid_array, load_named_statements
+from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
+
+_SQL = load_named_statements("statistics/endpoints.sql")
+
+
+LAST_RESULT_SCAN_LIMIT: Final = 50
+"""How many of a subscription's deliveries are searched for its last failure or response."""
+
+HTTP_STATUS_SAMPLE_SIZE: Final = 2_000
+"""The sample size of ``count_by_http_status``. Each row may cost a disk read."""
+
+FAILURE_CAUSE_SCAN_GROUPS: Final = 1_000
+"""How many groups of dead letters are read to work out the causes of failures."""
+
+RETRYING_DELIVERY_SCAN_LIMIT: Final = 3_000
+"""How many of the newest failed deliveries are searched for those that are being retried."""
+
+_LAST_SUCCESS_SCAN_LIMIT: Final = 1_000
+"""How many rollups are searched for a subscription's last success. 1,000 hours are 41 days."""
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionLastFailure:
+    """A subscription's last known failure. ``attempt`` is 0 if no request was sent."""
+
+    id: UUID
+    delivery_id: UUID
+    attempt: int
+    status: int | None
+    error: str
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionHealth:
+    """A subscription's last known response, and since when it has been paused or failing."""
+
+    id: UUID
+    paused_at: datetime | None
+    tenant_paused_at: datetime | None
+    failing_since: datetime | None
+    delivery_id: UUID | None
+    status: int | None
+    error: str | None
+    at: datetime | None
+    changed_at: datetime | None = None  # when the subscription was last edited
+
+    @classmethod
+    def merge_from_nodes(cls, parts: Sequence[SubscriptionHealth]) -> SubscriptionHealth:
+        """Merge one subscription's health from several nodes. A pause on any node counts."""
+        response_times = [(part.at, place) for place, part in enumerate(parts) if part.at]
+        streaks = []
+        for part in parts:
+            last_success_at = None if part.failing_since else part.at
+            streaks.append(FailureStreak(part.id, part.failing_since, last_success_at, part.at))
+        latest_index = max(response_times)[1] if response_times else 0
+        return replace(
+            parts[latest_index],
+            paused_at=earliest_time(part.paused_at for part in parts),
+            tenant_paused_at=parts[0].tenant_paused_at,
+            failing_since=FailureStreak.merge_from_nodes(streaks).failing_since,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class FailureStreak:
+    """Since when a subscription has only failed, and its last known success."""
+
+    id: UUID
+    failing_since: datetime | None
+    last_success_at: datetime | None
+    last_failure_at: datetime | None  # None unless the subscription is failing
+
+    @classmethod
+    def merge_from_nodes(cls, parts: Sequence[FailureStreak]) -> FailureStreak:
+        """Merge the streaks from several nodes. A success on any node ends earlier failures."""
+
+        def failing_since_on_node(part: FailureStreak) -> datetime | None:
+            success = latest_time(other.last_success_at for other in parts if other is not part)
+            is_over = success and part.last_failure_at and part.last_failure_at < success
+            return None if is_over else latest_time((part.failing_since, success))
+
+        return cls(
+            parts[0].id,
+            earliest_time(failing_since_on_node(part) for part in parts if part.failing_since),
+            latest_time(part.last_success_at for part in parts),
+            latest_time(part.last_failure_at for part in parts),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class HttpStatusCount:
+    """The number of deliveries with this last HTTP status or, if they have none, this error."""
+
+    status: int | None
+    count: int
+    error: str | None = None
+
+    @classmethod
+    def merge_from_nodes(
+        cls, parts: Sequence[Sequence[HttpStatusCount]]
+    ) -> Sequence[HttpStatusCount]:
+        """Add up several nodes' counts by status and error, most frequent first."""
+        counts = Counter[tuple[int | None, str | None]]()
+        for part in parts:
+            counts.update({(row.status, row.error): row.count for row in part})
+        rows = [cls(status, count, error) for (status, error), count in counts.items()]
+        return sorted(
+            rows, key=lambda row: (-row.count, row.status or 1000, not row.error, row.error)
+        )
+
+
+class OutageCounts(NamedTuple):
+    """How many endpoints are down, how many holds stand, and when the oldest of those began."""
+
+    down_endpoints: int
+    holds: int
+    held_since: datetime | None
+
+
+def read_failure_streaks(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, FailureStreak]:
+    """Return each subscription's failure streak. ``last_success_at`` may be rounded down."""
+    params = {
+        "subs": encode_uuid_array(subs),
+        "newest": LAST_RESULT_SCAN_LIMIT,
+        "rollups": _LAST_SUCCESS_SCAN_LIMIT,
+    }
+    return {
+        row.id: row for row in fetch_all(conn, FailureStreak, _SQL.read_failure_streaks, params)
+    }
+
+
+def read_last_failures(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, SubscriptionLastFailure]:
+    """Return each subscription's last failure among its recent failures and dead letters."""
+    rows = fetch_all(
+        conn,
+        SubscriptionLastFailure,
+        _SQL.read_last_failures,
+        {"subs": encode_uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
+    )
+    return {row.id: row for row in rows}
+
+
+def read_subscription_health(
+    conn: Connection[Any], subs: Collection[UUID]
+) -> Mapping[UUID, SubscriptionHealth]:
+    """Return each subscription's pauses and last response. See also ``diagnose_subscriptions``."""
+    rows = fetch_all(
+        conn,
+        SubscriptionHealth,
+        _SQL.read_subscription_health,
+        {"subs": encode_uuid_array(subs), "newest": LAST_RESULT_SCAN_LIMIT},
+    )
+    return {row.id: row for row in rows}
+
+
+def count_by_http_status(
+    conn: Connection[Any], sub: UUID, window: TimeWindow
+) -> Sequence[HttpStatusCount]:
+    """Count a sample of a window's newest deliveries by last status, most frequent first."""
+    params = {
+        "sub": sub,
+        "since": window.since,
+        "until": window.until,
+        "maximum": HTTP_STATUS_SAMPLE_SIZE,
+    }
+    return fetch_all(conn, HttpStatusCount, _SQL.count_by_http_status, params)
+
+
+def tenants_of_subscriptions(conn: Connection[Any], subs: Sequence[UUID]) -> Sequence[str]:
+    """Return the tenants of these subscriptions, once each and in the same order."""
+    if not subs:
+        return []
+    return fetch_column(conn, _SQL.list_tenants_of_subscriptions, {"subs": encode_uuid_array(subs)})
+
+
+def read_hosts(conn: Connection[Any], subs: Collection[UUID]) -> Mapping[UUID, str]:
+    """Return the host of each subscription's URL."""
+    if not subs:
+        return {}
+    rows = conn.execute(_SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)})
+    return {id_: urlsplit(origin).hostname or origin for id_, origin, _ in rows}
+
+
+def read_routes(conn: Connection[Any]) -> Sequence[Route]:
+    """Return what this node knows of its routes. A request bound to a tenant gets nothing."""
+    if lists.is_bound_to_tenant(conn):
+        return []
+    return list_routes(conn)
+
+
+def count_outages(conn: Connection[Any]) -> OutageCounts:
+    """Count this node's down endpoints and standing holds."""
+    return cast("OutageCounts", fetch_one(conn, OutageCounts, _SQL.count_outages))
+
+
+def read_ranked_failure_causes(
+    conn: Connection[Any], scope: DeliveryFilter, dead: DeadGroups
+) -> MostWidespreadCauses:
+    """Group the dead letters in ``dead`` and the deliveries being retried by cause of failure."""
+    scope = replace(
+        lists.resolve_relative_times(conn, scope), state=(State.RETRIED,), discarded=None
+    )
+    conditions, params = lists.filter_to_sql(scope)
+    indexed_filter = DeliveryFilter(
+        sub=scope.sub if len(scope.sub) == 1 else (),
+        tenant=scope.tenant if len(scope.tenant) == 1 else (),
+    )
+    query = sql.SQL(_SQL.count_retrying_by_error).format(
+        indexed=lists.filter_to_sql(indexed_filter)[0], conditions=conditions
+    )
+    rows = conn.execute(query, params | {"newest": RETRYING_DELIVERY_SCAN_LIMIT}).fetchall()
+    oldest_ids = encode_uuid_array(id_ for *_, id_, _ in rows if id_)
+    first_attempt_times = dict(
+        conn.execute(_SQL.read_first_attempt_times, {"ids": oldest_ids}).fetchall()
+    )
+    retrying = [
+        DeadLetterTally(
+            sub,
+            error,
+            status,
+            count,
+            min(first_at, first_attempt_times.get(id_, first_at)),
+            last_at,
+        )
+        for sub, error, status, count, first_at, last_at, id_, _ in rows
+    ]
+    subs = {tally.subscription_id for tally in (*dead.tallies, *retrying)}
+    origin_rows = conn.execute(
+        _SQL.list_endpoint_origins, {"subs": encode_uuid_array(subs)}, binary=True
+    ).fetchall()
+    origins = {id_: origin for id_, origin, _ in origin_rows}
+    removed = {id_ for id_, _, is_removed in origin_rows if is_removed}
+    is_dlq_count_exact = (
+        not (dead.as_of or dead.newest) and len(dead.tallies) < FAILURE_CAUSE_SCAN_GROUPS
+    )
+    is_exact = is_dlq_count_exact and all(row[-1] for row in rows)
+    causes = causes_from_tallies(dead.tallies, retrying, origins, removed, read_routes(conn))
+    return MostWidespreadCauses(causes[:MAX_DLQ_GROUPS], is_exact)
