@@ -20,9 +20,7 @@ from fencepost.errors import (
     KeyUnavailableError,
     SettingsError,
 )
-from fencepost.events import (
-    NewEvent,
-)
+from fencepost.events import NewEvent
 from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.settings.producing import load_producer_settings, override_producer_settings

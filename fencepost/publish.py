@@ -15,12 +15,7 @@ from uuid import UUID
 from fencepost import connections, events, traces
 from fencepost.connections import AnyConnection, StatementGenerator
 from fencepost.connections.server_errors import PostgresErrorFields
-from fencepost.errors import (
-    IdempotencyConflictError,
-    InvalidInputError,
-    SchemaError,
-    SettingsError,
-)
+from fencepost.errors import IdempotencyConflictError, InvalidInputError, SchemaError, SettingsError
 from fencepost.events import (
     JSON_CONTENT_TYPE,
     TEST_EVENT_TYPE,

@@ -25,7 +25,8 @@ from fencepost.events import (
     check_tenant_id,
     is_application_json,
 )
-from fencepost.publish import Producer, _producer_of_this_process, _qualify_sql_with_schema
+from fencepost.producer import Producer, _producer_of_this_process
+from fencepost.publish import _qualify_sql_with_schema
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError, decrypt_payload_and_refs
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.publishing import testing as store

@@ -16,7 +16,8 @@ from fencepost.health.alerts import ThresholdBreach
 from fencepost.health.incidents import Incident
 from fencepost.health.messages import alert_to_mail_item
 from fencepost.models import DEFAULT_RETENTION
-from fencepost.publish import Producer, publish_internal_events
+from fencepost.producer import Producer
+from fencepost.publish import publish_internal_events
 from fencepost.store.connections import connect, set_short_lock_timeout, translate_database_errors
 from fencepost.store.fleet import Node, read_fleet
 from fencepost.store.fleet.nodes import open_node_connections

@@ -10,9 +10,7 @@ from itertools import islice
 from uuid import UUID
 
 from fencepost.caches import put_with_eviction
-from fencepost.store.sending.leases import (
-    SubscriptionOrTenantId,
-)
+from fencepost.store.sending.leases import SubscriptionOrTenantId
 
 INITIAL_SUBSCRIPTION_SHARE = 2
 MAX_UNBOOSTED_CONCURRENCY = 32

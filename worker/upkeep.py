@@ -27,7 +27,7 @@ from fencepost.store.relay import erasures, refusals
 from fencepost.store.sending import workers
 from fencepost.store.sending.refused_rows import delete_stale_refusals
 from fencepost.store.sending.settlements import prune_missing_key_records
-from fencepost.store.statistics import backlog, rollups
+from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.loop import ReconnectingDbConnection
 
@@ -195,15 +195,16 @@ class CountDeadLettersStep:
     def __init__(self, db: ReconnectingDbConnection) -> None:
         self._db = db
         self._size = BatchSize()
-        self._position: backlog.RecountPosition | None = None
+        self._position: dead_groups.RecountPosition | None = None
 
     def __call__(self) -> float:
         """Recount a batch, unless a worker has counted them all recently."""
         with self._db.borrow() as conn:
-            if self._position or backlog.is_dlq_recount_due(conn):
-                with self._size.up_to(backlog.DEAD_LETTERS_PER_RECOUNT) as rows, conn.transaction():
+            if self._position or dead_groups.is_dlq_recount_due(conn):
+                maximum = dead_groups.DEAD_LETTERS_PER_RECOUNT
+                with self._size.up_to(maximum) as rows, conn.transaction():
                     set_statement_timeout(conn, STATEMENT_TIMEOUT)
                     set_short_lock_timeout(conn)
-                    position = backlog.recount_dead_letters(conn, self._position, rows=rows)
+                    position = dead_groups.recount_dead_letters(conn, self._position, rows=rows)
                 self._position = position
         return 0 if self._position else DLQ_RECOUNT_INTERVAL_SECONDS

@@ -20,7 +20,7 @@ from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.expressions.lanes import EvaluationScheduler
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import STATEMENT_TIMEOUT
@@ -42,7 +42,7 @@ from fencepost.worker.heartbeat import (
     RecordSlowedSubscriptionsStep,
 )
 from fencepost.worker.idle import IDLE_WORK_POLL_SECONDS, IdleDetector
-from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.jobs import BackgroundJobSupervisor
 from fencepost.worker.loop import (
     MAX_BACKOFF_SECONDS,
@@ -67,6 +67,7 @@ from fencepost.worker.settle import OutcomeWriter
 from fencepost.worker.stalls import ProcessFreezeDetector
 from fencepost.worker.start import DeliveryStarter
 from fencepost.worker.status import SystemdStatusStep, SystemdWatchdogStep
+from fencepost.worker.throughput import RequestRateTracker
 from fencepost.worker.transport import make_transport
 from fencepost.worker.transport.base import Transport
 

@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fencepost.deliveries.filters import KeysetPosition, Page, RowT
+from fencepost.deliveries.pagination import KeysetPosition, Page, RowT
 
 
 def merge_node_pages(

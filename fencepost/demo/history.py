@@ -34,8 +34,8 @@ from fencepost.demo.customers import (
 )
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.references import seal_refs
+from fencepost.ids import uuid7
 from fencepost.models import AttemptResult
-from fencepost.publish import uuid7
 from fencepost.store.history.deliveries import seal_response
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.queries import load_named_statements

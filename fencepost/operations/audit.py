@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import AuditLogFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import AuditLogFilter
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import InvalidInputError
 from fencepost.models import AuditEntry
 from fencepost.operations.context import OperationContext

@@ -14,7 +14,8 @@ from fencepost.errors import FencepostError, IdempotencyConflictError, InvalidIn
 from fencepost.ndjson import EventRoutingAndRefs, InvalidLineError, ParsedEventLine
 from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
-from fencepost.publish import BatchWriter, NewEvent, Published, validate_event_batch
+from fencepost.producer import NewEvent, Published
+from fencepost.publish import BatchWriter, validate_event_batch
 from fencepost.store.fleet import Node
 from fencepost.traces import Trace
 

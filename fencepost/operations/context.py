@@ -25,7 +25,7 @@ from fencepost.errors import (
     WrongNodeError,
 )
 from fencepost.events import TENANT_WILDCARD, check_tenant_id
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import (
     REPLICATION_TIMEOUT_SECONDS,

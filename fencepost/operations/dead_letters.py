@@ -21,8 +21,9 @@ from fencepost.operations.context import OperationContext
 from fencepost.operations.deliveries import nodes_for_list_filter
 from fencepost.store.each_node import sum_capped_counts
 from fencepost.store.history.deliveries import count_deliveries_up_to_cap
-from fencepost.store.statistics import backlog, dead_types
-from fencepost.store.statistics.backlog import FAILURE_CAUSE_SCAN_GROUPS, MAX_DLQ_GROUPS
+from fencepost.store.statistics import dead_groups, dead_types, endpoints
+from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
+from fencepost.store.statistics.endpoints import FAILURE_CAUSE_SCAN_GROUPS
 
 
 def count_matching_deliveries(ctx: OperationContext, scope: DeliveryFilter) -> int:
@@ -36,7 +37,7 @@ def count_matching_deliveries(ctx: OperationContext, scope: DeliveryFilter) -> i
 
 def count_dead_letters(ctx: OperationContext) -> tuple[int, datetime | None]:
     """Return the size of the DLQ, and when it was counted (None if the count is current)."""
-    return merge_dead_letter_counts(ctx.run_on_each_node(backlog.count_dead_letters))
+    return merge_dead_letter_counts(ctx.run_on_each_node(dead_groups.count_dead_letters))
 
 
 def group_by_subscription(
@@ -52,9 +53,13 @@ def group_by_subscription(
 
     def read_node_groups(conn: Connection[Any]) -> DeadGroups:
         if timeout is None:
-            return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
+            return dead_groups.read_dead_letter_groups(
+                conn, scope, maximum=maximum, tallies=tallies
+            )
         with ctx.transaction(timeout=timeout):
-            return backlog.read_dead_letter_groups(conn, scope, maximum=maximum, tallies=tallies)
+            return dead_groups.read_dead_letter_groups(
+                conn, scope, maximum=maximum, tallies=tallies
+            )
 
     return merge_node_groups(ctx.run_on_each_node(read_node_groups, nodes), maximum)
 
@@ -75,8 +80,10 @@ def read_groups_and_causes(
     def read_node_groups_and_causes(
         conn: Connection[Any],
     ) -> tuple[DeadGroups, MostWidespreadCauses]:
-        grouped = backlog.read_dead_letter_groups(conn, scope, tallies=FAILURE_CAUSE_SCAN_GROUPS)
-        return grouped, backlog.read_ranked_failure_causes(conn, scope, grouped)
+        grouped = dead_groups.read_dead_letter_groups(
+            conn, scope, tallies=FAILURE_CAUSE_SCAN_GROUPS
+        )
+        return grouped, endpoints.read_ranked_failure_causes(conn, scope, grouped)
 
     groups, causes = zip(
         *ctx.run_on_each_node(read_node_groups_and_causes, nodes_for_list_filter(ctx, scope)),

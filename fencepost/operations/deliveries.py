@@ -13,13 +13,9 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from fencepost.deliveries.filters import (
-    MAX_SEARCH_TEXT_LENGTH,
-    DeliveryFilter,
-    KeysetPosition,
-    Page,
-)
+from fencepost.deliveries.filters import MAX_SEARCH_TEXT_LENGTH, DeliveryFilter
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.timeline import time_of_receipt
 from fencepost.errors import ConflictError, NotFoundError, SettingsError
 from fencepost.events import check_tenant_id

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import ForbiddenError
 from fencepost.operations.context import OperationContext
 from fencepost.store.history.event_log import EventListFilter, LoggedEvent, list_events

@@ -10,8 +10,9 @@ from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.places import Place
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import ConflictError, ForbiddenError

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import UnsentScope
 from fencepost.errors import FencepostError, InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import OperationContext

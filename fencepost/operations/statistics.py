@@ -35,7 +35,7 @@ from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import read_endpoint_slowdowns
-from fencepost.store.statistics import backlog, failing_types, figures, trends
+from fencepost.store.statistics import backlog, endpoints, failing_types, figures, trends
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -150,16 +150,16 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
     backlog.has_running_workers: any,
     backlog.read_backlog: backlog.BacklogCounts.merge_from_nodes,
-    backlog.read_routes: lambda parts: list(chain(*parts)),
+    endpoints.read_routes: lambda parts: list(chain(*parts)),
     backlog.read_subscription_backlogs: partial(
         merge_node_mappings, backlog.SubscriptionBacklog.merge_from_nodes
     ),
-    backlog.read_subscription_health: partial(
-        merge_node_mappings, backlog.SubscriptionHealth.merge_from_nodes
+    endpoints.read_subscription_health: partial(
+        merge_node_mappings, endpoints.SubscriptionHealth.merge_from_nodes
     ),
-    backlog.read_last_failures: partial(merge_node_mappings, partial(max, key=attrgetter("at"))),
-    backlog.read_failure_streaks: partial(
-        merge_node_mappings, backlog.FailureStreak.merge_from_nodes
+    endpoints.read_last_failures: partial(merge_node_mappings, partial(max, key=attrgetter("at"))),
+    endpoints.read_failure_streaks: partial(
+        merge_node_mappings, endpoints.FailureStreak.merge_from_nodes
     ),
     diagnoses.diagnose_subscriptions: diagnoses.merge_diagnoses,
     diagnoses.read_diagnoses_of_tenants: diagnoses.merge_diagnoses,

@@ -16,10 +16,9 @@ from fencepost.deliveries.filters import (
     DURATION_STATISTIC_NAMES,
     NO_RESPONSE_STATUS_RANGE,
     DeliveryFilter,
-    KeysetPosition,
-    Page,
     StatusCodeRange,
 )
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import HELD, WAITING, Phase, State
 from fencepost.deliveries.timeline import HELD_REASONS, SEGMENT_KIND_RULES, SegmentKind
 from fencepost.events import glob_to_sql_like

@@ -17,7 +17,7 @@ from psycopg import Connection
 
 from fencepost.connections import as_wrong_node_error
 from fencepost.errors import NodeUnreachableError
-from fencepost.publish import NewEvent, Producer
+from fencepost.producer import NewEvent, Producer
 from fencepost.relay import rows as rules
 from fencepost.relay.identity import StoredKey
 from fencepost.relay.rows import RefusalCode, Row, RowRefusedError

@@ -15,7 +15,7 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row
 
 from fencepost.catalogue.entries import check_feature_flag_name
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import check_tenant_id
 from fencepost.models import (

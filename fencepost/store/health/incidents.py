@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import kwargs_row
 
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import NotFoundError
 from fencepost.health.incidents import Incident, IncidentHistoryStep, MinuteOutcomeCounts
 from fencepost.health.story import TrailFailure

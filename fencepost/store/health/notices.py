@@ -30,7 +30,8 @@ from fencepost.health.notices import (
     EndpointNotice,
 )
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, DEFAULT_RETENTION
-from fencepost.publish import NewEvent, Producer, SealedEvent, publish_internal_events
+from fencepost.producer import NewEvent, Producer, SealedEvent
+from fencepost.publish import publish_internal_events
 from fencepost.store.health import accounts, mail
 from fencepost.store.health.incidents import get_incident
 from fencepost.store.health.tracking import append_incident_history

@@ -32,7 +32,7 @@ from fencepost.health.incidents import (
     MinuteOutcomeCounts,
     SubscriptionSnapshot,
 )
-from fencepost.publish import uuid7
+from fencepost.ids import uuid7
 from fencepost.store.configuration.subscriptions import with_automatic_stop
 from fencepost.store.health import account_conditions, accounts, routes
 from fencepost.store.health.incidents import (

@@ -14,7 +14,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import class_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome, KeysetPosition, Page
+from fencepost.deliveries.filters import AuditLogFilter, AuditOutcome
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.errors import NotInTransactionError
 from fencepost.models import AuditEntry
 from fencepost.store.lists import fetch_page, fetch_value

@@ -19,13 +19,8 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row, kwargs_row
 
-from fencepost.deliveries.filters import (
-    DURATION_STATISTIC_NAMES,
-    FILTER_PARAMETERS,
-    DeliveryFilter,
-    KeysetPosition,
-    Page,
-)
+from fencepost.deliveries.filters import DURATION_STATISTIC_NAMES, FILTER_PARAMETERS, DeliveryFilter
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import Phase, State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError

@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import glob_to_sql_like
 from fencepost.models import Delivery, Event, EventRoutingStatus

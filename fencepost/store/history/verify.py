@@ -19,7 +19,7 @@ from psycopg import Connection, sql
 from psycopg.rows import class_row, scalar_row
 
 from fencepost.deliveries.states import FINISHED, HELD, TRANSITIONS, Fact
-from fencepost.publish import uuid7
+from fencepost.ids import uuid7
 from fencepost.store.lists import fetch_column
 from fencepost.store.queries import load_named_statements
 

@@ -14,7 +14,7 @@ from psycopg.pq.abc import PGresult
 
 from fencepost.errors import InvalidInputError
 from fencepost.events import TEST_EVENT_TYPE, check_event_type, require_str_argument
-from fencepost.publish import NewEvent, Producer, SealedEvent
+from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.publish import publish_test_to_subscription as publish_to_one
 from fencepost.store.configuration.event_types import get_event_types_by_name
 from fencepost.store.configuration.subscriptions import lock_subscription

@@ -11,13 +11,8 @@ from fencepost import connections
 from fencepost.catalogue import json_schemas
 from fencepost.catalogue.json_schemas import CheckerUnavailableError, PayloadSchema
 from fencepost.connections import StatementGenerator
-from fencepost.errors import (
-    InvalidInputError,
-    PayloadMismatchError,
-)
-from fencepost.events import (
-    NewEvent,
-)
+from fencepost.errors import InvalidInputError, PayloadMismatchError
+from fencepost.events import NewEvent
 from fencepost.store.queries import load_named_statements
 
 log = logging.getLogger("fencepost.publish")  # applications configure one logger for publishing

@@ -13,7 +13,7 @@ from psycopg.rows import TupleRow, class_row, tuple_row
 
 from fencepost.errors import IdempotencyConflictError
 from fencepost.models import RELAYED_EVENT_HOST_PREFIX
-from fencepost.publish import NewEvent, Producer, SealedEvent
+from fencepost.producer import NewEvent, Producer, SealedEvent
 from fencepost.relay.identity import StoredEvent, StoredKey, StoredRefusal
 from fencepost.relay.rows import (
     EventValidationRules,

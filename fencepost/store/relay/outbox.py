@@ -18,7 +18,7 @@ from psycopg import ClientCursor, Connection
 
 from fencepost.deliveries.unsent import UnsentScope
 from fencepost.errors import FencepostError
-from fencepost.publish import uuid7
+from fencepost.ids import uuid7
 from fencepost.relay import times
 from fencepost.relay.cursor import OutboxCursor, TableVersion
 from fencepost.relay.inspection.columns import explain_type

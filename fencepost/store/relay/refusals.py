@@ -11,7 +11,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import class_row
 
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.sealing import unpacked_size
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError

@@ -23,12 +23,7 @@ from fencepost.store.each_node import (
     merge_node_mappings,
     sum_capped_counts,
 )
-from fencepost.store.lists import (
-    fetch_all,
-    fetch_one,
-    fetch_value,
-    read_database_time,
-)
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value, read_database_time
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.sending.deferrals import IS_DEFERRED_SQL
 from fencepost.store.statistics.figures import (

@@ -21,14 +21,9 @@ from fencepost.store.history.deliveries import (
     find_last_row_to_scan,
     max_rows_to_scan,
 )
-from fencepost.store.lists import (
-    fetch_value,
-    read_database_time,
-)
+from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
-from fencepost.store.statistics.figures import (
-    read_rollup_ids_for_scope,
-)
+from fencepost.store.statistics.figures import read_rollup_ids_for_scope
 
 _SQL = load_named_statements("statistics/dead_groups.sql")
 

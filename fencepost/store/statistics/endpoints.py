@@ -19,16 +19,9 @@ from fencepost.health.causes import MostWidespreadCauses, causes_from_tallies
 from fencepost.health.routes import Route
 from fencepost.stats.figures import TimeWindow
 from fencepost.store import lists
-from fencepost.store.each_node import (
-    earliest_time,
-    latest_time,
-)
+from fencepost.store.each_node import earliest_time, latest_time
 from fencepost.store.health.routes import list_routes
-from fencepost.store.lists import (
-    fetch_all,
-    fetch_column,
-    fetch_one,
-)
+from fencepost.store.lists import fetch_all, fetch_column, fetch_one
 from fencepost.store.queries import encode_uuid_array, load_named_statements
 from fencepost.store.statistics.dead_groups import MAX_DLQ_GROUPS
 
