@@ -27,7 +27,8 @@ from fencepost.bench.results import (
     HEALTHY_SUBSCRIPTION_PREFIX,
     BenchmarkPlan,
 )
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.sending import fanout
 from fencepost.store.statistics import rollups
 

@@ -17,15 +17,16 @@ from uuid import UUID
 
 from portal import Portal
 from psycopg import Connection
+from wire import Client, request
 
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter
 from fencepost.bench.results import HEALTHY_SUBSCRIPTION_PREFIX
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.configuration.subscriptions import add_subscription, pause_subscription
 from fencepost.subscriptions.spec import parse_subscription_spec
-from wire import Client, request
 
 ORDER = {
     "lines": [{"sku": f"A{n}", "quantity": n, "text": secrets.token_hex(20)} for n in range(150)]

@@ -12,7 +12,8 @@ from typing import Final
 
 from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.results import BenchmarkPlan
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 

@@ -15,7 +15,6 @@ from contextlib import ExitStack
 from string import ascii_lowercase
 from typing import Final
 
-from history import BenchmarkError, fetch_row, log, wait_for_copies
 from nodes import own_fleet
 
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
@@ -26,12 +25,14 @@ from fencepost.bench.results import (
     postmaster_pid,
     process_cpu_seconds,
 )
-from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish, publish_event_batch
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.store.configuration.tenants import create_tenant
 from fencepost.store.history.verify import verify_database
 from fencepost.store.pooling import server_pid
 from fencepost.subscriptions.spec import parse_subscription_spec
+from history import BenchmarkError, fetch_row, log, wait_for_copies
 
 _TENANTS: Final = 102  # divisible among one, two and three nodes
 _BATCH: Final = 1000

@@ -44,13 +44,13 @@ from fencepost import __version__
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError
 from fencepost.events import glob_to_sql_like
-from fencepost.publish import uuid7
+from fencepost.ids import uuid7
 from fencepost.settings import Settings
 from fencepost.store.connections import DatabaseRole, connect
 from fencepost.store.fleet import read_fleet, wait_for_replication, write_replication_mark
 from fencepost.store.schema import head_revision
 from fencepost.store.statistics import rollups
-from fencepost.store.statistics.backlog import recount_dead_letters
+from fencepost.store.statistics.dead_groups import recount_dead_letters
 from fencepost.store.statistics.rollups import MINUTE_ROLLUP_RETENTION
 from fencepost.subscriptions.signing import generate_secret
 

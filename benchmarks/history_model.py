@@ -37,8 +37,8 @@ from history_rows import (
 
 from fencepost.deliveries.states import Fact, State
 from fencepost.deliveries.timeline import SegmentKind, WaitReason
+from fencepost.ids import uuid7
 from fencepost.models import ErrorClass
-from fencepost.publish import uuid7
 from fencepost.stats.figures import (
     COUNTER_ID_BY_DLQ_REASON,
     DURATION_KIND_BY_SEGMENT,

@@ -34,15 +34,6 @@ from uuid import UUID
 
 import psycopg
 from flask import Flask
-from history import (
-    BenchmarkError,
-    connect_to_nodes,
-    continue_clock,
-    fetch_row,
-    log,
-    make_history,
-    wait_for_copies,
-)
 from history_model import Plan as HistoryPlan
 from nodes import own_fleet
 from portal import PAGES, URLS, Portal
@@ -59,13 +50,23 @@ from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.periods import COMPARISON_PERIOD_LABELS
 from fencepost.dashboard.ui.window import SINCE_LAST_SUCCESS_CHOICE
-from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
 from fencepost.settings import Settings
 from fencepost.shapes import NODES_AWAY
 from fencepost.store.access import accounts, logins
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.configuration.subscriptions import add_subscription
 from fencepost.subscriptions.spec import parse_subscription_spec
+from history import (
+    BenchmarkError,
+    connect_to_nodes,
+    continue_clock,
+    fetch_row,
+    log,
+    make_history,
+    wait_for_copies,
+)
 
 _EACH: Final = {"each": 8}
 

@@ -16,7 +16,8 @@ from fencepost.bench.database import BenchmarkDatabase, temporary_database
 from fencepost.bench.producer import publish_in_batches
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.catalogue.json_schemas import compile_schema
-from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish, publish_event_batch
 
 _BATCH: Final = 1000
 _LINE: Final = {

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from history import bulk, fetch_row, log
 from pages import Address, dashboard
 from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
@@ -24,11 +23,13 @@ from fencepost.bench.database import BenchmarkDatabase, running_workers, tempora
 from fencepost.bench.results import BenchmarkPlan
 from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
+from history import bulk, fetch_row, log
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """

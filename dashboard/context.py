@@ -25,7 +25,7 @@ from fencepost.dashboard.runtime import process_services
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NodeUnreachableError
 from fencepost.operations.context import Caller, OperationContext
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet, Node, edits
 

@@ -15,9 +15,9 @@ from flask import Flask, Response, current_app, g, has_request_context, request
 from fencepost.dashboard.access.cursors import TenantCursorCodec
 from fencepost.dashboard.db.database import ReplicaReadRouter
 from fencepost.dashboard.live import StreamHub
-from fencepost.deliveries.filters import CursorCodec
+from fencepost.deliveries.pagination import CursorCodec
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 
 PORTAL_PATH: Final = "/portal"

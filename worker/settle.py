@@ -32,10 +32,11 @@ from fencepost.store.sending.settlements import (
     record_missing_encryption_keys,
 )
 from fencepost.worker import hooks, metrics
-from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.prepare import KEY_UNAVAILABLE_REASON
 from fencepost.worker.releases import ReleaseReasonRecorder
+from fencepost.worker.throughput import RequestRateTracker
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from uuid import UUID
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from fencepost.deliveries.filters import CursorCodec, KeysetPosition
+from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
 
 
 class TenantCursorCodec(CursorCodec):

@@ -43,7 +43,8 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
-from fencepost.publish import NewEvent, Published, publish_event_batch
+from fencepost.producer import NewEvent, Published
+from fencepost.publish import publish_event_batch
 from fencepost.shapes import convert
 from fencepost.store.history import deliveries, events
 from fencepost.store.sending import bodies

@@ -12,7 +12,7 @@ from flask import request
 
 from fencepost.dashboard.api.requests import read_pagination_parameters
 from fencepost.dashboard.runtime import process_services
-from fencepost.deliveries.filters import KeysetPosition, Page
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.shapes import Listing
 
 JsonBodyT = TypeVar("JsonBodyT")

@@ -24,7 +24,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import public_base_url
-from fencepost.deliveries.filters import Page
+from fencepost.deliveries.pagination import Page
 from fencepost.models import Tenant
 from fencepost.shapes.convert import (
     detailed_tenant_json,

@@ -57,7 +57,7 @@ from fencepost.stats.trends import (
 )
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.sending.workers import HEARTBEAT_LATE_AFTER
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics.endpoints import LAST_RESULT_SCAN_LIMIT
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
     read_metrics_time_series,
@@ -119,7 +119,7 @@ METRIC_HELP_TEXTS: Final[Mapping[str, str]] = {
     "Outcomes": "Attempts by outcome, at the time they finished; failures hang below the line. "
     "Click a part of a bar for its deliveries. Drag across any chart to zoom in; Esc cancels.",
     "Current failure": "Unless it is healthy, the latest failure of a delivery that has not "
-    f"arrived since, among the newest {backlog.LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
+    f"arrived since, among the newest {LAST_RESULT_SCAN_LIMIT} and the newest dead letter.",
     "Fenced": "Writes that were refused because the worker had lost its lease.",
     "Workers": f"Alive: last heartbeat within {HEARTBEAT_LATE_AFTER.seconds} s. Late: within "
     f"{WORKER_HEARTBEAT_TIMEOUT.seconds} s. Silent: within the last hour.",

@@ -53,7 +53,7 @@ from fencepost.dashboard.server import admission
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.dashboard.server.waiting_room import RequestWaitingRoom
 from fencepost.errors import ForbiddenError, InvalidInputError
-from fencepost.publish import NewEvent
+from fencepost.producer import NewEvent
 from fencepost.store.fleet import Node
 from fencepost.store.publishing.publish import HttpPublishRequest
 

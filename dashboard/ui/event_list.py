@@ -22,8 +22,8 @@ from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.deliveries.filters import DeliveryFilter, parse_ids
 from fencepost.errors import InvalidInputError
+from fencepost.ids import uuid7_timestamp
 from fencepost.models import Event, EventRoutingStatus
-from fencepost.publish import uuid7_timestamp
 from fencepost.store.history.event_log import (
     MAX_DELIVERIES_SHOWN_PER_EVENT,
     EventListFilter,

@@ -21,7 +21,8 @@ from fencepost.dashboard.ui.names import read_enum_query_param, subscription_nam
 from fencepost.dashboard.ui.presentation import StateStyle
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import filters
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import HELD, State
 from fencepost.models import Delivery, EventRoutingStatus
 from fencepost.store.each_node import earliest_time

@@ -36,11 +36,12 @@ from fencepost.dashboard.ui.filters import (
 )
 from fencepost.dashboard.ui.layout import PREFERENCES, rows_per_page
 from fencepost.dashboard.ui.names import any_tenant_exists, subscription_names_by_id
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.errors import InvalidInputError
+from fencepost.ids import uuid7_timestamp
 from fencepost.models import MAX_ROWS_COUNTED, Delivery
-from fencepost.publish import uuid7_timestamp
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import count_within_scan_limit, merge_capped_counts

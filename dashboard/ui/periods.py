@@ -18,7 +18,7 @@ from fencepost.dashboard.ui.presentation import format_time_to_minute
 from fencepost.dashboard.ui.window import PRESET_RANGE_LABELS, check_start_before_end
 from fencepost.deliveries import filters as read
 from fencepost.events import TENANT_WILDCARD, check_tenant_id
-from fencepost.publish import uuid7_timestamp
+from fencepost.ids import uuid7_timestamp
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,

@@ -35,7 +35,7 @@ from fencepost.store.history.timelines import (
     read_attempt_receiver_ip,
     read_attempt_trail_rows,
 )
-from fencepost.store.statistics.backlog import read_last_failures
+from fencepost.store.statistics.endpoints import read_last_failures
 from fencepost.subscriptions.egress import reason_ip_blocked
 from fencepost.text import mask_url
 

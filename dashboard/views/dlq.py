@@ -52,7 +52,7 @@ from fencepost.models import MAX_ROWS_COUNTED, Delivery, Discard
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import latest_time
 from fencepost.store.lists import read_database_time
-from fencepost.store.statistics.backlog import read_last_dlq_entry_time
+from fencepost.store.statistics.dead_groups import read_last_dlq_entry_time
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
     read_counters_and_histograms,

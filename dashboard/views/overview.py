@@ -63,10 +63,8 @@ from fencepost.store.statistics.backlog import (
     FencedWriteCount,
     count_fenced_writes,
     read_backlog,
-    read_hosts,
-    read_routes,
-    tenants_of_subscriptions,
 )
+from fencepost.store.statistics.endpoints import read_hosts, read_routes, tenants_of_subscriptions
 from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,

@@ -39,7 +39,7 @@ from fencepost.store.installation import checks
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.schema import check_schema_compatible
 from fencepost.store.sending.settlements import read_missing_encryption_keys
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, dead_groups, endpoints
 from fencepost.store.statistics.figures import (
     read_all_time_counters,
     read_counters_and_histograms,
@@ -216,7 +216,7 @@ def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[
 
 def _outage_gauges() -> Iterator[Metric]:
     conn = current_request_connection()
-    counts = backlog.count_outages(conn)
+    counts = endpoints.count_outages(conn)
     yield _make_gauge(
         "endpoints_down", "Endpoints that are down and get only probes.", counts.down_endpoints
     )
@@ -353,8 +353,8 @@ def _certificate_expiry_gauge() -> Metric:
 
 def _count_dead_letters() -> int:
     """Count dead letters. For a large DLQ, use a worker's recent count if there is one."""
-    count, as_of = backlog.count_dead_letters(current_request_connection())
-    if as_of is None and count > backlog.DLQ_SIZE_CACHE_THRESHOLD:
+    count, as_of = dead_groups.count_dead_letters(current_request_connection())
+    if as_of is None and count > dead_groups.DLQ_SIZE_CACHE_THRESHOLD:
         query = select(func.count()).where(
             delivery_state_in(State.DLQ), Delivery.discarded_at.is_(None)
         )

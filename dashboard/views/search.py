@@ -18,7 +18,7 @@ from fencepost.dashboard.ui.htmx import render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import InvalidInputError
-from fencepost.publish import uuid7_timestamp
+from fencepost.ids import uuid7_timestamp
 from fencepost.store.history.deliveries import (
     MAX_SEARCH_HITS,
     NAME_SEARCH_SCAN_LIMIT,

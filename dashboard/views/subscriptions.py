@@ -50,7 +50,8 @@ from fencepost.dashboard.ui.revealing import (
 )
 from fencepost.dashboard.ui.rows import DeliveryListRows
 from fencepost.deliveries import customer_wording, filters
-from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter, Page
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
+from fencepost.deliveries.pagination import Page
 from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import NotFoundError
@@ -73,7 +74,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.workers import read_endpoint_slowdowns
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.failing_types import sample_types
 from fencepost.store.statistics.figures import (
     NO_DURATIONS_OR_DLQ_REASONS,
@@ -276,7 +277,7 @@ def _portal_list_context() -> dict[str, Any]:
     page, links = _paginate_subscriptions(g.actor.tenant, partial(url_for, ".index"))
     ids = [row.id for row in page.rows]
     statuses = _fill_in_missing_health(
-        ops.statistics.query_nodes_and_merge(ctx, backlog.read_subscription_health, ids), ids
+        ops.statistics.query_nodes_and_merge(ctx, endpoints.read_subscription_health, ids), ids
     )
     healths = ops.health.read_subscription_health(ctx, ids)
     success = read_success_charts(ids)
@@ -297,13 +298,13 @@ def _portal_list_context() -> dict[str, Any]:
 
 
 def _fill_in_missing_health(
-    healths: Mapping[UUID, backlog.SubscriptionHealth], ids: Sequence[UUID]
-) -> Mapping[UUID, backlog.SubscriptionHealth]:
+    healths: Mapping[UUID, endpoints.SubscriptionHealth], ids: Sequence[UUID]
+) -> Mapping[UUID, endpoints.SubscriptionHealth]:
     """Add the status of subscriptions that have not yet been replicated to their tenant's node."""
     missing = [id_ for id_ in ids if id_ not in healths]
     if not missing:
         return healths
-    return {**healths, **backlog.read_subscription_health(current_request_connection(), missing)}
+    return {**healths, **endpoints.read_subscription_health(current_request_connection(), missing)}
 
 
 def _paginate_subscriptions(
@@ -348,8 +349,8 @@ class SubscriptionTableRow:
     per_minute: float  # successful deliveries per minute
     total: Percentiles | None  # percentiles of the end-to-end delivery time
     standing: backlog.SubscriptionBacklog
-    failure: backlog.SubscriptionLastFailure | None  # the subscription's most recent failure
-    streak: backlog.FailureStreak
+    failure: endpoints.SubscriptionLastFailure | None  # the subscription's most recent failure
+    streak: endpoints.FailureStreak
     away: str | None  # the name of its tenant's node, if that node is unreachable
     diagnosis: HealthDiagnosis | None = None
 
@@ -505,8 +506,8 @@ def _read_table_rows(
             tenant=period.effective_tenant,
         ),
         reads.add_query(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
-        reads.add_query(backlog.read_last_failures, ids),
-        reads.add_query(backlog.read_failure_streaks, ids),
+        reads.add_query(endpoints.read_last_failures, ids),
+        reads.add_query(endpoints.read_failure_streaks, ids),
     )
     figures = pending_reads[0]()
     backlogs = pending_reads[1]()
@@ -563,10 +564,10 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
     owner = get_tenant(conn, tenant) if tenant and tenant != TENANT_WILDCARD else None
-    healths = reads.add_query(backlog.read_subscription_health, [id_])
-    streaks = reads.add_query(backlog.read_failure_streaks, [id_])
+    healths = reads.add_query(endpoints.read_subscription_health, [id_])
+    streaks = reads.add_query(endpoints.read_failure_streaks, [id_])
     slowdowns = reads.add_query(read_endpoint_slowdowns, [id_])
-    failures = reads.add_query(backlog.read_last_failures, [id_])
+    failures = reads.add_query(endpoints.read_last_failures, [id_])
     types = reads.add_query(sample_types, id_, tenant=g.actor.tenant)
     current_backlog = reads.add_query(
         backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
@@ -666,12 +667,12 @@ def read_detail_tab_context(
         ).rows
         return context | {"rows": rows, "drawn": DeliveryListRows.with_auto_fit_time_axis(rows)}
     samples = ops.statistics.make_node_query_runner(ctx)(
-        lambda node: backlog.count_by_http_status(node, id_, period.window)
+        lambda node: endpoints.count_by_http_status(node, id_, period.window)
     )
     sizes = [sum(each.count for each in sample) for sample in samples]
     return context | {
-        "answers": backlog.HttpStatusCount.merge_from_nodes(samples),
-        "newest": sum(sizes) if backlog.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
+        "answers": endpoints.HttpStatusCount.merge_from_nodes(samples),
+        "newest": sum(sizes) if endpoints.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
         "groups": ops.dead_letters.group_by_subscription(ctx, list_filter),
     }
 
@@ -701,7 +702,7 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     return None
 
 
-def _find_pausing_actor(health: backlog.SubscriptionHealth) -> str | None:
+def _find_pausing_actor(health: endpoints.SubscriptionHealth) -> str | None:
     """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
     pauses = AuditLogFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
@@ -807,7 +808,7 @@ def _test_delivery_context(delivery: Delivery) -> dict[str, Any]:
 
 def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
-    if backlog.read_subscription_health(current_request_connection(), [sub.id])[
+    if endpoints.read_subscription_health(current_request_connection(), [sub.id])[
         sub.id
     ].tenant_paused_at:
         return "tenant"

@@ -40,7 +40,8 @@ from fencepost.dashboard.ui.subscription_form import field_text_to_api_value
 from fencepost.dashboard.views.subscriptions import read_subscription_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
-from fencepost.deliveries.filters import DeliveryFilter, Page
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import Page
 from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
@@ -48,7 +49,7 @@ from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.lists import read_database_time
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, endpoints
 
 blueprint = Blueprint("tenants", __name__)
 
@@ -90,9 +91,9 @@ def index() -> Response:
             ),
         )
     owners = _tenants_by_subscription_id(Subscription.tenant.in_([row.id for row in page.rows]))
-    streaks: dict[str, list[backlog.FailureStreak]] = {row.id: [] for row in page.rows}
+    streaks: dict[str, list[endpoints.FailureStreak]] = {row.id: [] for row in page.rows}
     for id_, streak in ops.statistics.query_nodes_and_merge(
-        ctx, backlog.read_failure_streaks, owners
+        ctx, endpoints.read_failure_streaks, owners
     ).items():
         streaks[owners[id_]].append(streak)
     return render_list_and_push_url(

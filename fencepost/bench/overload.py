@@ -23,7 +23,7 @@ from fencepost.bench.customers import (
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.payloads import numbered_payload
 from fencepost.bench.results import BenchmarkPlan, OverloadResults
-from fencepost.publish import NewEvent, Producer
+from fencepost.producer import NewEvent, Producer
 from fencepost.store.queries import (
     encode_bigint_array,
     encode_bytea_array,

@@ -12,7 +12,8 @@ from typing import Any, Final
 from psycopg import Connection
 
 from fencepost.bench.results import BenchmarkPlan
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.settings import Settings
 from fencepost.store.connections import connect
 

@@ -48,7 +48,8 @@ from fencepost.local.home import prepare_home
 from fencepost.local.ports import LastUsedPortFile
 from fencepost.local.processes import ProcessSpec, argv_to_run_module
 from fencepost.models import Delivery
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import make_portal_link
 from fencepost.store.configuration.keys import DatabaseKeyStore

@@ -36,7 +36,8 @@ from fencepost.errors import (
 from fencepost.files import FileTooLargeError, read_all_within_limit
 from fencepost.models import source_name_from_event_host
 from fencepost.ndjson import EventRoutingAndRefs, parse_event_lines, parse_routing_and_refs
-from fencepost.publish import NewEvent, Published, publish_event_batch
+from fencepost.producer import NewEvent, Published
+from fencepost.publish import publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.history.deliveries import list_event_deliveries

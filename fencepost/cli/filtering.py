@@ -18,12 +18,8 @@ from fencepost.cli.terminal import (
     print_to_stderr,
 )
 from fencepost.deliveries.explanation import DEFERRAL_LABELS
-from fencepost.deliveries.filters import (
-    FILTER_PARAMETERS,
-    CursorCodec,
-    DeliveryFilter,
-    FilterParameter,
-)
+from fencepost.deliveries.filters import FILTER_PARAMETERS, DeliveryFilter, FilterParameter
+from fencepost.deliveries.pagination import CursorCodec
 from fencepost.deliveries.states import WAITING, State
 from fencepost.errors import InvalidInputError, NotFoundError
 from fencepost.events import TENANT_WILDCARD

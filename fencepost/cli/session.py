@@ -32,7 +32,7 @@ from fencepost.errors import (
 from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.context import Caller, OperationContext
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
 from fencepost.store.configuration.keys import DatabaseKeyStore

@@ -23,7 +23,7 @@ from fencepost import __version__
 from fencepost.deliveries.retry import RetryPolicy, parse_retry_after
 from fencepost.errors import FencepostError, InvalidInputError
 from fencepost.events import JSON_CONTENT_TYPE, encode_payload, id_as_text, with_ids_as_text
-from fencepost.publish import uuid7
+from fencepost.ids import uuid7
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
 from fencepost.trust.adapter import SystemTrustAdapter
 

@@ -24,16 +24,17 @@ from fencepost.deliveries.bulk_portions import (
     merge_replay_progress,
     node_fraction_by_subscription,
 )
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import EVERYTHING
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentCounts, UnsentScope, describe_outside, is_of_unsent
 from fencepost.errors import ConflictError, DatabaseUnavailableError, ForbiddenError, NotFoundError
+from fencepost.ids import uuid7
 from fencepost.models import BulkAction, Discard, Replay, SubscriptionReplayProgress
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, OperationContext
 from fencepost.operations.sources import count_unsent_rows
-from fencepost.publish import uuid7
 from fencepost.store.configuration.typos import find_typos, list_known_types
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_any_worker_alive

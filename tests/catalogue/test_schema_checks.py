@@ -25,7 +25,8 @@ from fencepost import (
 from fencepost.catalogue import json_schemas, schema_checker
 from fencepost.catalogue.json_schemas import PayloadSchema, compile_schema, find_schema_violation
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent, Producer, publish_event_batch, validate_and_seal_events
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch, validate_and_seal_events
 from fencepost.store.history.events import (
     get_event,
     list_payload_check_failures,

@@ -17,8 +17,9 @@ from unittest.mock import patch
 import psycopg
 import pytest
 
-from fencepost.publish import Producer, publish_internal_events
+from fencepost.producer import Producer
 from fencepost.publish import publish as publish_from_python
+from fencepost.publish import publish_internal_events
 from fencepost.store.access.accounts import create_token
 from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events

@@ -25,7 +25,7 @@ from fencepost.deliveries.reasons import (
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
 from fencepost.store.health.notices import claim_due_notices
@@ -35,9 +35,10 @@ from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliver
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.worker import prepare
 from fencepost.worker.health import UpdateAlertsStep
-from fencepost.worker.in_flight import HeldLeaseRegistry, RequestRateTracker
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.settle import OutcomeWriter
+from fencepost.worker.throughput import RequestRateTracker
 from support import ROOT
 from support.commands import Commands
 from support.dashboard import assert_nothing_internal, portal_client

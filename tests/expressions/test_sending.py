@@ -11,7 +11,8 @@ import pytest
 from fencepost.encryption.keyring import Keyring
 from fencepost.expressions.sandbox import Sandbox, TransformedBody
 from fencepost.models import AttemptResult
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.configuration import keys
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.history.events import erase_event

@@ -10,7 +10,7 @@ import pytest
 
 from fencepost import __version__
 from fencepost.deliveries.holds import Hold
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration.subscriptions import pause_subscription
 from fencepost.store.fleet import nodes

@@ -5,7 +5,8 @@ from contextlib import closing
 import psycopg
 import pytest
 
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.publishing import compression

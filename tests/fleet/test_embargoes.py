@@ -8,7 +8,8 @@ import pytest
 import requests
 
 from fencepost.operations import context
-from fencepost.publish import Producer, publish_internal_events
+from fencepost.producer import Producer
+from fencepost.publish import publish_internal_events
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet as store_fleet
 from fencepost.store.configuration import subscriptions

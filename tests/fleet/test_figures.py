@@ -21,7 +21,7 @@ from fencepost.stats.histograms import bucket_of_duration
 from fencepost.store.configuration import event_types
 from fencepost.store.each_node import sequential_node_reader
 from fencepost.store.history import outages
-from fencepost.store.statistics import backlog, figures
+from fencepost.store.statistics import endpoints, figures
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support import ROOT
 from support.dashboard import assert_nothing_internal, portal_client, tiles
@@ -333,7 +333,7 @@ def test_a_success_on_one_node_ends_only_the_failures_before_it():
     def at(minute):
         return datetime(2026, 1, 1, 0, minute, tzinfo=UTC)
 
-    failing = backlog.FailureStreak(uuid4(), at(10), at(5), last_failure_at=at(20))
+    failing = endpoints.FailureStreak(uuid4(), at(10), at(5), last_failure_at=at(20))
     for success, since in ((None, at(10)), (at(7), at(10)), (at(15), at(15)), (at(25), None)):
         other = replace(failing, failing_since=None, last_success_at=success, last_failure_at=None)
-        assert backlog.FailureStreak.merge_from_nodes([failing, other]).failing_since == since
+        assert endpoints.FailureStreak.merge_from_nodes([failing, other]).failing_since == since

@@ -12,7 +12,8 @@ import pytest
 from fencepost.dashboard.ui import lists
 from fencepost.dashboard.ui.names import encode_ids_for_url
 from fencepost.errors import NodeUnreachableError
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.fleet.moves import TenantMover
 from fencepost.store.history import deliveries, events
 from fencepost.store.history.audit import write_audit_entry

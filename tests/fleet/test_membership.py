@@ -6,7 +6,7 @@ from psycopg.conninfo import make_conninfo
 
 import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.access import accounts
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from fencepost.deliveries.filters import KeysetPosition, Page
 from fencepost.deliveries.merging import merge_node_pages
+from fencepost.deliveries.pagination import KeysetPosition, Page
 
 
 def read(rows, matching, key, *, limit, reach, is_backwards, is_oldest_first):

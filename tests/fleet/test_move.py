@@ -13,7 +13,7 @@ import pytest
 import fencepost
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError, DatabaseUnavailableError, WrongNodeError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.fleet import membership, moves

@@ -9,7 +9,7 @@ import requests
 
 from fencepost.operations import publishing
 from fencepost.operations.subscriptions import MAX_TEST_EVENTS_PER_MINUTE
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.fleet import STALE_COPY_MESSAGE
 from support import dashboard
 from support.commands import Commands

@@ -4,7 +4,8 @@ from contextlib import closing
 from datetime import timedelta
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.connections import connect
 from fencepost.store.fleet import moves
 from fencepost.store.history import deliveries, events, old_records, retention

@@ -19,7 +19,7 @@ from conftest import MakeSettings
 from fencepost.deliveries.states import Cause
 from fencepost.encryption.keyring import Keyring
 from fencepost.health.alerts import RULE_BY_ALERT_KIND, AlertKind, ThresholdBreach
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import ReleasedDelivery, record_release_reasons
 from fencepost.store.sending import fanout

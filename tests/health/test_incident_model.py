@@ -27,7 +27,7 @@ from fencepost.health.incidents import (
     RELAPSE_WINDOW,
 )
 from fencepost.models import ErrorClass
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.health import accounts, incidents, notices, tracking

@@ -10,7 +10,7 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.health import accounts, incidents, mail
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.schema import migrate

@@ -26,7 +26,8 @@ from fencepost.deliveries.customer_wording import PORT_WITHOUT_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.models import ErrorClass
-from fencepost.publish import Producer, publish_internal_events
+from fencepost.producer import Producer
+from fencepost.publish import publish_internal_events
 from fencepost.shapes.convert import alert_json
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import resume_subscription, turn_off_subscription

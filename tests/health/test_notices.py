@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from fencepost.health.notices import MAX_RECIPIENT_ENDPOINTS
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration.subscriptions import pause_subscription, resume_subscription
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.sending import fanout

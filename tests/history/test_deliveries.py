@@ -11,7 +11,8 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import KeysetPosition
 from fencepost.deliveries.states import State
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotFoundError

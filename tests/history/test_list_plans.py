@@ -28,7 +28,7 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending import bulk
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import backlog, dead_groups, endpoints
 from support.factories import make_subscription, stop_time
 from support.postgres import Explained
 
@@ -216,7 +216,7 @@ def test_timelines_of_several_deliveries_are_read_by_index(
     found = page(explained, state="dlq")(limit=3).rows
     explained.plans.clear()
     assert len(read_timelines(conn, found, read_database_time(conn))) == 3
-    assert backlog.read_dead_letter_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
+    assert dead_groups.read_dead_letter_groups(conn, DeliveryFilter(id=(found[0].id,))).rows
     conn.execute("SELECT 1")  # a plan arrives with the next statement
     assert explained.whole_tables() == []
 
@@ -251,7 +251,7 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     conn.execute("SELECT 1")  # a plan arrives with the next statement
     explained.plans.clear()
     found = backlog.read_subscription_backlogs(conn, explained.subs[:50])
-    failures = backlog.read_last_failures(conn, explained.subs[:50])
+    failures = endpoints.read_last_failures(conn, explained.subs[:50])
     cap = backlog.COUNT_CAP_PER_SUBSCRIPTION + 1
     expected = {sub: (min(sleeping, cap), min(dead, cap)) for sub, sleeping, dead in counted}
     assert {sub: (one.sleeping, one.dead) for sub, one in found.items()} == {
@@ -260,11 +260,11 @@ def test_many_subscriptions_are_counted_by_index(explained: Explained) -> None:
     assert len(failures) == 50
     now = read_database_time(conn)
     hour = TimeWindow(now - timedelta(hours=1), now)
-    backlog.count_by_http_status(conn, explained.subs[0], hour)
+    endpoints.count_by_http_status(conn, explained.subs[0], hour)
     backlog.count_fenced_writes(conn)
-    backlog.read_failure_streaks(conn, explained.subs[:50])
+    endpoints.read_failure_streaks(conn, explained.subs[:50])
     backlog.count_due_by_subscription(conn)
-    backlog.read_ranked_failure_causes(conn, DeliveryFilter(), DeadGroups([]))
+    endpoints.read_ranked_failure_causes(conn, DeliveryFilter(), DeadGroups([]))
     conn.execute("SELECT 1")
     assert explained.whole_tables() == []
 
@@ -273,7 +273,7 @@ def test_c127_metrics_scrape_scans_neither_a_table_nor_the_whole_dlq(
     explained: Explained, db_url: str, settings: MakeSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     conn = explained.conn
-    backlog.recount_dead_letters(conn)  # as a worker does periodically
+    dead_groups.recount_dead_letters(conn)  # as a worker does periodically
     monkeypatch.setattr(probes, "current_request_connection", lambda: conn)
 
     def scrape():

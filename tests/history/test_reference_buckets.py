@@ -8,7 +8,8 @@ import pytest
 import requests
 
 from fencepost.deliveries.filters import DeliveryFilter
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, event_log, events
 from fencepost.store.schema import migrate

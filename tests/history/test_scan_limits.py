@@ -11,11 +11,12 @@ from uuid import UUID
 import pytest
 from psycopg import Connection
 
-from fencepost.deliveries.filters import DeliveryFilter, KeysetPosition, Page
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.models import Delivery
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
-from fencepost.store.statistics.backlog import read_dead_letter_groups
+from fencepost.store.statistics.dead_groups import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
 from support.transitions import dead_letter, deliver, fail
 

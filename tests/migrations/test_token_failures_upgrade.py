@@ -18,7 +18,7 @@ from fencepost.store.health import alerts
 from fencepost.store.health.diagnoses import diagnose_subscriptions
 from fencepost.store.health.notices import claim_due_notices
 from fencepost.store.history.deliveries import list_deliveries
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import dead_groups
 from support.dashboard import form_token, portal_link, start, stop
 from support.factories import pass_time
 from support.ports import free_port
@@ -138,13 +138,13 @@ def test_health_lists_and_dlq_groups_tell_token_failures_from_a_503(
     assert len(list_deliveries(records.conn, DeliveryFilter.from_json(group)).rows) == 1
     diagnosis = diagnose_subscriptions(records.conn, [failed])[failed]
     assert "token_unavailable" in [each.reason.code for each in diagnosis.problems]
-    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
+    monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 0)
     with records.conn.transaction():
         records.conn.execute("UPDATE webhook_dead_groups_counted SET due_at = '2000-01-01'")
-        backlog.recount_dead_letters(records.conn)
+        dead_groups.recount_dead_letters(records.conn)
     for error in ("token_unavailable", "http_5xx"):
         scope = DeliveryFilter.from_json({"state": "dlq", "discarded": "0", "err": error})
-        groups = backlog.read_dead_letter_groups(records.conn, scope)
+        groups = dead_groups.read_dead_letter_groups(records.conn, scope)
         assert groups.as_of
         assert [(row.error, row.count) for row in groups.rows] == [(error, 1)]
     rows = records.conn.execute(str(select(Delivery.last_error))).fetchall()

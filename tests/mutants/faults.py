@@ -663,7 +663,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a backlog has no slow start",
-        "worker/in_flight.py",
+        "worker/shares.py",
         "if ceiling:",
         "if False:",
         ("tests/worker/outages/test_down_endpoints.py",),
@@ -1048,7 +1048,7 @@ FAULTS: Final = [
     ),
     Fault(
         "a recount skips dead letters that died at the same time",
-        "fencepost/store/statistics/backlog.sql",
+        "fencepost/store/statistics/dead_groups.sql",
         "ROWS WITH TIES",
         "ROWS ONLY",
         ("tests/worker/test_bounded_steps.py",),

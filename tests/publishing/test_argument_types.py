@@ -17,7 +17,7 @@ from pydantic import v1
 
 from fencepost import publish
 from fencepost.errors import InvalidInputError, SettingsError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import SETTING_DEFINITIONS
 from fencepost.settings.producing import PRODUCER_SETTING_NAMES, load_producer_settings
 from fencepost.testing import KEYS, published

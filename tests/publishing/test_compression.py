@@ -9,7 +9,8 @@ import pytest
 from fencepost import testing
 from fencepost.errors import IdempotencyConflictError
 from fencepost.expressions.sandbox import TransformedBody
-from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish, publish_event_batch
 from fencepost.store.publishing import compression
 from fencepost.store.sending import bodies
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries

@@ -27,7 +27,8 @@ from fencepost import (
     publish,
     testing,
 )
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.receiver import Inbox
 from support import libraries
 

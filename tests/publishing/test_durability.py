@@ -9,7 +9,7 @@ from psycopg import sql
 from fencepost import publish
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.access import accounts
 from fencepost.store.connections import configure_migration_session, connect, connect_without_role
 from support.commands import Commands

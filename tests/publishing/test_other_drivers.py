@@ -10,7 +10,7 @@ import pytest
 
 from fencepost import apublish, publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 
 
 def test_unsupported_driver_error_suggests_the_sql_function(keyring: Keyring) -> None:

@@ -30,8 +30,7 @@ from fencepost import (
 )
 from fencepost.encryption.keyring import Keyring
 from fencepost.events import check_event_type_globs, glob_to_sql_like
-from fencepost.producer import Producer
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import Producer, _producer_of_this_process
 from support import libraries
 from support.factories import report_worker, subscribe
 from support.programs import Program

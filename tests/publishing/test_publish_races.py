@@ -14,7 +14,8 @@ import pytest
 
 from fencepost import IdempotencyConflictError, publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from support.waiting import eventually
 
 AT_ONCE = 50

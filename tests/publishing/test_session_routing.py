@@ -28,7 +28,7 @@ from sqlalchemy.orm import (
 )
 
 from fencepost import NotInTransactionError, apublish, publish, testing
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.receiver import Inbox
 from support import libraries
 

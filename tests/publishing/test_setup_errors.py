@@ -10,7 +10,7 @@ import pytest
 
 from fencepost import SchemaError, SettingsError
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from support import libraries
 
 PYTHON = sorted(libraries.LIBRARIES.keys() - {"sql"})

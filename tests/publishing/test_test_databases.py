@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from django.test import TestCase as DjangoCase
 
 from fencepost import NotInTransactionError, SettingsError, publish, testing
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import _producer_of_this_process
 from fencepost.receiver import Inbox
 from fencepost.store.fleet.moves import EVENT_TABLE_MOVE_RULES
 from fencepost.worker.worker import Worker

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from conftest import Environ
 from fencepost import testing
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import _producer_of_this_process
 from support import libraries
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from psycopg import Connection
 
 from fencepost import publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.worker.worker import Worker
 from support import libraries
 from support.factories import subscribe

@@ -13,7 +13,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from fencepost import NotInTransactionError, apublish, publish, testing
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.receiver import Inbox
 from fencepost.store.schema import migrate
 from support import libraries

@@ -6,7 +6,7 @@ import pytest
 
 from fencepost import publish, testing
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings.producing import load_producer_settings
 from fencepost.store.connections import connect
 from fencepost.store.publishing import compression

@@ -7,7 +7,7 @@ import pytest
 from fencepost import publish
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import NotInTransactionError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from support.commands import Commands
 from support.transitions import LEASE

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.relay import sources
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.relay.intake import SharedRelayResources

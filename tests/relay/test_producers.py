@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 from fencepost import apublish, publish, testing
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError, SchemaError, SettingsError
-from fencepost.publish import NewEvent, Producer, _producer_of_this_process, publish_event_batch
+from fencepost.producer import NewEvent, Producer, _producer_of_this_process
+from fencepost.publish import publish_event_batch
 from fencepost.relay import rows
 from fencepost.store.history import events
 

@@ -11,7 +11,7 @@ import pytest
 from fencepost import publish
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.relay import rows as rules
 from fencepost.store.configuration import keys, tenants
 from fencepost.store.connections import connect

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from fencepost.deliveries.explanation import describe_trail_row
-from fencepost.publish import uuid7_timestamp
+from fencepost.ids import uuid7_timestamp
 from fencepost.store.history import events
 from fencepost.store.history.deliveries import read_trail
 from fencepost.store.relay.outbox import MAX_RELAY_BATCH_BYTES, outbox_table_ddl

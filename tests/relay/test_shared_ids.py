@@ -10,7 +10,7 @@ import pytest
 
 from fencepost import publish
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.relay.identity import derive_id
 from fencepost.relay.rows import Row
 from fencepost.store.configuration import keys

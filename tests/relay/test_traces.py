@@ -1,7 +1,7 @@
 """Both trace headers pass through the outbox's one column."""
 
 from fencepost import publish
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from support.samples import VALID
 
 PARENT, OTHER = VALID[:2]

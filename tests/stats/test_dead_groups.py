@@ -18,8 +18,8 @@ from fencepost.health.alerts import MAX_DEAD_LETTERS_COUNTED, AlertKind
 from fencepost.store.health import alerts
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries
-from fencepost.store.statistics import backlog
-from fencepost.store.statistics.backlog import read_dead_letter_groups, recount_dead_letters
+from fencepost.store.statistics import dead_groups
+from fencepost.store.statistics.dead_groups import read_dead_letter_groups, recount_dead_letters
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import CountDeadLettersStep
 from support.factories import make_deliveries, make_subscription, pass_time
@@ -45,7 +45,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the cache threshold, so that two dead letters are a large DLQ."""
-    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
+    monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 1)
 
 
 def counted(conn: Connection[Any], **params: list[str]) -> list[tuple[object, ...]]:
@@ -153,7 +153,7 @@ def test_recount_deletes_empty_groups(
 def test_dlq_is_recounted_every_ten_seconds_across_all_workers(
     db: Connection[Any], db_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 0)
+    monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 0)
     link = ReconnectingDbConnection(db_url, name="test")
     one, other = CountDeadLettersStep(link), CountDeadLettersStep(link)
     shop = make_subscription(db)

@@ -13,7 +13,8 @@ from psycopg.rows import dict_row
 from conftest import MakeSettings
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
-from fencepost.publish import NewEvent, Producer, publish, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish, publish_event_batch
 from fencepost.receiver import Inbox
 from fencepost.store import queries
 from fencepost.store.connections import connect

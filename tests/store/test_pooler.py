@@ -26,7 +26,7 @@ from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.receiver import Inbox
 from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect, views_of
 from fencepost.store.schema import migrate

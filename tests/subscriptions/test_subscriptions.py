@@ -16,7 +16,7 @@ from psycopg.rows import dict_row
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, NotInTransactionError
 from fencepost.models import Subscription
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.shapes.convert import subscription_json
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import events

@@ -21,7 +21,7 @@ from fencepost.store.access import accounts
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
 from fencepost.store.sending import bulk, fanout
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import dead_groups
 from support.access import routes
 from support.dashboard import portal_client
 from support.records import add_minute
@@ -163,7 +163,7 @@ def populate(app, records, word, tenant):
     add_minute(records, sub, minute, received=7, attempts=7, ended=7, failed=7, dead=7)
     with conn.transaction():
         conn.execute("UPDATE webhook_dead_groups_counted SET due_at = 'epoch'")
-        backlog.recount_dead_letters(conn)
+        dead_groups.recount_dead_letters(conn)
     with conn.transaction():
         if bound:
             confine_to_tenant(conn, bound)

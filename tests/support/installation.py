@@ -18,7 +18,7 @@ import requests
 from psycopg import Connection
 
 from fencepost import publish
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.settings import Settings
 from support.dashboard import start, stop
 from support.ports import free_port

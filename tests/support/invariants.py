@@ -17,7 +17,8 @@ from psycopg import Connection
 from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.receiver import Inbox
 from fencepost.store.history.verify import INVARIANT_RULES, verify_database
 from support.factories import subscribe

@@ -11,7 +11,7 @@ from datetime import timedelta
 import psycopg
 from psycopg.types.json import Jsonb
 
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.relay.sources import SourceSettings
 from fencepost.store.connections import connect
 from fencepost.store.history import events

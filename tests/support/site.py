@@ -11,7 +11,8 @@ from unittest.mock import patch
 import psycopg
 
 from fencepost.models import AttemptResult
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe
 from support.workers import SteppedWorker

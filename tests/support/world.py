@@ -19,8 +19,9 @@ from uuid import UUID
 
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
+from fencepost.ids import uuid7
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.publish import Producer, uuid7
+from fencepost.producer import Producer
 from fencepost.store.access import accounts, logins
 from support.dashboard import Api, form_token
 from support.invariants import check

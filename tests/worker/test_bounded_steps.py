@@ -11,7 +11,7 @@ from fencepost.models import Discard
 from fencepost.store import pruning
 from fencepost.store.configuration import tenants
 from fencepost.store.sending import bulk
-from fencepost.store.statistics import backlog, rollups
+from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker import upkeep
 from fencepost.worker.bulk import BulkDiscardStep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -71,7 +71,7 @@ def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, li
         query = "SELECT array_agg(count ORDER BY subscription_id) FROM webhook_dead_groups"
         return records.value(query)
 
-    monkeypatch.setattr(backlog, "DEAD_LETTERS_PER_RECOUNT", 2)
+    monkeypatch.setattr(dead_groups, "DEAD_LETTERS_PER_RECOUNT", 2)
     first, large, last = sorted(records.subscription(name).id for name in "abc")
     dead = [records.dead(sub, 1)[0] for sub in (first, *[large] * 5, last)]
     step = upkeep.CountDeadLettersStep(link)
@@ -89,8 +89,8 @@ def test_a_recount_splits_a_large_group_and_stores_only_whole_counts(records, li
 def test_recount_includes_dead_letters_with_equal_timestamps(records):
     stop_time(records.conn, records.value("SELECT now() + interval '1 hour'"))
     records.dead(records.subscription().id, 3)
-    position = backlog.recount_dead_letters(records.conn, rows=2)
-    assert backlog.recount_dead_letters(records.conn, position, rows=2) is None
+    position = dead_groups.recount_dead_letters(records.conn, rows=2)
+    assert dead_groups.recount_dead_letters(records.conn, position, rows=2) is None
     assert records.value("SELECT count FROM webhook_dead_groups") == 3
 
 

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from fencepost.worker.loop import StepLoopThread
-from fencepost.worker.worker import SystemdNotifier, SystemdWatchdogStep
+from fencepost.worker.status import SystemdWatchdogStep
+from fencepost.worker.worker import SystemdNotifier
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fencepost.worker.in_flight import THROUGHPUT_WINDOW_SECONDS, RequestRateTracker
+from fencepost.worker.throughput import THROUGHPUT_WINDOW_SECONDS, RequestRateTracker
 from support.waiting import Clock
 
 

@@ -16,7 +16,8 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.events import matches_idempotency_fingerprint
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.worker.worker import Worker
 from support.factories import subscribe, trail

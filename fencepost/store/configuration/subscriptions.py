@@ -21,7 +21,8 @@ from psycopg.errors import CheckViolation
 from psycopg.rows import dict_row, kwargs_row
 from psycopg.types.json import Jsonb
 
-from fencepost.deliveries.filters import KeysetPosition, Page, parse_uuid_or_none
+from fencepost.deliveries.filters import parse_uuid_or_none
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
     ConflictError,

@@ -22,16 +22,16 @@ from psycopg.types.json import Jsonb
 from fencepost.deliveries.filters import (
     FILTER_PARAMETERS,
     DeliveryFilter,
-    KeysetPosition,
-    Page,
     format_time_bound,
     parse_time_bound,
 )
 from fencepost.deliveries.holds import FIRST_REVISION
+from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.states import State
 from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.events import glob_to_sql_like
+from fencepost.ids import uuid7_timestamp
 from fencepost.models import (
     MAX_REPLAY_RATE_PER_SECOND,
     BulkAction,
@@ -40,7 +40,6 @@ from fencepost.models import (
     Subscription,
     SubscriptionReplayProgress,
 )
-from fencepost.publish import uuid7_timestamp
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.health.account_conditions import passed_by_fragments
 from fencepost.store.history.audit import (

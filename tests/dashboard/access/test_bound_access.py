@@ -20,7 +20,7 @@ from fencepost.store.access import accounts
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.schema import migrate
 from fencepost.store.sending import bulk
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import dead_groups
 from support import factories
 from support.dashboard import Api, portal_client
 from support.records import add_minute
@@ -149,7 +149,7 @@ def test_tenant_cannot_see_history_from_before_it_owned_a_subscription(records):
     records.dead(sub, 1)
     add_minute(records, sub, records.value("SELECT fencepost_now()") - timedelta(minutes=1), dead=1)
     with records.conn.transaction():
-        backlog.recount_dead_letters(records.conn)
+        dead_groups.recount_dead_letters(records.conn)
         records.conn.execute("UPDATE webhook_subscriptions SET tenant = 'acme'")
         confine_to_tenant(records.conn, "acme")
         assert records.value("SELECT id FROM webhook_subscriptions") == sub

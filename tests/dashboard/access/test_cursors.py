@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fencepost.deliveries.filters import CursorCodec, KeysetPosition
+from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
 from fencepost.errors import InvalidInputError
 
 CURSORS = CursorCodec(b"a secret of tests")

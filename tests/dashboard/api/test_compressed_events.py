@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from fencepost.dashboard.server.group_commit import GroupCommitter
-from fencepost.publish import NewEvent
+from fencepost.producer import NewEvent
 from fencepost.store.access import accounts
 from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.publishing.publish import HttpPublishRequest

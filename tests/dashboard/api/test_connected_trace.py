@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from fencepost import publish
 from fencepost.client import Fencepost
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.worker.worker import Worker
 from support.receiver import Answer, Receiver, in_turn
 from support.samples import VALID

@@ -18,7 +18,7 @@ from fencepost.dashboard.server.fast_path import (
 )
 from fencepost.dashboard.server.group_commit import GroupCommitter
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import NewEvent
+from fencepost.producer import NewEvent
 from fencepost.settings import Settings
 from fencepost.store.access import accounts
 from fencepost.store.history import events

@@ -14,7 +14,8 @@ from django.utils.functional import lazystr
 from psycopg.types.json import Jsonb
 
 from fencepost.client import Fencepost
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.store.access import accounts
 from fencepost.worker.worker import Worker
 from support import invariants, libraries

@@ -13,7 +13,7 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.ui import lists
-from fencepost.store.statistics import backlog, dead_types
+from fencepost.store.statistics import dead_groups, dead_types
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.factories import pass_time
@@ -122,11 +122,11 @@ def test_refresh_keeps_the_order_of_groups(viewer: FlaskClient, records: Records
 def test_large_dlq_shows_cached_counts_with_their_time(
     operator: FlaskClient, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 1)
+    monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 1)
     records.dead(records.subscription("shop").id, 120)
     assert "Only the latest 1 are counted." in operator.get("/dlq").text
     with records.conn.transaction():
-        backlog.recount_dead_letters(records.conn)
+        dead_groups.recount_dead_letters(records.conn)
     page = operator.get("/dlq").text
     assert "Counted <time" in page
     assert "about 120" in rows_of(page)[0]

@@ -21,7 +21,7 @@ from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history.timelines import read_detailed_delivery
 from fencepost.store.sending.settlements import LeaseOutcome, record_lease_outcomes
 from fencepost.store.sending.workers import read_endpoint_slowdowns
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import endpoints
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, matches, portal_client
 from support.factories import publish, subscribe
@@ -174,7 +174,7 @@ def test_a_test_event_is_not_the_last_success(records):
     sub = records.subscription(tenant="acme").id
     records.send(*records.deliveries(sub, event_type="fencepost.test"), 200)
     roll(records.conn)
-    assert backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at is None
+    assert endpoints.read_failure_streaks(records.conn, [sub])[sub].last_success_at is None
     assert (
         read_health_and_erasure(records.conn, get_tenant(records.conn, "acme")).last_success_at
         is None
@@ -186,13 +186,13 @@ def test_a_last_success_is_found_behind_many_newer_deliveries(viewer, records):
     (first,) = records.deliveries(sub)
     records.send(first, 200)
     exact = records.value("SELECT updated_at FROM webhook_deliveries")
-    streaks = backlog.read_failure_streaks(records.conn, [sub, idle])
+    streaks = endpoints.read_failure_streaks(records.conn, [sub, idle])
     assert (streaks[sub].last_success_at, streaks[idle].last_success_at) == (exact, None)
     for _ in range(FAILURES_TO_OPEN_INCIDENT):
         fail(records, sub, ErrorClass.TLS)
-    records.deliveries(sub, backlog.LAST_RESULT_SCAN_LIMIT)
+    records.deliveries(sub, endpoints.LAST_RESULT_SCAN_LIMIT)
     roll(records.conn)
-    found = backlog.read_failure_streaks(records.conn, [sub])[sub].last_success_at
+    found = endpoints.read_failure_streaks(records.conn, [sub])[sub].last_success_at
     assert timedelta() <= exact - found < timedelta(minutes=2)
     row = part(viewer.get("/tenants").text, "tenant")
     for label in ("Failing since", "Last success"):
@@ -215,7 +215,9 @@ def test_bound_caller_sees_only_its_tenants_failure_causes(records):
     with records.conn.transaction():
         confine_to_tenant(records.conn, "acme")
         everything = DeliveryFilter(is_bound=True)
-        (cause,) = backlog.read_ranked_failure_causes(records.conn, everything, DeadGroups([])).rows
+        (cause,) = endpoints.read_ranked_failure_causes(
+            records.conn, everything, DeadGroups([])
+        ).rows
     assert (cause.subscription_count, cause.retrying) == (1, 1)
 
 

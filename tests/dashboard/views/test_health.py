@@ -13,11 +13,11 @@ from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.health.diagnosis import HealthDiagnosis, diagnose_tenants
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import ErrorClass, FailureSubcategory, Tenant
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.shapes.convert import alert_json
 from fencepost.store.health import alerts, diagnoses
 from fencepost.store.publishing.publish import publish_test_event
-from fencepost.store.statistics.backlog import read_last_failures
+from fencepost.store.statistics.endpoints import read_last_failures
 from fencepost.worker.worker import Worker
 from support.dashboard import portal_client
 from support.factories import publish, stop_time, subscribe

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import pause_subscription, rotate_signing_secret
 from fencepost.store.health import account_summaries, mail

@@ -13,7 +13,7 @@ from flask.testing import FlaskClient
 from werkzeug.test import create_environ
 
 from fencepost.dashboard.security import CONTENT_SECURITY_POLICY
-from fencepost.store.statistics import backlog
+from fencepost.store.statistics import dead_groups
 from support.example_pages import PUBLIC_PAGES, PagePaths, page_paths, pages
 from support.factories import stop_time
 from support.records import Records
@@ -378,12 +378,12 @@ def test_dead_letter_metric_uses_the_cached_count_for_a_large_dlq(
         assert found is not None
         return float(found[1])
 
-    monkeypatch.setattr(backlog, "DLQ_SIZE_CACHE_THRESHOLD", 2)
+    monkeypatch.setattr(dead_groups, "DLQ_SIZE_CACHE_THRESHOLD", 2)
     sub = records.subscription()
     records.dead(sub.id, 4)
     assert told() == 4
     with records.conn.transaction():
-        backlog.recount_dead_letters(records.conn)
+        dead_groups.recount_dead_letters(records.conn)
     records.dead(sub.id, 1)
     assert told() == 4
 

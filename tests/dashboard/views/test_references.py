@@ -8,11 +8,13 @@ import psycopg
 import pytest
 from alembic import command
 
-from fencepost.deliveries.filters import CursorCodec, DeliveryFilter, KeysetPosition
+from fencepost.deliveries.filters import DeliveryFilter
+from fencepost.deliveries.pagination import CursorCodec, KeysetPosition
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import InvalidInputError
 from fencepost.models import Discard, Replay
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.configuration import keys
 from fencepost.store.history import deliveries, events
 from fencepost.store.schema import migrate

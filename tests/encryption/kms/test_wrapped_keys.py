@@ -14,7 +14,8 @@ from psycopg import Connection
 
 from fencepost.encryption.kms import KmsClient, KmsKeyCache
 from fencepost.errors import KeyUnavailableError
-from fencepost.publish import Producer, apublish, publish
+from fencepost.producer import Producer
+from fencepost.publish import apublish, publish
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from support.kms import AwsKms
 

@@ -27,7 +27,7 @@ from rich.table import Table
 
 from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.access.logins import make_login_link_token
 from support.installation import Fencepost, HttpApi

@@ -9,7 +9,7 @@ from uuid import UUID
 import psycopg
 import pytest
 
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import _producer_of_this_process
 from support.installation import Fencepost
 from support.libraries import LIBRARIES, Library
 from support.waiting import eventually

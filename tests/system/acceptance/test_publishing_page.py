@@ -13,7 +13,7 @@ import asyncpg
 import psycopg
 import pytest
 
-from fencepost.publish import _producer_of_this_process
+from fencepost.producer import _producer_of_this_process
 from support import ROOT
 from support.example_receivers import COMMANDS, ExampleReceiver, node_environ
 from support.installation import Fencepost

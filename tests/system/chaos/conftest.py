@@ -16,7 +16,7 @@ from psycopg_pool import ConnectionPool
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.schema import migrate
 from support.invariants import Payments, Shop
 from support.postgres import Standby, following

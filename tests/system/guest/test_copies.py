@@ -7,7 +7,8 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.health import mail
 from fencepost.store.installation import environment
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries

@@ -28,7 +28,8 @@ from fencepost.dashboard.app import create_app
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import DatabaseUnavailableError, WrongNodeError
 from fencepost.health.alerts import AlertKind
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.settings import Settings
 from fencepost.shapes import NOT_IN_FORCE
 from fencepost.store import fleet

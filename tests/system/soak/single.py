@@ -27,7 +27,8 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.publish import NewEvent, Producer, publish_event_batch
+from fencepost.producer import NewEvent, Producer
+from fencepost.publish import publish_event_batch
 from fencepost.store.schema import migrate
 from support import ROOT
 from support.example_receivers import ExampleReceiver

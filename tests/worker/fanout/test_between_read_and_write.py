@@ -7,7 +7,8 @@ import psycopg
 import pytest
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.sending import fanout
 from fencepost.store.sending.refused_rows import read_refused_row_groups

@@ -12,7 +12,8 @@ import pytest
 
 from fencepost.errors import DatabaseUnavailableError, IdempotencyConflictError
 from fencepost.models import AttemptResult
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.configuration.subscriptions import rotate_signing_secret
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import read_decrypted_payload

@@ -11,7 +11,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.events import glob_to_sql_like
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.publish import publish as publish_sealed
 from fencepost.store.sending import fanout
 from support.factories import make_subscription

@@ -3,7 +3,8 @@
 import psycopg
 import pytest
 
-from fencepost.publish import Producer, publish, publish_internal_events
+from fencepost.producer import Producer
+from fencepost.publish import publish, publish_internal_events
 from support.factories import make_subscription
 from support.fan_outs import fan_out_and_lease
 from support.postgres import rows_read

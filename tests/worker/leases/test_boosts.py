@@ -10,12 +10,12 @@ import pytest
 from fencepost.models import Lease
 from fencepost.store.sending.leases import INITIAL_CLAIM_CURSOR, ClaimedDelivery, ClaimResult
 from fencepost.store.sending.workers import EndpointSlowdownCause
-from fencepost.worker.in_flight import (
+from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.shares import (
     BOOST_IDLE_EXPIRY_SECONDS,
     MAX_BOOSTED_CONCURRENCY,
     MAX_UNBOOSTED_CONCURRENCY,
     SLOWDOWN_EXPIRY_SECONDS,
-    HeldLeaseRegistry,
 )
 
 SUB = uuid4()

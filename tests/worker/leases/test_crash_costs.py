@@ -13,6 +13,7 @@ import pytest
 from psycopg.rows import namedtuple_row
 
 from fencepost.deliveries import crashes
+from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
 from fencepost.deliveries.states import Cause
@@ -20,7 +21,7 @@ from fencepost.errors import DatabaseUnavailableError
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.sending.leases import reclaim_expired_leases
-from fencepost.store.statistics.backlog import DeadGroups, read_ranked_failure_causes
+from fencepost.store.statistics.endpoints import read_ranked_failure_causes
 from fencepost.worker import hooks
 from fencepost.worker.in_flight import SUSPECT_CLAIM_INTERVAL_SECONDS
 from support.factories import (

@@ -11,7 +11,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from support.factories import subscribe
 from support.programs import Program
 from support.site import open_site

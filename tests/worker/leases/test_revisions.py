@@ -8,7 +8,8 @@ import pytest
 
 from fencepost.cli.session import Session
 from fencepost.operations import subscriptions
-from fencepost.publish import Producer, publish
+from fencepost.producer import Producer
+from fencepost.publish import publish
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from uuid import UUID, uuid4
 
-from fencepost.worker import in_flight
-from fencepost.worker.in_flight import AdaptiveConcurrencyLimits
+from fencepost.worker import shares
+from fencepost.worker.shares import AdaptiveConcurrencyLimits
 
 
 def test_new_subscription_starts_with_two_slots() -> None:
@@ -21,7 +21,7 @@ def test_a_claim_carries_only_the_grown_shares_that_are_in_use():
     limits.record_failure(failing, timed_out=False)
     for sub in (running, *others):
         limits.record_success(sub)
-    recent = dict.fromkeys(others[-in_flight.MAX_CACHED_RAISED_LIMITS :], 3)
+    recent = dict.fromkeys(others[-shares.MAX_CACHED_RAISED_LIMITS :], 3)
     assert limits.non_default_shares({running: 1}) == {failing: 1, running: 3, **recent}
 
 
@@ -72,11 +72,10 @@ def test_success_lifts_the_limit_imposed_after_a_timeout() -> None:
 def test_memory_is_bounded() -> None:
     limits, first = AdaptiveConcurrencyLimits(maximum=32, concurrency=64), uuid4()
     limits.record_success(first)
-    others = [uuid4() for _ in range(in_flight.MAX_TRACKED_SUBSCRIPTIONS)]
+    others = [uuid4() for _ in range(shares.MAX_TRACKED_SUBSCRIPTIONS)]
     for sub in others:
         limits.record_success(sub)
     assert limits.share_of_subscription(first) == 2
     assert (
-        len(limits.non_default_shares(dict.fromkeys(others, 1)))
-        == in_flight.MAX_TRACKED_SUBSCRIPTIONS
+        len(limits.non_default_shares(dict.fromkeys(others, 1))) == shares.MAX_TRACKED_SUBSCRIPTIONS
     )

@@ -26,11 +26,9 @@ from fencepost.store.sending.leases import (
     claim_due_deliveries,
     find_first_live_positions,
 )
-from fencepost.worker.in_flight import (
-    AdaptiveConcurrencyLimits,
-    HeldLeaseRegistry,
-)
+from fencepost.worker.in_flight import HeldLeaseRegistry
 from fencepost.worker.prepare import DeliveryPreparer
+from fencepost.worker.shares import AdaptiveConcurrencyLimits
 from fencepost.worker.turns import FULL_TURN, SHORT_TURN
 from support import factories
 from support.factories import make_deliveries, make_subscription, refuse, stop_time

@@ -6,7 +6,7 @@ import pytest
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.models import AttemptResult
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.publishing.publish import publish_test_event

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from fencepost.models import AttemptResult, ErrorClass
-from fencepost.publish import Producer
+from fencepost.producer import Producer
 from fencepost.store.configuration.subscriptions import pause_subscription, turn_off_subscription
 from fencepost.store.history.deliveries import get_delivery, replay_delivery
 from fencepost.store.history.timelines import read_detailed_delivery

@@ -38,6 +38,7 @@ OTHERS = {
     "fencepost/child_processes.py": "talks to its child or parent process",
     "fencepost/subscriptions/egress.py": "looks up where Fencepost itself listens",
     "fencepost/publish.py": "seals in a thread of a producer's own loop",
+    "fencepost/store/publishing/schema_cache.py": "checks in a thread of a producer's own loop",
     "fencepost/systemd.py": "talks to systemd",
     "fencepost/settings/__init__.py": "reads this machine's name",
     "worker/loop.py": "cuts the database connection of a thread that is stuck",
