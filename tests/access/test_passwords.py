@@ -43,8 +43,12 @@ def test_a_huge_or_unencodable_password_fails_to_match_without_an_error() -> Non
     assert not accounts.password_matches("\ud800" * 20, HASH)
 
 
-def test_random_password_hashes_differ_each_time() -> None:
-    assert accounts.hash_random_password() != accounts.hash_random_password()
+def test_random_passwords_are_long_and_differ_each_time(monkeypatch):
+    # Compare the passwords, because salts make any two hashes differ.
+    monkeypatch.setattr(accounts, "hash_password", lambda password: password)
+    password = accounts.hash_random_password()
+    assert len(password) >= 32
+    assert password != accounts.hash_random_password()
 
 
 def test_concurrent_hashing_is_limited_and_excess_checks_are_rejected(

@@ -16,7 +16,7 @@ from fencepost.store.configuration.subscriptions import (
 from fencepost.store.connections import connect
 from fencepost.subscriptions.spec import parse_subscription_spec
 from support.commands import Commands
-from support.factories import describe
+from support.factories import describe, fan_out
 from support.waiting import eventually
 
 URL = "http://127.0.0.1:8999/hooks?token=secret"
@@ -118,14 +118,18 @@ def test_rotation_prints_the_new_secret_and_revocation_ends_the_old(fencepost: C
     assert third["secret"] not in (first, second)
 
 
-def test_the_test_command_publishes_a_test_event(fencepost: Commands) -> None:
+def test_the_test_command_publishes_a_test_event(fencepost: Commands, db_url: str) -> None:
     added = add(fencepost, "shop", "--event-type", "invoice.*")
+    fencepost.json("subscription", "add", "other", f"{URL}2", "--event-type", "fencepost.*")
     event_id = fencepost.json("subscription", "test", "shop")["id"]
     event = fencepost.json("event", "show", event_id)
     assert event["event_type"] == "fencepost.test"
     assert event["deliveries"] is None, "no worker has fanned it out"
     assert "Not fanned out yet" in fencepost.run("event", "show", event_id).stdout
-    assert added["id"]
+    with connect(db_url, role="worker") as conn:
+        fan_out(conn)
+    (delivery,) = fencepost.json("event", "show", event_id)["deliveries"]
+    assert delivery["subscription_id"] == added["id"]
 
 
 def test_remove_needs_confirmation_and_hides_the_subscription(fencepost: Commands) -> None:

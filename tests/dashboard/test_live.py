@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
+from itertools import islice
 from typing import Any
 from uuid import UUID
 
@@ -173,8 +174,11 @@ def test_a_stream_carries_signals_and_no_content(
     found = events(answer)
     assert next(found) == ("resync", {})
     records.claim(one)
-    heard = {name: data for name, data in (next(found), next(found)) if name != "hb"}
-    assert heard.get("delivery", {"id": str(one)})["id"] == str(one)
+    signals = (event for event in islice(found, 5) if event[0] != "hb")
+    assert dict(islice(signals, 2)) == {
+        "delivery": {"id": str(one), "state": "LEASED", "seq": 3},
+        "overview": {},
+    }
     assert app.extensions["fencepost"].hub.stream_count == 1
     answer.close()
     assert app.extensions["fencepost"].hub.stream_count == 0

@@ -18,11 +18,11 @@ from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import CappedCount, count_within_scan_limit, list_deliveries
 from fencepost.store.statistics.dead_groups import read_dead_letter_groups
 from support.factories import make_deliveries, make_subscription
-from support.transitions import dead_letter, deliver, fail
+from support.transitions import WORKER, dead_letter, deliver, fail
 
 pytestmark = pytest.mark.slow  # its database takes long to fill
 
-JUDGED: list[Mapping[str, list[str]]] = [
+UNINDEXED: list[Mapping[str, list[str]]] = [
     {"type": ["rare.*"]},
     {"type": ["rare.*"], "state": ["dlq"]},
     {"type": ["rare.*"], "code": ["5xx"]},
@@ -35,9 +35,9 @@ JUDGED: list[Mapping[str, list[str]]] = [
     {"min_ms": ["0"]},
     {"discarded": ["1"]},
     {"discarded": ["1"], "state": ["dlq"]},
-    {"worker": ["worker-a"]},
+    {"worker": [WORKER]},
 ]
-TOLD: list[Mapping[str, list[str]]] = [{}, {"state": ["dlq"]}, {"code": ["404", "5xx"]}]
+INDEXED: list[Mapping[str, list[str]]] = [{}, {"state": ["dlq"]}, {"code": ["404", "5xx"]}]
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def walk(db: Connection[Any], scope: DeliveryFilter, *, back: bool) -> list[Page
 
 
 @pytest.mark.parametrize("several", [0, 1, 2])
-@pytest.mark.parametrize("params", JUDGED + TOLD)
+@pytest.mark.parametrize("params", UNINDEXED + INDEXED)
 def test_pages_cut_short_by_the_scan_limit_still_cover_the_whole_list(
     db: Connection[Any],
     subs: list[UUID],
@@ -80,7 +80,7 @@ def test_pages_cut_short_by_the_scan_limit_still_cover_the_whole_list(
     scope = DeliveryFilter.from_params({**params, "sub": of} if of else params)
     expected = [row.id for row in list_deliveries(db, scope, limit=200).rows]
     assert count_within_scan_limit(db, scope) == CappedCount(len(expected), is_whole=True)
-    assert expected or params == {"worker": ["worker-a"]}
+    assert expected
     monkeypatch.setattr(deliveries, "DEFAULT_PAGE_SCAN_LIMIT", 3)
     monkeypatch.setattr(deliveries, "SCATTERED_ROWS_SCAN_LIMIT", 3)
     monkeypatch.setattr(deliveries, "TRAIL_LOOKUP_SCAN_LIMIT", 2)
@@ -88,7 +88,7 @@ def test_pages_cut_short_by_the_scan_limit_still_cover_the_whole_list(
     assert [row.id for page in forth for row in page.rows] == expected
     back = walk(db, scope, back=True)
     assert [row.id for page in reversed(back) for row in page.rows] == expected
-    if params in JUDGED and several < 2:
+    if params in UNINDEXED and several < 2:
         assert any(len(page.rows) < 2 and page.next for page in forth)
 
 

@@ -136,18 +136,17 @@ def test_smaller_groups_are_cut_off_and_the_result_is_flagged(conn: Connection[A
     assert [(row.subscription_id, row.count) for row in found.rows] == [(shop, 3)]
 
 
-def test_recount_deletes_empty_groups(
-    conn: Connection[Any],
-) -> None:
+def test_recount_deletes_empty_groups_and_rewrites_no_unchanged_one(conn: Connection[Any]) -> None:
     shop, _, first = make_some(conn)
     recount_dead_letters(conn)
-    written = "SELECT error, status, xmin::text FROM webhook_dead_groups WHERE subscription_id = %s"
-    assert len(conn.execute(written, (shop,)).fetchall()) == 2
+    written = "SELECT error, status, ctid::text FROM webhook_dead_groups WHERE subscription_id = %s"
+    emptied, unchanged = sorted(conn.execute(written, (shop,)))
+    assert (emptied[0], unchanged[0]) == ("http_4xx", "http_5xx")
     for one in first:
         deliveries.discard_delivery(conn, one, actor="a")
     pass_time(conn, 3600)
     recount_dead_letters(conn)
-    assert [row[:2] for row in conn.execute(written, (shop,))] == [("http_5xx", 503)]
+    assert conn.execute(written, (shop,)).fetchall() == [unchanged]
 
 
 def test_dlq_is_recounted_every_ten_seconds_across_all_workers(

@@ -218,10 +218,11 @@ def test_doubled_slash_redirects_to_the_normalised_path(api: Api) -> None:
     assert response.headers["Location"].endswith("/api/v1/events")
 
 
-def test_session_cookie_does_not_authenticate_api_requests(api: Api) -> None:
-    api.client.set_cookie("fencepost_session", "x" * 43)
-    api.call("GET", "/deliveries", role=None, status=401)
-    api.client.delete_cookie("fencepost_session")
+def test_session_cookie_does_not_authenticate_api_requests(app, records):
+    browser = app.test_client()
+    browser.set_cookie("fencepost_session", records.user("dana", "admin"))
+    assert browser.get("/deliveries").status_code == 200
+    assert browser.get("/api/v1/deliveries").status_code == 401
 
 
 def test_post_only_routes_reject_get(api: Api) -> None:

@@ -190,11 +190,6 @@ def test_a_bad_parameter_is_named(api: Api, query: str, field: str) -> None:
     assert problem["field"] == field
 
 
-@pytest.mark.parametrize("q", ["%25", "_", "%5C", "'", "%C3%A9", "%F0%9F%98%80"])
-def test_search_text_is_matched_literally(api: Api, q: str) -> None:
-    assert api.get(f"/deliveries?q={q}")["data"] == []
-
-
 def test_cursor_is_rejected_if_altered_or_used_with_another_filter(
     api: Api, owner: Connection[Any], sub: UUID
 ) -> None:

@@ -62,9 +62,19 @@ def test_parameters_that_contradict_are_refused(api: Api, query: str, field: str
 
 
 @pytest.mark.bad_input(77)
-@pytest.mark.parametrize("text", ["%", "_", "\\", "'", "%%", "';--", "日本", "😀"])
-def test_sql_metacharacters_in_a_search_are_matched_literally(api: Api, text: str) -> None:
-    assert api.get(f"/deliveries?q={quote(text)}")["data"] == []
+def test_sql_metacharacters_in_a_search_are_matched_literally(api, fan_out):
+    def search(text):
+        return [each["event_id"] for each in api.get(f"/deliveries?q={quote(text)}")["data"]]
+
+    api.subscribe(event_types=["searched.for"])
+    events = {
+        key: api.publish("searched.for", b"{}", headers={"Idempotency-Key": key})["id"]
+        for key in ("a", "%", "_", "\\", "'", "%%", "';--")
+    }
+    fan_out()
+    for key, event in events.items():
+        assert search(key) == [event], key
+    assert search("日本") == search("😀") == []
 
 
 @pytest.mark.bad_input(79)

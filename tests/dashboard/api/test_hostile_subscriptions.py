@@ -5,12 +5,7 @@ The numbers are those of ``bad_inputs``.
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from psycopg import Connection
-
-from support.dashboard import Api
 
 HOSTS = {
     34: "127.1 2130706433 0x7f000001 0x7f.1 0177.0.0.1 017700000001 127.000.000.001 1.1",
@@ -93,17 +88,11 @@ CASES: list[tuple[int, str, object]] = [
 @pytest.mark.bad_input(34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52)
 @pytest.mark.bad_input(53, 54, 55, 56, 57, 64, 65, 66, 67, 68, 69, 70, 71, 72)
 @pytest.mark.parametrize(("row", "field", "value"), CASES)
-def test_hostile_field_is_a_422_that_names_the_field(
-    api: Api, request: pytest.FixtureRequest, row: int, field: str, value: object
-) -> None:
+def test_hostile_field_is_a_422_that_names_the_field(api, owner, request, row, field, value):
     assert row in [
         number for mark in request.node.iter_markers("bad_input") for number in mark.args
     ]
-    wanted = {"name": "a", "url": "https://a.com/", field: value}
+    wanted = {"name": "a", "url": "http://127.0.0.1:9009/hook", field: value}
     problem = api.post("/subscriptions", json=wanted, status=422)
     assert problem["field"] == field
-
-
-def test_rejected_subscriptions_are_not_stored(owner: Connection[Any], api: Api) -> None:
-    del api  # requested only for its set-up
     assert owner.execute("SELECT name FROM webhook_subscriptions").fetchall() == []

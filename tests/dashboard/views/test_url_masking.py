@@ -34,16 +34,14 @@ def test_only_admins_see_the_unmasked_url(
         f"{delivery}?tab=audit", f"{delivery}/attempts/1", f"{delivery}/trail.csv", "/audit",
         "/deliveries", "/overview",
     )}  # fmt: skip
-    found |= {path: program.get(f"/api/v1{path}", headers=bearer) for path in (
-        "/subscriptions", f"/subscriptions/{sub.id}", f"{delivery}/attempts/1",
+    found |= {f"API {path}": program.get(f"/api/v1{path}", headers=bearer) for path in (
+        "/subscriptions", page, f"{delivery}/attempts/1",
         f"{delivery}/timeline", "/audit", "/deliveries",
     )}  # fmt: skip
     assert {answer.status_code for answer in found.values()} == {200}
-    telling = {path for path, answer in found.items() if TOKEN in answer.text}
-    whole = {page, "/subscriptions", f"/subscriptions/{sub.id}"} if role == "admin" else set()
-    assert telling == whole
-    told: Any = found[f"/subscriptions/{sub.id}"].json
-    assert told is None or told["url"] == (URL if role == "admin" else MASKED)
+    unmasked = {path for path, answer in found.items() if TOKEN in answer.text}
+    assert unmasked == ({page, f"API {page}", "API /subscriptions"} if role == "admin" else set())
+    assert found[f"API {page}"].get_json()["url"] == (URL if role == "admin" else MASKED)
 
 
 def test_patch_with_the_full_or_masked_url_keeps_the_url(app: Flask, records: Records) -> None:

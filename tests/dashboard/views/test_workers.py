@@ -7,6 +7,7 @@ import re
 from flask import Flask
 from flask.testing import FlaskClient
 
+from support.judge import text_of
 from support.records import Records
 
 
@@ -32,11 +33,8 @@ def test_each_worker_shows_its_health_and_lease_count(
         part.split('"')[0]: part.split("</tr>")[0]
         for part in viewer.get("/workers").text.split('<tr id="row-')[1:]
     }
-    assert {name: name in row.split("</td>")[0] for name, row in rows.items()} == {
-        "alive": True,
-        "late": True,
-        "silent": True,
-    }
+    states = {name: text_of(row, f"row-{name}", "td") for name, row in rows.items()}
+    assert states == {"alive": "Alive", "late": "Late", "silent": "Silent"}
     assert 'state=leased&amp;state=attempted">1</a>' in rows["alive"]
     assert "<a href" not in rows["late"].split('data-label="Leases"')[1].split("</td>")[0]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -50,17 +49,11 @@ def test_no_file_descriptor_for_a_connection_is_a_local_error(
 
 
 def test_no_file_descriptor_for_a_dns_lookup_is_a_local_error(make_client: MakeClient) -> None:
-    def look_up() -> list[str]:
-        # What glibc makes of EMFILE: it cannot read its files, and says so in this way.
-        with socket.socket():
-            pass
-        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-
-    client = make_client(names={"any.test": look_up})
-    assert client.post("https://any.test/").error is ErrorClass.DNS
-    client = make_client(names={"any.test": look_up})
+    # Without a descriptor, glibc cannot read its files and reports that the name is unknown.
+    client = make_client(names={"known.test": ["127.0.0.1"]})
+    assert client.post("https://unknown.test/").error is ErrorClass.DNS
     with no_descriptor_left():
-        reply = client.post("https://any.test/")
+        reply = client.post("https://uncached.test/")
     assert (reply.status, reply.error) == (None, ErrorClass.LOCAL_ERROR)
 
 
