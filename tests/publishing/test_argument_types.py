@@ -152,7 +152,7 @@ def test_sql_json_function_accepts_mixed_types_or_asks_for_a_cast(conn, keyring)
     assert sorted(str(event.tenant) for event in events) == sorted(map(str, expected))
 
 
-def test_an_untyped_parameter_is_still_jsonb(conn):
+def test_call_with_only_untyped_parameters_takes_jsonb_and_a_text_tenant(conn):
     conn.execute("PREPARE call AS SELECT webhook_publish_json($1, $2, tenant => $3)")
     types = conn.execute("SELECT parameter_types::text FROM pg_prepared_statements").fetchone()
     assert types == ("{text,jsonb,text}",)

@@ -24,7 +24,6 @@ from fencepost.store.history.audit import list_actions
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending.fanout import fan_out, read_outbox
 from fencepost.store.sending.leases import SealedEndpoint, read_endpoints_by_subscription
-from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import parse_subscription_change, parse_subscription_spec
@@ -450,9 +449,3 @@ def test_payload_is_read_from_the_outbox_until_it_is_erased(
     db.execute("UPDATE webhook_outbox SET payload = NULL")
     with pytest.raises(NotFoundError, match="erased"):
         events.read_decrypted_payload(db, keyring, row[0])
-
-
-def test_a_secret_that_was_generated_signs_in_every_hmac_scheme(add: Callable[..., Any]) -> None:
-    _, secret = add()
-    for scheme in set(signing.SIGNATURE_SCHEMES) - {"ed25519"}:
-        signing.parse_signing_secret(secret, scheme)

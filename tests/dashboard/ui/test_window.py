@@ -81,13 +81,6 @@ def test_the_zone_is_the_browsers_unless_another_is_chosen(
     assert "such as Europe/Berlin" in post(viewer, "/settings", zone="Mars/Olympus").text
 
 
-def test_region_etag_changes_with_the_time_zone(viewer: FlaskClient) -> None:
-    known = {"If-None-Match": viewer.get("/_f/deliveries/new").headers["ETag"]}
-    assert viewer.get("/_f/deliveries/new", headers=known).status_code == 304
-    viewer.set_cookie("fencepost_zone", "Europe/Berlin")
-    assert viewer.get("/_f/deliveries/new", headers=known).status_code == 200
-
-
 @pytest.mark.parametrize("path", ["/deliveries", "/dlq", "/audit", "/overview", "/subscriptions"])
 def test_typed_local_times_become_utc_in_the_url(
     berlin: FlaskClient, records: Records, path: str

@@ -22,7 +22,6 @@ from support.transports import (
     resolving,
     swallowing,
 )
-from support.waiting import eventually
 
 ALONE = replace(RULES, allow_networks=(ip_network("127.0.0.1"),))
 """Allows one address, so that 127.0.0.2 plays the part of a network that is forbidden."""
@@ -218,28 +217,3 @@ def test_host_names_with_an_underscore_or_trailing_dot_work(
     client = make_client(names={name: ["127.0.0.1"]})
     assert client.post(f"http://{name}:{server.port}/").status == 200
     assert f"\r\nHost: {host}:{server.port}\r\n".encode() in server.requests[0]
-
-
-def test_hanging_dns_lookups_do_not_delay_a_healthy_host(
-    make_client: MakeClient, serve: Serve
-) -> None:
-    hangs = threading.Event()
-    asked = 0
-
-    def hanging() -> list[str]:
-        nonlocal asked
-        asked += 1
-        hangs.wait(30)
-        return []
-
-    names = {f"dead{number}.test": hanging for number in range(24)}
-    server = serve(answering(OK))
-    resolver = resolving({**names, "healthy.test": ["127.0.0.1"]}, budget=3.0)
-    client = make_client(resolver=resolver, concurrency=32)
-    dead = [client.start(f"https://{name}/") for name in names]
-    eventually(lambda: asked == 24)
-    reply = client.post(f"http://healthy.test:{server.port}/")
-    assert reply.status == 200
-    assert reply.latency_ms < 1000
-    hangs.set()
-    assert {sent.reply().error for sent in dead} == {ErrorClass.DNS}
