@@ -167,7 +167,7 @@ FAULTS: Final = [
         "worker/transport/base.py",
         "            _call_result_callback(call, reply)\n",
         "            if reply.status == 503 and not hasattr(call, 'again'):\n"
-        "                second = Call(call.outgoing, call.done)\n"
+        "                second = HttpExchange(call.outgoing, call.done)\n"
         "                second.again = True\n"
         "                self._queued.append(second)\n"
         "            else:\n"
@@ -182,7 +182,7 @@ FAULTS: Final = [
         "                first, url = call.outgoing, call.response_header('location')\n"
         "                url = call.endpoint.origin + url if url[0] == '/' else url\n"
         "                moved = OutgoingRequest(first.lease, url, first.headers, first.body)\n"
-        "                second = Call(moved, lambda _, last: call.done(first, last))\n"
+        "                second = HttpExchange(moved, lambda _, last: call.done(first, last))\n"
         "                second.again = True\n"
         "                self._queued.append(second)\n"
         "            else:\n"

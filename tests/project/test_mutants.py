@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import builtins
+import re
+from symtable import symtable
+
 import pytest
 
 from mutants import faults, guards
@@ -9,12 +13,33 @@ from mutants.tree import FAILED
 from support import ROOT
 
 
-def test_every_mutant_changes_its_file_and_names_existing_tests() -> None:
+def test_every_mutant_changes_its_file() -> None:
     found = [*faults.mutants(ROOT), *guards.of_statements(ROOT), *guards.of_moves(ROOT)]
     assert len({mutant.name for mutant in found}) == len(found)
     for mutant in found:
         assert mutant.text != (ROOT / mutant.file).read_text(encoding="utf-8"), mutant.name
-        assert [test for test in mutant.tests if not (ROOT / test).exists()] == [], mutant.name
+
+
+def test_every_test_path_of_a_mutant_exists() -> None:
+    # Read the source, because listing the schema's mutants needs a database.
+    source = "".join(path.read_text("utf-8") for path in ROOT.glob("tests/mutants/*.py"))
+    paths = re.findall(r'"(tests/[^"]+)"', source)
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def used_globals(scope):
+    used = {each.get_name() for each in scope.get_symbols() if each.is_global()}
+    return used.union(*map(used_globals, scope.get_children()))
+
+
+def test_no_python_mutant_uses_an_undefined_name() -> None:
+    """A NameError would kill the mutant, even if no test notices its fault."""
+    for mutant in faults.mutants(ROOT):
+        if mutant.file.endswith(".py"):
+            module = symtable(mutant.text, mutant.file, "exec")
+            defined = {each.get_name() for each in module.get_symbols() if each.is_local()}
+            assert used_globals(module) - defined <= {*dir(builtins), "__file__"}, mutant.name
 
 
 def test_every_guard_comment_in_sql_yields_one_mutant() -> None:
