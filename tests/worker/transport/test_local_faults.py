@@ -50,7 +50,7 @@ def test_no_file_descriptor_for_a_connection_is_a_local_error(
 
 def test_no_file_descriptor_for_a_dns_lookup_is_a_local_error(make_client: MakeClient) -> None:
     # Without a descriptor, glibc cannot read its files and reports that the name is unknown.
-    client = make_client(names={"known.test": ["127.0.0.1"]})
+    client = make_client()
     assert client.post("https://unknown.test/").error is ErrorClass.DNS
     with no_descriptor_left():
         reply = client.post("https://uncached.test/")
