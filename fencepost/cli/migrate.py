@@ -12,11 +12,12 @@ from psycopg.errors import InsufficientPrivilege, UndefinedTable
 
 from fencepost.cli import release
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session, open_cli_connection, settings_for_node
+from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import DatabaseUnavailableError, FencepostError, SchemaError, SettingsError
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations import first_access
+from fencepost.operations.connections import open_cli_connection, settings_for_node
 from fencepost.settings import Settings
 from fencepost.store.fleet import Fleet
 from fencepost.store.installation import checks, environment

@@ -10,9 +10,9 @@ from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedColumn, UndefinedFunction, UndefinedTable
 
 from fencepost.cli.doctor_keys import check_missing_keys
-from fencepost.cli.session import open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import SchemaError, SettingsError
+from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.installation.checks import list_other_installations

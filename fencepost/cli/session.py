@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 import psycopg
 from psycopg import Connection
 
-from fencepost import logs
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import (
@@ -31,6 +30,7 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
+from fencepost.operations.connections import open_cli_connection, settings_for_node
 from fencepost.operations.context import Caller, OperationContext
 from fencepost.producer import Producer
 from fencepost.settings import Settings
@@ -38,7 +38,6 @@ from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import (
     DatabaseRole,
-    connect,
     is_database_outage,
     translate_database_errors,
 )
@@ -307,21 +306,6 @@ def open_snapshot_session(*, require: Collection[str] = ()) -> Iterator[Session]
     """Like ``open_session``, but all reads of the current node see one snapshot."""
     with open_session(require=require) as db, db.snapshot_transaction():
         yield db
-
-
-def open_cli_connection(settings: Settings, role: DatabaseRole) -> Connection[Any]:
-    """Connect to a running database as ``role``, in autocommit mode."""
-    if settings.database_url is None:
-        raise ValueError("a session needs a database URL")
-    logs.set_log_format(settings.log_format)
-    return connect(settings.database_url, role=role, schema=settings.schema, name="fencepost cli")
-
-
-def settings_for_node(settings: Settings, node: Node) -> Settings:
-    """Return the settings with another node's address, and the same login."""
-    if node.is_here or settings.database_url is None:
-        return settings
-    return settings.with_database_url(node.url(settings.database_url))
 
 
 def audit_actor_name() -> str:

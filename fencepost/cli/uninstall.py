@@ -9,10 +9,11 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import open_cli_connection, require_embedded_db_exists
+from fencepost.cli.session import require_embedded_db_exists
 from fencepost.cli.terminal import require_typed_confirmation
 from fencepost.errors import ConflictError, SchemaError
 from fencepost.local.postgres import ensure_database_running
+from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.connections import views_of
 from fencepost.store.fleet import read_fleet
