@@ -30,8 +30,8 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations.connections import open_cli_connection, settings_for_node
-from fencepost.operations.context import Caller, OperationContext
+from fencepost.operations.connections import CommandContext, open_cli_connection, settings_for_node
+from fencepost.operations.context import Caller
 from fencepost.producer import Producer
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database, wrong_home_folder_advice
@@ -52,7 +52,7 @@ class DeliberateRollbackError(Exception):
     """Raised to roll back a transaction on purpose, as a dry run does."""
 
 
-class Session(OperationContext):
+class Session(CommandContext):
     """A command's database connections: the configured database, and other nodes on demand.
 
     All connections are in autocommit mode, use ``role``, and have no statement timeout.
@@ -215,7 +215,6 @@ class Session(OperationContext):
             )
 
     def connect_to_all_nodes(self) -> NodeConnections:
-        """Connect to every node, for the commands that manage the fleet itself."""
         self._connect_to_nodes(self.fleet)
         reachable_nodes = (node for node in self.fleet if node.name not in self._errors_by_node)
         away = {
