@@ -23,7 +23,7 @@ from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
 from fencepost.shapes import convert
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 
 
 @blueprint.get("/replays")
@@ -108,7 +108,7 @@ def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
     id_ = parse_path_id(replay_id, "replay")
     start_draft = partial(
-        bulk.start_replay,
+        replays.start_replay,
         replay_id=id_,
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),

@@ -28,7 +28,7 @@ from fencepost.deliveries.unsent import UnsentScope, is_of_unsent
 from fencepost.errors import ConflictError, InvalidInputError, RateLimitedError
 from fencepost.models import BulkAction
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 
@@ -93,7 +93,7 @@ def render_draft_confirmation(
         unsent=ops.bulk.read_unsent_counts(ctx, action),
         url=_bulk_action_url(action),
         is_backfill=bulk.MISSED_SINCE_FILTER_KEY in action.filter,
-        is_redraft=bulk.is_redraft(action),
+        is_redraft=replays.is_redraft(action),
         back=_back_link_url(action),
         scope_in_words=describe_covered_deliveries(action),
         is_expired=action.expires_at <= g.now,

@@ -33,7 +33,7 @@ from fencepost.health.incidents import HealthStatus
 from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 
 blueprint = Blueprint("replays", __name__)
 
@@ -250,7 +250,7 @@ def _start_replay(replay: Replay, conn: Connection[Any], **options: Any) -> Repl
     newest_first = None
     if "order" in request.form:
         newest_first = request.form["order"] == "newest_first"
-    return bulk.start_replay(
+    return replays.start_replay(
         conn,
         replay.id,
         rate=rate,

@@ -39,7 +39,7 @@ from fencepost.store.configuration.typos import find_typos, list_known_types
 from fencepost.store.fleet import Node
 from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.lists import read_database_time, resolve_relative_times
-from fencepost.store.sending import bulk, unsent
+from fencepost.store.sending import backfills, bulk, bulk_portions, discards, replays, unsent
 
 BulkActionT = TypeVar("BulkActionT", bound=BulkAction)
 T = TypeVar("T")
@@ -125,21 +125,21 @@ def list_running_actions(
 
 
 def list_replay_parts(
-    ctx: OperationContext, replay: Replay, *, limit: int = bulk.MAX_REPLAY_PARTS_LISTED
+    ctx: OperationContext, replay: Replay, *, limit: int = replays.MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
     node_parts = run_on_action_nodes(
-        ctx, replay, lambda conn: bulk.list_replay_parts(conn, replay.id, limit=limit)
+        ctx, replay, lambda conn: replays.list_replay_parts(conn, replay.id, limit=limit)
     )
     return merge_replay_progress(node_parts, limit)
 
 
-def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> bulk.ReplayPartsSummary:
+def summarize_replay_parts(ctx: OperationContext, replay: Replay) -> replays.ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
     summaries = run_on_action_nodes(
-        ctx, replay, lambda conn: bulk.summarize_replay_parts(conn, replay.id)
+        ctx, replay, lambda conn: replays.summarize_replay_parts(conn, replay.id)
     )
-    return bulk.ReplayPartsSummary(
+    return replays.ReplayPartsSummary(
         sum(each.count for each in summaries),
         max(each.largest for each in summaries),
         max(each.longest for each in summaries),
@@ -259,7 +259,7 @@ def draft_replay(
         )
     timeout = SLOW_DRAFT_STATEMENT_TIMEOUT if "failed_since" in terms else DRAFT_STATEMENT_TIMEOUT
     with ctx.audited_transaction("replay.draft"):
-        make = partial(bulk.draft_replay, **terms)
+        make = partial(replays.draft_replay, **terms)
         return _draft_action_on_nodes(
             ctx, make, scope, timeout=timeout, may_leave_out=may_leave_out
         )
@@ -274,7 +274,7 @@ def draft_discard(
 ) -> Discard:
     """Count the dead letters that a discard would give up on. See ``_draft_action_on_nodes``."""
     with ctx.audited_transaction("discard.draft"):
-        make = partial(bulk.draft_discard, reason=reason)
+        make = partial(discards.draft_discard, reason=reason)
         return _draft_action_on_nodes(
             ctx, make, scope, timeout=DRAFT_STATEMENT_TIMEOUT, may_leave_out=may_leave_out
         )
@@ -296,7 +296,7 @@ def draft_unsent_discard(
     with ctx.audited_transaction("discard.draft"):
         return _draft_action_on_nodes(
             ctx,
-            lambda conn, _, **more: bulk.draft_unsent_discard(
+            lambda conn, _, **more: discards.draft_unsent_discard(
                 conn, events, in_sources=in_sources, reason=reason, **more
             ),
             DeliveryFilter(),
@@ -318,7 +318,7 @@ def draft_backfill(
     with ctx.audited_transaction("replay.draft"):
         return _draft_action_on_nodes(
             ctx,
-            lambda conn, _, **more: bulk.draft_backfill(
+            lambda conn, _, **more: backfills.draft_backfill(
                 conn, subscription_id, since, until, **terms, **more
             ),
             DeliveryFilter(sub=(subscription_id,)),
@@ -371,7 +371,7 @@ def draft_rest_of_replay(
     without_delivered: bool = False,
     may_leave_out: bool = False,
 ) -> Replay:
-    """Draft what a stopped or unstarted replay has not reached. See ``bulk.redraft_replay``."""
+    """Draft what a stopped or unstarted replay has not reached. See ``replays.redraft_replay``."""
     with ctx.audited_transaction("replay.draft", id_):
         return _draft_rest_of_replay_on_nodes(
             ctx, id_, without_delivered=without_delivered, may_leave_out=may_leave_out
@@ -381,18 +381,18 @@ def draft_rest_of_replay(
 def _draft_rest_of_replay_on_nodes(
     ctx: OperationContext, id_: UUID, *, without_delivered: bool, may_leave_out: bool
 ) -> Replay:
-    make = partial(bulk.redraft_replay, replay_id=id_, without_delivered=without_delivered)
+    make = partial(replays.redraft_replay, replay_id=id_, without_delivered=without_delivered)
     if not ctx.nodes_to_query():
         with ctx.transaction(timeout=SLOW_DRAFT_STATEMENT_TIMEOUT) as conn:
             return make(conn, actor=ctx.caller.name)
     original = get_merged_action(ctx, Replay, id_)
     if original.unreachable_nodes:
         raise ctx.node_unreachable_error(*original.unreachable_nodes)
-    bulk.check_can_redraft(original)
+    replays.check_can_redraft(original)
     if bulk.MISSED_SINCE_FILTER_KEY in original.filter:
         return _draft_action_on_nodes(
             ctx,
-            lambda conn, _, **more: bulk.redraft_backfill(conn, original, **more),
+            lambda conn, _, **more: backfills.redraft_backfill(conn, original, **more),
             DeliveryFilter(sub=(UUID(original.filter["sub"][0]),)),
             timeout=SLOW_DRAFT_STATEMENT_TIMEOUT,
             may_leave_out=may_leave_out,
@@ -431,7 +431,7 @@ def _draft_on_this_node(
         portion = make(conn, actor=ctx.caller.name, portion_of=id_)
         if not (portion.matched or keeps_empty or is_of_unsent(portion)):
             raise _NoMatchingDeliveriesError
-        return portion, bulk.count_eligible_by_subscription(conn, id_)
+        return portion, bulk_portions.count_eligible_by_subscription(conn, id_)
     return None
 
 
@@ -441,7 +441,7 @@ def _node_names_to_search(ctx: OperationContext, scope: DeliveryFilter) -> set[s
     if scope.tenant:
         tenants = scope.tenant
     elif scope.sub:
-        tenants = bulk.distinct_subscription_tenants(ctx.conn, scope.sub)
+        tenants = bulk_portions.distinct_subscription_tenants(ctx.conn, scope.sub)
     else:
         tenants = [None]
     return {node.name for tenant in tenants for node in ctx.nodes_to_query(tenant)}
@@ -471,7 +471,9 @@ def _combine_node_drafts(
             shared = node_fraction_by_subscription(
                 parts, (each for _, each in kept_drafts.values())
             )
-            linked_portions[name] = bulk.store_counts_per_node(conn, portion, nodes, shared)
+            linked_portions[name] = bulk_portions.store_counts_per_node(
+                conn, portion, nodes, shared
+            )
             if len(linked_portions) == len(kept_drafts):
                 bulk.audit_action(
                     conn,
@@ -527,7 +529,7 @@ def start_drafted_action(
         action,
         "start",
         waiting,
-        partial(bulk.start_portion, started=started),
+        partial(bulk_portions.start_portion, started=started),
         logged_as=logged_as,
     )
 
@@ -570,8 +572,8 @@ def change_action_state(
             raise bulk.wrong_action_state_error(action)
 
     def change_portion_state(conn: Connection[Any]) -> bool:
-        is_started = is_restart and bulk.start_portion(conn, action)
-        return is_started or bulk.change_portion_state(conn, kind, id_, verb)
+        is_started = is_restart and bulk_portions.start_portion(conn, action)
+        return is_started or bulk_portions.change_portion_state(conn, kind, id_, verb)
 
     return _change_portions_on_nodes(ctx, action, verb, names, change_portion_state, logged_as=verb)
 
@@ -646,7 +648,7 @@ def run_discard_batch(ctx: OperationContext, discard: Discard) -> Discard:
         with ctx.transaction() as conn:
             portion = bulk.lock_action(conn, Discard, discard.id)
             if portion.state == "RUNNING":
-                bulk.run_discard_batch(conn, portion)
+                discards.run_discard_batch(conn, portion)
 
     run_on_action_nodes(ctx, discard, run_batch_on_node)
     return get_merged_action(ctx, Discard, discard.id)

@@ -1,0 +1,190 @@
+"""Backfills: replays that create the deliveries of events that a subscription missed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+import psycopg
+from psycopg import Connection, sql
+from psycopg.rows import class_row
+from psycopg.types.json import Jsonb
+
+from fencepost.deliveries.filters import format_time_bound
+from fencepost.errors import ConflictError, InvalidInputError
+from fencepost.events import glob_to_sql_like
+from fencepost.models import Replay, Subscription
+from fencepost.store.configuration.subscriptions import get_subscription
+from fencepost.store.health.account_conditions import passed_by_fragments
+from fencepost.store.history.audit import require_transaction, validate_action_reason
+from fencepost.store.lists import fetch_value, read_database_time
+from fencepost.store.queries import load_named_statements
+from fencepost.store.sending import bulk
+from fencepost.store.sending.bulk import MISSED_SINCE_FILTER_KEY
+from fencepost.store.sending.bulk_batches import ReplayPartCursor
+
+_SQL = load_named_statements("sending/backfills.sql")
+_REPLAY_SQL = load_named_statements("sending/replays.sql")
+_DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
+
+BACKFILL_EVENTS_PER_BATCH: Final = 1000
+"""How many events one batch of a backfill scans for missing deliveries."""
+_PASSED_BY_FILTER_KEY: Final = "passed_by"
+_IS_MISDATED: Final = _SQL.is_event_misdated.format(
+    misdated_events_query=_SQL.misdated_events_query
+)
+_PASSED_BY_REVISION: Final = "0108"
+_PASSED_BY_FRAGMENTS: Final = passed_by_fragments("%(drafted_patterns)s::text[]")
+
+
+def draft_backfill(
+    conn: Connection[Any],
+    subscription_id: UUID,
+    since: datetime,
+    until: datetime | None = None,
+    *,
+    types_while_off: Sequence[str] = (),
+    reason: str | None = None,
+    rate: float | None = None,
+    actor: str,
+    portion_of: UUID | None = None,
+) -> Replay:
+    """Draft a replay of the events that a subscription would get today but has no delivery for.
+
+    With ``types_while_off``, it sends what passed the subscription by while it had those event
+    types. That includes alerts, and events that were addressed to it.
+    """
+    sub = get_subscription(conn, subscription_id)
+    if until is not None and until < since:
+        raise InvalidInputError("until", "the end of the period is before its start")
+    stored_filter = {
+        "sub": [str(sub.id)],
+        "type": list(types_while_off or sub.event_types),
+        MISSED_SINCE_FILTER_KEY: format_time_bound(since),
+        "to": format_time_bound(until or read_database_time(conn)),
+    }
+    if types_while_off:
+        stored_filter[_PASSED_BY_FILTER_KEY] = ["1"]
+    return _store_backfill_draft(
+        conn, sub, stored_filter, reason, rate, actor=actor, portion_of=portion_of
+    )
+
+
+def redraft_backfill(
+    conn: Connection[Any], original: Replay, *, actor: str, portion_of: UUID | None = None
+) -> Replay:
+    """Draft a backfill of what an earlier one has not sent, with its period, reason and rate."""
+    sub = get_subscription(conn, UUID(original.filter["sub"][0]))
+    return _store_backfill_draft(
+        conn,
+        sub,
+        original.filter,
+        original.reason,
+        original.rate_per_second,
+        actor=actor,
+        portion_of=portion_of,
+    )
+
+
+def _store_backfill_draft(
+    conn: Connection[Any],
+    sub: Subscription,
+    stored_filter: Mapping[str, list[str]],
+    reason: str | None,
+    rate: float | None,
+    *,
+    actor: str,
+    portion_of: UUID | None,
+) -> Replay:
+    require_transaction(conn)
+    params = _backfill_sql_params(sub, stored_filter) | {
+        "filter": Jsonb(stored_filter),
+        "reason": validate_action_reason(reason),
+        "rate": bulk.validate_replay_rate(rate),
+        "actor": actor,
+    }
+    events = {
+        "wanted_events_query": _wanted_events_sql(stored_filter, _SQL.backfill_range_condition),
+        "wanted_misdated_query": _wanted_events_sql(stored_filter, _IS_MISDATED),
+    }
+    if _PASSED_BY_FILTER_KEY in stored_filter:
+        _check_old_workers_send_no_others(conn, events["wanted_events_query"], params)
+    return bulk.store_draft(conn, Replay, _SQL.draft_backfill, params, portion_of, **events)
+
+
+def _check_old_workers_send_no_others(
+    conn: Connection[Any], wanted: sql.Composable, params: Mapping[str, object]
+) -> None:
+    query = sql.SQL(_SQL.would_old_worker_send_other_events).format(
+        plain_backfill_query=_wanted_events_sql({}, _SQL.backfill_range_condition),
+        wanted_events_query=wanted,
+        **_PASSED_BY_FRAGMENTS,
+    )
+    if bulk.is_any_worker_older(conn, _PASSED_BY_REVISION) and fetch_value(conn, query, params):
+        raise ConflictError(
+            "Its other events are queued, but those that passed it by cannot be sent until the"
+            " sender's upgrade is complete. Try again then."
+        )
+
+
+def _wanted_events_sql(stored_filter: Mapping[str, list[str]], id_range: str) -> sql.Composed:
+    query = (
+        _SQL.passed_by_events_query
+        if _PASSED_BY_FILTER_KEY in stored_filter
+        else _SQL.wanted_events_query
+    )
+    return sql.SQL(query).format(range_condition=sql.SQL(id_range), **_PASSED_BY_FRAGMENTS)
+
+
+def _backfill_sql_params(
+    sub: Subscription, stored_filter: Mapping[str, list[str]]
+) -> dict[str, object]:
+    return {
+        "subscription_id": sub.id,
+        "passed_by": sub.id,
+        "tenant": sub.tenant,
+        "patterns": [glob_to_sql_like(glob) for glob in sub.event_types],
+        "drafted_patterns": [glob_to_sql_like(glob) for glob in stored_filter["type"]],
+        "since": bulk.read_time_in_stored_filter(stored_filter, MISSED_SINCE_FILTER_KEY),
+        "until": bulk.read_time_in_stored_filter(stored_filter, "to"),
+    }
+
+
+def run_backfill_batch(
+    conn: Connection[Any], replay: Replay, part: ReplayPartCursor, limit: int
+) -> Replay:
+    """Create a backfill's next deliveries, up to the confirmed count. If locked out, postpone."""
+    query = sql.SQL(f"{_SQL.run_backfill_batch}\n{_REPLAY_SQL.update_replay_progress}").format(
+        range_condition=sql.SQL(_SQL.backfill_range_condition),
+        misdated_events_query=sql.SQL(_SQL.misdated_events_query),
+        wanted_events_query=_wanted_events_sql(replay.filter, _DELIVERY_HISTORY_SQL.no_condition),
+        columns=bulk.action_columns_sql(Replay, "r"),
+    )
+    params: dict[str, object] = {
+        "replay_id": replay.id,
+        "subscription_id": part.subscription_id,
+        "after": part.last_id or UUID(int=0),
+        "drafted_at": replay.created_at,
+        "remaining": replay.remaining,
+        "limit": min(limit, replay.remaining),
+        "looks": BACKFILL_EVENTS_PER_BATCH,
+    }
+    try:
+        with conn.transaction(), conn.cursor(row_factory=class_row(Replay)) as cur:
+            conn.execute(_SQL.lock_retention)
+            conn.execute(_SQL.lock_discard_rules)
+            conn.execute(_SQL.lock_backfill_subscription, params)
+            sub = get_subscription(conn, part.subscription_id, with_removed=True)
+            params |= _backfill_sql_params(sub, replay.filter)
+            is_of_incident = _PASSED_BY_FILTER_KEY in replay.filter
+            if is_of_incident and conn.execute(_SQL.is_any_event_awaiting_fan_out, params).rowcount:
+                conn.execute(_SQL.postpone_backfill, params)
+                return replay
+            # Do not prepare the statement: the right index depends on the tenant.
+            (updated_replay,) = cur.execute(query, params, prepare=False)
+            return updated_replay
+    except psycopg.errors.LockNotAvailable:
+        conn.execute(_SQL.postpone_backfill, params)
+        return replay
