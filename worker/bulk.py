@@ -20,7 +20,7 @@ from psycopg import Connection
 from fencepost.errors import FencepostError
 from fencepost.models import BulkAction, Discard
 from fencepost.store.connections import set_statement_timeout, set_timeout_and_async_commit
-from fencepost.store.sending import bulk, unsent
+from fencepost.store.sending import bulk_batches, discards, replays, unsent
 from fencepost.worker.batch_size import BatchSize
 from fencepost.worker.claim import ReplayThrottle
 from fencepost.worker.loop import ERRORS_NEEDING_RECONNECT, ReconnectingDbConnection
@@ -59,7 +59,7 @@ def run_next_batch(
     except (FencepostError, psycopg.Error) as error:
         failure = " ".join(str(error).split())[:300]
         log.exception("%s.failed id=%s", action.thing, action.id)
-        bulk.mark_action_failed(conn, action, failure)
+        bulk_batches.mark_action_failed(conn, action, failure)
         return replace(action, state="FAILED", failure=failure)
 
 
@@ -86,7 +86,7 @@ class BulkReplayStep:
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.borrow() as conn:
-            work = bulk.read_pending_replay_work(conn)
+            work = replays.read_pending_replay_work(conn)
             if (
                 work.has_outcomes
                 and self._clock() - self._counted_at >= REPLAY_RECOUNT_INTERVAL_SECONDS
@@ -98,13 +98,15 @@ class BulkReplayStep:
             if work.due_in > 0:
                 return min(work.due_in, IDLE_POLL_SECONDS)
             began = self._clock()
-            with self._size.up_to(bulk.MAX_REPLAY_BATCH_SIZE) as rows, conn.transaction():
+            with self._size.up_to(replays.MAX_REPLAY_BATCH_SIZE) as rows, conn.transaction():
                 set_timeout_and_async_commit(conn, STATEMENT_TIMEOUT)
-                before = bulk.lock_due_replay(conn)
+                before = replays.lock_due_replay(conn)
                 if before is None:  # another worker has taken the due replay
                     return IDLE_POLL_SECONDS
-                after = run_next_batch(conn, before, partial(bulk.run_replay_batch, maximum=rows))
-            rests = after.rate_per_second is None and bulk.has_live_traffic(conn)
+                after = run_next_batch(
+                    conn, before, partial(replays.run_replay_batch, maximum=rows)
+                )
+            rests = after.rate_per_second is None and replays.has_live_traffic(conn)
         if after.state == "RUNNING" and after.rate_per_second is None:
             self._throttle.start_throttling()
         else:
@@ -121,8 +123,8 @@ class BulkReplayStep:
         """Count outcomes, and pause replays whose receivers are still failing."""
         self._counted_at = self._clock()
         with conn.transaction():
-            bulk.update_replay_counters(conn)
-            paused = bulk.pause_failing_replays(conn, worker_id=self._worker_id)
+            replays.update_replay_counters(conn)
+            paused = replays.pause_failing_replays(conn, worker_id=self._worker_id)
         for id_, reason in paused:
             log.warning("replay.paused id=%s reason=%s", id_, reason)
 
@@ -138,12 +140,12 @@ class BulkDiscardStep:
     def __call__(self) -> float:
         """Run one batch and return the seconds until the next."""
         with self._db.borrow() as conn:
-            if not bulk.is_any_discard_running(conn):
+            if not discards.is_any_discard_running(conn):
                 self._timed_out.clear()
                 return IDLE_POLL_SECONDS
             with conn.transaction():
                 set_statement_timeout(conn, STATEMENT_TIMEOUT)
-                before = bulk.lock_running_discard(conn, self._last_id)
+                before = discards.lock_running_discard(conn, self._last_id)
                 if before is None:  # another worker has taken the running discard
                     return IDLE_POLL_SECONDS
                 self._last_id = before.id
@@ -161,10 +163,10 @@ class BulkDiscardStep:
         """Find the next deliveries by an index. If that times out, walk the table in parts."""
         if size := self._timed_out.get(discard.id):
             with size.up_to(SLOW_DISCARD_LOOKS) as looks:
-                limit = min(looks, bulk.DISCARD_BATCH_SIZE)
-                return bulk.run_discard_batch(conn, discard, limit, looks=looks)
+                limit = min(looks, discards.DISCARD_BATCH_SIZE)
+                return discards.run_discard_batch(conn, discard, limit, looks=looks)
         try:
-            return bulk.run_discard_batch(conn, discard)
+            return discards.run_discard_batch(conn, discard)
         except psycopg.errors.QueryCanceled:
             self._timed_out[discard.id] = BatchSize()
             raise

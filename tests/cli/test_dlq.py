@@ -16,7 +16,7 @@ import pytest
 from fencepost import operations
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.connections import connect
-from fencepost.store.sending.bulk import lock_due_replay, run_replay_batch
+from fencepost.store.sending.replays import lock_due_replay, run_replay_batch
 from fencepost.worker.worker import Worker
 from support import factories
 from support.commands import Commands

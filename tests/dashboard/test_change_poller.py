@@ -9,7 +9,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.live import DatabaseChangePoller, PollTargets, TrailChangeSummary
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.history import changes
-from fencepost.store.sending import bulk
+from fencepost.store.sending import replays
 from support.records import Records
 
 
@@ -91,8 +91,8 @@ def test_replay_is_reported_as_changed_when_its_outcomes_are_counted(
 ) -> None:
     (dead,) = records.dead(records.subscription().id, 1)
     with records.conn.transaction():
-        replay = bulk.draft_replay(records.conn, DeliveryFilter(), reason="mended", actor="test")
-        bulk.start_replay(records.conn, replay.id, actor="test")
+        replay = replays.draft_replay(records.conn, DeliveryFilter(), reason="mended", actor="test")
+        replays.start_replay(records.conn, replay.id, actor="test")
     records.requeue()
     records.send(dead, 200)
     wanted = PollTargets(replays=frozenset({replay.id}))

@@ -14,7 +14,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Replay
 from fencepost.store.access import accounts
 from fencepost.store.configuration import subscriptions, tenants
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import bulk, discards, fanout, replays
 from support.commands import Commands
 from support.dashboard import form_token, portal_client
 from support.factories import describe
@@ -266,8 +266,8 @@ def prepare(records, before):
         user = accounts.get_user_by_name(conn, tenant).id
         replay = None
         if before.endswith("replay"):
-            draft = bulk.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)
-            replay = bulk.start_replay(conn, draft.id, **by).id
+            draft = replays.draft_replay(conn, DeliveryFilter(sub=(sub,)), reason="fixed", **by)
+            replay = replays.start_replay(conn, draft.id, **by).id
         row = None
         if before.endswith("source"):
             made = {"tenant": tenant, "is_paused": before == "paused source"}
@@ -359,8 +359,8 @@ def observe(interfaces, interface, case):
     made["began"] = str(records.value("SELECT fencepost_now()"))
     printed = getattr(interfaces, interface)(case, made)
     with records.conn.transaction():  # as a worker would; the command does it by itself
-        while discard := bulk.lock_running_discard(records.conn):
-            bulk.run_discard_batch(records.conn, discard)
+        while discard := discards.lock_running_discard(records.conn):
+            discards.run_discard_batch(records.conn, discard)
     seen = {"json": printed} if printed else {}
     for name, rows in ROWS.items():
         found = records.conn.execute(f"SELECT to_jsonb(r) FROM {rows}", made).fetchall()

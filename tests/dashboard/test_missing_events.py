@@ -23,7 +23,7 @@ from fencepost.publish import publish_internal_events
 from fencepost.store.access.accounts import create_token
 from fencepost.store.health import accounts, alerts, tracking
 from fencepost.store.history.retention import delete_expired_events
-from fencepost.store.sending import bulk
+from fencepost.store.sending import backfills, discards
 from fencepost.store.sending.settlements import record_lease_outcomes
 from fencepost.worker.health import SendNoticesStep, SettleIncidentsStep
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -116,8 +116,8 @@ def latest_incident(records):
 
 def finish_discards(records):
     with records.conn.transaction():
-        while running := bulk.lock_running_discard(records.conn):
-            bulk.run_discard_batch(records.conn, running)
+        while running := discards.lock_running_discard(records.conn):
+            discards.run_discard_batch(records.conn, running)
     track(records.conn)
 
 
@@ -780,7 +780,7 @@ def test_turning_an_endpoint_off_reports_its_alert_as_closed_not_resolved(api, r
 def test_events_with_clock_skewed_ids_are_counted_listed_and_backfilled(
     app, api, records, off_on_410, keyring, monkeypatch, per_batch
 ):
-    monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", per_batch)
+    monkeypatch.setattr(backfills, "BACKFILL_EVENTS_PER_BATCH", per_batch)
 
     def publish_with_clock(hours, tenant="acme"):
         wrong = Producer(keyring, clock=lambda: time.time_ns() + int(hours * 3600e9))

@@ -16,7 +16,7 @@ from fencepost.publish import publish
 from fencepost.store.configuration import keys
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.history.events import erase_event
-from fencepost.store.sending import bodies, bulk, fanout
+from fencepost.store.sending import backfills, bodies, bulk, fanout, replays
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
 from fencepost.subscriptions.options import SendingOptions
 from fencepost.worker.loop import ReconnectingDbConnection
@@ -336,14 +336,14 @@ def test_events_filtered_out_of_a_backfill_do_not_count_as_failures(db, add, sen
     work()
     since = bulk.parse_past_time(db, "since", "-1h")
     with db.transaction():
-        draft = bulk.draft_backfill(db, add(filter=LARGE), since, actor="dana")
-        bulk.start_replay(db, draft.id, actor="dana", confirm=100, reason="new endpoint")
+        draft = backfills.draft_backfill(db, add(filter=LARGE), since, actor="dana")
+        replays.start_replay(db, draft.id, actor="dana", confirm=100, reason="new endpoint")
     with db.transaction():
-        bulk.run_replay_batch(db, bulk.lock_due_replay(db), 90)
+        replays.run_replay_batch(db, replays.lock_due_replay(db), 90)
     assert len(work()) == 9
     with db.transaction():
-        bulk.update_replay_counters(db)
-        bulk.pause_failing_replays(db, worker_id="w")
+        replays.update_replay_counters(db)
+        replays.pause_failing_replays(db, worker_id="w")
     counts = db.execute("SELECT paused_reason, delivered, failed, passed_on FROM webhook_replays")
     assert counts.fetchall() == [(None, 9, 0, 81)]
 

@@ -5,14 +5,14 @@ from contextlib import closing, contextmanager
 from uuid import UUID, uuid4
 
 import pytest
-from fencepost.store.fleet.transitions import TenantMover
 
 from fencepost.dashboard.context import ctx
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.models import Discard, Replay
 from fencepost.operations import dead_letters
-from fencepost.store.sending import bulk
+from fencepost.store.fleet.moves import TenantMover
+from fencepost.store.sending import bulk, bulk_portions, discards, replays
 from support import factories, transitions
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, form_token, portal_link
@@ -85,8 +85,8 @@ def run(*nodes):
     for node in nodes:
         with node.records.conn.transaction(), transitions.acting_as(node.records.conn, "worker"):
             node.records.requeue()
-            while discard := bulk.lock_running_discard(node.records.conn):
-                bulk.run_discard_batch(node.records.conn, discard)
+            while discard := discards.lock_running_discard(node.records.conn):
+                discards.run_discard_batch(node.records.conn, discard)
 
 
 def states(fleet, url):
@@ -121,7 +121,7 @@ def away(node, api):
 @contextmanager
 def crashing(node, api, monkeypatch, step, *, at_call):
     """Crash a node just before a step of the store, when another node has committed its own."""
-    real, calls = getattr(bulk, step), []
+    real, calls = getattr(bulk_portions, step), []
 
     def crash_first(*args, **more):
         calls.append(step)
@@ -131,7 +131,7 @@ def crashing(node, api, monkeypatch, step, *, at_call):
 
     try:
         with monkeypatch.context() as patch:
-            patch.setattr(bulk, step, crash_first)
+            patch.setattr(bulk_portions, step, crash_first)
             yield
     finally:
         come_back(node, api)
@@ -198,7 +198,7 @@ def test_replay_rate_of_a_subscription_is_split_between_nodes(fleet, api, sub):
         conn = node.records.conn
         with conn.transaction(), transitions.acting_as(conn, "worker"):
             for _ in range(batches):
-                bulk.run_replay_batch(conn, bulk.lock_due_replay(conn))
+                replays.run_replay_batch(conn, replays.lock_due_replay(conn))
         assert node.value(wait, sub).total_seconds() == 1
     assert [part["requeued"] for part in api.get(url)["subscriptions"]] == [4, 4]
 
@@ -207,7 +207,7 @@ def test_remainder_of_a_cancelled_replay_is_redrafted_on_every_node(fleet, api, 
     url = start(api, sub, rate_per_second=4)
     for node in fleet:
         with node.records.conn.transaction():
-            bulk.run_replay_batch(node.records.conn, bulk.lock_due_replay(node.records.conn))
+            replays.run_replay_batch(node.records.conn, replays.lock_due_replay(node.records.conn))
     for verb, state in (("pause", "PAUSED"), ("resume", "RUNNING"), ("cancel", "CANCELLED")):
         api.post(f"{url}/redraft", status=409)
         assert api.post(f"{url}/{verb}")["state"] == state

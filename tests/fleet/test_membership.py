@@ -12,7 +12,7 @@ from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.connections import connect
 from fencepost.store.fleet import report_row_changes_to_owner
 from fencepost.store.fleet.membership import REPLICATED_TABLES
-from fencepost.store.sending import bulk
+from fencepost.store.sending import replays
 from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
@@ -172,7 +172,7 @@ def test_each_node_erases_its_part_of_a_removed_tenant(fleet):
     fleet.catch_up()
     fleet.b.records.dead(sub.id, 3)
     with fleet.b.records.conn.transaction():
-        bulk.draft_replay(fleet.b.records.conn, DeliveryFilter(tenant=("acme",)), actor="test")
+        replays.draft_replay(fleet.b.records.conn, DeliveryFilter(tenant=("acme",)), actor="test")
     with fleet.a.records.conn.transaction():
         tenants.remove_tenant(fleet.a.records.conn, "acme", actor="test")
     tenants.erase_tenant_data_batch(fleet.a.records.conn, "acme")

@@ -20,7 +20,7 @@ from fencepost.store.fleet import membership, moves
 from fencepost.store.fleet.moves import MovePhase
 from fencepost.store.history import deliveries, events, timelines
 from fencepost.store.history.verify import verify_database
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import bulk, fanout, replays
 from fencepost.store.statistics import rollups
 from fencepost.worker.worker import Worker
 from support import factories
@@ -485,8 +485,8 @@ def test_a_running_replay_or_a_backlog_without_tenant_stops_the_move(shared, ten
     a.records.send(early, 200)
     a.records.dead(sub.id, 2)
     with a.records.conn.transaction():
-        draft = bulk.draft_replay(a.records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
-        bulk.start_replay(a.records.conn, draft.id, actor="test", reason="fixed")
+        draft = replays.draft_replay(a.records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
+        replays.start_replay(a.records.conn, draft.id, actor="test", reason="fixed")
     with pytest.raises(ConflictError, match="cancel"):
         move(shared, tenant, "b")
     assert not moves.list_unfinished_moves(a.records.conn)

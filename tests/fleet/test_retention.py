@@ -10,7 +10,7 @@ from fencepost.store.connections import connect
 from fencepost.store.fleet import moves
 from fencepost.store.history import deliveries, events, old_records, retention
 from fencepost.store.history.verify import verify_database
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import fanout, replays
 from support.factories import pass_time
 
 KEEP = timedelta(days=30)
@@ -62,8 +62,8 @@ def test_retention_keeps_audit_entries_and_replays_of_moved_dead_letters(fleet, 
     records.send(alone, 404)
     with records.conn.transaction():
         events.erase_event(records.conn, erased, actor="dpo", reason="ticket 7")
-        replay = bulk.draft_replay(records.conn, DeliveryFilter(id=(in_bulk,)), actor="a")
-        bulk.start_replay(records.conn, replay.id, actor="a", reason="r")
+        replay = replays.draft_replay(records.conn, DeliveryFilter(id=(in_bulk,)), actor="a")
+        replays.start_replay(records.conn, replay.id, actor="a", reason="r")
     records.requeue()
     records.send(in_bulk, 404)
     records.count_outcomes()

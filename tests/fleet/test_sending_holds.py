@@ -4,7 +4,7 @@ from contextlib import closing
 from unittest.mock import patch
 
 from fencepost.errors import DatabaseUnavailableError
-from fencepost.store.sending import bulk, holds
+from fencepost.store.sending import bulk_portions, holds
 from fencepost.worker.fleet import SyncWithOwnerNodeStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.worker import Worker
@@ -114,7 +114,7 @@ def test_a_node_that_misses_a_discard_is_named_and_stops_the_release(fleet, new_
     release = f"/holds/{api.post('/holds', json={'reason': 'x'})['id']}/release"
     asked = {"unsent": True, "reason": "x", "filter": {"type": "a.*", "from": "-1h"}}
     start = f"/discards/{api.post('/discards', json=asked, status=201)['id']}/start"
-    with patch.object(bulk, "start_portion", side_effect=DatabaseUnavailableError("gone")):
+    with patch.object(bulk_portions, "start_portion", side_effect=DatabaseUnavailableError("gone")):
         api.post(start, json={"confirm": 0}, status=503)
     assert "has not started on node b" in operator.get("/holds").text
     api.post(release, json={}, status=409)

@@ -27,7 +27,7 @@ from fencepost.stats.figures import TimeWindow
 from fencepost.store.history import deliveries
 from fencepost.store.history.timelines import read_timelines
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import backlog, dead_groups, endpoints
 from support.factories import make_subscription, stop_time
 from support.postgres import Explained
@@ -307,13 +307,13 @@ def test_replay_batches_do_not_get_more_expensive_as_the_replay_advances(
     explained: Explained, sub: int | None
 ) -> None:
     conn, of = explained.conn, {} if sub is None else {"sub": [str(explained.subs[sub])]}
-    draft = bulk.draft_replay(conn, DeliveryFilter.from_params(of), reason="r", actor="a")
-    run = bulk.start_replay(conn, draft.id, actor="a")
+    draft = replays.draft_replay(conn, DeliveryFilter.from_params(of), reason="r", actor="a")
+    run = replays.start_replay(conn, draft.id, actor="a")
     explained.plans.clear()
     costs = []
     while run.state == "RUNNING":
         before = explained.blocks()
-        run = bulk.run_replay_batch(conn, run)
+        run = replays.run_replay_batch(conn, run)
         costs.append(explained.blocks() - before)
     assert run.requeued == draft.eligible > 0
     assert explained.whole_tables() == []
@@ -323,11 +323,11 @@ def test_replay_batches_do_not_get_more_expensive_as_the_replay_advances(
 
 def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> None:
     conn = explained.conn
-    draft = bulk.draft_discard(conn, DeliveryFilter(), reason="r", actor="a")
+    draft = discards.draft_discard(conn, DeliveryFilter(), reason="r", actor="a")
     run = bulk.start_action(conn, Discard, draft.id, actor="a")
     explained.plans.clear()
     for batch in range(1, 8):
-        run = bulk.run_discard_batch(conn, run)
+        run = discards.run_discard_batch(conn, run)
         assert run.discarded == 500 * batch
     assert explained.whole_tables() == []
 
@@ -335,7 +335,7 @@ def test_batches_of_a_discard_do_not_read_the_table(explained: Explained) -> Non
 def test_an_events_deliveries_and_a_replay_are_found_by_index(explained: Explained) -> None:
     conn = explained.conn
     assert deliveries.list_event_deliveries(conn, uuid4()) == []
-    draft = bulk.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
+    draft = discards.draft_discard(conn, DeliveryFilter(replay=uuid4()), actor="a")
     assert draft.matched == 0
     now = read_database_time(conn)
     scope = DeliveryFilter(since=now - timedelta(minutes=5), until=now)

@@ -13,7 +13,7 @@ from fencepost.models import Discard
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import deliveries, old_records
 from fencepost.store.history.audit import write_audit_entry
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, bulk_portions, discards, replays
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import AuditRetentionStep
 from support import ROOT
@@ -86,13 +86,13 @@ def test_tenants_actions_are_kept_as_long_as_their_deliveries(records, prune):
     who = {"actor": "guest", "reason": "mine"}
     with as_acme(records) as conn:
         deliveries.discard_delivery(conn, ids[0], actor="guest", reason="alone")
-        replay = bulk.draft_replay(conn, DeliveryFilter(id=(ids[1],)), **who)
-        bulk.start_replay(conn, replay.id, **who)
-        discard = bulk.draft_discard(conn, DeliveryFilter(id=(ids[2],)), **who)
+        replay = replays.draft_replay(conn, DeliveryFilter(id=(ids[1],)), **who)
+        replays.start_replay(conn, replay.id, **who)
+        discard = discards.draft_discard(conn, DeliveryFilter(id=(ids[2],)), **who)
         discard = bulk.start_action(conn, Discard, discard.id, **who)
-        bulk.draft_replay(conn, DeliveryFilter(), **who)
+        replays.draft_replay(conn, DeliveryFilter(), **who)
     records.requeue()
-    bulk.run_discard_batch(records.conn, discard)
+    discards.run_discard_batch(records.conn, discard)
     pass_time(records.conn, 31 * DAY)
     prune()
     with as_acme(records):
@@ -110,10 +110,10 @@ def test_unfinished_and_multi_node_replays_are_kept(records, prune):
     records.dead(records.subscription().id, 1)
     with records.conn.transaction():
         running, spread = (
-            bulk.draft_replay(records.conn, DeliveryFilter(), actor="a") for _ in range(2)
+            replays.draft_replay(records.conn, DeliveryFilter(), actor="a") for _ in range(2)
         )
-        bulk.start_replay(records.conn, running.id, actor="a", reason="r")
-        bulk.store_counts_per_node(records.conn, spread, {"a": 1, "b": 1}, {})
+        replays.start_replay(records.conn, running.id, actor="a", reason="r")
+        bulk_portions.store_counts_per_node(records.conn, spread, {"a": 1, "b": 1}, {})
     pass_time(records.conn, 31 * DAY)
     prune()
     assert column(records, "state", "replays") == ["DRAFT", "RUNNING"]

@@ -12,7 +12,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events
-from fencepost.store.sending import bulk
+from fencepost.store.sending import replays
 from fencepost.worker.loop import ReconnectingDbConnection
 from fencepost.worker.upkeep import ERASURE_POLL_SECONDS, TenantErasureStep
 from support.factories import fan_out, pass_time
@@ -65,7 +65,7 @@ def test_removal_erases_payloads_and_secrets_and_keeps_metadata(records, keyring
         records.answer(delivery(records, event, sub), 1, b"private")
     with records.conn.transaction():
         for tenant in ("acme", "globex"):
-            bulk.draft_replay(records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
+            replays.draft_replay(records.conn, DeliveryFilter(tenant=(tenant,)), actor="test")
 
     assert change(records, tenants.remove_tenant).state == "removing"
     assert erase(records).state == "removed"

@@ -213,14 +213,14 @@ FAULTS: Final = [
     ),
     Fault(
         "a bulk replay forgets its filter",
-        "fencepost/store/sending/bulk.sql",
+        "fencepost/store/sending/replays.sql",
         "({conditions}) AND {guard}",
         "({conditions} OR true) AND {guard}",
         (_REQUEUE,),
     ),
     Fault(
         "a bulk replay takes what moved since its draft",
-        "fencepost/store/sending/bulk.sql",
+        "fencepost/store/sending/bulk_batches.sql",
         "pg_visible_in_snapshot(d.moved_in, (SELECT r.snapshot FROM {table} r WHERE r.id = {id}))",
         "true",
         (_REQUEUE,),
@@ -432,14 +432,14 @@ FAULTS: Final = [
     ),
     Fault(
         "an incident's backfill leaves out events that its account offers",
-        "fencepost/store/sending/bulk.py",
+        "fencepost/store/sending/backfills.py",
         "if types_while_off:",
         "if False:",
         (_ACCOUNT,),
     ),
     Fault(
         "a backfill sends what was given up since its draft",
-        "fencepost/store/sending/bulk.sql",
+        "fencepost/store/sending/backfills.sql",
         "WHERE p.given_up_at >",
         "WHERE p.given_up_at <",
         (_ACCOUNT,),

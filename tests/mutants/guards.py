@@ -20,6 +20,11 @@ _RELAY: Final = (
     "tests/relay/test_finished_rows.py",
     "tests/relay/test_shared_ids.py",
 )
+_BULK: Final = (
+    "tests/deliveries/bulk/test_requeue.py",
+    "tests/deliveries/bulk/test_replay_step.py",
+    "tests/deliveries/bulk/test_discards.py",
+)
 _TESTS_BY_SQL_FILE: Final = {
     "deferrals.sql": ("tests/worker/outages/test_held_deliveries.py",),
     "leases.sql": (
@@ -47,11 +52,9 @@ _TESTS_BY_SQL_FILE: Final = {
     "intake.sql": _RELAY,
     "refusals.sql": _RELAY,
     "fleet.sql": ("tests/fleet/test_membership.py",),
-    "bulk.sql": (
-        "tests/deliveries/bulk/test_requeue.py",
-        "tests/deliveries/bulk/test_replay_step.py",
-        "tests/deliveries/bulk/test_discards.py",
-    ),
+    "bulk.sql": _BULK,
+    "replays.sql": _BULK,
+    "discards.sql": _BULK,
 }
 
 

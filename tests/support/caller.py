@@ -20,7 +20,7 @@ from fencepost.publish import publish
 from fencepost.store.access import accounts
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import discards, fanout, replays
 from fencepost.store.statistics import dead_groups
 from support.access import routes
 from support.dashboard import portal_client
@@ -168,8 +168,8 @@ def populate(app, records, word, tenant):
         if bound:
             confine_to_tenant(conn, bound)
         scope, by = DeliveryFilter(sub=(sub,)), {"actor": word, "reason": word}
-        replay = bulk.start_replay(conn, bulk.draft_replay(conn, scope, **by).id, **by)
-        discard = bulk.draft_discard(conn, scope, **by)
+        replay = replays.start_replay(conn, replays.draft_replay(conn, scope, **by).id, **by)
+        discard = discards.draft_discard(conn, scope, **by)
         made, _ = accounts.create_token(conn, word, role="viewer", tenant=bound, actor=word)
     ids = {
         "subscription_id": sub, "event_id": event, "delivery_id": delivery, "replay_id": replay.id,

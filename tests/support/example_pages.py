@@ -17,7 +17,7 @@ from fencepost.store.configuration import subscriptions
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.health import mail
 from fencepost.store.history import deliveries
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.sending.holds import add_hold
 from support import factories, options
 from support.dashboard import portal_link
@@ -318,7 +318,7 @@ def faults() -> dict[str, int]:
 def _draft(records: Records, sub: UUID) -> Replay:
     scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
     with records.conn.transaction():
-        return bulk.draft_replay(records.conn, scope, actor="test")
+        return replays.draft_replay(records.conn, scope, actor="test")
 
 
 _DISCARDS: Final = ("DRAFT", "RUNNING", "CANCELLED")
@@ -328,7 +328,7 @@ def _discard(records: Records, sub: UUID, state: str) -> UUID:
     """Draft a bulk discard, and advance it to ``state``."""
     with records.conn.transaction():
         scope = DeliveryFilter(sub=(sub,), state=(State.DLQ,))
-        found = bulk.draft_discard(records.conn, scope, reason="obsolete", actor="test")
+        found = discards.draft_discard(records.conn, scope, reason="obsolete", actor="test")
         if state != "DRAFT":
             bulk.start_action(records.conn, Discard, found.id, actor="test")
         if state == "CANCELLED":
@@ -338,4 +338,4 @@ def _discard(records: Records, sub: UUID, state: str) -> UUID:
 
 def _start(records: Records, draft: Replay) -> Replay:
     with records.conn.transaction():
-        return bulk.start_replay(records.conn, draft.id, actor="test", reason="they mended it")
+        return replays.start_replay(records.conn, draft.id, actor="test", reason="they mended it")

@@ -29,7 +29,7 @@ from fencepost.store.access import accounts, logins
 from fencepost.store.configuration import subscriptions
 from fencepost.store.history import deliveries
 from fencepost.store.schema import head_revision
-from fencepost.store.sending import bulk
+from fencepost.store.sending import replays
 from fencepost.store.sending.leases import (
     FreeWorkerCapacity,
     claim_due_deliveries,
@@ -262,14 +262,14 @@ class Records:
     def requeue(self) -> None:
         """Run all active replays. Rate-limited ones advance by one second."""
         with self.conn.transaction():
-            while (found := bulk.lock_due_replay(self.conn)) is not None:
-                bulk.run_replay_batch(self.conn, found)
+            while (found := replays.lock_due_replay(self.conn)) is not None:
+                replays.run_replay_batch(self.conn, found)
 
     def count_outcomes(self) -> None:
         """Count the outcomes of requeued deliveries, and pause replays that are failing."""
         with self.conn.transaction():
-            bulk.update_replay_counters(self.conn)
-            bulk.pause_failing_replays(self.conn, worker_id="worker-a")
+            replays.update_replay_counters(self.conn)
+            replays.pause_failing_replays(self.conn, worker_id="worker-a")
 
     def beat(self, worker: str = "worker-a") -> None:
         """Record a worker's heartbeat."""

@@ -34,7 +34,8 @@ from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
 from fencepost.store.publishing import compression
 from fencepost.store.sending import bulk, holds
-from fencepost.store.sending.bulk import draft_discard, draft_replay
+from fencepost.store.sending.discards import draft_discard
+from fencepost.store.sending.replays import draft_replay
 from fencepost.worker.deferrals import ReviewDeferralsStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import subscribe

@@ -21,7 +21,7 @@ from fencepost.models import ErrorClass, Lease, Replay
 from fencepost.store.health import alerts, tracking
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from fencepost.store.sending.leases import (
     ClaimedDelivery,
     FreeWorkerCapacity,
@@ -171,7 +171,7 @@ def draft(
 ) -> Replay:
     db.commit()
     with acting_as(db, "dashboard"):
-        found = bulk.draft_replay(
+        found = replays.draft_replay(
             db, DeliveryFilter.from_params(params), reason="mended", rate=rate,
             newest_first=newest_first, actor=DANA,
         )  # fmt: skip
@@ -181,7 +181,7 @@ def draft(
 
 def start(db: Connection[Any], found: Replay, **more: Any) -> Replay:
     with acting_as(db, "dashboard"):
-        started = bulk.start_replay(db, found.id, actor=EVE, **more)
+        started = replays.start_replay(db, found.id, actor=EVE, **more)
     db.commit()
     return started
 

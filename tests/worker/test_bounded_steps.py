@@ -10,7 +10,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.store import pruning
 from fencepost.store.configuration import tenants
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, discards, replays
 from fencepost.store.statistics import dead_groups, rollups
 from fencepost.worker import upkeep
 from fencepost.worker.bulk import BulkDiscardStep
@@ -48,7 +48,7 @@ def add_hour(records, sub, days_ago):
 
 def start_discard(records, sub):
     with records.conn.transaction():
-        draft = bulk.draft_discard(
+        draft = discards.draft_discard(
             records.conn, DeliveryFilter.from_params({"sub": [str(sub)]}), actor="a"
         )
         bulk.start_action(records.conn, Discard, draft.id, actor="a", reason="r")
@@ -140,7 +140,7 @@ def test_an_erasure_that_timed_out_goes_on_in_smaller_batches(records, link, mon
 
 
 def test_discards_take_turns(records, link, monkeypatch):
-    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (1,))
+    monkeypatch.setattr(discards.run_discard_batch, "__defaults__", (1,))
     for name in "ab":
         records.dead(sub := records.subscription(name).id, 2)
         start_discard(records, sub)
@@ -170,8 +170,8 @@ def test_bulk_replay_waits_between_batches_only_under_live_traffic(
     began = records.value("SELECT now()")
     records.dead(records.subscription().id, 1)
     with records.conn.transaction():
-        draft = bulk.draft_replay(records.conn, DeliveryFilter(), actor="a", reason="r")
-        bulk.start_replay(records.conn, draft.id, actor="a")
+        draft = replays.draft_replay(records.conn, DeliveryFilter(), actor="a", reason="r")
+        replays.start_replay(records.conn, draft.id, actor="a")
     stop_time(records.conn, began + timedelta(days=1))
     records.conn.execute("SELECT webhook_publish('a.b', '{}')")
     stop_time(records.conn, began + timedelta(days=1, seconds=seconds_since_event))

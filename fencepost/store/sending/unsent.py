@@ -1,4 +1,4 @@
-"""The statements and rules of discards of unsent events. ``bulk`` drafts and runs them."""
+"""The statements and rules of discards of unsent events. ``discards`` drafts and runs them."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ rule AS (
 SELECT {columns} FROM drafted
 
 -- name: run_unsent_discard_batch
--- Like run_discard_batch of bulk.sql, but it starts over for as long as a matching delivery is leased or locked.
+-- Like run_discard_batch of discards.sql, but it starts over for as long as a matching delivery is leased or locked.
 -- Deliveries that the draft did not count go into discarded_later.
 WITH
 {picked_ctes},

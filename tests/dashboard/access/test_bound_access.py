@@ -19,7 +19,7 @@ from fencepost.errors import ConflictError
 from fencepost.store.access import accounts
 from fencepost.store.connections import confine_to_tenant, connect
 from fencepost.store.schema import migrate
-from fencepost.store.sending import bulk
+from fencepost.store.sending import discards, replays
 from fencepost.store.statistics import dead_groups
 from support import factories
 from support.dashboard import Api, portal_client
@@ -171,8 +171,8 @@ def test_erasure_gets_409_while_an_all_tenants_delivery_is_pending(acme, records
 def test_a_tenant_reads_its_own_reasons_and_not_an_operators(acme, records, subs):
     (own,), by = records.dead(subs["acme"], 1), {"actor": "dana", "reason": "globex was down"}
     with records.conn.transaction():
-        bulk.start_replay(
-            records.conn, bulk.draft_replay(records.conn, DeliveryFilter(), **by).id, **by
+        replays.start_replay(
+            records.conn, replays.draft_replay(records.conn, DeliveryFilter(), **by).id, **by
         )
     records.requeue()
     acme.post(f"/deliveries/{own}/discard", json={"reason": "out of date"})
@@ -195,8 +195,8 @@ def test_tenants_bulk_actions_change_only_its_own_deliveries(acme, records, subs
         acme.post(f"{path}/{draft['id']}/start")
         records.requeue()
         with records.conn.transaction():
-            while found := bulk.lock_running_discard(records.conn):
-                bulk.run_discard_batch(records.conn, found)
+            while found := discards.lock_running_discard(records.conn):
+                discards.run_discard_batch(records.conn, found)
         moved = f"SELECT array_agg(id) FROM webhook_deliveries WHERE {column} IS NOT NULL"
         assert records.value(moved) == own
 

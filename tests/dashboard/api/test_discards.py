@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 from psycopg import Connection
 
-from fencepost.store.sending import bulk
+from fencepost.store.sending import discards
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 
@@ -32,9 +32,9 @@ def test_a_discard_is_drafted_started_and_done(api: Api, owner: Connection[Any],
     api.post(f"{path}/start", role="operator", json={}, status=422)
     body = {"reason": "obsolete", "confirm": 3}
     assert api.post(f"{path}/start", role="operator", json=body)["state"] == "RUNNING"
-    run = bulk.lock_running_discard(owner)
+    run = discards.lock_running_discard(owner)
     assert run is not None
-    bulk.run_discard_batch(owner, run)
+    discards.run_discard_batch(owner, run)
     done = api.get(path)
     assert (done["state"], done["discarded"], done["reason"]) == ("DONE", 3, "obsolete")
     api.post(f"{path}/cancel", role="operator", json={}, status=409)

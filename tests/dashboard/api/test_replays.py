@@ -9,7 +9,7 @@ import pytest
 from psycopg import Connection
 
 from fencepost.models import Replay
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from support.dashboard import Api
 from support.factories import make_deliveries, make_subscription
 
@@ -109,7 +109,7 @@ def run_to_the_end(conn: Connection[Any], replay_id: UUID) -> None:
             replay = bulk.get_bulk_action(conn, Replay, replay_id)
             if replay.state != "RUNNING":
                 return
-            bulk.run_replay_batch(conn, replay, 100)
+            replays.run_replay_batch(conn, replay, 100)
     pytest.fail("the replay does not end")
 
 

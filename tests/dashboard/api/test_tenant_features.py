@@ -8,7 +8,7 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import events
-from fencepost.store.sending import bulk
+from fencepost.store.sending import discards
 from fencepost.store.statistics import backlog
 from support.commands import Commands
 from support.factories import make_deliveries, make_subscription
@@ -52,7 +52,7 @@ def test_draft_stores_no_plaintext_reference_even_if_none_is_indexed(records, ke
         q="order:4711", ref_hash=events.hash_ref(records.conn, keyring, "order:4711")
     )
     with records.conn.transaction(force_rollback=True):
-        draft = bulk.draft_discard(records.conn, scope, actor="test")
+        draft = discards.draft_discard(records.conn, scope, actor="test")
         assert "order:4711" not in records.value(
             "SELECT json_agg(a)::text FROM webhook_operator_actions a"
         )

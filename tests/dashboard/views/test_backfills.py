@@ -13,7 +13,7 @@ from fencepost.store.configuration import tenants
 from fencepost.store.history import deliveries, events, retention
 from fencepost.store.history.verify import verify_database
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import backfills, bulk, replays
 from support import factories, transitions
 from support.commands import Commands
 from support.dashboard import Api, assert_nothing_internal, portal_client
@@ -32,15 +32,15 @@ def publish(records, kind="a.b", tenant="acme", *, to=None, count=1, waits=False
 def start(records, sub, since="-7d"):
     conn = records.conn
     with conn.transaction(), transitions.acting_as(conn, "dashboard"):
-        draft = bulk.draft_backfill(
+        draft = backfills.draft_backfill(
             conn, sub, bulk.parse_past_time(conn, "since", since), actor="t"
         )
-        return bulk.start_replay(conn, draft.id, actor="t", reason="late")
+        return replays.start_replay(conn, draft.id, actor="t", reason="late")
 
 
 def batch(conn, replay, limit=None):
     with conn.transaction(), transitions.acting_as(conn, "worker"):
-        return bulk.run_replay_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
+        return replays.run_replay_batch(conn, bulk.lock_action(conn, Replay, replay.id), limit)
 
 
 def backfilled(records):
@@ -79,7 +79,7 @@ def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, 
     assert not backfilled(records)
     assert client.post(f"{url}/start", data={"confirm": 3}).location == url
     page(client.get(f"{url}/confirm/cancel"))
-    batch(records.conn, bulk.lock_due_replay(records.conn))
+    batch(records.conn, replays.lock_due_replay(records.conn))
     assert backfilled(records) == missed
     assert 'replay-requeued">3<' in page(client.get(url))
     assert url in page(client.get("/portal/replays"))
@@ -94,7 +94,7 @@ def test_customers_backfill_sends_a_new_endpoint_exactly_its_missed_events(app, 
 def test_concurrent_backfills_and_a_rollback_create_no_duplicates(
     records, monkeypatch, tenant, superuser_url
 ):
-    monkeypatch.setattr(bulk, "BACKFILL_EVENTS_PER_BATCH", 3)
+    monkeypatch.setattr(backfills, "BACKFILL_EVENTS_PER_BATCH", 3)
     plain, owned = publish(records, tenant=None, count=7), publish(records)
     sub = records.subscription(tenant=tenant).id
     both = start(records, sub), start(records, sub)
@@ -127,7 +127,7 @@ def test_an_ordered_subscription_gets_missed_and_waiting_events_in_order(records
             records.conn,
             [each.id for each in deliveries.list_event_deliveries(records.conn, event)],
         )
-    bulk.update_replay_counters(records.conn)
+    replays.update_replay_counters(records.conn)
     assert bulk.get_bulk_action(records.conn, Replay, backfill.id).delivered == 5
     (first,) = deliveries.list_event_deliveries(records.conn, published[0])
     row = deliveries.read_trail(records.conn, first.id)[0]
@@ -168,7 +168,7 @@ def test_replay_since_a_time_selects_by_last_failure_and_includes_retries(app, r
     url = client.post("/portal/replays/new", data={"since": "-7d", "exact": exact}).location
     assert 'name="reason"' not in page(client.get(url))
     assert client.post(f"{url}/start", data={"confirm": 2}).location == url
-    batch(records.conn, bulk.lock_due_replay(records.conn))
+    batch(records.conn, replays.lock_due_replay(records.conn))
     replayed = records.value("SELECT array_agg(id) FROM webhook_deliveries WHERE replay_id NOTNULL")
     assert set(replayed) == {dead, retried}
 

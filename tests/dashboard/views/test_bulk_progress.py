@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.store.sending import bulk
+from fencepost.store.sending import discards
 from support.factories import trail
 from support.records import Records
 
@@ -122,9 +122,9 @@ def test_discard_covers_only_drafted_deliveries_and_shows_its_progress(
     assert "A discard of 3 is running" in operator.get("/dlq").text
     assert trail(records.conn, dead[0])[-1] == "DLQ", "a worker discards, not the request"
     with records.conn.transaction():
-        run = bulk.lock_running_discard(records.conn)
+        run = discards.lock_running_discard(records.conn)
         assert run is not None
-        bulk.run_discard_batch(records.conn, run)
+        discards.run_discard_batch(records.conn, run)
     assert trail(records.conn, dead[0])[-2:] == ["DISCARDED", "DLQ"]
     assert "DISCARDED" not in trail(records.conn, late[0])
     assert '<b data-testid="discard-done">3</b> of 3 discarded' in operator.get(url).text

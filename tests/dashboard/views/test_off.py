@@ -9,7 +9,7 @@ from fencepost import operations
 from fencepost.events import glob_to_sql_like
 from fencepost.operations import pauses
 from fencepost.store.health import diagnoses, notices
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import discards, fanout
 from fencepost.worker.worker import Worker
 from support.commands import Commands
 from support.dashboard import Api, portal_client
@@ -163,8 +163,8 @@ def _worker_discards(records, monkeypatch):
 
     def work_and_find(*args):
         with records.conn.transaction():
-            if running := bulk.lock_running_discard(records.conn):
-                bulk.run_discard_batch(records.conn, running)
+            if running := discards.lock_running_discard(records.conn):
+                discards.run_discard_batch(records.conn, running)
         return find(*args)
 
     monkeypatch.setattr(operations.bulk, "get_merged_action", work_and_find)

@@ -10,7 +10,7 @@ import pytest
 from fencepost.deliveries.states import State
 from fencepost.models import Replay
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from support import factories, transitions
 from support.dashboard import portal_client
 
@@ -23,7 +23,7 @@ def batch(records, url, limit=100):
     """Run one batch, and return the deliveries that the replay has queued."""
     conn, id_ = records.conn, UUID(url[-36:])
     with conn.transaction(), transitions.acting_as(conn, "worker"):
-        bulk.run_replay_batch(conn, bulk.lock_action(conn, Replay, id_), limit)
+        replays.run_replay_batch(conn, bulk.lock_action(conn, Replay, id_), limit)
     query = "SELECT id FROM webhook_deliveries WHERE replay_id = %s"
     return {row[0] for row in conn.execute(query, (id_,))}
 
@@ -63,7 +63,7 @@ def test_redraft_covers_exactly_the_deliveries_a_cancelled_replay_left(
 def test_redraft_prefills_reason_rate_and_order_and_allows_changes(operator, post, draft, records):
     records.dead(records.subscription().id, 3)
     url = draft(operator)
-    assert not bulk.is_redraft(stored(records, url))
+    assert not replays.is_redraft(stored(records, url))
     post(operator, f"{url}/start", reason="outage", confirm=3, rate="2.5", order="newest_first")
     post(operator, f"{url}/cancel")
     rest = post(operator, f"{url}/redraft").location

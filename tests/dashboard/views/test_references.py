@@ -18,7 +18,7 @@ from fencepost.publish import publish
 from fencepost.store.configuration import keys
 from fencepost.store.history import deliveries, events
 from fencepost.store.schema import migrate
-from fencepost.store.sending import bulk, fanout
+from fencepost.store.sending import bulk, discards, fanout, replays
 from support.commands import Commands
 from support.factories import make_subscription, pass_time
 from support.transitions import acting_as, dead_letter
@@ -163,10 +163,10 @@ def test_bulk_action_changes_only_its_tenants_or_references_deliveries(
 ):
     conn, id_ = records.conn, start(client_of(app, records, bound), kind, scope)
     with conn.transaction(), acting_as(conn, "worker"):
-        while replay := bulk.lock_due_replay(conn):
-            bulk.run_replay_batch(conn, replay, 1)
-        while discard := bulk.lock_running_discard(conn):
-            bulk.run_discard_batch(conn, discard, 1)
+        while replay := replays.lock_due_replay(conn):
+            replays.run_replay_batch(conn, replay, 1)
+        while discard := discards.lock_running_discard(conn):
+            discards.run_discard_batch(conn, discard, 1)
     assert bulk.get_bulk_action(conn, kind, id_).state == "DONE"
     assert touched == records.value(
         "SELECT array_agg(tenant ORDER BY tenant) FROM webhook_deliveries"

@@ -18,7 +18,7 @@ from fencepost.models import Discard
 from fencepost.store.history import deliveries
 from fencepost.store.history.audit import list_actions
 from fencepost.store.history.deliveries import get_delivery, read_trail
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, discards
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkDiscardStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, pass_time, trail
@@ -43,7 +43,7 @@ def step(db_url: str) -> Iterator[BulkDiscardStep]:
 def draft(db: Connection[Any], **params: list[str]) -> Discard:
     db.commit()
     with acting_as(db, "dashboard"):
-        found = bulk.draft_discard(
+        found = discards.draft_discard(
             db, DeliveryFilter.from_params(params), reason="obsolete", actor=DANA
         )
     db.commit()
@@ -87,7 +87,7 @@ def test_a_draft_counts_exactly_and_touches_nothing(db: Connection[Any]) -> None
 def test_discard_affects_only_the_deliveries_that_its_draft_counted(
     db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(discards.run_discard_batch, "__defaults__", (2,))
     other, sub = make_subscription(db), make_subscription(db)
     dead_letter(db, others := make_deliveries(db, other, 3))
     dead_letter(db, mine := make_deliveries(db, sub, 5))
@@ -156,7 +156,7 @@ def test_start_requires_a_reason_the_right_count_and_an_unexpired_draft(
     dead_letter(db, make_deliveries(db, make_subscription(db), 2))
     db.commit()
     with db.transaction():
-        found = bulk.draft_discard(db, DeliveryFilter(), actor=DANA)
+        found = discards.draft_discard(db, DeliveryFilter(), actor=DANA)
     with pytest.raises(InvalidInputError) as caught:
         bulk.start_action(db, Discard, found.id, actor=EVE)
     assert caught.value.field == "reason"
@@ -186,7 +186,7 @@ def test_starting_a_discard_twice_is_idempotent(db: Connection[Any], step: BulkD
 def test_cancel_stops_a_discard_between_batches(
     db: Connection[Any], step: BulkDiscardStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (2,))
+    monkeypatch.setattr(discards.run_discard_batch, "__defaults__", (2,))
     dead_letter(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -198,7 +198,7 @@ def test_cancel_stops_a_discard_between_batches(
     now = bulk.pause_resume_or_cancel(db, Discard, found.id, "cancel", actor=DANA)
     assert (now.state, now.discarded, now.remaining) == ("CANCELLED", 2, 4)
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        bulk.run_discard_batch(db, found)
+        discards.run_discard_batch(db, found)
     assert [get_delivery(db, one).discarded_at is None for one in sorted(dead)].count(True) == 4
     with pytest.raises(ConflictError, match=r"(?i)cancelled"):
         bulk.start_action(db, Discard, found.id, actor=EVE)
@@ -227,7 +227,7 @@ def test_worker_skips_a_discard_that_another_worker_has_locked(
     found = draft(db)
     start(db, found)
     with psycopg.connect(superuser_url) as other:
-        assert bulk.lock_running_discard(other) is not None
+        assert discards.lock_running_discard(other) is not None
         assert step() == IDLE_POLL_SECONDS
         other.rollback()
     assert finish(db, step, found).discarded == 3

@@ -15,7 +15,7 @@ from fencepost.errors import ConflictError
 from fencepost.models import Replay
 from fencepost.store.history import audit
 from fencepost.store.history.audit import list_actions
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from fencepost.worker.bulk import IDLE_POLL_SECONDS, BulkReplayStep
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_deliveries, make_subscription, stop_time, trail
@@ -48,7 +48,7 @@ def test_starting_a_replay_twice_is_idempotent(
     assert start(db, found) == first
     for other in ({"reason": "another"}, {"rate": 6.0}, {"newest_first": True}):
         with pytest.raises(ConflictError, match="RUNNING"):
-            bulk.start_replay(db, found.id, actor=EVE, **other)
+            replays.start_replay(db, found.id, actor=EVE, **other)
         db.rollback()
     finish(db, replay_step, found)
     assert start(db, found).state == "DONE"
@@ -111,15 +111,15 @@ def test_replay_rate_applies_per_subscription(
     db.commit()
     while replay_step() == 0:
         pass
-    parts = bulk.list_replay_parts(db, found.id)
+    parts = replays.list_replay_parts(db, found.id)
     assert [(part.requeued, part.is_done) for part in parts] == [(2, False)] * 3
-    assert bulk.summarize_replay_parts(db, found.id) == bulk.ReplayPartsSummary(3, 5, 3)
+    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(3, 5, 3)
 
 
 def test_replay_can_be_paused_resumed_and_cancelled(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 2)
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 2)
     dead_letter(db, dead := make_deliveries(db, make_subscription(db), 6))
     found = draft(db)
     start(db, found)
@@ -144,13 +144,13 @@ def test_replay_can_be_paused_resumed_and_cancelled(
     assert cancelled.finished_at is not None
     replay_step()
     with pytest.raises(ConflictError, match="not running"), db.transaction():
-        bulk.run_replay_batch(db, found)
+        replays.run_replay_batch(db, found)
     assert states(db, sorted(dead)) == [State.RETRIED] * 4 + [State.DLQ] * 2
     for verb in ("pause", "resume"):
         with pytest.raises(ConflictError, match=r"(?i)cancelled"):
             bulk.pause_resume_or_cancel(db, Replay, found.id, verb, actor=DANA)
     with pytest.raises(ConflictError, match=r"(?i)cancelled"):
-        bulk.start_replay(db, found.id, actor=DANA)
+        replays.start_replay(db, found.id, actor=DANA)
     assert [action.action for action in list_actions(db).rows] == [
         "replay.cancel", "replay.resume", "replay.pause", "replay.start", "replay.draft",
     ]  # fmt: skip
@@ -159,7 +159,7 @@ def test_replay_can_be_paused_resumed_and_cancelled(
 def test_concurrent_replays_alternate_batches(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 1)
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 1)
     subs = [make_subscription(db), make_subscription(db)]
     for sub in subs:
         dead_letter(db, make_deliveries(db, sub, 3))
@@ -175,10 +175,10 @@ def test_only_one_worker_can_lock_a_due_replay(db: Connection[Any], superuser_ur
     dead_letter(db, make_deliveries(db, make_subscription(db)))
     start(db, draft(db))
     with psycopg.connect(superuser_url) as one, psycopg.connect(superuser_url) as other:
-        assert bulk.lock_due_replay(one) is not None
-        assert bulk.lock_due_replay(other) is None
+        assert replays.lock_due_replay(one) is not None
+        assert replays.lock_due_replay(other) is None
         one.rollback()
-        assert bulk.lock_due_replay(other) is not None
+        assert replays.lock_due_replay(other) is not None
 
 
 def test_replay_with_an_invalid_filter_fails_without_blocking_others(

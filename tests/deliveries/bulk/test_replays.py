@@ -16,7 +16,7 @@ from fencepost.errors import ConflictError, InvalidInputError, NotFoundError
 from fencepost.models import Replay
 from fencepost.shapes.convert import detailed_replay_json
 from fencepost.store.history import deliveries
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from support.factories import make_deliveries, make_subscription, pass_time, trail
 from support.transitions import DANA, EVE, dead_letter, deliver, draft, lease, start
 
@@ -81,9 +81,9 @@ def test_draft_counts_ineligible_by_reason_and_eligible_by_subscription(
         "removed": 3, "erased": 1, "discarded": 1, "held": 1, "replayed": 1, "waiting": 1,
     }  # fmt: skip
     assert (found.matched, found.eligible, found.already_delivered) == (15, 7, 2)
-    parts = bulk.list_replay_parts(db, found.id)
+    parts = replays.list_replay_parts(db, found.id)
     assert [(part.subscription_id, part.eligible) for part in parts] == [(sub, 4), (other, 3)]
-    assert bulk.summarize_replay_parts(db, found.id) == bulk.ReplayPartsSummary(2, 4, 4)
+    assert replays.summarize_replay_parts(db, found.id) == replays.ReplayPartsSummary(2, 4, 4)
     shown = detailed_replay_json(found, parts)
     assert shown["not_eligible"] == found.not_eligible
     assert shown["subscriptions"][0] == {
@@ -103,7 +103,7 @@ def test_relative_bounds_are_fixed_when_drafted(db: Connection[Any]) -> None:
 @pytest.mark.parametrize("rate", [0, -1, float("nan"), float("inf"), 1e9, "5", True])
 def test_a_bad_rate_is_refused(db: Connection[Any], rate: Any) -> None:
     with pytest.raises(InvalidInputError) as caught:
-        bulk.draft_replay(db, DeliveryFilter(), rate=rate, actor=DANA)
+        replays.draft_replay(db, DeliveryFilter(), rate=rate, actor=DANA)
     assert caught.value.field == "rate_per_second"
 
 
@@ -121,11 +121,11 @@ def test_start_requires_a_reason_if_the_draft_has_none(db: Connection[Any]) -> N
     dead_letter(db, make_deliveries(db, make_subscription(db)))
     db.commit()
     with db.transaction():
-        found = bulk.draft_replay(db, DeliveryFilter(), actor=DANA)
+        found = replays.draft_replay(db, DeliveryFilter(), actor=DANA)
     with pytest.raises(InvalidInputError) as caught:
-        bulk.start_replay(db, found.id, actor=EVE)
+        replays.start_replay(db, found.id, actor=EVE)
     assert caught.value.field == "reason"
-    started = bulk.start_replay(db, found.id, actor=EVE, reason="now I know")
+    started = replays.start_replay(db, found.id, actor=EVE, reason="now I know")
     assert (started.state, started.reason, started.started_by) == ("RUNNING", "now I know", EVE)
 
 
@@ -134,7 +134,7 @@ def test_a_confirmation_must_be_the_eligible_number(db: Connection[Any]) -> None
     found = draft(db)
     for wrong in (0, 1, 3):
         with pytest.raises(InvalidInputError) as caught:
-            bulk.start_replay(db, found.id, actor=EVE, confirm=wrong)
+            replays.start_replay(db, found.id, actor=EVE, confirm=wrong)
         assert caught.value.field == "confirm"
     assert start(db, found, confirm=2).state == "RUNNING"
 
@@ -154,7 +154,7 @@ def test_an_unknown_replay_is_not_found(db: Connection[Any]) -> None:
     with pytest.raises(NotFoundError):
         bulk.get_bulk_action(db, Replay, uuid4())
     with pytest.raises(NotFoundError):
-        bulk.start_replay(db, uuid4(), actor=DANA)
+        replays.start_replay(db, uuid4(), actor=DANA)
     with pytest.raises(NotFoundError):
         bulk.pause_resume_or_cancel(db, Replay, uuid4(), "cancel", actor=DANA)
 

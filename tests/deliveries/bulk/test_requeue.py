@@ -14,7 +14,7 @@ from fencepost.deliveries.states import State
 from fencepost.models import Replay
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import get_delivery, list_deliveries, read_trail
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, replays
 from fencepost.worker.bulk import BulkReplayStep
 from support.factories import make_deliveries, make_subscription, trail
 from support.transitions import (
@@ -41,7 +41,7 @@ def db(superuser_url: str) -> Iterator[Connection[Any]]:
 def test_replay_requeues_only_the_matching_deliveries(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 3)
     sub, other = make_subscription(db), make_subscription(db)
     dead = make_deliveries(db, sub, 10)
     dead_letter(db, dead)
@@ -75,7 +75,7 @@ def test_replay_requeues_oldest_or_newest_first_as_requested(
     state: str,
     newest_first: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 10))
     if state == "delivered":
         deliver(db, made)
@@ -179,7 +179,7 @@ def test_replay_can_select_retried_and_delivered_deliveries(
 def test_replay_with_few_matches_scans_in_bounded_batches(
     db: Connection[Any], replay_step: BulkReplayStep, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 4)
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 4)
     made = sorted(make_deliveries(db, make_subscription(db), 11))
     dead_letter(db, made)
     db.execute("UPDATE webhook_deliveries SET last_status = 500 WHERE id = %s", (made[9],))

@@ -12,7 +12,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard
 from fencepost.store.history import deliveries
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk
+from fencepost.store.sending import bulk, bulk_batches, discards, replays
 from fencepost.store.sending.refused_rows import delete_stale_refusals, read_refused_row_groups
 from fencepost.store.sending.settlements import (
     read_missing_encryption_keys,
@@ -60,8 +60,8 @@ def link(db_url):
 
 @pytest.fixture(params=MOVES)
 def kind(request, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_REPLAY_BATCH_SIZE", 3)
-    monkeypatch.setattr(bulk.run_discard_batch, "__defaults__", (3,))
+    monkeypatch.setattr(replays, "MAX_REPLAY_BATCH_SIZE", 3)
+    monkeypatch.setattr(discards.run_discard_batch, "__defaults__", (3,))
     return request.param
 
 
@@ -73,9 +73,9 @@ def start(db, kind, count):
     scope = DeliveryFilter.from_params({"sub": [str(sub)]})
     with db.transaction():
         if kind == "replay":
-            draft = bulk.draft_replay(db, scope, reason="r", rate=None, actor=DANA)
-            return bulk.start_replay(db, draft.id, actor=DANA), sorted(dead)
-        draft = bulk.draft_discard(db, scope, reason="r", actor=DANA)
+            draft = replays.draft_replay(db, scope, reason="r", rate=None, actor=DANA)
+            return replays.start_replay(db, draft.id, actor=DANA), sorted(dead)
+        draft = discards.draft_discard(db, scope, reason="r", actor=DANA)
         return bulk.start_action(db, Discard, draft.id, actor=DANA), sorted(dead)
 
 
@@ -162,7 +162,7 @@ def test_a_bulk_action_comes_back_to_a_locked_delivery(db, other, link, kind):
 
 
 def test_a_bulk_action_fails_when_too_much_is_refused(db, link, kind, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_REFUSALS_PER_ACTION", 3)
+    monkeypatch.setattr(bulk_batches, "MAX_REFUSALS_PER_ACTION", 3)
     run, _ = start(db, kind, 7)
     refuse(db, "UPDATE ON webhook_deliveries", "true")
     assert work(db, link, run) == ("FAILED", 0, 0)
@@ -172,7 +172,7 @@ def test_dashboard_role_can_skip_a_refused_delivery_in_a_bulk_discard(db):
     run, dead = start(db, "discard", 3)
     refuse(db, "INSERT ON webhook_delivery_attempts", f"NEW.delivery_id = '{dead[0]}'")
     with db.transaction(), acting_as(db, "dashboard"):
-        run = bulk.run_discard_batch(db, bulk.run_discard_batch(db, run))
+        run = discards.run_discard_batch(db, discards.run_discard_batch(db, run))
     assert (run.state, run.discarded, run.skipped) == ("DONE", 2, 1)
 
 

@@ -11,7 +11,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError
 from fencepost.models import AttemptResult, Discard
 from fencepost.store.health.alerts import list_alerts
-from fencepost.store.sending import bulk
+from fencepost.store.sending import discards
 from support.outages import HOUR, OK, UNAVAILABLE
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def test_discarded_events_stay_unsent_if_the_hold_ends_before_a_batch(receivers,
     assert not receivers.simulation.start_requests().transport.open
     for _ in range(3):
         with ctx.transaction() as conn:
-            discard = bulk.run_discard_batch(conn, bulk.lock_running_discard(conn), limit=2)
+            discard = discards.run_discard_batch(conn, discards.lock_running_discard(conn), limit=2)
     assert (discard.state, discard.discarded, discard.skipped) == ("DONE", 3, 0)
     assert ops.bulk.read_unsent_counts(ctx, discard).discarded_later == 2
     receivers.run(20)
