@@ -1,4 +1,4 @@
-"""The checks of the encryption keys, for ``doctor`` and a platform's release step."""
+"""Checks of the encryption keys, for ``doctor`` and a platform's release step."""
 
 from __future__ import annotations
 
@@ -7,15 +7,11 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.cli.findings import DoctorFinding
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
-from fencepost.errors import (
-    KeyUnavailableError,
-    SettingsError,
-    UndecryptableError,
-)
+from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.models import MAX_ROWS_COUNTED
+from fencepost.operations.checks.findings import DoctorFinding
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
 from fencepost.store.installation import checks as database_checks

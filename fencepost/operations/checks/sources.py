@@ -1,4 +1,4 @@
-"""``fencepost doctor``'s checks of sources: workers' reports, and an inspection from here."""
+"""Checks of sources: workers' reports, and an inspection from here."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.cli.findings import DoctorFinding
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
+from fencepost.operations.checks.findings import DoctorFinding
 from fencepost.operations.sources import Inspection, inspect_sources
 from fencepost.relay.sources import Source
 from fencepost.settings import Settings

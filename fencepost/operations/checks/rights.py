@@ -1,4 +1,4 @@
-"""``fencepost doctor``'s checks of owners, grants, and who else can read or publish."""
+"""Checks of owners, grants, and who else can read or publish."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.cli.findings import DoctorFinding
+from fencepost.operations.checks.findings import MAX_NAMES_PER_FINDING, DoctorFinding
 from fencepost.store.installation import grants
 from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
@@ -16,7 +16,6 @@ from fencepost.store.installation.objects import SchemaObject, list_installed_ob
 from fencepost.store.schema import head_revision, revision_from_pg_catalog
 from fencepost.text import requote
 
-_MAX_NAMES_PER_FINDING: Final = 3
 _MIGRATE_COMMAND: Final = "fencepost migrate"
 
 
@@ -105,7 +104,7 @@ def _direct_grant_finding(
 
 
 def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:
-    if is_shared or len(addresses) <= _MAX_NAMES_PER_FINDING:
+    if is_shared or len(addresses) <= MAX_NAMES_PER_FINDING:
         return f"{kind} {', '.join(sorted(addresses))}"
     schemas = {address.rpartition(".")[0] for address in addresses}
     return f"ALL {kind}S IN SCHEMA {', '.join(sorted(schemas))}"
@@ -113,6 +112,6 @@ def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_share
 
 def _join_first_few_names(names: Iterable[str]) -> str:
     sorted_names = sorted(set(names))
-    unnamed_count = len(sorted_names) - _MAX_NAMES_PER_FINDING
+    unnamed_count = len(sorted_names) - MAX_NAMES_PER_FINDING
     more = f" and {unnamed_count:,} more" if unnamed_count > 0 else ""
-    return ", ".join(sorted_names[:_MAX_NAMES_PER_FINDING]) + more
+    return ", ".join(sorted_names[:MAX_NAMES_PER_FINDING]) + more

@@ -1,0 +1,1 @@
+"""Checks of an installation, by subject. Each yields findings with a suggested fix."""

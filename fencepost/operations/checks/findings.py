@@ -1,0 +1,40 @@
+"""What a check reports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from typing import Final, Literal
+
+import psycopg
+
+from fencepost.errors import FencepostError, SchemaError
+
+MAX_NAMES_PER_FINDING: Final = 3
+MEGABYTE: Final = 1024**2
+
+
+@dataclass(frozen=True, slots=True)
+class DoctorFinding:
+    """The result of a check. ``mend`` is the suggested fix; field names are the JSON keys."""
+
+    level: Literal["ok", "warning", "problem"]
+    subject: str
+    message: str
+    mend: str | None = None
+    node: str | None = None
+
+    @property
+    def as_json(self) -> dict[str, object]:
+        """The finding as a JSON object. ``node`` is left out unless it names a fleet's node."""
+        return {name: value for name, value in asdict(self).items() if value or name != "node"}
+
+
+def errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
+    """Yield the findings, and turn an error that aborts the checks into a final finding."""
+    try:
+        yield from findings
+    except SchemaError as error:
+        yield DoctorFinding("problem", "schema", str(error))
+    except (FencepostError, psycopg.Error) as error:
+        yield DoctorFinding("problem", "database", " ".join(str(error).split()))
