@@ -6,6 +6,7 @@ import click
 
 from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.terminal import json_option, print_json
+from fencepost.operations.checks.findings import DoctorFinding
 from fencepost.operations.checks.installation import run_all_checks
 from fencepost.text import escape_to_one_line
 
@@ -27,12 +28,22 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
     """
     findings = list(run_all_checks())
     if as_json:
-        print_json({"data": [finding.as_json for finding in findings]})
+        print_json({"data": [_as_json(finding) for finding in findings]})
     else:
         for finding in findings:
-            fix = "" if finding.mend is None else f". Fix: {finding.mend}"
+            fix = "" if finding.fix is None else f". Fix: {finding.mend}"
             node = "" if finding.node is None else f"node {finding.node}: "
             line = f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}"
             click.echo(escape_to_one_line(line))
     if any(finding.level == "problem" for finding in findings):
         ctx.exit(EXIT_CODE_FAILURE)
+
+
+def _as_json(finding: DoctorFinding) -> dict[str, str | None]:
+    fields = {
+        "level": finding.level,
+        "subject": finding.subject,
+        "message": finding.message,
+        "mend": finding.fix,
+    }
+    return fields | {"node": finding.node} if finding.node else fields

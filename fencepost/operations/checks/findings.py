@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Final, Literal
 
 import psycopg
@@ -16,18 +16,13 @@ MEGABYTE: Final = 1024**2
 
 @dataclass(frozen=True, slots=True)
 class DoctorFinding:
-    """The result of a check. ``mend`` is the suggested fix; field names are the JSON keys."""
+    """The result of a check. ``node`` is set only in a fleet."""
 
     level: Literal["ok", "warning", "problem"]
     subject: str
     message: str
-    mend: str | None = None
+    fix: str | None = None
     node: str | None = None
-
-    @property
-    def as_json(self) -> dict[str, object]:
-        """The finding as a JSON object. ``node`` is left out unless it names a fleet's node."""
-        return {name: value for name, value in asdict(self).items() if value or name != "node"}
 
 
 def errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
