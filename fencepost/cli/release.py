@@ -9,9 +9,9 @@ import click
 from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedColumn, UndefinedFunction, UndefinedTable
 
-from fencepost.cli.doctor_keys import check_missing_keys
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import SchemaError, SettingsError
+from fencepost.operations.checks.keys import check_missing_keys
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
@@ -73,6 +73,6 @@ def _require_keys(conn: Connection[Any], settings: Settings, *, is_detached: boo
             print_to_stderr(f"Warning: the keys are not fully checked: {ring.kms_load_error}")
     if finding := next(check_missing_keys(conn, *rings, is_detached=is_detached), None):
         raise SettingsError(
-            f"{finding.message}: {(finding.mend or '').rstrip('.')}."
+            f"{finding.message}: {(finding.fix or '').rstrip('.')}."
             " To release anyway, add --despite-missing-keys."
         )

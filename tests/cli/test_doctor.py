@@ -12,7 +12,8 @@ import pytest
 from psycopg import Connection, sql
 
 from fencepost import __version__
-from fencepost.cli import doctor
+from fencepost.operations.checks import database as database_checks
+from fencepost.operations.checks.settings import check_secret_file_modes
 from fencepost.store.sending.refused_rows import record_database_refusals
 from support.commands import WORKER, Commands, findings, make_healthy
 from support.factories import make_deliveries, make_subscription
@@ -151,10 +152,10 @@ def test_world_readable_secret_file_is_a_problem(tmp_path: Path) -> None:
     for name, mode in (("keys", 0o644), ("secret_key", 0o600)):
         (tmp_path / name).touch(mode)
         (tmp_path / name).chmod(mode)
-    (found,) = doctor.check_secret_file_modes(tmp_path)
-    assert (found.level, found.mend) == ("problem", f"chmod 600 {tmp_path / 'keys'}")
+    (found,) = check_secret_file_modes(tmp_path)
+    assert (found.level, found.fix) == ("problem", f"chmod 600 {tmp_path / 'keys'}")
     (tmp_path / "keys").chmod(0o600)
-    assert [finding.level for finding in doctor.check_secret_file_modes(tmp_path)] == ["ok"]
+    assert [finding.level for finding in check_secret_file_modes(tmp_path)] == ["ok"]
 
 
 @pytest.mark.usefixtures("healthy")
@@ -169,7 +170,7 @@ def test_publish_settings_that_differ_from_the_database_are_reported(fencepost: 
 def test_long_transaction_and_missing_stats_privilege_are_reported(
     fencepost: Commands, owner: Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "_LONG_TRANSACTION_SECONDS", 0)
+    monkeypatch.setattr(database_checks, "_LONG_TRANSACTION_SECONDS", 0)
     with owner.transaction():
         (found,) = findings(fencepost, allow_networks=None)
     assert "a transaction has been open" in found

@@ -15,7 +15,6 @@ import psycopg
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fencepost.cli import doctor
 from fencepost.deliveries.reasons import (
     REASON_BY_CODE,
     EffectOnDelivery,
@@ -25,6 +24,7 @@ from fencepost.deliveries.reasons import (
 from fencepost.deliveries.states import Cause, State
 from fencepost.health.alerts import AlertKind
 from fencepost.models import ErrorClass
+from fencepost.operations.checks.sending import check_delivery_health
 from fencepost.producer import Producer
 from fencepost.store.configuration import subscriptions, tenants
 from fencepost.store.health import alerts
@@ -227,7 +227,7 @@ def look(app, records, fencepost, subs):
         viewer.get("/subscriptions").text,
         fencepost.run("subscription", "list").stdout,
     )
-    findings = list(doctor.check_delivery_health(records.conn))
+    findings = list(check_delivery_health(records.conn))
     return {
         code: SimpleNamespace(
             id=sub.id,
@@ -327,9 +327,9 @@ def test_reason_shows_in_metrics_and_doctor(case):
     (finding,) = seen.findings
     is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
     assert finding.level == ("problem" if is_ours else "warning")
-    assert finding.mend.partition("; if the URL is right")[0] == reason.advice
+    assert finding.fix.partition("; if the URL is right")[0] == reason.advice
     may_be_ours = reason.code in {"invalid_url", "address_forbidden"}
-    assert ("FENCEPOST_ALLOW_NETWORKS" in finding.mend) == may_be_ours
+    assert ("FENCEPOST_ALLOW_NETWORKS" in finding.fix) == may_be_ours
 
 
 def test_lasting_reason_opens_an_alert(case):

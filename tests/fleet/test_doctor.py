@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from fencepost.cli import doctor
 from fencepost.encryption.keyring import Keyring
+from fencepost.operations.checks import fleet as fleet_checks
 from fencepost.store.fleet import nodes
 from fencepost.store.installation import checks
 from fencepost.store.schema import head_revision
@@ -17,7 +17,7 @@ from support.waiting import LIMIT, eventually
 @pytest.fixture
 def faults(fleet, environ, monkeypatch):
     """Runs the doctor on node b of a healthy fleet, and returns what it finds wrong."""
-    monkeypatch.setattr(doctor, "REPLICATION_TIMEOUT_SECONDS", LIMIT)
+    monkeypatch.setattr(fleet_checks, "REPLICATION_TIMEOUT_SECONDS", LIMIT)
     for node in fleet:
         make_healthy(node.records.conn)
         node.rows("UPDATE webhook_workers SET beat_at = beat_at + interval '1 hour'")
@@ -72,7 +72,7 @@ def test_doctor_reports_differences_between_nodes(fleet, faults, endpoint_keyrin
 
 
 def test_doctor_reports_stalled_replication_lost_slot_and_owner_outage(fleet, faults, monkeypatch):
-    monkeypatch.setattr(doctor, "REPLICATION_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(fleet_checks, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     slot = fleet.b.value("SELECT subname FROM pg_subscription")
     fleet.b.rows(f"ALTER SUBSCRIPTION {slot} DISABLE")
     eventually(lambda: not fleet.a.value("SELECT active FROM pg_replication_slots"))

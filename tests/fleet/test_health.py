@@ -1,7 +1,8 @@
 """Health reports deliveries that wait for an edit to reach their node."""
 
-from fencepost.cli import doctor
 from fencepost.operations import context
+from fencepost.operations.checks.sending import check_delivery_health
+from fencepost.operations.checks.workers import check_workers_and_queue
 from support.dashboard import Api
 
 
@@ -35,11 +36,11 @@ def test_health_reports_node_behind_while_an_edit_is_not_replicated(fleet, new_a
         assert seen("viewer", new) == ("failing", "sender")
         api.post(f"/subscriptions/{id_}/pause")
         owner, node = fleet.a.records.conn, fleet.b.records.conn
-        (found,) = doctor.check_delivery_health(node, with_pauses=False, owner=owner)
+        (found,) = check_delivery_health(node, with_pauses=False, owner=owner)
         assert found.message.startswith("acme/new is failing: ")
         metrics = client.get("/metrics", headers={"Authorization": f"Bearer {tokens['admin']}"})
         assert 'fencepost_subscriptions{health="failing"} 1.0' in metrics.text
-        (stuck,) = (one for one in doctor.check_workers_and_queue(node) if one.subject == "outbox")
-        assert "node list" in stuck.mend
+        (stuck,) = (one for one in check_workers_and_queue(node) if one.subject == "outbox")
+        assert "node list" in stuck.fix
     assert seen("admin", new) == ("degraded", "fan_out")
     assert seen("admin") == ("paused", "paused")

@@ -21,11 +21,11 @@ import trustme
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
-from fencepost.cli.doctor import check_mail_tried_recently, check_unsent_mail
 from fencepost.deliveries.customer_wording import PORT_WITHOUT_TLS_MESSAGE
 from fencepost.errors import InvalidInputError, SettingsError
 from fencepost.health.alerts import AlertKind, ThresholdBreach
 from fencepost.models import ErrorClass
+from fencepost.operations.checks.sending import check_mail_tried_recently, check_unsent_mail
 from fencepost.producer import Producer
 from fencepost.publish import publish_internal_events
 from fencepost.shapes.convert import alert_json

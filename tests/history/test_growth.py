@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import psycopg
 import pytest
 
-from fencepost.cli.doctor import check_schema_encoding_bloat
+from fencepost.operations.checks.schema import check_schema_encoding_bloat
 from fencepost.store.installation import bloat
 from fencepost.store.installation.grants import FIRST_VERSION_WITH_MAINTAIN
 from fencepost.store.schema import MIGRATION_LOCK_KEY
@@ -134,7 +134,7 @@ def test_unfinished_index_on_a_busy_table_is_reported_and_blocks_no_rebuild(
         rebuild_all(db, rebuilds)
     assert pages(db)[TRAIL_KEY] == 2
     (finding,) = (each for each in check_schema_encoding_bloat(db) if each.subject == "bloat")
-    db.execute(finding.mend)
+    db.execute(finding.fix)
     assert not bloat.has_unfinished_index(db)
 
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from fencepost.cli.doctor import check_retention
+from fencepost.operations.checks.workers import check_retention
 from fencepost.store import connections
 from fencepost.store.history import retention
 from fencepost.store.sending.refused_rows import read_refused_row_groups

@@ -21,11 +21,11 @@ from sqlalchemy.orm import Session
 
 from conftest import MakeSettings
 from fencepost import apublish, publish
-from fencepost.cli import doctor
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db as models
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import SchemaError, SettingsError
+from fencepost.operations.checks.database import check_listen_notify
 from fencepost.producer import Producer
 from fencepost.receiver import Inbox
 from fencepost.store.connections import DatabaseRole, confine_to_tenant, connect, views_of
@@ -379,10 +379,10 @@ def test_doctor_warns_that_notify_does_not_work_through_the_pooler(
     pooler: Pooler, db_url: str, login: MakeLogin
 ) -> None:
     with connect(pooler.url(login("dashboard")), role="dashboard") as conn:
-        (found,) = doctor.check_listen_notify(conn)
+        (found,) = check_listen_notify(conn)
         assert (found.level, found.subject) == ("warning", "doorbell")
     with connect(db_url, role="dashboard") as conn:
-        assert list(doctor.check_listen_notify(conn)) == []
+        assert list(check_listen_notify(conn)) == []
 
 
 @pytest.mark.programs

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from itertools import combinations
 
-from fencepost.cli.doctor_sources import check_sources
+from fencepost.operations.checks.sources import check_sources
 from support.source_world import TICK_SECONDS
 
 MINUTE = 60

@@ -13,8 +13,8 @@ import pytest
 
 from fencepost.access import oidc
 from fencepost.access.accounts import hash_password, password_matches
-from fencepost.cli import doctor
 from fencepost.errors import ConflictError
+from fencepost.operations.checks.settings import check_an_admin_has_password, check_openid_provider
 from fencepost.store.access import accounts, logins
 from support.openid import run_provider
 
@@ -348,8 +348,8 @@ def test_doctor_checks_the_provider_and_that_an_admin_has_a_password(
     def levels(**changes):
         chosen = settings(**registered | changes)
         found = [
-            *doctor.check_openid_provider(chosen),
-            *doctor.check_an_admin_has_password(records.conn, chosen),
+            *check_openid_provider(chosen),
+            *check_an_admin_has_password(records.conn, chosen),
         ]
         return [finding.level for finding in found]
 

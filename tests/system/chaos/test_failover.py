@@ -12,11 +12,11 @@ import psycopg
 from psycopg import Connection
 from sqlalchemy import create_engine, text
 
-from fencepost.cli.doctor import check_primary_and_standbys
 from fencepost.dashboard import create_app
 from fencepost.dashboard.db.models import db
 from fencepost.encryption.keyring import Keyring
 from fencepost.local.postgres import EmbeddedServer
+from fencepost.operations.checks.database import check_primary_and_standbys
 from fencepost.store.schema import migrate
 from support.factories import subscribe
 from support.invariants import check

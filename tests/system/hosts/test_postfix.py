@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fencepost.cli.doctor import check_unsent_mail
+from fencepost.operations.checks.sending import check_unsent_mail
 from fencepost.store.configuration import tenants
 from fencepost.store.sending.settlements import pause_after_410_gone
 from fencepost.worker.worker import Worker
