@@ -1,0 +1,262 @@
+"""Listing and rotating the encryption keys. Both need the owner role and every node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from psycopg import Connection
+
+from fencepost.encryption.keyring import Keyring
+from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
+from fencepost.errors import ConflictError, FencepostError
+from fencepost.operations.connections import CommandContext
+from fencepost.store.configuration.keys import (
+    IDEMPOTENCY_MAC_DATA_KIND,
+    REWRAPPABLE_DATA_KINDS,
+    DatabaseKeyStore,
+    SealedDataKind,
+    count_rows_by_key,
+    is_rotation_complete,
+    record_rotation_complete,
+    rewrap_in_batches,
+)
+from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
+from fencepost.store.fleet.nodes import NodeConnections, read_resident_tenants
+from fencepost.store.history.audit import write_audit_entry
+from fencepost.store.history.verify import ProgressBarFactory
+from fencepost.store.relay import sources
+from fencepost.store.relay.keys import count_keyless_refusals, count_source_rows
+from fencepost.store.relay.visits import visit_sources
+from fencepost.store.sending.workers import find_workers_lacking_seal_key
+
+_DatabaseConnections = Sequence[Connection[Any]]
+_CountsByKind = Mapping[str, Counter[str | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class KeyListingRow:
+    """A key, and how many rows of each kind it wraps."""
+
+    setting: str
+    key: str
+    role: Literal["seals", "opens", "missing", "damaged"]
+    wraps: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Rotation:
+    """The number of rewrapped rows by kind, and of failures by reason."""
+
+    rewrapped: dict[str, int]
+    failures: Counter[str]
+
+
+def list_keys(
+    ctx: CommandContext, *, warn: Callable[[str], object]
+) -> tuple[list[KeyListingRow], list[str]]:
+    """Return the configured and used keys, and the sources whose rows could not be counted."""
+    with _connect_to_all_nodes(ctx) as (conns, _):
+        rings = _keyrings_by_setting(ctx, is_read_only=True)
+        # Sources come first, so that a row that is relayed meanwhile is not missed.
+        relay_counts, uncounted = _count_relay_rows(ctx.conn, rings)
+        rows: list[KeyListingRow] = []
+        for setting, ring in rings.items():
+            more_counts = relay_counts if setting == "FENCEPOST_KEYS" else {}
+            rows += _key_listing_rows(conns, setting, ring, more_counts)
+        for name, why in uncounted.items():
+            warn(f"source {name} may need any key, since {why}")
+        for setting, ring in rings.items():
+            if ring.kms_load_error is not None:
+                warn(f"{setting}: {ring.kms_load_error}")
+    return rows, list(uncounted)
+
+
+def rotate_keys(ctx: CommandContext, *, watch: ProgressBarFactory) -> Rotation:
+    """Rewrap all stored data with the first key of each setting. Safe to interrupt and repeat."""
+    with _connect_to_all_nodes(ctx) as (conns, nodes):
+        owner = ctx.conn
+        rings = _keyrings_by_setting(ctx, is_read_only=False)
+        _require_workers_have_keys(conns, rings)
+        counts = {
+            kind: _count_rows_by_key(conns, kind, rings[kind.setting])
+            for kind in REWRAPPABLE_DATA_KINDS
+        }
+        for setting, ring in rings.items():
+            of_setting = [counts[kind] for kind in counts if kind.setting == setting]
+            _rotate_kms_key_if_needed(owner, ring, of_setting)
+        active = {setting: ring.sealing_key_id for setting, ring in rings.items()}
+        # Every node must have the new keys before any row is rewrapped with them.
+        _wait_for_replication(owner, nodes)
+        actor = ctx.caller.name
+        write_audit_entry(owner, actor=actor, action="keys.rotate", target="-", params=active)
+        totals = {
+            kind: by_key.total() - by_key[active[kind.setting]]
+            for kind, by_key in counts.items()
+            if by_key or not kind.is_optional
+        }
+        rotation = _rewrap_under_active_keys(conns, rings, totals, watch)
+        _wait_for_replication(owner, nodes)
+        if not rotation.failures:
+            record_rotation_complete(owner, list(active.values()))
+    return rotation
+
+
+@contextmanager
+def _connect_to_all_nodes(
+    ctx: CommandContext,
+) -> Iterator[tuple[_DatabaseConnections, NodeConnections]]:
+    """Switch to the owner, and yield a connection to every database, the owner's first.
+
+    Raises if a tenant moves, since its rows could then be missed on both nodes.
+    """
+    nodes = ctx.connect_to_all_nodes()
+    ctx.switch_to_owner_node()
+    nodes.require_all_reachable("it may need any of the keys")
+    before = _read_node_tenant_pairs(nodes)
+    yield list(nodes.conns.values()) or [ctx.conn], nodes
+    if moved := before - _read_node_tenant_pairs(nodes):
+        raise ConflictError(f"tenant {min(moved)[1]!r} has moved meanwhile; run this again")
+
+
+def _keyrings_by_setting(ctx: CommandContext, *, is_read_only: bool) -> dict[str, Keyring]:
+    key_store = DatabaseKeyStore(ctx.settings, "owner", is_read_only=is_read_only)
+    return {
+        "FENCEPOST_KEYS": ctx.settings.keyring(key_store),
+        "FENCEPOST_ENDPOINT_KEYS": ctx.settings.endpoint_keyring(key_store),
+    }
+
+
+def _read_node_tenant_pairs(connections: NodeConnections) -> set[tuple[str, str]]:
+    homes = set()
+    for name, conn in connections.conns.items():
+        for resident in read_resident_tenants(conn):
+            if resident.is_moving:
+                raise ConflictError(
+                    f"tenant {resident.tenant!r} is moving; run this after its move"
+                )
+            if resident.state == "here":
+                homes.add((name, resident.tenant))
+    return homes
+
+
+def _require_workers_have_keys(conns: _DatabaseConnections, rings: Mapping[str, Keyring]) -> None:
+    for purpose, setting in SETTING_NAME_BY_PURPOSE.items():
+        for conn in conns:
+            if lacking := find_workers_lacking_seal_key(conn, rings[setting], purpose):
+                raise ConflictError(
+                    f"worker {lacking[0]} lacks key {rings[setting].sealing_key_id}, so it could"
+                    f" not send what is rewrapped; add that key to its {setting} and restart it"
+                )
+
+
+def _wait_for_replication(owner: Connection[Any], connections: NodeConnections) -> None:
+    mark = write_replication_mark(owner)
+    if not mark:
+        return
+    if behind := connections.wait_for_replication(mark, seconds=5 * REPLICATION_TIMEOUT_SECONDS):
+        raise ConflictError(
+            f"changes do not reach node {behind[0]}, so it still needs the old keys;"
+            " see: fencepost doctor, then run this again"
+        )
+
+
+def _count_rows_by_key(
+    conns: _DatabaseConnections, kind: SealedDataKind, ring: Keyring
+) -> Counter[str | None]:
+    """Count rows by key on all nodes. For replicated rows, take the highest count, not the sum."""
+    counts: Counter[str | None] = Counter()
+    for conn in conns:
+        node_counts = count_rows_by_key(conn, kind, ring)
+        counts = counts | node_counts if kind.is_copied else counts + node_counts
+    return counts
+
+
+def _count_relay_rows(
+    conn: Connection[Any], rings: Mapping[str, Keyring]
+) -> tuple[_CountsByKind, dict[str, str]]:
+    """Count the rows that need their producer's key. Also return why a source was not counted."""
+    ring = rings["FENCEPOST_KEYS"]
+    counts = {}
+    uncounted = {}
+    specs = []
+    for source in sources.list_sources(conn):
+        try:
+            specs.append(
+                sources.read_source_settings(conn, rings["FENCEPOST_ENDPOINT_KEYS"], source)
+            )
+        except FencepostError as error:
+            uncounted[source.name] = str(error)
+    results = visit_sources(specs, lambda _, outbox: count_source_rows(outbox, ring), seconds=60)
+    for name, found in results.items():
+        if isinstance(found, Counter):
+            counts[f"rows in source {name}"] = found
+        else:
+            uncounted[name] = str(found)
+    counts["refused rows"] = count_keyless_refusals(conn, ring)
+    return counts, uncounted
+
+
+def _key_listing_rows(
+    conns: _DatabaseConnections, setting: str, ring: Keyring, more_counts: _CountsByKind
+) -> Iterator[KeyListingRow]:
+    """Yield a setting's keys in order, then the keys that are in use but not configured."""
+    kinds = [
+        kind
+        for kind in (*REWRAPPABLE_DATA_KINDS, IDEMPOTENCY_MAC_DATA_KIND)
+        if kind.setting == setting
+    ]
+    counts = {kind.name: _count_rows_by_key(conns, kind, ring) for kind in kinds}
+    for name, of_kind in more_counts.items():
+        counts.setdefault(name, Counter()).update(of_kind)
+    used = {key for of_kind in counts.values() for key in of_kind}
+    sealing_id = ring.sealing_key_id if ring.can_seal else None
+    used_ids = sorted(key for key in used if key is not None)
+    for key in dict.fromkeys((*ring.key_ids, *used_ids)):
+        role: Literal["seals", "opens", "missing"] = "opens" if ring.has_key(key) else "missing"
+        if key == sealing_id:
+            role = "seals"
+        yield KeyListingRow(setting, key, role, _row_counts_for_key(counts, key))
+    if None in used:
+        yield KeyListingRow(setting, "?", "damaged", _row_counts_for_key(counts, None))
+
+
+def _row_counts_for_key(counts: _CountsByKind, key: str | None) -> dict[str, int]:
+    return {what: of_kind[key] for what, of_kind in counts.items() if of_kind[key]}
+
+
+def _rotate_kms_key_if_needed(
+    owner: Connection[Any], ring: Keyring, counts: Iterable[Counter[str | None]]
+) -> None:
+    """Create a new key if KMS holds the active key, unless resuming an interrupted rotation."""
+    if ring.wrapped is None or not ring.seals_with_kms_key:
+        return
+    current = ring.sealing_key_id
+    is_complete = all(of_kind.keys() <= {current} for of_kind in counts)
+    if is_complete or is_rotation_complete(owner, current):
+        ring.wrapped.rotate_sealing_key()
+
+
+def _rewrap_under_active_keys(
+    conns: _DatabaseConnections,
+    rings: Mapping[str, Keyring],
+    totals: Mapping[SealedDataKind, int],
+    watch: ProgressBarFactory,
+) -> Rotation:
+    rotation = Rotation({kind.name: 0 for kind in totals}, Counter())
+    for kind, total in totals.items():
+        if not total:
+            continue
+        processed = 0
+        writable = conns[:1] if kind.is_copied else conns
+        with watch(f"Rewrapping {kind.name}", total) as show:
+            for conn in writable:
+                for batch in rewrap_in_batches(conn, rings[kind.setting], kind):
+                    rotation.rewrapped[kind.name] += batch.done
+                    rotation.failures.update(batch.failures)
+                    processed += batch.done + batch.failures.total()
+                    show(processed)
+    return rotation
