@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, fields
+from functools import partial
 
 import click
 import psycopg
@@ -18,9 +19,9 @@ from fencepost.cli.terminal import (
     yes_option,
 )
 from fencepost.deliveries.explanation import format_duration
-from fencepost.errors import SettingsError
+from fencepost.operations.membership import add_node, remove_node
 from fencepost.settings import Settings
-from fencepost.store.fleet import membership, replace_database_address
+from fencepost.store.fleet import membership
 from fencepost.store.fleet.nodes import NodeHealth, SelfReportedNodeStatus
 
 
@@ -32,6 +33,9 @@ def _require_host_and_dbname(text: str) -> str:
     if "dbname" not in parameters or not parameters.keys() & {"host", "hostaddr"}:
         raise click.BadParameter("must name a host and a database, as in postgresql://db2/app")
     return text
+
+
+_url_option = partial(click.option, type=_require_host_and_dbname, metavar="URL")
 
 
 @click.group("node", cls=GroupWithExamples)
@@ -52,10 +56,8 @@ def node_command() -> None:
 )
 @click.argument("name")
 @click.argument("url", type=_require_host_and_dbname)
-@click.option(
+@_url_option(
     "--replication-url",
-    type=_require_host_and_dbname,
-    metavar="URL",
     help="How the node's server connects to the owner. It stores this. By default as before, or"
     " as you do.",
 )
@@ -64,37 +66,22 @@ def node_command() -> None:
     metavar="NAME",
     help=f"Names the owner at the first join.  [default: {membership.DEFAULT_OWNER_NODE_NAME}]",
 )
-@click.option(
-    "--address",
-    type=_require_host_and_dbname,
-    metavar="URL",
-    help="Where programs reach the node, such as a pooler.",
-)
-@click.option(
-    "--owner-address",
-    type=_require_host_and_dbname,
-    metavar="URL",
-    help="Where programs reach the owner.",
-)
-def join(name: str, url: str, replication_url: str | None, **options: str | None) -> None:
+@_url_option("--address", help="Where programs reach the node, such as a pooler.")
+@_url_option("--owner-address", help="Where programs reach the owner.")
+def join(name: str, url: str, **options: str | None) -> None:
     """Add the migrated, empty database at URL as node NAME, or repair that node's copies.
 
     FENCEPOST_DATABASE_URL must be the owner, with an administrator's login: it names any right
     that is missing. The same login is used at URL, unless URL has its own. Safe to rerun.
     """
-    owner_url, schema = _owner_url_and_schema()
-    joining_node = membership.JoiningNode(
-        name, replace_database_address(owner_url, url), owner_url, replication_url, **options
-    )
-    keeps_all_wal = membership.join_fleet(joining_node, in_schema=schema, actor=audit_actor_name())
+    settings = Settings.load(program="migrate")
+    warnings = add_node(settings, name, url, actor=audit_actor_name(), **options)
     click.echo(
         f"Node {name} is in the fleet, and its copies are up to date."
         " If it has no workers yet, start some."
     )
-    if keeps_all_wal:
-        print_to_stderr(
-            "Set max_slot_wal_keep_size on the owner, or a node that is away can fill its disk."
-        )
+    for warning in warnings:
+        print_to_stderr(warning)
 
 
 @node_command.command("list", examples=("fencepost node list", "fencepost node list --json"))
@@ -155,12 +142,7 @@ def _node_as_json(health: NodeHealth) -> dict[str, object]:
 
 @node_command.command("leave", examples=("fencepost node leave b",))
 @click.argument("name")
-@click.option(
-    "--url",
-    type=_require_host_and_dbname,
-    metavar="URL",
-    help="The node's server, if a pooler is in front.",
-)
+@_url_option("--url", help="The node's server, if a pooler is in front.")
 @click.option(
     "--lost",
     "is_lost",
@@ -174,26 +156,15 @@ def leave(name: str, url: str | None, *, is_lost: bool, yes: bool) -> None:
     It then refuses events. Its statistics, its audit log and its events without a tenant stay in
     its database. FENCEPOST_DATABASE_URL must be the owner, with the login that joins nodes.
     """
-    owner_url, schema = _owner_url_and_schema()
-    if is_lost:
+
+    def confirm() -> None:
         require_typed_confirmation("give up everything that is stored on it", name, yes=yes)
-    tenants = membership.leave_fleet(
-        name,
-        owner_url=owner_url,
-        url=url and replace_database_address(owner_url, url),
-        in_schema=schema,
-        actor=audit_actor_name(),
-        is_lost=is_lost,
-    )
+
+    settings = Settings.load(program="migrate")
+    actor = audit_actor_name()
+    tenants = remove_node(settings, name, url, actor=actor, is_lost=is_lost, confirm=confirm)
     click.echo(f"Node {name} has left. Stop its workers.")
     if tenants:
         print_to_stderr(
             f"Its tenants ({len(tenants):,}) now live on the owner, without their history."
         )
-
-
-def _owner_url_and_schema() -> tuple[str, str]:
-    settings = Settings.load(program="migrate")
-    if settings.database_url is None:
-        raise SettingsError("FENCEPOST_DATABASE_URL: is not set; a fleet needs your own servers")
-    return settings.database_url, settings.schema
