@@ -11,21 +11,13 @@ from psycopg import Connection
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import require_embedded_db_exists
 from fencepost.cli.terminal import require_typed_confirmation
-from fencepost.errors import ConflictError, SchemaError
 from fencepost.local.postgres import ensure_database_running
 from fencepost.operations.connections import open_cli_connection
+from fencepost.operations.uninstall import drop_installation, list_objects_to_drop
 from fencepost.settings import Settings
 from fencepost.store.connections import views_of
-from fencepost.store.fleet import read_fleet
-from fencepost.store.installation import ddl, uninstall
-from fencepost.store.installation.grants import list_misowned_objects
-from fencepost.store.installation.objects import SchemaObject, list_installed_objects
-from fencepost.store.schema import (
-    MISSING_GRANTS_MESSAGE,
-    check_schema_compatible,
-    connect_with_migration_lock,
-    head_revision,
-)
+from fencepost.store.installation import uninstall
+from fencepost.store.installation.objects import SchemaObject
 from fencepost.text import escape_to_one_line, requote
 
 
@@ -55,7 +47,7 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
     with ensure_database_running(loaded) as settings:
         schema = settings.schema
         with open_cli_connection(settings, "owner") as conn:
-            objects = _list_objects_to_drop(conn, schema)
+            objects = list_objects_to_drop(conn, schema)
             _print_objects_to_drop(conn, schema, objects, with_names=dry_run)
             if dry_run:
                 return
@@ -63,25 +55,8 @@ def uninstall_command(*, dry_run: bool, force: bool, yes: bool) -> None:
                 uninstall.require_installation_unused(conn, schema)
             name = escape_to_one_line(conn.info.dbname)
         require_typed_confirmation("drop all of this", name, yes=yes)
-        with connect_with_migration_lock(
-            settings.database_url or "", schema, ddl.TOTAL_LOCK_RETRY_TIME
-        ) as conn:
-            conn.execute("SET ROLE fencepost_owner")
-            uninstall.drop_installed_objects(
-                conn, schema, _list_objects_to_drop(conn, schema), is_forced=force
-            )
-            notes = uninstall.drop_schemas_and_roles(conn, schema)
+        notes = drop_installation(settings, is_forced=force)
     click.echo("\n".join([f"Fencepost is removed from the database {name}.", *notes]))
-
-
-def _list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
-    check_schema_compatible(conn)
-    objects = list_installed_objects(conn, schema, head_revision())
-    if list_misowned_objects(objects):
-        raise SchemaError(MISSING_GRANTS_MESSAGE)
-    if read_fleet(conn):
-        raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
-    return objects
 
 
 def _print_objects_to_drop(

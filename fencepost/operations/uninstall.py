@@ -1,0 +1,42 @@
+"""Removing Fencepost from a database."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from psycopg import Connection
+
+from fencepost.errors import ConflictError, SchemaError
+from fencepost.settings import Settings
+from fencepost.store.fleet import read_fleet
+from fencepost.store.installation import ddl, uninstall
+from fencepost.store.installation.grants import list_misowned_objects
+from fencepost.store.installation.objects import SchemaObject, list_installed_objects
+from fencepost.store.schema import (
+    MISSING_GRANTS_MESSAGE,
+    check_schema_compatible,
+    connect_with_migration_lock,
+    head_revision,
+)
+
+
+def list_objects_to_drop(conn: Connection[Any], schema: str) -> list[SchemaObject]:
+    """Return the installed objects, or raise if the installation cannot be removed."""
+    check_schema_compatible(conn)
+    objects = list_installed_objects(conn, schema, head_revision())
+    if list_misowned_objects(objects):
+        raise SchemaError(MISSING_GRANTS_MESSAGE)
+    if read_fleet(conn):
+        raise ConflictError("this database is a node of a fleet; first run: fencepost node leave")
+    return objects
+
+
+def drop_installation(settings: Settings, *, is_forced: bool) -> list[str]:
+    """Drop the objects, then the schemas and roles. Return a sentence for each that stays."""
+    url = settings.database_url or ""
+    schema = settings.schema
+    with connect_with_migration_lock(url, schema, ddl.TOTAL_LOCK_RETRY_TIME) as conn:
+        conn.execute("SET ROLE fencepost_owner")
+        objects = list_objects_to_drop(conn, schema)
+        uninstall.drop_installed_objects(conn, schema, objects, is_forced=is_forced)
+        return uninstall.drop_schemas_and_roles(conn, schema)
