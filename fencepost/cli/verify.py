@@ -2,38 +2,26 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
-from functools import partial
-from typing import Any, Final
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Final
 
 import click
-from psycopg import Connection
 
 from fencepost.cli.root import EXIT_CODE_FAILURE, CommandWithExamples
 from fencepost.cli.session import open_session
 from fencepost.cli.terminal import format_one_line_value, json_option, print_json, show_progress
 from fencepost.deliveries.filters import parse_time_bound
-from fencepost.errors import DatabaseUnavailableError, InvalidInputError, SchemaError
+from fencepost.errors import InvalidInputError
+from fencepost.operations.verify import verify_installation
 from fencepost.shapes import convert
-from fencepost.store.connections import translate_database_errors
-from fencepost.store.fleet import read_fleet
-from fencepost.store.fleet.nodes import NodeConnections
-from fencepost.store.fleet.verify import FLEET_INVARIANTS, verify_fleet
 from fencepost.store.history.verify import (
-    INVARIANT_RULES,
-    RuleViolation,
     VerificationResult,
-    verify_database,
 )
-from fencepost.store.lists import read_database_time
-from fencepost.store.schema import check_schema_compatible
 from fencepost.text import format_timestamp
 
 _DEFAULT_ROWS_TO_SAMPLE: Final = 200_000  # larger tables are sampled, so a run takes seconds
 _MAX_VIOLATIONS_PRINTED: Final = 10  # violating rows printed per rule; --json prints more
-_PAUSE_TO_WORK_RATIO: Final = 0.5  # pause after each statement, as a fraction of its duration
 
 
 @click.command(
@@ -75,76 +63,20 @@ def verify_command(
         bound = parse_time_bound("since", since)
     except InvalidInputError as error:
         raise click.BadParameter(str(error), param_hint="--since") from error
-    rules = {rule.name: rule.says for rule in INVARIANT_RULES.values()}
+    sample = None if wants_all else _DEFAULT_ROWS_TO_SAMPLE
     with open_session() as db:
-        check_schema_compatible(db.conn)
-        start = read_database_time(db.conn) - bound if isinstance(bound, timedelta) else bound
-        sample_size = None if wants_all else _DEFAULT_ROWS_TO_SAMPLE
-        check = partial(_verify_node, since=start, maximum=sample_size)
-        fleet = read_fleet(db.conn)
-        nodes = []
-        if node is not None:
-            db.switch_to_node(fleet.get_node(node))
-            result = VerificationResult("all", {})
-            nodes = [node]
-            result.add_node_result(node, check(db.conn, node))
-        elif fleet:
-            result, nodes = _verify_nodes(db.connect_to_all_nodes(), check)
-            # Of FLEET_INVARIANTS, only "nodes" (every node answers) can be checked while the owner
-            # is unreachable. The others compare each node with the owner.
-            has_owner = fleet.owner.name in nodes
-            rules |= FLEET_INVARIANTS if has_owner else {"nodes": FLEET_INVARIANTS["nodes"]}
-        else:
-            result = check(db.conn, None)
+        found = verify_installation(db, since=bound, maximum=sample, node=node, watch=show_progress)
     if as_json:
-        report = _verification_as_json(result, rules, start)
-        if fleet:
-            report["nodes"] = nodes
+        report = _verification_as_json(found.result, found.rules, found.since)
+        if found.nodes is not None:
+            report["nodes"] = found.nodes
         print_json(report)
     else:
-        _print_rule_results(result, rules)
-        node_list = f" Nodes: {', '.join(nodes)}." if nodes else ""
-        click.echo(_describe_rows_checked(result, start) + node_list)
-    if result.broken:
+        _print_rule_results(found.result, found.rules)
+        node_list = f" Nodes: {', '.join(found.nodes)}." if found.nodes else ""
+        click.echo(_describe_rows_checked(found.result, found.since) + node_list)
+    if found.result.broken:
         ctx.exit(EXIT_CODE_FAILURE)
-
-
-def _verify_node(
-    conn: Connection[Any], node: str | None, *, since: datetime | None, maximum: int | None
-) -> VerificationResult:
-    pause = threading.Event()
-    where = f" on node {node}" if node else ""
-    if node:
-        check_schema_compatible(conn)
-    return verify_database(
-        conn,
-        since=since,
-        maximum=maximum,
-        watch=lambda what, total: show_progress(f"Checking {what}{where}", total),
-        rest=lambda took: pause.wait(_PAUSE_TO_WORK_RATIO * took),
-    )
-
-
-def _verify_nodes(
-    connections: NodeConnections, check: Callable[[Connection[Any], str], VerificationResult]
-) -> tuple[VerificationResult, list[str]]:
-    """Return the fleet's result, and the nodes checked. An unchecked node counts as a violation."""
-    result = VerificationResult("all", {})
-    checked = {}
-    away = dict(connections.away)
-    for name, conn in connections.conns.items():
-        try:
-            with translate_database_errors():
-                result.add_node_result(name, check(conn, name))
-            checked[name] = conn
-        except (DatabaseUnavailableError, SchemaError) as error:
-            away[name] = str(error)
-    result.add_violations(
-        RuleViolation("nodes", {"node": name, "error": why}) for name, why in away.items()
-    )
-    if connections.fleet.owner.name in checked:
-        result.add_violations(verify_fleet(NodeConnections(connections.fleet, checked, away)))
-    return result, list(checked)
 
 
 def _print_rule_results(result: VerificationResult, rules: Mapping[str, str]) -> None:
