@@ -2,8 +2,8 @@
 
 import json
 
-from fencepost.cli import keys
 from fencepost.encryption.keyring import Keyring
+from fencepost.operations import keys
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from support.commands import Commands
 from support.kms import AwsKms
