@@ -10,11 +10,11 @@ from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
-from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding
+from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding, ok, problem, warning
 from fencepost.operations.checks.settings import is_loopback_host
 from fencepost.operations.connections import open_cli_connection
 from fencepost.settings import Settings
-from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import checks
 from fencepost.store.pooling import is_transaction_pooled
 
 MAX_HOST_DB_SKEW_SECONDS: Final = 5.0
@@ -29,23 +29,21 @@ def check_database_tls(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         return
     fix = "add sslmode=verify-full&sslrootcert=… to FENCEPOST_DATABASE_URL"
     if not conn.pgconn.ssl_in_use:
-        yield DoctorFinding(
-            "warning", "database", f"the connection to {host} is not encrypted", fix
-        )
+        yield warning("database", f"the connection to {host} is not encrypted", fix)
     elif conn.info.get_parameters().get("sslmode") != "verify-full":
         message = f"the connection to {host} is encrypted, but the server is not verified"
-        yield DoctorFinding("warning", "database", message, fix)
+        yield warning("database", message, fix)
     else:
-        yield DoctorFinding("ok", "database", f"the connection to {host} is encrypted and verified")
+        yield ok("database", f"the connection to {host} is encrypted and verified")
 
 
 def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check the server's version, durability settings, clock and long transactions."""
     before = time.time()
-    server = database_checks.read_postgres_server_info(conn)
+    server = checks.read_postgres_server_info(conn)
     after = time.time()
     if server.version < _MIN_POSTGRES_VERSION:
-        yield DoctorFinding("problem", "database", "it is older than PostgreSQL 15", "upgrade it")
+        yield problem("database", "it is older than PostgreSQL 15", "upgrade it")
     required = {
         "fsync": (server.fsync, "a server crash can corrupt the database"),
         "autovacuum": (server.autovacuum, "the tables will keep growing"),
@@ -53,42 +51,38 @@ def check_postgres_server(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     for name, (value, risk) in required.items():
         if value == "off":
             fix = f"set {name} = on in postgresql.conf"
-            yield DoctorFinding("problem", "database", f"{name} is off: {risk}", fix)
+            yield problem("database", f"{name} is off: {risk}", fix)
     skew = max(before - server.clock, server.clock - after, 0.0)
     if skew > MAX_HOST_DB_SKEW_SECONDS:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "clock",
             f"this machine and the database differ by {format_duration(skew * 1000)}; leases and"
             " signatures use the database's clock, so receivers may reject the timestamps",
             "sync both with NTP",
         )
     else:
-        yield DoctorFinding("ok", "clock", "this machine and the database agree")
-    age = database_checks.oldest_transaction_age(conn)
+        yield ok("clock", "this machine and the database agree")
+    age = checks.oldest_transaction_age(conn)
     if age > _LONG_TRANSACTION_SECONDS:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "database",
             f"a transaction has been open for {format_duration(age * 1000)}: it blocks vacuum,"
             " which slows down queries",
             "find it in pg_stat_activity by its xact_start, and end it",
         )
-    if not database_checks.can_see_all_transactions(conn):
-        yield DoctorFinding(
-            "warning",
+    if not checks.can_see_all_transactions(conn):
+        yield warning(
             "database",
             "Fencepost cannot see other roles' transactions, so it cannot warn about long ones",
             "GRANT pg_read_all_stats TO fencepost_worker, fencepost_dashboard",
         )
-    yield DoctorFinding("ok", "database", f"PostgreSQL {server.version // 10000} is reachable")
+    yield ok("database", f"PostgreSQL {server.version // 10000} is reachable")
 
 
 def check_listen_notify(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that LISTEN/NOTIFY works on this connection."""
     if is_transaction_pooled(conn):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "doorbell",
             "the database is reached through a pooler: workers get no commit notifications and"
             " poll eight times a second instead",
@@ -100,26 +94,23 @@ def check_primary_and_standbys(
     conn: Connection[Any], our_slots: Collection[str] = ()
 ) -> Iterator[DoctorFinding]:
     """Check that the server is a primary, and that no absent standby blocks commits or pins WAL."""
-    replication = database_checks.read_standby_status(conn)
+    replication = checks.read_standby_status(conn)
     if replication.is_standby:
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "replication",
             "this is a standby, which is read-only",
             "name every server in FENCEPOST_DATABASE_URL, and add target_session_attrs=read-write",
         )
     if replication.waits_for and not replication.standbys:
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "replication",
             f"every commit waits for a standby ({replication.waits_for}), and none is connected",
             "start it, or set synchronous_standby_names to '' and reload",
         )
-    for slot in database_checks.list_stalled_slots(conn):
+    for slot in checks.list_stalled_slots(conn):
         if slot.name in our_slots:  # check_fleet reports the slots of the fleet's nodes
             continue
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "replication",
             f"the slot {slot.name} keeps {slot.bytes // MEGABYTE:,} MB of WAL but is inactive:"
             " the disk will fill up",
@@ -135,15 +126,14 @@ def check_replica_for_exports(settings: Settings) -> Iterator[DoctorFinding]:
         with open_cli_connection(
             settings.with_database_url(settings.replica_url), "dashboard"
         ) as conn:
-            is_standby = database_checks.read_standby_status(conn).is_standby
+            is_standby = checks.read_standby_status(conn).is_standby
         fault = None if is_standby else "it is not a standby"
     except FencepostError as error:
         fault = " ".join(str(error).split())
     if fault is None:
-        yield DoctorFinding("ok", "replica", "exports are read from a standby")
+        yield ok("replica", "exports are read from a standby")
     else:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "replica",
             f"exports are read from the primary: {fault}",
             "point FENCEPOST_REPLICA_URL at a running standby",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Literal
 
 import psycopg
@@ -25,11 +26,16 @@ class DoctorFinding:
     node: str | None = None
 
 
+ok: Final = partial(DoctorFinding, "ok")
+warning: Final = partial(DoctorFinding, "warning")
+problem: Final = partial(DoctorFinding, "problem")
+
+
 def errors_as_findings(findings: Iterator[DoctorFinding]) -> Iterator[DoctorFinding]:
     """Yield the findings, and turn an error that aborts the checks into a final finding."""
     try:
         yield from findings
     except SchemaError as error:
-        yield DoctorFinding("problem", "schema", str(error))
+        yield problem("schema", str(error))
     except (FencepostError, psycopg.Error) as error:
-        yield DoctorFinding("problem", "database", " ".join(str(error).split()))
+        yield problem("database", " ".join(str(error).split()))

@@ -12,7 +12,13 @@ from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
-from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings
+from fencepost.operations.checks.findings import (
+    DoctorFinding,
+    errors_as_findings,
+    ok,
+    problem,
+    warning,
+)
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.fleet import (
@@ -24,7 +30,7 @@ from fencepost.store.fleet import (
 )
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
-from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import checks
 from fencepost.store.publishing import compression, publish
 from fencepost.store.schema import current_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
@@ -38,15 +44,13 @@ def check_node_triggers_and_owner(
     """Check a node's triggers. On the owner, also check tenant moves and the WAL limit."""
     if missing := nodes.list_missing_fleet_triggers(conn, node):
         node_to_rejoin = fleet.nodes[-1] if node.is_owner else node
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "schema",
             f"triggers are missing or off, so it may accept what it must not: {', '.join(missing)}",
             _advice_to_rejoin_node(node_to_rejoin.name),
         )
-    if node.is_owner and database_checks.has_no_wal_retention_limit(conn):
-        yield DoctorFinding(
-            "warning",
+    if node.is_owner and checks.has_no_wal_retention_limit(conn):
+        yield warning(
             "replication",
             "max_slot_wal_keep_size is not set: a node that is away can fill this disk",
             "ALTER SYSTEM SET max_slot_wal_keep_size = '10GB' (what it can spare), and reload",
@@ -86,20 +90,18 @@ def _check_node_replication(health: NodeHealth, *, is_behind: bool) -> Iterator[
     problems = health.problems
     fix = _advice_to_rejoin_node(health.node.name)
     if lost := problems.get(NodeProblemKind.SLOT_LOST):
-        yield DoctorFinding("problem", "replication", f"its {lost}, so it gets no changes", fix)
+        yield problem("replication", f"its {lost}, so it gets no changes", fix)
     elif health.status and health.slot is None:
         age = format_duration((health.status.mark_age or 0) * 1000)
-        yield DoctorFinding(
-            "warning", "replication", f"without the owner, its copies are {age} old"
-        )
+        yield warning("replication", f"without the owner, its copies are {age} old")
     elif health.status and is_behind:
         message = f"a change has not reached it within {REPLICATION_TIMEOUT_SECONDS:g} s"
-        yield DoctorFinding("problem", "replication", message, f"read its server's log, or {fix}")
+        yield problem("replication", message, f"read its server's log, or {fix}")
     elif health.status:
-        yield DoctorFinding("ok", "replication", "its copies are up to date")
+        yield ok("replication", "its copies are up to date")
     if held := problems.get(NodeProblemKind.WAL_HELD):
         fix = f"bring it back, or give it up: fencepost node leave {health.node.name} --lost"
-        yield DoctorFinding("warning", "replication", f"it {held}", fix)
+        yield warning("replication", f"it {held}", fix)
 
 
 def _compare_revision_limits_clock(
@@ -118,27 +120,24 @@ def _compare_revision_limits_clock(
             "fencepost migrate --all-nodes",
         )
     if publish.read_publish_settings(conn) != publish.read_publish_settings(other):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "publishing",
             f"its limits differ from those of node {name}, so they accept different events",
             "run: fencepost migrate --all-nodes, with the intended settings",
         )
     can_compress = min(ours, theirs) >= compression.REVISION
     if can_compress and bool(compression.read_choice(conn)) != bool(compression.read_choice(other)):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "compression",
             f"it is on for only one of this node and node {name}",
             "run: fencepost compression on (or off)",
         )
-    before = database_checks.read_postgres_server_info(other).clock
-    clock = database_checks.read_postgres_server_info(conn).clock
-    after = database_checks.read_postgres_server_info(other).clock
+    before = checks.read_postgres_server_info(other).clock
+    clock = checks.read_postgres_server_info(conn).clock
+    after = checks.read_postgres_server_info(other).clock
     skew = max(before - clock, clock - after)
     if skew > _MAX_NODE_CLOCK_SKEW_SECONDS:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "clock",
             f"it differs from that of node {name} by {format_duration(skew * 1000)}; lists are"
             " merged by time, and a tenant that moves takes its due times along",
@@ -156,15 +155,14 @@ def _check_node_has_owners_keys(
     except (SettingsError, KeyUnavailableError):  # check_encryption_keys has reported this error
         return
     needed = {sealing_id}
-    for endpoint in database_checks.read_sealed_endpoint_urls(owner):
+    for endpoint in checks.read_sealed_endpoint_urls(owner):
         with suppress(KeyUnavailableError, UndecryptableError):
             needed.add(ring.key_id_of_blob(endpoint.endpoint_sealed))
-    workers = database_checks.read_worker_key_checksums(conn)
+    workers = checks.read_worker_key_checksums(conn)
     for check in ring.key_check_values("endpoints"):
         key_id = check.split(":")[1]
         if key_id in needed and any(check not in checks for checks in workers):
-            yield DoctorFinding(
-                "problem",
+            yield problem(
                 "keys",
                 f"its workers lack key {key_id}, which seals endpoints: their deliveries wait",
                 "give the workers of every node the same FENCEPOST_ENDPOINT_KEYS",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -12,32 +12,11 @@ from psycopg import Connection
 
 from fencepost.errors import SettingsError
 from fencepost.local.postgres import ensure_database_running
-from fencepost.operations.checks.database import (
-    check_database_tls,
-    check_listen_notify,
-    check_postgres_server,
-    check_primary_and_standbys,
-    check_replica_for_exports,
-)
-from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings
+from fencepost.operations.checks import database, schema, sending, workers
+from fencepost.operations.checks.findings import DoctorFinding, errors_as_findings, problem
 from fencepost.operations.checks.fleet import check_fleet, check_node_triggers_and_owner
 from fencepost.operations.checks.keys import check_encryption_keys
 from fencepost.operations.checks.rights import check_owners_and_grants
-from fencepost.operations.checks.schema import (
-    check_primary_keys,
-    check_revision_and_triggers,
-    check_schema_encoding_bloat,
-)
-from fencepost.operations.checks.sending import (
-    check_client_cert_expiry,
-    check_delivery_health,
-    check_holds,
-    check_mail_tried_recently,
-    check_outbound_connectivity,
-    check_rows_database_refused,
-    check_tenant_urls_allowed,
-    check_unsent_mail,
-)
 from fencepost.operations.checks.settings import (
     KEY_SETTING_NAMES,
     check_an_admin_has_password,
@@ -49,13 +28,11 @@ from fencepost.operations.checks.settings import (
     check_secret_file_modes,
 )
 from fencepost.operations.checks.sources import check_sources
-from fencepost.operations.checks.workers import (
-    check_background_jobs,
-    check_retention,
-    check_worker_headers_match,
-    check_workers_and_queue,
+from fencepost.operations.connections import (
+    open_cli_connection,
+    open_fleet_connections,
+    settings_for_node,
 )
-from fencepost.operations.connections import CommandContext, open_cli_connection, settings_for_node
 from fencepost.settings import Settings
 from fencepost.settings.secrets import has_embedded_database
 from fencepost.store.fleet import Fleet, Node, read_fleet
@@ -71,15 +48,13 @@ def run_all_checks() -> Iterator[DoctorFinding]:
         settings = Settings.load(require=KEY_SETTING_NAMES)
     except SettingsError as error:
         for fault in str(error).splitlines():
-            yield DoctorFinding("problem", "settings", fault)
+            yield problem("settings", fault)
         return
     yield from check_risky_settings(settings)
     yield from check_openid_provider(settings)
     if settings.is_embedded:
         if not has_embedded_database(settings.home):
-            yield DoctorFinding(
-                "problem", "database", f"there is none in {settings.home} yet", "fencepost up"
-            )
+            yield problem("database", f"there is none in {settings.home} yet", "fencepost up")
             return
         yield from check_secret_file_modes(settings.home)
     yield from errors_as_findings(_check_all_databases(settings))
@@ -97,8 +72,7 @@ def _check_all_databases(settings: Settings) -> Iterator[DoctorFinding]:
         if not fleet:
             yield from _check_single_database(conn, resolved)
             return
-        with closing(CommandContext(conn, resolved, "dashboard")) as db:
-            connections = db.connect_to_all_nodes()
+        with open_fleet_connections(conn, resolved, "dashboard") as connections:
             for node in fleet:
                 findings = errors_as_findings(
                     _run_fleet_node_checks(connections, node, settings_for_node(resolved, node))
@@ -112,15 +86,13 @@ def _run_fleet_node_checks(
 ) -> Iterator[DoctorFinding]:
     if node.name in connections.away:
         fix = f"start it, and check that this login may connect to {node.address}"
-        yield DoctorFinding(
-            "problem", "database", f"it is away: {connections.away[node.name]}", fix
-        )
+        yield problem("database", f"it is away: {connections.away[node.name]}", fix)
         return
     conn = connections.conns[node.name]
     # Suggest --all-nodes, because nodes must be migrated in order, the owner last.
     if (current := current_revision(conn) or "") < head_revision():
         message = f"it is at {current}, and this version needs {head_revision()}"
-        yield DoctorFinding("problem", "schema", message, "fencepost migrate --all-nodes")
+        yield problem("schema", message, "fencepost migrate --all-nodes")
         return
     if not node.is_here:
         settings = replace(settings, replica_url=None)
@@ -142,15 +114,15 @@ def _check_single_database(
     with_configuration: bool = True,
     owner: Connection[Any] | None = None,
 ) -> Iterator[DoctorFinding]:
-    yield from check_database_tls(conn)
-    yield from check_postgres_server(conn)
-    yield from check_listen_notify(conn)
-    yield from check_primary_and_standbys(conn, our_slots)
-    yield from check_replica_for_exports(settings)
+    yield from database.check_database_tls(conn)
+    yield from database.check_postgres_server(conn)
+    yield from database.check_listen_notify(conn)
+    yield from database.check_primary_and_standbys(conn, our_slots)
+    yield from database.check_replica_for_exports(settings)
     yield from check_owners_and_grants(conn, settings.schema)
     check_schema_compatible(conn)
-    yield from check_primary_keys(conn)
-    yield from check_revision_and_triggers(conn)
+    yield from schema.check_primary_keys(conn)
+    yield from schema.check_revision_and_triggers(conn)
     yield from check_publish_limits_match(conn, settings)
     environments = environment.read_accepted_environments(conn, settings.environment)
     yield from check_environment_name(environments)
@@ -159,20 +131,20 @@ def _check_single_database(
         # would only report symptoms of that, and ask for the original's encryption keys.
         return
     yield from check_encryption_keys(conn, settings, is_detached=environments.is_detached)
-    yield from check_workers_and_queue(conn)
-    yield from check_holds(conn)
-    yield from check_background_jobs(conn)
-    yield from check_retention(conn, settings.retention_days)
+    yield from workers.check_workers_and_queue(conn)
+    yield from sending.check_holds(conn)
+    yield from workers.check_background_jobs(conn)
+    yield from workers.check_retention(conn, settings.retention_days)
     yield from check_sources(conn, settings)
-    yield from check_worker_headers_match(conn, settings)
-    yield from check_rows_database_refused(conn)
-    yield from check_outbound_connectivity(conn)
-    yield from check_unsent_mail(conn)
-    yield from check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
+    yield from workers.check_worker_headers_match(conn, settings)
+    yield from sending.check_rows_database_refused(conn)
+    yield from sending.check_outbound_connectivity(conn)
+    yield from sending.check_unsent_mail(conn)
+    yield from sending.check_delivery_health(conn, with_pauses=with_configuration, owner=owner)
     if with_configuration:  # the configuration is the same on every node, so check it once
         yield from check_compression_chosen(conn)
-        yield from check_tenant_urls_allowed(conn, settings)
-        yield from check_client_cert_expiry(conn)
-        yield from check_mail_tried_recently(owner or conn, settings)
+        yield from sending.check_tenant_urls_allowed(conn, settings)
+        yield from sending.check_client_cert_expiry(conn)
+        yield from sending.check_mail_tried_recently(owner or conn, settings)
         yield from check_an_admin_has_password(conn, settings)
-    yield from check_schema_encoding_bloat(conn)
+    yield from schema.check_schema_encoding_bloat(conn)

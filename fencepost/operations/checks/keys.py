@@ -11,10 +11,10 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE, KeyPurpose
 from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableError
 from fencepost.models import MAX_ROWS_COUNTED
-from fencepost.operations.checks.findings import DoctorFinding
+from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
 from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
-from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import checks
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import (
     find_workers_lacking_seal_key,
@@ -34,26 +34,27 @@ def check_encryption_keys(
         keyring = settings.keyring(key_store)
         endpoint_keyring = settings.endpoint_keyring(key_store)
     except SettingsError as error:
-        yield DoctorFinding("problem", "keys", str(error))
+        yield problem("keys", str(error))
         return
     rings = {"FENCEPOST_KEYS": keyring, "FENCEPOST_ENDPOINT_KEYS": endpoint_keyring}
+    effect = "New processes will wait; running ones keep their keys"
     problems = [
-        problem for name, ring in rings.items() if (problem := _kms_failure_finding(name, ring))
+        problem("keys", f"{name}: {ring.kms_load_error}. {effect}")
+        for name, ring in rings.items()
+        if not ring.can_seal
     ]
     problems += check_missing_keys(conn, keyring, endpoint_keyring, is_detached=is_detached)
     for waiting in read_missing_encryption_keys(conn):
         about = "about " if waiting.count > MAX_ROWS_COUNTED else ""
         since = format_timestamp(waiting.since)
         message = f"{about}{waiting.count:,} deliveries wait for a key since {since}"
-        problems.append(DoctorFinding("problem", "keys", message, waiting.why))
-    yield from problems or [
-        DoctorFinding("ok", "keys", "endpoints, and pending and recent payloads decrypt")
-    ]
+        problems.append(problem("keys", message, waiting.why))
+    yield from problems or [ok("keys", "endpoints, and pending and recent payloads decrypt")]
     for name, ring in rings.items():
         if ring.can_seal:
             others = ", ".join(key_id for key_id in ring.key_ids if key_id != ring.sealing_key_id)
             opens = f"; {others} opens, too" if others else ""
-            yield DoctorFinding("ok", "keys", f"{name}: {ring.sealing_key_id} seals{opens}")
+            yield ok("keys", f"{name}: {ring.sealing_key_id} seals{opens}")
 
 
 def check_missing_keys(
@@ -70,15 +71,6 @@ def check_missing_keys(
     )
 
 
-def _kms_failure_finding(name: str, ring: Keyring) -> DoctorFinding | None:
-    if ring.can_seal:
-        return None
-    message = (
-        f"{name}: {ring.kms_load_error}. New processes will wait; running ones keep their keys"
-    )
-    return DoctorFinding("problem", "keys", message)
-
-
 def _check_workers_can_decrypt(
     conn: Connection[Any], rings: Mapping[KeyPurpose, Keyring]
 ) -> Iterator[DoctorFinding]:
@@ -88,11 +80,10 @@ def _check_workers_can_decrypt(
             keyring_workers_can_decrypt(conn, ring, purpose)
         except KeyUnavailableError as error:
             message, _, fix = str(error).rpartition(": ")
-            yield DoctorFinding("problem", "keys", message, fix)
+            yield problem("keys", message, fix)
         else:
             if lacking := find_workers_lacking_seal_key(conn, ring, purpose):
-                yield DoctorFinding(
-                    "warning",
+                yield warning(
                     "keys",
                     f"worker {lacking[0]} lacks key {ring.sealing_key_id}, which comes first here",
                     f"add it to the {SETTING_NAME_BY_PURPOSE[purpose]} of every worker, and restart"
@@ -101,22 +92,16 @@ def _check_workers_can_decrypt(
 
 
 def _check_missing_payload_keys(conn: Connection[Any], keyring: Keyring) -> Iterator[DoctorFinding]:
-    missing = [
-        key
-        for key in database_checks.list_waiting_payload_key_ids(conn)
-        if not keyring.has_key(key)
-    ]
+    missing = [key for key in checks.list_waiting_payload_key_ids(conn) if not keyring.has_key(key)]
     if missing:
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "keys",
             f"waiting payloads are sealed with keys that are not set: {', '.join(missing)}",
             "append them to FENCEPOST_KEYS",
         )
     newest = count_newest_payloads_by_key(conn, keyring, _MAX_ROWS_PER_KEY_CHECK).keys() - missing
     if recent_missing := sorted(key for key in newest if key and not keyring.has_key(key)):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "keys",
             f"recent payloads are sealed with keys that are not set: {', '.join(recent_missing)}",
             "append them to FENCEPOST_KEYS until `fencepost keys rotate` has succeeded",
@@ -127,7 +112,7 @@ def _check_endpoints_decryptable(
     conn: Connection[Any], endpoint_keyring: Keyring
 ) -> Iterator[DoctorFinding]:
     unreadable = []
-    endpoints = database_checks.read_sealed_endpoint_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
+    endpoints = checks.read_sealed_endpoint_urls(conn, maximum=_MAX_ROWS_PER_KEY_CHECK)
     for endpoint in endpoints:
         try:
             endpoint_keyring.unseal_with_context(
@@ -139,8 +124,7 @@ def _check_endpoints_decryptable(
         more = f" and {len(unreadable) - 1} more" if len(unreadable) > 1 else ""
         if len(endpoints) == _MAX_ROWS_PER_KEY_CHECK:
             more += f" of the oldest {_MAX_ROWS_PER_KEY_CHECK:,}"
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "keys",
             f"the URL of subscription {unreadable[0]}{more} cannot be decrypted",
             "append the key that encrypted it to FENCEPOST_ENDPOINT_KEYS",

@@ -8,7 +8,13 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.operations.checks.findings import MAX_NAMES_PER_FINDING, DoctorFinding
+from fencepost.operations.checks.findings import (
+    MAX_NAMES_PER_FINDING,
+    DoctorFinding,
+    ok,
+    problem,
+    warning,
+)
 from fencepost.store.installation import grants
 from fencepost.store.installation.checks import list_non_fencepost_tables
 from fencepost.store.installation.grants import Grant
@@ -29,15 +35,14 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
     differences = list(_owner_and_grant_findings(objects, comparison))
     if not grants.can_assume_tenant_role(conn):
         message = "fencepost_dashboard lacks the role fencepost_tenant, so the portal fails"
-        differences.append(DoctorFinding("problem", "rights", message, _MIGRATE_COMMAND))
-    yield from differences or [DoctorFinding("ok", "rights", "owners and grants are as declared")]
+        differences.append(problem("rights", message, _MIGRATE_COMMAND))
+    yield from differences or [ok("rights", "owners and grants are as declared")]
     for role in sorted({grant.role for grant in comparison.foreign}):
         granted = [grant for grant in comparison.foreign if grant.role == role]
         is_shared = schema == "public" or bool(list_non_fencepost_tables(conn))
         yield _direct_grant_finding(role, granted, is_shared=is_shared)
     for role in grants.list_readers_missing_select(conn, objects):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "rights",
             f"default privileges let {role} read new tables, but not Fencepost's: a pg_dump of the"
             " whole database fails for it",
@@ -49,10 +54,8 @@ def check_owners_and_grants(conn: Connection[Any], schema: str) -> Iterator[Doct
 def _login_privilege_findings(logins: Sequence[grants.LoginPrivileges]) -> Iterator[DoctorFinding]:
     readers = ", ".join(login.name for login in logins if login.can_read) or "none"
     producers = ", ".join(login.name for login in logins if login.can_publish) or "none"
-    yield DoctorFinding(
-        "ok", "rights", f"logins besides superusers that can read events: {readers}"
-    )
-    yield DoctorFinding("ok", "rights", f"logins besides superusers that can publish: {producers}")
+    yield ok("rights", f"logins besides superusers that can read events: {readers}")
+    yield ok("rights", f"logins besides superusers that can publish: {producers}")
 
 
 def _owner_and_grant_findings(
@@ -60,15 +63,11 @@ def _owner_and_grant_findings(
 ) -> Iterator[DoctorFinding]:
     if absent := grants.list_missing_schema_objects(objects):
         fix = "restore a dump that has both of Fencepost's schemas"
-        yield DoctorFinding(
-            "problem", "schema", f"objects are missing: {_join_first_few_names(absent)}", fix
-        )
+        yield problem("schema", f"objects are missing: {_join_first_few_names(absent)}", fix)
     if misowned := grants.list_misowned_objects(objects):
         owners = _join_first_few_names(each.owner for each in misowned)
         names = _join_first_few_names(each.name for each in misowned)
-        yield DoctorFinding(
-            "problem", "rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND
-        )
+        yield problem("rights", f"{owners}, not fencepost_owner, owns {names}", _MIGRATE_COMMAND)
     for verb, differing_grants in (
         ("lacks", comparison.missing),
         ("has too many", comparison.excess),
@@ -78,9 +77,7 @@ def _owner_and_grant_findings(
             names = _join_first_few_names(
                 grant.on.name for grant in differing_grants if grant.role == role
             )
-            yield DoctorFinding(
-                "problem", "rights", f"{grantee} {verb} rights on {names}", _MIGRATE_COMMAND
-            )
+            yield problem("rights", f"{grantee} {verb} rights on {names}", _MIGRATE_COMMAND)
 
 
 def _direct_grant_finding(
@@ -98,9 +95,7 @@ def _direct_grant_finding(
         for kind, addresses in sorted(by_kind.items())
     )
     message = f"{role} has {privileges} on {names}"
-    return DoctorFinding(
-        "warning", "rights", message, f"unless that is intended: {requote(statements)}"
-    )
+    return warning("rights", message, f"unless that is intended: {requote(statements)}")
 
 
 def _sql_for_revoke_on_clause(kind: str, addresses: Collection[str], *, is_shared: bool) -> str:

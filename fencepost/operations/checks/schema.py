@@ -7,17 +7,15 @@ from typing import Any
 
 from psycopg import Connection
 
-from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding
-from fencepost.store.installation import bloat
-from fencepost.store.installation import checks as database_checks
+from fencepost.operations.checks.findings import MEGABYTE, DoctorFinding, ok, problem, warning
+from fencepost.store.installation import bloat, checks
 from fencepost.store.schema import current_revision, head_revision
 
 
 def check_primary_keys(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report tables without a primary key, which a restore with errors leaves behind."""
-    if tables := database_checks.list_tables_without_primary_key(conn):
-        yield DoctorFinding(
-            "problem",
+    if tables := checks.list_tables_without_primary_key(conn):
+        yield problem(
             "schema",
             f"rows may be doubled, because these tables have no primary key: {', '.join(tables)}",
             "if a restore reported errors, repeat it into an empty database",
@@ -29,34 +27,31 @@ def check_revision_and_triggers(conn: Connection[Any]) -> Iterator[DoctorFinding
     current = current_revision(conn) or ""
     needed = head_revision()
     if current > needed:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "schema",
             f"it is at {current}, newer than this version needs ({needed}) but compatible",
             "upgrade this installation, too",
         )
-    disabled = database_checks.list_disabled_triggers(conn)
+    disabled = checks.list_disabled_triggers(conn)
     for trigger in disabled:
         table, _, name = trigger.partition(".")
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "schema",
             f"the guard {name} on {table} is not always on: illegal states can be written",
             f"ALTER TABLE {table} ENABLE ALWAYS TRIGGER {name}",
         )
     if not disabled:
-        yield DoctorFinding("ok", "schema", f"it is at {current}, its guards are on")
+        yield ok("schema", f"it is at {current}, its guards are on")
 
 
 def check_schema_encoding_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check how the tables are stored: their schema, their encoding and their bloat."""
-    if shared := database_checks.describe_shared_schema(conn):
-        fix = database_checks.SHARED_SCHEMA_ADVICE
-        yield DoctorFinding("warning", "schema", f"it {shared}", fix)
+    if shared := checks.describe_shared_schema(conn):
+        fix = checks.SHARED_SCHEMA_ADVICE
+        yield warning("schema", f"it {shared}", fix)
     encoding = conn.info.parameter_status("server_encoding")
     if encoding not in {"UTF8", "SQL_ASCII"}:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "database",
             f"its encoding is {encoding}: names and messages with other characters are refused",
             "restore a dump into a database with ENCODING 'UTF8'",
@@ -66,20 +61,18 @@ def check_schema_encoding_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding
 
 def _check_table_and_index_bloat(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check for dead rows and oversized indexes."""
-    unvacuumed_tables = database_checks.list_under_vacuumed_tables(conn)
+    unvacuumed_tables = checks.list_under_vacuumed_tables(conn)
     for table in unvacuumed_tables:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "bloat",
             f"{table.name} has {table.dead:,} dead rows and {table.live:,} live ones",
             "end whatever blocks vacuum (see pg_stat_activity, pg_prepared_xacts,"
             f" pg_replication_slots), then: VACUUM {table.name}",
         )
     # Index sizes are misleading until dead rows have been vacuumed.
-    bloated_indexes = [] if unvacuumed_tables else database_checks.list_bloated_indexes(conn)
+    bloated_indexes = [] if unvacuumed_tables else checks.list_bloated_indexes(conn)
     for index in bloated_indexes:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "bloat",
             f"the index {index.name} takes {index.bytes // MEGABYTE:,} MB, at least 80% of it"
             " bloat",
@@ -87,11 +80,10 @@ def _check_table_and_index_bloat(conn: Connection[Any]) -> Iterator[DoctorFindin
         )
     abandoned_indexes = bloat.list_abandoned_indexes(conn)
     for name in abandoned_indexes:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "bloat",
             f"an interrupted rebuild has left the index {name}, which slows writes",
             f"DROP INDEX CONCURRENTLY {name}",
         )
     if not (unvacuumed_tables or bloated_indexes or abandoned_indexes):
-        yield DoctorFinding("ok", "bloat", "tables and indexes are not bloated")
+        yield ok("bloat", "tables and indexes are not bloated")

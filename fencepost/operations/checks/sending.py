@@ -12,10 +12,16 @@ from fencepost.deliveries.holds import FORGOTTEN_AFTER
 from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
-from fencepost.operations.checks.findings import MAX_NAMES_PER_FINDING, DoctorFinding
+from fencepost.operations.checks.findings import (
+    MAX_NAMES_PER_FINDING,
+    DoctorFinding,
+    ok,
+    problem,
+    warning,
+)
 from fencepost.settings import Settings
 from fencepost.store.health import diagnoses, mail
-from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import checks
 from fencepost.store.lists import read_database_time
 from fencepost.store.sending.holds import list_holds, list_old_workers
 from fencepost.store.sending.refused_rows import read_refused_row_groups
@@ -37,37 +43,35 @@ def check_holds(conn: Connection[Any]) -> Iterator[DoctorFinding]:
         )
     if standing and (workers := list_old_workers(conn)):
         message = f"these workers are too old to obey it: {', '.join(workers)}"
-        yield DoctorFinding("problem", "hold", message, "stop or upgrade them")
+        yield problem("hold", message, "stop or upgrade them")
 
 
 def check_rows_database_refused(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the deliveries and events that were set aside because the database refused them."""
     for group in read_refused_row_groups(conn):
         message = f"{group.summary} (see: fencepost {group.row_kind} show {group.example})"
-        yield DoctorFinding("problem", "set aside", message, group.advice)
+        yield problem("set aside", message, group.advice)
 
 
 def check_outbound_connectivity(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check outbound connectivity, based on the last hour's requests."""
-    outcomes = database_checks.count_by_network_error(conn)
+    outcomes = checks.count_by_network_error(conn)
     if any(outcome.error is None for outcome in outcomes):
-        yield DoctorFinding("ok", "egress", "receivers answer")
+        yield ok("egress", "receivers answer")
     for outcome in outcomes:
         if outcome.error == ErrorClass.ADDRESS_FORBIDDEN:
             if outcome.is_blocked_for_tenants:
                 setting = "FENCEPOST_TENANT_ALLOW_NETWORKS"
             else:
                 setting = "FENCEPOST_ALLOW_NETWORKS"
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 "egress",
                 f"{outcome.deliveries} recent deliveries, such as those of {outcome.subscription},"
                 " were blocked because the address is not allowed",
                 f"use a public address, or add the endpoint's network to {setting}",
             )
         elif outcome.error is not None and all(other.error is not None for other in outcomes):
-            yield DoctorFinding(
-                "problem",
+            yield problem(
                 "egress",
                 f"no receiver answered within the last hour; {outcome.deliveries} recent deliveries"
                 f" failed with {outcome.error!r}",
@@ -84,7 +88,7 @@ def check_delivery_health(
     if owner is not None and owner is not conn:
         survey = diagnoses.refresh_survey_from_owner(owner, survey)
     for reason, affected in survey.problems_by_reason().items():
-        _, problem = affected[0]
+        _, first = affected[0]
         names = ", ".join(
             f"{each.subscription_full_name} is {each.health}"
             for each, _ in affected[:MAX_NAMES_PER_FINDING]
@@ -92,10 +96,10 @@ def check_delivery_health(
         unnamed_count = len(affected) - MAX_NAMES_PER_FINDING
         others = f", and {unnamed_count:,} more have this" if unnamed_count > 0 else ""
         example_hint = (
-            f" (see: fencepost delivery show {problem.example_id})" if problem.example_id else ""
+            f" (see: fencepost delivery show {first.example_id})" if first.example_id else ""
         )
         is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
-        message = f"{names}{others}: {problem.detail}{example_hint}"
+        message = f"{names}{others}: {first.detail}{example_hint}"
         advice = reason.advice_for_operator
         yield DoctorFinding("problem" if is_ours else "warning", "subscriptions", message, advice)
     if with_pauses:
@@ -106,28 +110,27 @@ def check_delivery_health(
                 message = (
                     f"{count:,} {verb} paused: {reason.detail} (see: fencepost subscription list)"
                 )
-                yield DoctorFinding("warning", "subscriptions", message, reason.advice)
+                yield warning("subscriptions", message, reason.advice)
         if totals.gone:
             verb = "is" if totals.gone == 1 else "are"
             message = f"{totals.gone:,} {verb} off after a 410 (see: fencepost subscription list)"
             advice = "turn on what should get events, and remove the rest"
-            yield DoctorFinding("warning", "subscriptions", message, advice)
+            yield warning("subscriptions", message, advice)
     if not survey.found:
-        yield DoctorFinding("ok", "subscriptions", "none is failing or late")
+        yield ok("subscriptions", "none is failing or late")
 
 
 def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Check tenants' endpoints against the URL rules, as far as possible without DNS lookups."""
     rules = settings.endpoint_url_rules.with_tenant_allowlist()
     refusals = []
-    for origin in database_checks.list_tenant_ip_url_origins(conn):
+    for origin in checks.list_tenant_ip_url_origins(conn):
         try:
             check_url(origin, rules)
         except InvalidInputError as error:
             refusals.append(f"{origin}: {error}")
     if refusals:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "tenants",
             f"nothing is sent to {len(refusals)} of their servers, such as {refusals[0]}",
             "change these URLs or that setting, then replay their dead letters",
@@ -136,11 +139,10 @@ def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iter
 
 def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Warn of client certificates that have expired, or will within 30 days."""
-    for name, tenant, expires_at, is_past in database_checks.list_expiring_certificates(conn):
+    for name, tenant, expires_at, is_past in checks.list_expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
         verb = "expired" if is_past else "expires"
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "certificates",
             f"the client certificate of {owner} {verb} at {format_timestamp(expires_at)}",
             "give the subscription a renewed certificate and its key",
@@ -152,8 +154,7 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     count, error = mail.read_send_failure_summary(conn)
     if count:
         noun_and_verb = "e-mail was" if count == 1 else "e-mails were"
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "mail",
             f"{count} {noun_and_verb} not sent: {error}",
             "check FENCEPOST_SMTP_URL and the address, then run: fencepost mail test ADDRESS;"
@@ -165,8 +166,7 @@ def check_unsent_mail(conn: Connection[Any]) -> Iterator[DoctorFinding]:
 def check_mail_tried_recently(conn: Connection[Any], settings: Settings) -> Iterator[DoctorFinding]:
     """Warn if no e-mail was tried lately. Only workers can reach the mail server to test it."""
     if settings.mail_from and not mail.was_any_mail_attempted(conn):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "mail",
             "no e-mail has been tried lately, so it is not known whether the mail server works",
             "fencepost mail test ADDRESS",

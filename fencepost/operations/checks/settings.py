@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.operations.checks.findings import DoctorFinding
+from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
 from fencepost.store.access import accounts
 from fencepost.store.installation import environment
@@ -23,34 +23,30 @@ KEY_SETTING_NAMES: Final = ("keys", "endpoint_keys", "secret_key")
 
 def check_risky_settings(settings: Settings) -> Iterator[DoctorFinding]:
     """Warn about settings that are valid but risky."""
-    yield from (DoctorFinding("warning", "settings", warning) for warning in settings.warnings)
+    yield from (warning("settings", text) for text in settings.warnings)
     if settings.lease_seconds < settings.deadline_seconds:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "lease",
             f"a lease of {settings.lease_seconds:g} s is shorter than an attempt may take"
             f" ({settings.deadline_seconds:g} s): a late heartbeat can cause a duplicate",
             f"set FENCEPOST_LEASE_SECONDS to {2 * settings.deadline_seconds:g} or more",
         )
     if not is_loopback_host(settings.bind.host) and settings.proxy_hops == 0:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "dashboard",
             f"it listens on {settings.bind} without a proxy in front: passwords are not encrypted",
             "put a TLS proxy in front and set FENCEPOST_PROXY_HOPS=1, or bind to 127.0.0.1",
         )
     if settings.allow_networks:
         networks = ", ".join(map(str, settings.allow_networks))
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "endpoints",
             f"subscriptions may reach {networks}, including any internal service there",
             "unset FENCEPOST_ALLOW_NETWORKS unless your receivers are in these networks",
         )
     if settings.tenant_allow_networks:
         networks = ", ".join(map(str, settings.tenant_allow_networks))
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "tenants",
             f"customers can send requests to {networks} and read the answers",
             "unset FENCEPOST_TENANT_ALLOW_NETWORKS unless these networks hold only their receivers",
@@ -71,14 +67,11 @@ def check_secret_file_modes(home: Path) -> Iterator[DoctorFinding]:
         with suppress(FileNotFoundError):
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 exposed = True
-                yield DoctorFinding(
-                    "problem",
-                    "keys",
-                    f"others can read {path}",
-                    f"chmod 600 {quote_for_shell(str(path))}",
+                yield problem(
+                    "keys", f"others can read {path}", f"chmod 600 {quote_for_shell(str(path))}"
                 )
     if not exposed:
-        yield DoctorFinding("ok", "keys", f"only the owner can read the secrets in {home}")
+        yield ok("keys", f"only the owner can read the secrets in {home}")
 
 
 def check_publish_limits_match(
@@ -88,8 +81,7 @@ def check_publish_limits_match(
     stored = publish.read_publish_settings(conn)
     for name, value in stored._asdict().items():
         if getattr(settings, name) != value:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 "publishing",
                 f"the database holds FENCEPOST_{name.upper()} = {value:d}, the settings here"
                 f" {getattr(settings, name):d}; producers use the database's value",
@@ -100,8 +92,7 @@ def check_publish_limits_match(
 def check_compression_chosen(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Suggest compression to an upgraded installation, until somebody turns it on or off."""
     if compression.read_choice(conn) is None:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "compression",
             "payloads are stored uncompressed, which takes more disk and WAL",
             "once you will not return to 0.5.0, run: fencepost compression on (or off, to decline)",
@@ -113,26 +104,22 @@ def check_environment_name(
 ) -> Iterator[DoctorFinding]:
     """Check that the database belongs to this environment, and that a copy would not send."""
     if environments is None:
-        yield DoctorFinding("problem", "environment", "it is not recorded", "fencepost migrate")
+        yield problem("environment", "it is not recorded", "fencepost migrate")
         return
     names = environments.names or [environments.name]
     message = f"this database belongs to {environment.format_environment_names(*names)}"
     if environments.mismatch_message:
-        yield DoctorFinding(
-            "problem",
-            "environment",
-            environments.mismatch_message,
-            environment.ENVIRONMENT_MISMATCH_ADVICE,
+        yield problem(
+            "environment", environments.mismatch_message, environment.ENVIRONMENT_MISMATCH_ADVICE
         )
     elif "" in environments.names and any(environments.names):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "environment",
             f"{message}, so a worker without a name would send from a copy",
             "once all workers have the name: fencepost environment confirm --only",
         )
     else:
-        yield DoctorFinding("ok", "environment", message)
+        yield ok("environment", message)
 
 
 def check_openid_provider(settings: Settings) -> Iterator[DoctorFinding]:
@@ -145,12 +132,11 @@ def check_openid_provider(settings: Settings) -> Iterator[DoctorFinding]:
         oidc.check_provider_is_usable(settings)
     except oidc.ProviderError as error:
         fix = "check FENCEPOST_OIDC_ISSUER and the provider; passwords still work"
-        yield DoctorFinding("problem", "single sign-on", f"{settings.oidc_issuer}: {error}", fix)
+        yield problem("single sign-on", f"{settings.oidc_issuer}: {error}", fix)
     else:
-        yield DoctorFinding("ok", "single sign-on", f"{settings.oidc_issuer} answers and has keys")
+        yield ok("single sign-on", f"{settings.oidc_issuer} answers and has keys")
     if role := settings.oidc_default_role:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "single sign-on",
             f"anyone whom the provider lets in gets the role {role}",
             "unset FENCEPOST_OIDC_DEFAULT_ROLE unless the provider limits who may use this client",
@@ -165,8 +151,7 @@ def check_an_admin_has_password(
         user.role == "admin" and user.issuer is None and user.disabled_at is None
         for user in accounts.list_users(conn)
     ):
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "single sign-on",
             "no admin has a password, so none can log in while the provider is down",
             "fencepost user add NAME --role admin",

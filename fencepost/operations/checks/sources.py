@@ -10,7 +10,7 @@ from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.errors import FencepostError
-from fencepost.operations.checks.findings import DoctorFinding
+from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.operations.sources import Inspection, inspect_sources
 from fencepost.relay.sources import Source
 from fencepost.settings import Settings
@@ -31,23 +31,20 @@ def check_sources(conn: Connection[Any], settings: Settings) -> Iterator[DoctorF
         yield from _table_findings(source, inspections.get(source.name, Inspection()))
         first = first_source_by_table.setdefault((source.address, source.schema), source.name)
         if first != source.name:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 subject,
                 f"it has the same table as source {first}, so events may overtake each other",
                 "remove one of them",
             )
         if source.refused:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 subject,
                 f"refused rows: {source.refused:,}",
                 f"see why with: fencepost source refused {source.name}; then retry or discard them",
             )
         skew = abs(source.clock_ahead or 0)
         if skew > _MAX_SOURCE_CLOCK_SKEW_SECONDS:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 subject,
                 f"its clock is off by {format_duration(skew * 1000)}: no event is missed, but lists"
                 " of events sort and filter by the time in their ids",
@@ -70,14 +67,14 @@ def _inspect(
 def _table_findings(source: Source, found: Inspection) -> Iterator[DoctorFinding]:
     subject = f"outbox {source.name}"
     if found.access:
-        yield DoctorFinding("ok", subject, found.access)
+        yield ok(subject, found.access)
     if found.problem and found.problem != source.problem:
         if found.was_reached:
-            yield DoctorFinding("problem", subject, found.problem)
+            yield problem(subject, found.problem)
         elif source.is_being_read:
-            yield DoctorFinding("ok", subject, f"a worker inspects it; from here {found.problem}")
-    for warning in dict.fromkeys([*found.warnings, *source.warnings]):
-        yield DoctorFinding("warning", subject, warning)
+            yield ok(subject, f"a worker inspects it; from here {found.problem}")
+    for text in dict.fromkeys([*found.warnings, *source.warnings]):
+        yield warning(subject, text)
 
 
 def _source_state_finding(subject: str, source: Source) -> DoctorFinding:

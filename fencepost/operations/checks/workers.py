@@ -13,11 +13,11 @@ from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
-from fencepost.operations.checks.findings import DoctorFinding
+from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
 from fencepost.store.health import diagnoses
 from fencepost.store.history import retention
-from fencepost.store.installation import checks as database_checks
+from fencepost.store.installation import checks
 from fencepost.store.sending.workers import find_settings_mismatches, list_failing_jobs
 
 _QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
@@ -25,49 +25,44 @@ _QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
 
 def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
-    workers = database_checks.read_worker_heartbeats(conn)
+    workers = checks.read_worker_heartbeats(conn)
     alive = [
         worker
         for worker in workers
         if worker.silent_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
     ]
     if alive:
-        yield DoctorFinding("ok", "workers", f"{len(alive)} alive")
+        yield ok("workers", f"{len(alive)} alive")
     else:
         last = f"; {workers[0].worker_id} was the last" if workers else ""
-        yield DoctorFinding(
-            "problem", "workers", f"none is alive: nothing is sent{last}", "fencepost worker"
-        )
+        yield problem("workers", f"none is alive: nothing is sent{last}", "fencepost worker")
     for worker in alive:
         if worker.version != __version__:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 "workers",
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
         if abs(worker.clock_ahead or 0) > MAX_HOST_DB_SKEW_SECONDS:
-            yield DoctorFinding(
-                "warning",
+            yield warning(
                 "clock",
                 f"the clocks of {worker.worker_id} and of the database differ by"
                 f" {format_duration(abs(worker.clock_ahead or 0) * 1000)}",
                 "sync both with NTP",
             )
-    outbox_age = database_checks.oldest_outbox_event_age(conn)
+    outbox_age = checks.oldest_outbox_event_age(conn)
     if outbox_age is not None and outbox_age > _QUEUE_STUCK_AFTER_SECONDS:
         message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
         if diagnoses.has_embargo(conn):
             fix = REASON_BY_CODE["node_behind"].advice
         else:
             fix = "start a worker, or check the log of the running one"
-        yield DoctorFinding("problem", "outbox", message, fix)
+        yield problem("outbox", message, fix)
     else:
-        yield DoctorFinding("ok", "outbox", "no event is stuck")
-    expired_lease_age = database_checks.oldest_expired_lease_age(conn)
+        yield ok("outbox", "no event is stuck")
+    expired_lease_age = checks.oldest_expired_lease_age(conn)
     if expired_lease_age is not None and expired_lease_age > _QUEUE_STUCK_AFTER_SECONDS:
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "leases",
             f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been"
             " reclaimed",
@@ -79,17 +74,14 @@ def check_background_jobs(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report the workers' background jobs that keep failing."""
     for job in list_failing_jobs(conn):
         message = f"the job {job.name!r} keeps failing: {job.error}"
-        yield DoctorFinding(
-            "problem", "jobs", message, f"see loop.failed in the log of {job.worker_id}"
-        )
+        yield problem("jobs", message, f"see loop.failed in the log of {job.worker_id}")
 
 
 def check_retention(conn: Connection[Any], days: int) -> Iterator[DoctorFinding]:
     """Warn if the deletion of old events is far behind."""
     lag = retention.read_retention_lag(conn, timedelta(days=days))
     if lag > retention.FAR_BEHIND:
-        yield DoctorFinding(
-            "warning",
+        yield warning(
             "retention",
             f"the deletion of old events is {format_duration(1000 * lag.total_seconds())} behind",
             "running workers catch up by themselves; if it grows, see retention.shrunk in their"
@@ -102,8 +94,7 @@ def check_worker_headers_match(
 ) -> Iterator[DoctorFinding]:
     """Check that all workers use the same header names and conventions as this command."""
     for worker, names in find_settings_mismatches(conn, settings.conventions).items():
-        yield DoctorFinding(
-            "problem",
+        yield problem(
             "workers",
             f"{worker} differs from this command in {', '.join(names)}",
             "give workers, dashboards and commands the same settings, and restart them",

@@ -37,7 +37,6 @@ class PostgresServerInfo:
 
     version: int
     clock: float
-    synchronous_commit: str
     fsync: str
     autovacuum: str
 

@@ -5,7 +5,6 @@
 -- name: read_postgres_server_info
 SELECT current_setting('server_version_num')::int AS version,
        extract(epoch FROM clock_timestamp())::float8 AS clock,
-       current_setting('synchronous_commit') AS synchronous_commit,
        current_setting('fsync') AS fsync,
        current_setting('autovacuum') AS autovacuum;
 
