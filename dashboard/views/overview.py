@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cache
@@ -46,6 +46,7 @@ from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus, Incident
 from fencepost.health.verdict import Verdict
 from fencepost.models import MissingEncryptionKeyBacklog, Worker
+from fencepost.operations.workers import WorkerWithHealth
 from fencepost.stats.figures import (
     DURATION_KINDS_IN_SEGMENT,
     END_TO_END_DURATION_NAME,
@@ -81,9 +82,7 @@ _ONE_MINUTE: Final = timedelta(minutes=1)  # charts advance at this interval
 # Tables refresh at this interval, because deliveries become due without any write.
 _TABLE_REFRESH_INTERVAL: Final = timedelta(seconds=10)
 _RECENT_SUCCESS_WINDOW: Final = timedelta(minutes=5)  # a success this recent shows "Delivering"
-_MAX_UNHEALTHY_NAMES_SHOWN: Final = (
-    3  # the overview names at most this many unhealthy subscriptions
-)
+_MAX_UNHEALTHY_NAMES_SHOWN: Final = 3
 _MAX_STALLED_INCIDENTS_READ: Final = 50
 _MAX_LISTED_TENANTS: Final = 10
 _HIDE_SILENT_WORKER_AFTER: Final = timedelta(hours=1)  # workers silent for longer are hidden
@@ -194,7 +193,7 @@ def refresh_tables() -> Response:
     """Refresh the tables of workers and subscriptions."""
     period = read_period()
     context = _tables_context(period)
-    rows = [(worker.worker_id, worker.leases, health) for worker, health in context["workers"].rows]
+    rows = [(row.worker_id, row.leases, health) for row, health, _ in context["workers"].rows]
     checksum = ops.statistics.query_nodes_and_merge(
         ctx, read_rollup_checksum, period.window, period.sub, tenant=period.effective_tenant
     )
@@ -291,14 +290,14 @@ def _intervals_since_epoch(length: timedelta) -> int:
 class WorkerSummary:
     """The workers that should be running, each with its health."""
 
-    rows: Sequence[tuple[Worker, str]]
+    rows: Sequence[WorkerWithHealth]
     last_beat: datetime | None  # the most recent heartbeat of any worker
     unserved: Sequence[str] = ()  # the nodes of a fleet that have no running worker
 
     @property
     def alive_or_late_count(self) -> int:
         """The number of workers that are alive or late."""
-        return sum(health in {"alive", "late"} for _, health in self.rows)
+        return sum(each.is_running for each in self.rows)
 
     @property
     def healthy_count(self) -> int:
@@ -308,21 +307,21 @@ class WorkerSummary:
     @property
     def on_time_heartbeat_count(self) -> int:
         """The number of workers whose heartbeat is on time."""
-        return sum(health == "alive" for _, health in self.rows)
+        return sum(each.health == "alive" for each in self.rows)
 
     @property
     def unable_to_deliver_by_reason(self) -> Mapping[str, Sequence[Worker]]:
         """Running workers that cannot deliver, grouped by reason."""
         by_reason: defaultdict[str, list[Worker]] = defaultdict(list)
-        for worker, health in self.rows:
-            if worker.trouble is not None and health in {"alive", "late"}:
-                by_reason[worker.trouble].append(worker)
+        for each in self.rows:
+            if each.trouble:
+                by_reason[each.trouble].append(each.row)
         return by_reason
 
     @property
-    def with_overdue_heartbeat(self) -> Sequence[tuple[Worker, str]]:
+    def with_overdue_heartbeat(self) -> Sequence[WorkerWithHealth]:
         """The workers that are late or silent."""
-        return [row for row in self.rows if row[1] != "alive"]
+        return [each for each in self.rows if each.health != "alive"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -416,7 +415,7 @@ class Overview:
             sorted(self.workers.unable_to_deliver_by_reason), self.workers.unserved,
             self.alerts, self.refused,
             [(name, each.id, each.stage) for name, each in self.unsettled],
-            [(worker.worker_id, health) for worker, health in self.workers.rows],
+            [(worker.worker_id, health) for worker, health, _ in self.workers.rows],
             self.verdict.headline, self.verdict.obstacles, self.verdict.types, self.names,
             self.verdict.host_outages, self.unhealthy[:_MAX_UNHEALTHY_NAMES_SHOWN],
             len(self.unhealthy),
@@ -569,12 +568,10 @@ def read_worker_summary(now: datetime) -> WorkerSummary:
     if g.actor.tenant is not None:
         return WorkerSummary((), None)
     report = ops.workers.read_workers(ctx, now, with_fenced=False)
-    rows = [(each.row, each.health) for each in report.rows]
-    beats = [row.beat_at for row, _ in rows if row.beat_at is not None]
+    rows = [each for each in report.rows if _is_expected_to_run(each, now)]
+    beats = [each.row.beat_at for each in report.rows if each.row.beat_at]
     unserved = [name for name in report.unserved if name]
-    return WorkerSummary(
-        list(_workers_expected_to_run(rows, now)), max(beats, default=None), unserved
-    )
+    return WorkerSummary(rows, max(beats, default=None), unserved)
 
 
 def count_subscriptions(
@@ -625,13 +622,10 @@ def count_subscriptions(
     )
 
 
-def _workers_expected_to_run(
-    rows: Sequence[tuple[Worker, str]], now: datetime
-) -> Iterator[tuple[Worker, str]]:
-    for row, health in rows:
-        is_gone = row.beat_at is None or now - row.beat_at > _HIDE_SILENT_WORKER_AFTER
-        if health != "stopped" and (row.leases or not is_gone):
-            yield row, health
+def _is_expected_to_run(worker: WorkerWithHealth, now: datetime) -> bool:
+    row = worker.row
+    is_gone = row.beat_at is None or now - row.beat_at > _HIDE_SILENT_WORKER_AFTER
+    return worker.health != "stopped" and (row.leases > 0 or not is_gone)
 
 
 # Alerts

@@ -28,7 +28,6 @@ from fencepost.errors import FencepostError
 from fencepost.health import diagnosis as rules
 from fencepost.health import incidents
 from fencepost.health.routes import RouteName
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.relay.sources import MAX_EXACT_BACKLOG_COUNT, MAX_READ_AGE_SECONDS, SourceState
 from fencepost.stats.figures import DeliveryMetrics, TimeWindow
 from fencepost.store.fleet import Node, nodes
@@ -204,7 +203,7 @@ def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[
         "node_up": {node.name: node.name in statuses for node in fleet.fleet_nodes()},
         "node_copy_age_seconds": {name: each.mark_age for name, each in statuses.items()},
         "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
-        "node_slot_lost": {name: each.state in {"lost", "missing"} for name, each in slots.items()},
+        "node_slot_lost": {name: each.is_lost for name, each in slots.items()},
     }
     for name, description in NODE_GAUGE_HELP_TEXTS.items():
         family = GaugeMetricFamily(f"fencepost_{name}", description, labels=[NODE_PROMETHEUS_LABEL])
@@ -291,16 +290,11 @@ def _backlog_and_worker_gauges() -> Iterator[Metric]:
         "deliveries_without_key", "Deliveries waiting for a key that no worker has.",
         sum(each.count for each in read_missing_encryption_keys(conn)),
     )  # fmt: skip
-    timeout_seconds = WORKER_HEARTBEAT_TIMEOUT.total_seconds()
-    alive = [
-        each
-        for each in checks.read_worker_heartbeats(conn)
-        if each.silent_seconds < timeout_seconds
-    ]
+    alive = checks.list_alive_workers(conn)
     yield _make_gauge("workers", "Workers with a recent heartbeat.", len(alive))
     yield _make_gauge(
         "clock_skew_seconds", "The largest difference between a worker's clock and the database's.",
-        max((abs(each.clock_ahead or 0) for each in alive), default=0),
+        max((each.clock_skew for each in alive), default=0),
     )  # fmt: skip
     yield _make_gauge(
         "oldest_transaction_seconds",

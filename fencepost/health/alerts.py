@@ -12,9 +12,13 @@ from uuid import UUID, uuid5
 
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.holds import FORGOTTEN_AFTER, Hold
-from fencepost.health.diagnosis import UnhealthySubscriptions, qualified_subscription_name
+from fencepost.health.diagnosis import (
+    WAIT_PROBLEM_THRESHOLD,
+    UnhealthySubscriptions,
+    qualified_subscription_name,
+)
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR, RELAPSE_WINDOW
-from fencepost.relay.sources import LAG_WARNING_SECONDS, Source, SourceState
+from fencepost.relay.sources import LAG_WARNING_SECONDS, Source
 
 
 class AlertKind(StrEnum):
@@ -96,7 +100,7 @@ RULE_BY_ALERT_KIND: Final[Mapping[AlertKind, ThresholdRule]] = MappingProxyType(
             0.5, _10_MIN, _5_MIN, "{share} of all attempts are retries", among=100
         ),
         AlertKind.QUEUE_OLD: ThresholdRule(
-            60, _5_MIN, _5_MIN, "A delivery has been due for {time}"
+            WAIT_PROBLEM_THRESHOLD.seconds, _5_MIN, _5_MIN, "A delivery has been due for {time}"
         ),
         # This alert opens when an incident has lasted long enough to tell the customer, and closes
         # when the incident does.
@@ -197,21 +201,19 @@ def find_blocked_delivery_breaches(unhealthy: UnhealthySubscriptions) -> Sequenc
 def find_forgotten_holds(standing: Sequence[Hold], now: datetime) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each hold that has stood for too long."""
     for hold in standing:
-        if (age := now - hold.started_at) >= FORGOTTEN_AFTER:
+        if hold.is_forgotten(now):
+            age = (now - hold.started_at).total_seconds()
             note = f"{hold.subject}, by {hold.started_by} ({hold.reason})"
-            yield ThresholdBreach(
-                AlertKind.SENDING_HELD, hold.id, age.total_seconds(), note, hold.started_at
-            )
+            yield ThresholdBreach(AlertKind.SENDING_HELD, hold.id, age, note, hold.started_at)
 
 
 def find_source_breaches(source: Source) -> Iterator[ThresholdBreach]:
     """Yield a measurement for each problem of a source: failing, lagging, or refused rows."""
     note = f"{source.name}: {source.status_in_words}"
-    is_failing = source.state is SourceState.FAILING or source.has_given_way
-    if is_failing:
+    if source.is_failing:
         yield ThresholdBreach(AlertKind.SOURCE_FAILING, source.id, source.lag_seconds, note)
     # A source that fails now and then stays behind, or neither alert would last its minute.
-    if source.is_lagging and (not is_failing or source.reported_lag >= LAG_WARNING_SECONDS):
+    if source.is_lagging and (not source.is_failing or source.reported_lag >= LAG_WARNING_SECONDS):
         yield ThresholdBreach(AlertKind.SOURCE_BEHIND, source.id, source.lag_seconds, note)
     if source.refused:
         rows = "1 row was" if source.refused == 1 else f"{source.refused:,} rows were"

@@ -16,7 +16,6 @@ from fencepost.deliveries.reasons import (
     REASON_BY_CODE,
     EffectOnDelivery,
     Reason,
-    ResponsibleParty,
     WhereDetected,
     reason_for_code,
 )
@@ -151,11 +150,16 @@ class HealthDiagnosis:
         for problem in self.problems:
             if problem.reason.code == CUSTOMER_HOLD_REASON.code:
                 problems.append(Problem(CUSTOMER_HOLD_REASON))
-            elif problem.reason.whose is ResponsibleParty.SENDER:
+            elif problem.reason.is_ours:
                 problems.append(Problem(GENERIC_SENDER_FAULT_REASON, problem.since))
             else:
                 problems.append(replace(problem, message=None))
         return replace(self, problems=_first_problem_per_reason(problems))
+
+
+def is_wait_too_long(seconds: float) -> bool:
+    """Return whether work that any worker should pick up has waited long enough to report."""
+    return seconds > WAIT_PROBLEM_THRESHOLD.total_seconds()
 
 
 def qualified_subscription_name(tenant: str | None, name: str) -> str:

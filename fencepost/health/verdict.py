@@ -14,10 +14,10 @@ from fencepost.deliveries.holds import Hold
 from fencepost.deliveries.reasons import REASON_BY_CODE, Reason, ResponsibleParty
 from fencepost.health.causes import MIN_ENDPOINTS_OF_HOST, have_routes_worked, name_outage
 from fencepost.health.diagnosis import (
-    WAIT_PROBLEM_THRESHOLD,
     HealthDiagnosis,
     Problem,
     UnhealthySubscriptions,
+    is_wait_too_long,
 )
 from fencepost.health.failing_types import FailingType
 from fencepost.health.incidents import HealthStatus
@@ -124,7 +124,7 @@ class Verdict:
         return "Deliveries are waiting" if self.has_backlog else "Nothing to deliver right now"
 
     def _is_late(self, since: datetime | None) -> bool:
-        return since is not None and self.now - since > WAIT_PROBLEM_THRESHOLD
+        return since is not None and is_wait_too_long((self.now - since).total_seconds())
 
     # Our side
 
@@ -212,7 +212,7 @@ class Verdict:
 
     def _other_obstacles(self) -> Iterator[Obstacle]:
         for reason in self._problems:
-            if _is_ours(reason) and reason.code not in _REASONS_WITH_OWN_RULE:
+            if reason.is_ours and reason.code not in _REASONS_WITH_OWN_RULE:
                 yield self._obstacle_of(reason)
 
     def _obstacle_of(self, reason: Reason) -> Obstacle:
@@ -308,8 +308,8 @@ class Verdict:
 
 def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
     """Return a diagnosis without our problems, and without the health that they cause."""
-    own = [each for each in diagnosis.problems if not _is_ours(each.reason)]
-    do_we_stop_it = any(_is_ours(each.reason) and each.reason.stops for each in diagnosis.problems)
+    own = [each for each in diagnosis.problems if not each.reason.is_ours]
+    do_we_stop_it = any(each.reason.is_our_blocker for each in diagnosis.problems)
     if diagnosis.health is not HealthStatus.FAILING or not do_we_stop_it:
         return replace(diagnosis, problems=own)
     lasting = [each for each in own if each.since]  # failures have it while their incident is open
@@ -317,10 +317,6 @@ def _own_part(diagnosis: HealthDiagnosis) -> HealthDiagnosis:
     is_failing = is_stopped and diagnosis.failed >= diagnosis.delivered
     health = HealthStatus.FAILING if is_failing else HealthStatus.DEGRADED
     return replace(diagnosis, problems=lasting, health=health)
-
-
-def _is_ours(reason: Reason) -> bool:
-    return reason.whose is ResponsibleParty.SENDER
 
 
 def _capitalize(text: str) -> str:

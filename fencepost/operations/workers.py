@@ -23,6 +23,16 @@ class WorkerWithHealth(NamedTuple):
     health: str
     node: str | None
 
+    @property
+    def is_running(self) -> bool:
+        """Whether it still sends heartbeats."""
+        return self.health in {"alive", "late"}
+
+    @property
+    def trouble(self) -> str | None:
+        """Why it cannot deliver, although it is running."""
+        return self.row.trouble if self.is_running else None
+
 
 @dataclass(frozen=True, slots=True)
 class WorkersOverview:
@@ -43,7 +53,7 @@ def read_workers(
         rows = [
             WorkerWithHealth(row, heartbeat_status_of(row, now), name) for row in list_workers(conn)
         ]
-        is_served = any(each.health in {"alive", "late"} for each in rows)
+        is_served = any(each.is_running for each in rows)
         fenced = list_fenced_writes(conn, limit=_MAX_FENCED_WRITES_LISTED) if with_fenced else []
         unserved: list[str | None] = [] if is_served else [name]
         return WorkersOverview(rows, fenced, unserved)

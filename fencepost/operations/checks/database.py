@@ -17,6 +17,7 @@ from fencepost.settings import Settings
 from fencepost.store.installation import checks
 from fencepost.store.pooling import is_transaction_pooled
 
+# These two warn well before the alerts clock.wrong and transaction.old open.
 MAX_HOST_DB_SKEW_SECONDS: Final = 5.0
 _LONG_TRANSACTION_SECONDS: Final = 600.0
 _MIN_POSTGRES_VERSION: Final = 150000

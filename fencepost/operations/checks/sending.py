@@ -8,8 +8,7 @@ from typing import Any
 from psycopg import Connection
 
 from fencepost.deliveries.explanation import format_duration
-from fencepost.deliveries.holds import FORGOTTEN_AFTER
-from fencepost.deliveries.reasons import REASON_BY_CODE, ResponsibleParty
+from fencepost.deliveries.reasons import REASON_BY_CODE
 from fencepost.errors import InvalidInputError
 from fencepost.models import ErrorClass
 from fencepost.operations.checks.findings import (
@@ -33,9 +32,10 @@ def check_holds(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Report each standing hold, and the workers that ignore it."""
     standing = list_holds(conn)
     for hold in standing:
-        age = read_database_time(conn) - hold.started_at
-        yield DoctorFinding(
-            "problem" if age >= FORGOTTEN_AFTER else "warning",
+        now = read_database_time(conn)
+        age = now - hold.started_at
+        report = problem if hold.is_forgotten(now) else warning
+        yield report(
             "hold",
             f"sending of {hold.subject} has been on hold for"
             f" {format_duration(age.total_seconds() * 1000)}, by {hold.started_by}: {hold.reason}",
@@ -98,10 +98,9 @@ def check_delivery_health(
         example_hint = (
             f" (see: fencepost delivery show {first.example_id})" if first.example_id else ""
         )
-        is_ours = reason.whose is ResponsibleParty.SENDER and reason.stops
+        report = problem if reason.is_our_blocker else warning
         message = f"{names}{others}: {first.detail}{example_hint}"
-        advice = reason.advice_for_operator
-        yield DoctorFinding("problem" if is_ours else "warning", "subscriptions", message, advice)
+        yield report("subscriptions", message, reason.advice_for_operator)
     if with_pauses:
         for code in ("paused", "tenant_paused"):
             if count := getattr(totals, code):
@@ -138,7 +137,7 @@ def check_tenant_urls_allowed(conn: Connection[Any], settings: Settings) -> Iter
 
 
 def check_client_cert_expiry(conn: Connection[Any]) -> Iterator[DoctorFinding]:
-    """Warn of client certificates that have expired, or will within 30 days."""
+    """Warn of client certificates that have expired, or soon will."""
     for name, tenant, expires_at, is_past in checks.list_expiring_certificates(conn):
         owner = name if tenant is None else f"{name} (tenant {tenant})"
         verb = "expired" if is_past else "expires"

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any
 
 from psycopg import Connection
 
 from fencepost import __version__
 from fencepost.deliveries.explanation import format_duration
 from fencepost.deliveries.reasons import REASON_BY_CODE
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.health.diagnosis import is_wait_too_long
 from fencepost.operations.checks.database import MAX_HOST_DB_SKEW_SECONDS
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
@@ -20,21 +20,15 @@ from fencepost.store.history import retention
 from fencepost.store.installation import checks
 from fencepost.store.sending.workers import find_settings_mismatches, list_failing_jobs
 
-_QUEUE_STUCK_AFTER_SECONDS: Final = 60.0
-
 
 def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     """Check that workers are alive and that the outbox and leases are not stuck."""
-    workers = checks.read_worker_heartbeats(conn)
-    alive = [
-        worker
-        for worker in workers
-        if worker.silent_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
-    ]
+    alive = checks.list_alive_workers(conn)
     if alive:
         yield ok("workers", f"{len(alive)} alive")
     else:
-        last = f"; {workers[0].worker_id} was the last" if workers else ""
+        silent = checks.read_worker_heartbeats(conn)
+        last = f"; {silent[0].worker_id} was the last" if silent else ""
         yield problem("workers", f"none is alive: nothing is sent{last}", "fencepost worker")
     for worker in alive:
         if worker.version != __version__:
@@ -43,15 +37,15 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
                 f"{worker.worker_id} runs {worker.version}, this is {__version__}",
                 "restart it once the upgrade is done",
             )
-        if abs(worker.clock_ahead or 0) > MAX_HOST_DB_SKEW_SECONDS:
+        if worker.clock_skew > MAX_HOST_DB_SKEW_SECONDS:
             yield warning(
                 "clock",
                 f"the clocks of {worker.worker_id} and of the database differ by"
-                f" {format_duration(abs(worker.clock_ahead or 0) * 1000)}",
+                f" {format_duration(worker.clock_skew * 1000)}",
                 "sync both with NTP",
             )
     outbox_age = checks.oldest_outbox_event_age(conn)
-    if outbox_age is not None and outbox_age > _QUEUE_STUCK_AFTER_SECONDS:
+    if outbox_age and is_wait_too_long(outbox_age):
         message = f"an event has waited {format_duration(outbox_age * 1000)} for its fan-out"
         if diagnoses.has_embargo(conn):
             fix = REASON_BY_CODE["node_behind"].advice
@@ -61,7 +55,7 @@ def check_workers_and_queue(conn: Connection[Any]) -> Iterator[DoctorFinding]:
     else:
         yield ok("outbox", "no event is stuck")
     expired_lease_age = checks.oldest_expired_lease_age(conn)
-    if expired_lease_age is not None and expired_lease_age > _QUEUE_STUCK_AFTER_SECONDS:
+    if expired_lease_age and is_wait_too_long(expired_lease_age):
         yield problem(
             "leases",
             f"a lease expired {format_duration(expired_lease_age * 1000)} ago and has not been"

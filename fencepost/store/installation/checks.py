@@ -10,7 +10,11 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import class_row
 
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
+from fencepost.models import (
+    CERTIFICATE_WARNING_PERIOD,
+    WORKER_HEARTBEAT_TIMEOUT,
+    is_heartbeat_recent,
+)
 from fencepost.store.installation import bloat
 from fencepost.store.lists import fetch_all, fetch_column, fetch_one, fetch_value
 from fencepost.store.queries import load_named_statements
@@ -48,8 +52,8 @@ class WorkerHeartbeat:
     worker_id: str
     version: str
     silent_seconds: float
-    clock_ahead: float | None
-    """How many seconds the worker's clock is ahead of the database's. None for older workers."""
+    clock_skew: float
+    """The seconds between the worker's clock and the database's. 0 if it reports none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +87,14 @@ def read_worker_heartbeats(conn: Connection[Any]) -> list[WorkerHeartbeat]:
     return fetch_all(conn, WorkerHeartbeat, _SQL.read_worker_heartbeats)
 
 
+def list_alive_workers(conn: Connection[Any]) -> list[WorkerHeartbeat]:
+    """List the workers that have a recent heartbeat, the latest first."""
+    workers = read_worker_heartbeats(conn)
+    return [each for each in workers if is_heartbeat_recent(each.silent_seconds)]
+
+
 def is_any_worker_alive(conn: Connection[Any]) -> bool:
-    """Return whether any worker has a recent heartbeat."""
+    """Return whether any worker has a recent heartbeat. This also works when bound to a tenant."""
     return bool(fetch_value(conn, _SQL.is_any_worker_alive, {"silence": WORKER_HEARTBEAT_TIMEOUT}))
 
 
@@ -168,8 +178,9 @@ def list_tenant_ip_url_origins(conn: Connection[Any]) -> list[str]:
 def list_expiring_certificates(
     conn: Connection[Any],
 ) -> list[tuple[str, str | None, datetime, bool]]:
-    """List certificates with under 30 days left, as (subscription, tenant, expiry, has expired)."""
-    return conn.execute(_SQL.list_expiring_certificates).fetchall()
+    """List certificates that need a warning, as (subscription, tenant, expiry, has expired)."""
+    params = {"warning": CERTIFICATE_WARNING_PERIOD}
+    return conn.execute(_SQL.list_expiring_certificates, params).fetchall()
 
 
 def list_non_fencepost_tables(conn: Connection[Any]) -> list[str]:

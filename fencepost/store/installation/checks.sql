@@ -25,7 +25,8 @@ SELECT c.relname::text
  ORDER BY 1;
 
 -- name: read_worker_heartbeats
-SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds, clock_ahead
+SELECT worker_id, version, extract(epoch FROM fencepost_now() - beat_at)::float8 AS silent_seconds,
+       coalesce(abs(clock_ahead), 0) AS clock_skew
   FROM webhook_workers
  WHERE state <> 'stopped'
  ORDER BY beat_at DESC;
@@ -45,7 +46,7 @@ SELECT extract(epoch FROM fencepost_now() - min(lease_expires_at))::float8
 -- name: list_expiring_certificates
 SELECT name, tenant, certificate_expires_at, certificate_expires_at <= fencepost_now()
   FROM webhook_subscriptions
- WHERE removed_at IS NULL AND certificate_expires_at < fencepost_now() + interval '30 days'
+ WHERE removed_at IS NULL AND certificate_expires_at <= fencepost_now() + %(warning)s
  ORDER BY certificate_expires_at, id;
 
 -- name: read_sealed_endpoint_urls
