@@ -561,6 +561,11 @@ class ApiToken:
     created_by: str | None = None  # None for a token created by version 0.3 or older
 
 
+def is_heartbeat_recent(age_seconds: float) -> bool:
+    """Return whether a worker that has not shut down still counts as running."""
+    return age_seconds < WORKER_HEARTBEAT_TIMEOUT.total_seconds()
+
+
 @dataclass(frozen=True, slots=True)
 class Worker:
     """A worker's last report and current leases. Reported fields are None if it has no report."""

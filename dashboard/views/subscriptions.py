@@ -73,6 +73,7 @@ from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.failing_types import sample_types
@@ -628,9 +629,7 @@ def _is_held_up_by_limits(
     )
     return (
         has_limits
-        and ops.statistics.QueryBatch(ctx, subscription.tenant).add_query(
-            backlog.has_running_workers
-        )()
+        and ops.statistics.QueryBatch(ctx, subscription.tenant).add_query(is_any_worker_alive)()
     )
 
 
@@ -812,7 +811,7 @@ def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason
         sub.id
     ].tenant_paused_at:
         return "tenant"
-    if not backlog.has_running_workers(current_request_connection()):
+    if not is_any_worker_alive(current_request_connection()):
         return "stopped"
     if wait_reason:
         return wait_reason

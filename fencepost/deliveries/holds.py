@@ -42,6 +42,10 @@ class Hold:
         """What it covers, to follow "Sending of"."""
         return "all events" if self.is_for_everything else ", ".join(self.event_types)
 
+    def is_forgotten(self, now: datetime) -> bool:
+        """Return whether it has stood for so long that it counts as a problem."""
+        return now - self.started_at >= FORGOTTEN_AFTER
+
 
 @dataclass(frozen=True, slots=True)
 class HoldEffect:

@@ -63,6 +63,16 @@ class Reason:
     stops: bool = True
 
     @property
+    def is_ours(self) -> bool:
+        """Whether the operator has to fix it."""
+        return self.whose is ResponsibleParty.SENDER
+
+    @property
+    def is_our_blocker(self) -> bool:
+        """Whether nothing can be sent until the operator fixes it."""
+        return self.is_ours and self.stops
+
+    @property
     def advice_for_operator(self) -> str:
         """The advice, plus the settings that only an operator can change."""
         if self.code not in REFUSED_URL_ERRORS:

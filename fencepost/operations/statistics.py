@@ -31,6 +31,7 @@ from fencepost.store.each_node import (
     sum_capped_counts,
 )
 from fencepost.store.health import alerts, diagnoses
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.relay.sources import list_sources
 from fencepost.store.sending.refused_rows import RefusedRowGroup, read_refused_row_groups
 from fencepost.store.sending.settlements import read_missing_encryption_keys
@@ -148,7 +149,7 @@ _MERGE_FUNCTION_BY_QUERY: Final[Mapping[Callable[..., Any], Callable[[Any], Any]
     alerts.read_open_alerts: lambda parts: sorted(chain(*parts), key=attrgetter("opened_at")),
     backlog.count_fenced_writes: backlog.FencedWriteCount.merge_from_nodes,
     backlog.count_due_by_subscription: backlog.DueDeliveryCount.merge_from_nodes,
-    backlog.has_running_workers: any,
+    is_any_worker_alive: any,
     backlog.read_backlog: backlog.BacklogCounts.merge_from_nodes,
     endpoints.read_routes: lambda parts: list(chain(*parts)),
     backlog.read_subscription_backlogs: partial(

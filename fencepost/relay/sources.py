@@ -138,9 +138,14 @@ class Source:
         return self.lag_seconds >= threshold
 
     @property
+    def is_failing(self) -> bool:
+        """Whether its worker reports a problem, or paused it because of one."""
+        return self.state is SourceState.FAILING or self.has_given_way
+
+    @property
     def needs_attention(self) -> bool:
         """Whether the overview and the alerts report the source."""
-        return self.state is SourceState.FAILING or self.has_given_way or self.is_lagging
+        return self.is_failing or self.is_lagging
 
     @property
     def severity(self) -> Literal["ok", "warning", "problem"]:

@@ -9,6 +9,10 @@ import pytest
 from flask.testing import FlaskClient
 
 from fencepost.dashboard.views.probes import SOURCE_GAUGE_HELP_TEXTS
+from fencepost.health.alerts import RULE_BY_ALERT_KIND, AlertKind
+from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
+from fencepost.store.fleet.nodes import REPLICATION_LAG_WARN_SECONDS
+from fencepost.store.history.retention import FAR_BEHIND
 from fencepost.store.statistics.rollups import compact_minutes_to_hours, read_rollup_progress
 from fencepost.worker import metrics as worker_metrics
 from support import ROOT
@@ -81,3 +85,19 @@ def test_alert_rules_use_only_exported_metrics(viewer: FlaskClient) -> None:
 @pytest.mark.parametrize("alert", re.findall(r"- alert: (\w+)", RULES))
 def test_every_alert_rule_is_in_the_monitoring_guide(alert: str) -> None:
     assert f"| `{alert}` |" in (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    ("metric", "threshold"),
+    [
+        ("oldest_due_seconds", RULE_BY_ALERT_KIND[AlertKind.QUEUE_OLD].least),
+        ("oldest_transaction_seconds", RULE_BY_ALERT_KIND[AlertKind.TRANSACTION_OLD].least),
+        ("clock_skew_seconds", RULE_BY_ALERT_KIND[AlertKind.CLOCK_WRONG].least),
+        ("source_lag_seconds", RULE_BY_ALERT_KIND[AlertKind.SOURCE_BEHIND].least),
+        ("outbox_oldest_seconds", WAIT_PROBLEM_THRESHOLD.total_seconds()),
+        ("retention_behind_seconds", FAR_BEHIND.total_seconds()),
+        ("node_copy_age_seconds", REPLICATION_LAG_WARN_SECONDS),
+    ],
+)
+def test_bundled_rules_use_the_thresholds_of_doctor_and_alerts(metric, threshold) -> None:
+    assert re.findall(rf"\(fencepost_{metric}\) >=? (\d+)", RULES) == [f"{threshold:g}"]

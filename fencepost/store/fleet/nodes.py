@@ -63,6 +63,11 @@ class ReplicationSlot:
     spare_bytes: int | None = None
     """How much more WAL the slot may retain before it is invalidated. None without a limit."""
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the node gets no changes until it joins again."""
+        return self.state in {"lost", "missing"}
+
 
 @dataclass(frozen=True, slots=True)
 class TenantResidency:
@@ -131,7 +136,7 @@ class NodeHealth:
             embargo_note = (
                 f", and webhooks have waited {format_duration(embargo_seconds * 1000)} for an edit"
             )
-        if slot and slot.state in {"lost", "missing"}:
+        if slot and slot.is_lost:
             return {NodeProblemKind.SLOT_LOST: f"replication slot is {slot.state}{embargo_note}"}
         # mark_age is the age of the newest replication mark: a number that the owner commits and
         # that replicates to the node. Only workers ask for new marks, so on a node without workers

@@ -26,7 +26,6 @@ from fencepost.health.alerts import (
 from fencepost.health.diagnosis import WAIT_PROBLEM_THRESHOLD
 from fencepost.health.incidents import NOTIFY_AFTER_FAILING_FOR
 from fencepost.health.routes import MIN_CUSTOMERS
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT
 from fencepost.stats.figures import FIRST_INTERNAL_EVENT_COUNTER_ID
 from fencepost.store.fleet.nodes import NodeConnections, NodeHealth, NodeProblemKind
 from fencepost.store.health.diagnoses import is_head_on_hold_sql, survey_blocked
@@ -54,7 +53,6 @@ _RULE_QUERIES: Final = {
     AlertKind.QUEUE_OLD: _SQL.check_queue_old,
     AlertKind.SUBSCRIPTION_PAUSED: _SQL.check_subscription_paused,
     AlertKind.TENANT_PAUSED: _SQL.check_tenant_paused,
-    AlertKind.CLOCK_WRONG: _SQL.check_clock_wrong,
 }
 
 
@@ -75,6 +73,11 @@ def read_threshold_breaches(conn: Connection[Any]) -> Sequence[ThresholdBreach]:
         for kind in _RULE_QUERIES
         for row in conn.execute(_compose_rule_query(kind), _rule_query_params(kind)).fetchall()
     ]
+    worst = max(checks.list_alive_workers(conn), key=lambda each: each.clock_skew, default=None)
+    if worst and worst.clock_skew >= RULE_BY_ALERT_KIND[AlertKind.CLOCK_WRONG].least:
+        readings.append(
+            ThresholdBreach(AlertKind.CLOCK_WRONG, None, worst.clock_skew, worst.worker_id)
+        )
     readings += alerts.find_blocked_delivery_breaches(survey_blocked(conn))
     for source in list_sources(conn):
         readings += alerts.find_source_breaches(source)
@@ -204,7 +207,6 @@ def _rule_query_params(kind: AlertKind) -> dict[str, object]:
         "figures_window": alerts.RATE_MEASUREMENT_WINDOW,
         "death_window": DLQ_GROWTH_WINDOW,
         "maximum": alerts.MAX_DEAD_LETTERS_COUNTED,
-        "silence": WORKER_HEARTBEAT_TIMEOUT,
         "told_pauses": causes_told_to(Audience.OPERATOR, SubscriptionState.PAUSED),
     }
 

@@ -191,13 +191,6 @@ SELECT NULL::uuid AS subscription_id, w.seconds AS value,
  ORDER BY w.seconds DESC
  LIMIT 1
 
--- name: check_clock_wrong
-SELECT NULL::uuid AS subscription_id, abs(w.clock_ahead) AS value, w.worker_id AS note
-  FROM webhook_workers w
- WHERE w.state <> 'stopped' AND w.beat_at > fencepost_now() - %(silence)s AND abs(w.clock_ahead) >= %(least)s
- ORDER BY abs(w.clock_ahead) DESC
- LIMIT 1
-
 -- name: find_period_without_workers
 -- The longest period without a worker since the last evaluation.
 SELECT lower(g.gap) AS since, upper(g.gap) AS until

@@ -13,7 +13,13 @@ from psycopg.types.json import Jsonb
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.encryption.kms import KeyPurpose
-from fencepost.models import WORKER_HEARTBEAT_TIMEOUT, EndpointThrottling, FencedWrite, Worker
+from fencepost.models import (
+    WORKER_HEARTBEAT_TIMEOUT,
+    EndpointThrottling,
+    FencedWrite,
+    Worker,
+    is_heartbeat_recent,
+)
 from fencepost.store.lists import fetch_all, fetch_column, fetch_value
 from fencepost.store.pruning import delete_batch
 from fencepost.store.queries import encode_uuid_array, load_named_statements
@@ -39,11 +45,13 @@ def list_fenced_writes(conn: Connection[Any], *, limit: int = 50) -> Sequence[Fe
 
 def heartbeat_status_of(worker: Worker, now: datetime) -> str:
     """Return ``alive``, ``late``, ``silent`` or ``stopped``. ``now`` is the database's time."""
-    if worker.state == "stopped" and not worker.leases:
+    age = now - worker.beat_at if worker.beat_at else timedelta.max
+    is_recent = is_heartbeat_recent(age.total_seconds())
+    if worker.state == "stopped" and (is_recent or not worker.leases):
         return "stopped"
-    if worker.beat_at is None or now - worker.beat_at > WORKER_HEARTBEAT_TIMEOUT:
+    if not is_recent:
         return "silent"
-    return "late" if now - worker.beat_at > HEARTBEAT_LATE_AFTER else "alive"
+    return "late" if age > HEARTBEAT_LATE_AFTER else "alive"
 
 
 @dataclass(frozen=True, slots=True)

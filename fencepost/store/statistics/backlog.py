@@ -15,7 +15,7 @@ from uuid import UUID
 from psycopg import Connection, sql
 from psycopg.rows import dict_row
 
-from fencepost.models import MAX_ROWS_COUNTED, WORKER_HEARTBEAT_TIMEOUT
+from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.stats.figures import TimeWindow
 from fencepost.store.each_node import (
     earliest_time,
@@ -289,13 +289,6 @@ def count_due_by_subscription(
     subs = list(read_rollup_ids_for_scope(conn, None, tenant))
     params = {"subs": subs, "tenant": tenant, "maximum": COUNT_CAP_PER_SUBSCRIPTION + 1}
     return fetch_all(conn, DueDeliveryCount, query, params)
-
-
-def has_running_workers(conn: Connection[Any]) -> bool:
-    """Return whether any worker is running. This also works for a request bound to a tenant."""
-    return bool(
-        fetch_value(conn, _SQL.has_running_workers, {"silent_after": WORKER_HEARTBEAT_TIMEOUT})
-    )
 
 
 def count_fenced_writes(

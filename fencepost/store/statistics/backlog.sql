@@ -250,9 +250,6 @@ SELECT l.subscription_id AS id, least(count(*), %(maximum)s) AS count, min(d.nex
  GROUP BY l.subscription_id
  ORDER BY count DESC, since, l.subscription_id
 
--- name: has_running_workers
-SELECT EXISTS (SELECT FROM webhook_workers WHERE beat_at > fencepost_now() - %(silent_after)s AND state <> 'stopped')
-
 -- name: count_fenced_writes
 SELECT count(*) AS count, max(f.noted_at) AS last_at, (array_agg(f.delivery_id ORDER BY f.noted_at DESC))[1] AS last_id
   FROM (SELECT f.noted_at, f.delivery_id

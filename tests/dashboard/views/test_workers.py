@@ -7,6 +7,7 @@ import re
 from flask import Flask
 from flask.testing import FlaskClient
 
+from fencepost.operations.checks.workers import check_workers_and_queue
 from support.judge import text_of
 from support.records import Records
 
@@ -78,6 +79,21 @@ def test_lease_holder_without_a_heartbeat_row_is_shown_as_silent(
     page = viewer.get("/workers").text
     assert 'id="row-worker-gone"' in page
     assert "Silent" in page
+
+
+def test_worker_that_stopped_with_a_lease_is_running_nowhere(
+    viewer: FlaskClient, records: Records
+) -> None:
+    (only,) = records.deliveries(records.subscription().id)
+    records.beat("worker-a")
+    records.claim(only, "worker-a")
+    records.conn.execute("UPDATE webhook_workers SET state = 'stopped'")
+    assert next(check_workers_and_queue(records.conn)).level == "problem"
+    assert "fencepost_workers 0.0" in viewer.get("/metrics").text
+    assert "no worker is running" in viewer.get("/overview").text
+    assert "No worker is running" in viewer.get("/workers").text
+    records.conn.execute("UPDATE webhook_workers SET beat_at = beat_at - interval '1 minute'")
+    assert text_of(viewer.get("/workers").text, "row-worker-a", "td") == "Silent"
 
 
 def test_fenced_writes_are_listed_in_page_and_api(
