@@ -1,27 +1,25 @@
-"""Authentication and authorization for every route: roles, tokens, sessions and devices."""
+"""Decides for every request who is calling, and whether they may use the route."""
 
 from __future__ import annotations
 
 import re
-import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from functools import partial
 from typing import Any, Final, Literal, TypeVar, cast
-from urllib.parse import quote
 from uuid import UUID
 
-from flask import Flask, current_app, g, redirect, request, session
-from itsdangerous import BadData, URLSafeSerializer, URLSafeTimedSerializer
+from flask import Flask, current_app, g, redirect, request
 from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
-from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE, SESSION_LIFETIME_SECONDS
+from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE
 from fencepost.dashboard.access import customers, tabs
-from fencepost.dashboard.context import ctx
+from fencepost.dashboard.access.action_names import audit_action_name
+from fencepost.dashboard.access.cookies import current_page_path, read_session_cookie
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import (
     bind_request_to_tenant,
@@ -32,8 +30,6 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.runtime import (
     is_portal_request,
     is_public_docs_request,
-    login_cookie_attributes,
-    prefixed_cookie_name,
     process_services,
     request_id,
 )
@@ -42,9 +38,7 @@ from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.events import check_tenant_id
 from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
-from fencepost.settings.values import is_url_in_origins
 from fencepost.store.access import accounts, logins
-from fencepost.store.access.logins import HttpClientInfo, RememberedDevice
 from fencepost.store.history.audit import (
     CURRENT_HTTP_REQUEST,
     RequestIdAndAddress,
@@ -53,16 +47,8 @@ from fencepost.store.history.audit import (
 from fencepost.store.lists import read_database_time
 from fencepost.text import quote_tenant_for_url_path
 
-_SESSION_COOKIE_NAME: Final = "session"
 _BEARER_PREFIX: Final = "bearer "
 _READ_ONLY_HTTP_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_KNOWN_DEVICE_COOKIE_NAME: Final = "device"
-_DEVICE_COOKIE_TTL_SECONDS: Final = 365 * 24 * 3600
-_PROBE_COOKIE_NAME: Final = "probe"
-_PROBE_COOKIE_TTL_SECONDS: Final = 10 * 60
-_SSO_COOKIE_NAME: Final = "sso"
-_SSO_COOKIE_TTL_SECONDS: Final = 15 * 60
-_MAX_SSO_COOKIE_BYTES: Final = 3000  # browsers drop a cookie above 4 kB
 _VIEW_ROLE_ATTRIBUTE: Final = "required_role"
 _VIEW_IN_PORTAL_ATTRIBUTE: Final = "in_portal"
 NO_LOGIN_REQUIRED: Final = "public"
@@ -72,29 +58,7 @@ _PUBLIC_HOST_ROUTES: Final = frozenset(
 )
 """What a dashboard with FENCEPOST_PORTAL_ONLY serves outside the portal."""
 
-_IRREGULAR_SINGULARS: Final = {"deliveries": "delivery"}
-_AUDIT_ACTION_NAME_OVERRIDES: Final = {
-    "incident.discard_missing": "discard.start",
-    "incident.send_missing": "replay.start",
-    "mail.add": "mail.test",
-    "mail.tests": "mail.test",
-    "practice.subscription": "subscription.add",
-    "replay.new": "replay.draft",
-    "replay.redraft": "replay.draft",
-    "subscription.backfill": "replay.draft",
-}
-_AUDIT_CREATE_VERBS: Final = {
-    "events": "publish",
-    "replays": "draft",
-    "discards": "draft",
-    "holds": "start",
-    "tokens": "create",
-    "tenants": "create",
-}
 _PORTAL_ONLY_MARKER: Final = "only"
-_RETURN_URL_COOKIE_TTL_SECONDS: Final = 2 * SESSION_LIFETIME_SECONDS
-_AUDIT_VERBS_BY_METHOD: Final = {"POST": "add", "PATCH": "update", "DELETE": "remove"}
-_PATH_PARAMETER_PATTERN: Final = re.compile(r"<(any\(.*\):)?(?:\w+:)?(\w+)>")
 _HEX_TENANT_ID_PATTERN: Final = re.compile(r"\*/((?:[0-9a-f]{2})*)")
 _SYSTEM_WIDE_ROUTES_PATTERN: Final = re.compile(
     r"(/api/v1|/_f|/settings)?/(users|keys|workers|nodes|sources|holds|metrics|password|end-sessions|mail|practice)\b"
@@ -265,11 +229,7 @@ def _redirect_to_session_url() -> Response | None:
 def current_page_url() -> str:
     """Return the path and query of this request."""
     query = request.full_path.removeprefix(request.path).removesuffix("?")
-    return _current_page_path() + query
-
-
-def _current_page_path() -> str:
-    return request.script_root + quote(request.path, safe="/*")
+    return current_page_path() + query
 
 
 def authorize_request() -> None:
@@ -384,13 +344,6 @@ def authenticate_request() -> Actor | None:
     return None if _is_api_request() else actor_from_session()
 
 
-def read_session_cookie() -> str | None:
-    """Return this request's session cookie. In the portal, the key in the URL selects it."""
-    if is_portal_request():
-        return tabs.current_tab_session_cookie()
-    return request.cookies.get(prefixed_cookie_name(_SESSION_COOKIE_NAME))
-
-
 def actor_from_session() -> Actor | None:
     """Look up the session cookie in the database, so that ending a session takes effect."""
     cookie = read_session_cookie()
@@ -417,95 +370,6 @@ def session_or_token_hash() -> bytes | None:
     if g.actor.token and g.actor.tenant is not None:
         return accounts.token_hash_of(request.headers["Authorization"].strip(), g.actor.token.role)
     return session_token_hash()
-
-
-def begin_session(
-    response: Response, token: str, tenant: str | None = None, role: str | None = None
-) -> None:
-    """Set the new session cookie, and invalidate the CSRF token in pages of other logins.
-
-    A user's previous session ends. A portal guest's other sessions continue at their own URLs.
-    """
-    if tenant is None:
-        end_session()
-    ctx.propagate_edits()
-    rights = {"tenant": tenant, "role": role}
-    has_same_rights = tenant is not None and rights.items() <= session.items()
-    if not has_same_rights:
-        session.clear()
-    if tenant is not None:
-        session.update(rights)
-        _set_cookie(
-            response,
-            _SESSION_COOKIE_NAME,
-            token,
-            SESSION_LIFETIME_SECONDS,
-            path=tabs.session_root_path(token),
-        )
-    _set_cookie(response, _SESSION_COOKIE_NAME, token, SESSION_LIFETIME_SECONDS)
-
-
-def end_session() -> None:
-    """End this browser's session in the database."""
-    if cookie := read_session_cookie():
-        with request_transaction() as conn:
-            logins.log_out(conn, cookie)
-
-
-def delete_session_cookies(response: Response) -> None:
-    """Delete the session's cookies, and leave those of the portal's other logins."""
-    name = prefixed_cookie_name(_SESSION_COOKIE_NAME)
-    options = login_cookie_attributes()
-    if is_portal_request():
-        response.delete_cookie(name, httponly=True, **options | {"path": request.script_root})
-        if set(request.cookies.getlist(name)) != {read_session_cookie()}:
-            return  # the cookie for all of /portal holds another tab's login, so keep it
-    session.clear()
-    response.delete_cookie(name, httponly=True, **options)
-
-
-def set_portal_return_cookie(response: Response, token: str, return_url: str) -> None:
-    """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
-    _set_cookie(
-        response,
-        "return",
-        return_url,
-        _RETURN_URL_COOKIE_TTL_SECONDS,
-        path=tabs.session_root_path(token),
-    )
-
-
-def portal_return_url() -> str | None:
-    """Return the URL of the portal's link back to the host application, if any."""
-    guest = g.actor.guest if "actor" in g else None
-    url = guest.return_url if guest else request.cookies.get(prefixed_cookie_name("return"))
-    return url if url and is_url_in_origins(url, ctx.settings.portal_origins) else None
-
-
-def set_probe_cookie(response: Response) -> None:
-    """Set a test cookie on this login link's path, to detect whether a frame can store cookies.
-
-    In a cross-site frame, WebKit sends cookies that earlier tabs set, but stores no new ones.
-    """
-    _set_cookie(
-        response, _PROBE_COOKIE_NAME, "1", _PROBE_COOKIE_TTL_SECONDS, path=_current_page_path()
-    )
-
-
-def browser_rejected_test_cookie() -> bool:
-    """Return whether the form's page set a test cookie that the browser did not send back."""
-    return (
-        "probe" in request.form and prefixed_cookie_name(_PROBE_COOKIE_NAME) not in request.cookies
-    )
-
-
-def _set_cookie(
-    response: Response, name: str, value: str, max_age: int, **extra_options: str
-) -> None:
-    options = login_cookie_attributes() | extra_options
-    response.set_cookie(
-        prefixed_cookie_name(name), value, max_age=max_age, httponly=True, **options
-    )
 
 
 def _actor_from_bearer_token(header: str) -> Actor | None:
@@ -564,81 +428,3 @@ def _audit_denied_request(actor: Actor, denial: str) -> None:
             affected=0,
             outcome="denied",
         )
-
-
-def audit_action_name(method: str, rule: str, arguments: Mapping[str, Any]) -> str:
-    """Derive a route's audit log action, such as ``subscription.rotate_secret``, from its rule."""
-    path = rule.removeprefix("/api/v1").removeprefix("/settings")
-    segments = []
-    for segment in path.strip("/").split("/"):
-        placeholder = _PATH_PARAMETER_PATTERN.fullmatch(segment)
-        if placeholder is None:
-            segments.append(segment)
-        elif placeholder[1]:  # <any(...):name> holds a word of the action's name, not an id
-            segments.append(str(arguments[placeholder[2]]))
-    subject, *rest = segments
-    if len(rest) > 1:  # the route acts on a sub-resource, as in payload.reveal
-        return ".".join(rest)
-    noun = _IRREGULAR_SINGULARS.get(subject, subject.removesuffix("s"))
-    verb = rest[0] if rest else _AUDIT_VERBS_BY_METHOD[method]
-    if not rest and method == "POST":
-        verb = _AUDIT_CREATE_VERBS.get(subject, verb)
-    name = f"{noun}.{verb}".replace("-", "_")
-    return _AUDIT_ACTION_NAME_OVERRIDES.get(name, name)
-
-
-# Single sign-on. A signed cookie holds the logins that this browser has begun, one for each tab.
-
-
-def pending_sso_logins() -> dict[str, list[str]]:
-    """Return this browser's unfinished single sign-on logins by OAuth ``state``, oldest first."""
-    cookie = request.cookies.get(prefixed_cookie_name(_SSO_COOKIE_NAME), "")
-    try:
-        return dict(_sso_cookie_signer().loads(cookie, max_age=_SSO_COOKIE_TTL_SECONDS))
-    except BadData:
-        return {}
-
-
-def store_pending_sso_logins(response: Response, pending: Mapping[str, list[str]]) -> None:
-    """Store as many of the newest logins as fit into the cookie."""
-    newest_logins = list(pending.items())
-    while len(value := _sso_cookie_signer().dumps(newest_logins)) > _MAX_SSO_COOKIE_BYTES:
-        del newest_logins[0]
-    max_age = _SSO_COOKIE_TTL_SECONDS if newest_logins else 0
-    _set_cookie(response, _SSO_COOKIE_NAME, value, max_age)
-
-
-def _sso_cookie_signer() -> URLSafeTimedSerializer:
-    return URLSafeTimedSerializer(current_app.secret_key or "", salt="sso")
-
-
-# Known devices. A signed cookie identifies a browser that a user has logged in from before, so that
-# failed logins by others do not throttle it. The cookie itself grants no access.
-
-
-def client_address_and_agent() -> HttpClientInfo:
-    """Return this request's address and user agent."""
-    return HttpClientInfo(request.remote_addr, request.headers.get("User-Agent"))
-
-
-def read_known_device_cookie() -> RememberedDevice | None:
-    """Return the device in this request's cookie, or None if that is missing or invalid."""
-    try:
-        user_id, id_ = _device_cookie_signer().loads(
-            request.cookies.get(prefixed_cookie_name(_KNOWN_DEVICE_COOKIE_NAME), "")
-        )
-        return RememberedDevice(UUID(user_id), str(id_))
-    except (BadData, TypeError, ValueError):
-        return None
-
-
-def remember_device(response: Response, user_id: UUID) -> None:
-    """Mark this browser as a known device of the user."""
-    device = read_known_device_cookie()
-    id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
-    value = str(_device_cookie_signer().dumps([str(user_id), id_]))
-    _set_cookie(response, _KNOWN_DEVICE_COOKIE_NAME, value, _DEVICE_COOKIE_TTL_SECONDS)
-
-
-def _device_cookie_signer() -> URLSafeSerializer:
-    return URLSafeSerializer(current_app.secret_key or "", salt="device")

@@ -20,7 +20,7 @@ from werkzeug.sansio.utils import host_is_trusted
 
 from fencepost.access.accounts import SESSION_LIFETIME_SECONDS
 from fencepost.dashboard import auth
-from fencepost.dashboard.access import tabs
+from fencepost.dashboard.access import cookies, tabs
 from fencepost.dashboard.runtime import (
     PORTAL_PATH,
     add_webkit_fallback_cookies,
@@ -118,7 +118,7 @@ def _get_or_create_csrf_token() -> str:
     if "csrf_token" in g:
         return str(g.csrf_token)
     # Derive the CSRF token from the session cookie, so that tabs restored at once all agree on it.
-    if cookie := auth.read_session_cookie():
+    if cookie := cookies.read_session_cookie():
         session.setdefault("csrf_token", hashlib.sha256(f"form {cookie}".encode()).hexdigest())
     return str(generate_csrf())
 
@@ -130,7 +130,7 @@ def _check_csrf_token() -> None:
     if _is_redeeming_portal_link():
         # A portal link is itself secret, so only check that cookies work. A CSRF check would fail
         # when several portal iframes load at once and overwrite each other's CSRF cookie.
-        if not session or auth.browser_rejected_test_cookie():
+        if not session or cookies.browser_rejected_test_cookie():
             raise CSRFError
         return
     token = request.headers.get("X-CSRF-Token", "")

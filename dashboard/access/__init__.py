@@ -1,1 +1,1 @@
-"""Access rules for customers and tenant-bound tokens: routes, cursors and error details."""
+"""What access rests on: cookies, customers' routes, cursors and error details."""

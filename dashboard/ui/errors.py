@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from werkzeug.exceptions import HTTPException, SecurityError
 
 from fencepost.dashboard import auth
-from fencepost.dashboard.access import disclosure
+from fencepost.dashboard.access import cookies, disclosure
 from fencepost.dashboard.db.database import (
     OwnerUnreachableError,
     StatementTimeoutError,
@@ -119,7 +119,7 @@ def error_page_response(
             nav=_error_page_navigation(status),
             # On a 503 the session is not looked up, so show the page as if the user were logged in
             # whenever there is a session cookie.
-            is_known=status == 503 and bool(auth.read_session_cookie()),  # noqa: PLR2004
+            is_known=status == 503 and bool(cookies.read_session_cookie()),  # noqa: PLR2004
             kept=_params_except_time_range(field),
             retries=status == 503 and request.method == "GET",  # noqa: PLR2004
         )

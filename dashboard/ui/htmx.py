@@ -22,7 +22,7 @@ from flask import (
 from itsdangerous import want_bytes
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.dashboard.auth import read_session_cookie
+from fencepost.dashboard.access.cookies import read_session_cookie
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db

@@ -21,7 +21,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.access.accounts import normalize_user_name
 from fencepost.dashboard import auth
-from fencepost.dashboard.access import tabs
+from fencepost.dashboard.access import cookies, tabs
 from fencepost.dashboard.auth import also_in_portal, requires_no_login
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -70,7 +70,7 @@ _MAX_CLAIM_VALUES_LOGGED: Final = 20
 def login_form() -> BaseResponse:
     """Show the login form, or redirect a user who is logged in. The portal has no form."""
     if auth.actor_from_session() is not None:
-        return redirect(_url_after_login(auth.read_session_cookie()), 303)
+        return redirect(_url_after_login(cookies.read_session_cookie()), 303)
     return portal_logged_out_page("out") if is_portal_request() else _render_login_form()
 
 
@@ -85,8 +85,8 @@ def log_in() -> BaseResponse:
         request_transaction,
         name,
         password,
-        client=auth.client_address_and_agent(),
-        device=auth.read_known_device_cookie(),
+        client=cookies.client_address_and_agent(),
+        device=cookies.read_known_device_cookie(),
     )
     if result.wait_seconds:
         response = _render_login_form(
@@ -130,7 +130,7 @@ def start_sso() -> BaseResponse:
         next_url = safe_redirect_path(None, request.script_root)
     response = make_response(redirect(url, 303))
     new_login = {attempt.state: [attempt.nonce, attempt.verifier, next_url]}
-    auth.store_pending_sso_logins(response, auth.pending_sso_logins() | new_login)
+    cookies.store_pending_sso_logins(response, cookies.pending_sso_logins() | new_login)
     return response
 
 
@@ -139,12 +139,12 @@ def start_sso() -> BaseResponse:
 def finish_sso() -> BaseResponse:
     """Log in the person whom the provider sent back, if this browser began that login."""
     settings = _sso_settings()
-    pending = auth.pending_sso_logins()
+    pending = cookies.pending_sso_logins()
     state = request.args.get("state", "")
     if state in pending:
         fleet.pin_request_to_owner()
         response = _redeem_sso_code(settings, state, *pending.pop(state))
-        auth.store_pending_sso_logins(response, pending)
+        cookies.store_pending_sso_logins(response, pending)
         return response
     # The user may be logged in already, as after pressing the Back button.
     if auth.actor_from_session() is not None:
@@ -167,7 +167,7 @@ def login_link_page(token: str) -> BaseResponse:
         return _respond_to_bad_portal_link(token)
     response = portal_logged_out_page("ready")
     if is_in_iframe():
-        auth.set_probe_cookie(response)
+        cookies.set_probe_cookie(response)
     return response
 
 
@@ -180,7 +180,7 @@ def log_in_by_link(token: str) -> BaseResponse:
     if is_portal_request():
         return _log_in_to_portal(token)
     with request_transaction() as conn:
-        result = logins.redeem_login_link(conn, token, client=auth.client_address_and_agent())
+        result = logins.redeem_login_link(conn, token, client=cookies.client_address_and_agent())
     if result.user is None or result.session is None:
         fault = (
             "This link was used already, has expired, or was replaced by a newer one."
@@ -199,14 +199,14 @@ def logout() -> BaseResponse:
     try:
         fleet.pin_request_to_owner()
         with fleet.using_node(current_node()):
-            auth.end_session()
+            cookies.end_session()
     except NodeUnreachableError as error:
         response = error_page_response(
             503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
         )
     else:
         ctx.propagate_edits()
-    auth.delete_session_cookies(response)
+    cookies.delete_session_cookies(response)
     return response
 
 
@@ -239,8 +239,8 @@ def _render_login_form(
 
 def _log_in_and_redirect(user: User, session: str) -> Response:
     response = make_response(redirect(_url_after_login(), 303))
-    auth.begin_session(response, session)
-    auth.remember_device(response, user.id)
+    cookies.begin_session(response, session)
+    cookies.remember_device(response, user.id)
     return response
 
 
@@ -284,11 +284,11 @@ def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response
         login = logins.LoginResult()
         if user and identity.role and not user.disabled_at:
             login = logins.open_audited_session(
-                conn, user, auth.client_address_and_agent(), by="sso"
+                conn, user, cookies.client_address_and_agent(), by="sso"
             )
     if login.session:
         response = make_response(redirect(next_url, 303))
-        auth.begin_session(response, login.session)
+        cookies.begin_session(response, login.session)
         return response
     name = user.name if user else escape_and_truncate(identity.name, limit=64)
     reason = "is disabled" if user and user.disabled_at else "has no role"
@@ -335,9 +335,9 @@ def _log_in_to_portal(token: str) -> BaseResponse:
         root = tabs.session_root_path(result.session)
         form_token = tabs.csrf_token_of_session(result.session)
         response = jsonify(url=url, root=root, token=form_token, tenant=result.tenant)
-    auth.begin_session(response, result.session, result.tenant, result.role)
+    cookies.begin_session(response, result.session, result.tenant, result.role)
     if result.return_url:
-        auth.set_portal_return_cookie(response, result.session, result.return_url)
+        cookies.set_portal_return_cookie(response, result.session, result.return_url)
     if "theme" in request.args:
         response.set_cookie(
             layout.preference_cookie_name("theme"),
@@ -351,5 +351,5 @@ def _respond_to_bad_portal_link(token: str) -> BaseResponse:
     """Respond to an unusable portal link. If this browser has used it, redirect to its session."""
     actor = auth.actor_from_session()
     if actor and actor.guest and actor.guest.link_hash == logins.hash_session_token(token):
-        return redirect(_url_after_login(auth.read_session_cookie()), 303)
+        return redirect(_url_after_login(cookies.read_session_cookie()), 303)
     return portal_logged_out_page("gone", 410, current=actor)

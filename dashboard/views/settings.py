@@ -9,6 +9,7 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost.access.accounts import hash_password
 from fencepost.dashboard import auth
+from fencepost.dashboard.access import cookies
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
@@ -89,10 +90,10 @@ def change_password() -> BaseResponse:
         return render_settings_page(faults={error.field: str(error)}, status=422)
     with request_transaction() as conn:
         accounts.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
-        session = logins.open_session(conn, g.actor.id, client=auth.client_address_and_agent())
+        session = logins.open_session(conn, g.actor.id, client=cookies.client_address_and_agent())
     response = redirect_after_post(url_for("settings.index", saved=1))
-    auth.begin_session(response, session)
-    auth.remember_device(response, g.actor.id)
+    cookies.begin_session(response, session)
+    cookies.remember_device(response, g.actor.id)
     return response
 
 
@@ -120,8 +121,8 @@ def _check_current_password(password: str) -> str | None:
         request_transaction,
         name,
         password,
-        client=auth.client_address_and_agent(),
-        device=auth.read_known_device_cookie(),
+        client=cookies.client_address_and_agent(),
+        device=cookies.read_known_device_cookie(),
     )
     if result.wait_seconds:
         return f"Too many attempts. Wait {result.wait_seconds} s, then try again."
