@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import socket
 import time
 from collections.abc import Callable, Generator
 from contextlib import closing
@@ -19,17 +18,13 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.run import (
-    RunningServices,
-    dashboard_url_from_bind,
-    env_vars_for_metrics_port,
-    format_shell_command,
-    issue_and_print_credentials,
-    keep_services_running,
-    start_and_stop_services,
-)
 from fencepost.cli.session import audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
+from fencepost.cli.up import (
+    format_shell_command,
+    issue_and_print_credentials,
+    start_and_stop_services,
+)
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.demo import customers, outage, retry, setup, shop, takeover
@@ -41,12 +36,19 @@ from fencepost.demo.customers import (
     TENANTS_WITH_PORTAL_LINKS,
     SampleShopEvent,
 )
+from fencepost.demo.environment import child_process_environ, find_free_port
 from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.local.home import prepare_home
 from fencepost.local.ports import LastUsedPortFile
 from fencepost.local.processes import ProcessSpec, argv_to_run_module
+from fencepost.local.services import (
+    RunningServices,
+    dashboard_url_from_bind,
+    env_vars_for_metrics_port,
+    keep_services_running,
+)
 from fencepost.models import Delivery
 from fencepost.producer import Producer
 from fencepost.publish import publish
@@ -61,13 +63,6 @@ from fencepost.store.lists import read_database_time
 
 _DEMO_LOOP_INTERVAL_SECONDS: Final = 0.2
 _SECOND_WORKER_NAME: Final = "second"
-_DEFAULT_ENV_VARS: Final = {
-    "FENCEPOST_ALLOW_NETWORKS": "127.0.0.0/8",
-    "FENCEPOST_TENANT_ALLOW_NETWORKS": "127.0.0.0/8",
-    "FENCEPOST_ALLOW_HTTP": "1",
-    "FENCEPOST_PORTAL_NAME": "Demo Shop",
-    "FENCEPOST_LEASE_SECONDS": "6",  # short, so that a frozen worker's lease is soon taken over
-}
 
 
 @click.command(
@@ -95,10 +90,10 @@ def demo_command(seconds: float | None) -> None:
     home = Settings.load(os.environ).home
     prepare_home(home)
     with run_receivers(home / "demo.json") as receivers:
-        port = LastUsedPortFile(home / "shop_port").choose_free_port(_find_free_port())
+        port = LastUsedPortFile(home / "shop_port").choose_free_port(find_free_port())
         # The example shop embeds the portal in a frame. Both must be on the same host, since
         # WebKit stores no cookies in cross-site frames.
-        environ = _child_process_environ(
+        environ = child_process_environ(
             receivers, f"http://127.0.0.1:{port},http://localhost:{port}"
         )
         logs = home / "logs"
@@ -132,37 +127,6 @@ def demo_command(seconds: float | None) -> None:
     _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
-
-
-def _child_process_environ(receivers: ReceiverServer, shop_origins: str) -> dict[str, str]:
-    """Return the environment for the child processes."""
-    notice = (
-        "Demo: the history before its start is generated, and everything since is real."
-        f" The outage of {RETURNING_ENDPOINT.tenant} ends by itself."
-        f" [Repair or break {DOWN_ENDPOINT.tenant}'s server]({receivers.url})"
-    )
-    environ = _DEFAULT_ENV_VARS | {"FENCEPOST_NOTICE": notice} | dict(os.environ)
-    origins = environ.get("FENCEPOST_PORTAL_ORIGINS")
-    environ["FENCEPOST_PORTAL_ORIGINS"] = f"{origins},{shop_origins}" if origins else shop_origins
-    if "FENCEPOST_BIND" not in environ and "FENCEPOST_CONFIG" not in environ:
-        environ["FENCEPOST_BIND"] = _find_free_bind_address(Settings.load(environ))
-    return environ
-
-
-def _find_free_bind_address(settings: Settings) -> str:
-    """Return the configured address, with a free port if the configured port is in use."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((settings.bind.host, settings.bind.port))
-        except OSError:
-            probe.bind((settings.bind.host, 0))
-        return f"{settings.bind.host}:{probe.getsockname()[1]}"
-
-
-def _find_free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def _start_example_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:

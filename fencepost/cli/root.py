@@ -20,7 +20,7 @@ _NULL_LOG_HANDLER: Final = logging.NullHandler()
 
 MODULE_AND_HELP_BY_COMMAND: Final = {
     "demo": ("demo", "Run a demo with sample receivers and traffic."),
-    "up": ("run", "Run the database, the dashboard and a worker together."),
+    "up": ("up", "Run the database, the dashboard and a worker together."),
     "migrate": ("migrate", "Create or upgrade the database schema."),
     "worker": ("run", "Run workers that send deliveries."),
     "dashboard": ("run", "Run the dashboard and the HTTP API."),
