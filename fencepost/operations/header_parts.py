@@ -6,10 +6,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from uuid import UUID
 
-from fencepost.dashboard.db.database import current_request_connection
-from fencepost.dashboard.runtime import process_services
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Subscription
+from fencepost.operations.context import OperationContext
 from fencepost.store.configuration.event_types import read_display_labels
 from fencepost.store.history.events import read_decrypted_refs
 from fencepost.subscriptions import templates
@@ -17,6 +16,7 @@ from fencepost.subscriptions.headers import HeaderNameAndValue
 
 
 def read_placeholder_values(
+    ctx: OperationContext,
     lines: Sequence[str],
     *,
     event_id: UUID,
@@ -28,7 +28,7 @@ def read_placeholder_values(
     """Return the values of the templates' placeholders, using the event type's current label."""
     label = None
     if templates.needs_event_type_label(lines):
-        label = read_display_labels(current_request_connection(), [sent_type]).get(sent_type)
+        label = read_display_labels(ctx.conn, [sent_type]).get(sent_type)
     return templates.used_placeholder_values(
         lines,
         event_id=event_id,
@@ -41,18 +41,23 @@ def read_placeholder_values(
 
 
 def render_masked_headers(
-    subscription: Subscription, delivery: Delivery, *, tenant: str | None, timestamp: int, mask: str
+    ctx: OperationContext,
+    subscription: Subscription,
+    delivery: Delivery,
+    *,
+    tenant: str | None,
+    timestamp: int,
+    mask: str,
 ) -> list[HeaderNameAndValue]:
     """Render a delivery's header templates, with ``mask`` for each part that needs the secret."""
     lines = subscription.header_templates
     refs = {}
     if templates.needs_event_refs(lines):
         with suppress(KeyUnavailableError, UndecryptableError):
-            refs = read_decrypted_refs(
-                current_request_connection(), process_services().keyring, delivery.event_id
-            )
-    conventions = process_services().settings.conventions
+            refs = read_decrypted_refs(ctx.conn, ctx.keyring, delivery.event_id)
+    conventions = ctx.settings.conventions
     values = read_placeholder_values(
+        ctx,
         lines,
         event_id=delivery.event_id,
         sent_type=conventions.event_type_as_sent(
