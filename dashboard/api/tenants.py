@@ -32,7 +32,6 @@ from fencepost.shapes.convert import (
     tenant_json,
     waiting_deliveries_json,
 )
-from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.text import quote_tenant_for_url_path
 
@@ -100,9 +99,7 @@ def update_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
 
     The tenant need not have an event or a subscription yet.
     """
-    with ctx.audited_transaction("tenant.update", tenant, request_params=body) as (conn, actor):
-        updated = tenants.update_tenant(conn, tenant, body, actor=actor)
-    return _tenant_response(updated)
+    return _tenant_response(ops.tenants.update_tenant(ctx, tenant, body))
 
 
 @blueprint.delete("/tenants/<tenant:tenant>")
@@ -123,9 +120,7 @@ def remove_tenant(tenant: str, body: dict[str, Any]) -> AcceptedResponse[shapes.
 @accepts_json_body(shapes.Reason)
 def pause_tenant(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """Pause a tenant. Its own deliveries wait until it is resumed; those to `*` go on."""
-    with ctx.audited_transaction("tenant.pause", tenant, request_params=body) as (conn, actor):
-        paused = tenants.pause_tenant(conn, tenant, reason=body.get("reason"), actor=actor)
-    return _tenant_response(paused)
+    return _tenant_response(ops.pauses.pause_tenant(ctx, tenant, reason=body.get("reason")))
 
 
 @blueprint.post("/tenants/<tenant:tenant>/resume")
@@ -147,19 +142,9 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
     Redirect your customer to it, or show it in a frame. Outside a frame, only the button on its
     page uses it up. The narrowest token for this is an admin's with the scope `portal-links`.
     """
-    with ctx.audited_transaction("tenant.portal_link", tenant, request_params=body) as (
-        conn,
-        actor,
-    ):
-        link = accounts.make_portal_link(
-            conn,
-            tenant,
-            base_url=public_base_url(),
-            origins=ctx.settings.portal_origins,
-            actor=actor,
-            parent=g.actor.token,
-            **body,
-        )
+    link = ops.tenants.make_portal_link(
+        ctx, tenant, body, base_url=public_base_url(), parent=g.actor.token
+    )
     return json_from_attributes(shapes.PortalLink, link)
 
 
@@ -168,12 +153,7 @@ def create_portal_link(tenant: str, body: dict[str, Any]) -> shapes.PortalLink:
 @accepts_json_body(shapes.PortalUser)
 def end_portal_sessions(tenant: str, body: dict[str, Any]) -> shapes.Tenant:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with ctx.audited_transaction("tenant.end_sessions", tenant, request_params=body) as (
-        conn,
-        actor,
-    ):
-        record = tenants.get_tenant(conn, tenant)
-        accounts.end_portal_sessions(conn, tenant, user=body.get("user"), actor=actor)
+    record, _ = ops.tenants.end_portal_sessions(ctx, tenant, user=body.get("user"))
     return _tenant_response(record)
 
 

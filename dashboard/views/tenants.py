@@ -11,6 +11,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, request, url_for
+from psycopg import Connection
 from sqlalchemy import ColumnElement
 from werkzeug.wrappers import Response as BaseResponse
 
@@ -45,7 +46,6 @@ from fencepost.deliveries.pagination import Page
 from fencepost.errors import InvalidInputError, NodeUnreachableError, NotFoundError
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
 from fencepost.operations.accounts import MoreThanShownError
-from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.store.fleet.moves import list_unfinished_moves
 from fencepost.store.lists import read_database_time
@@ -218,13 +218,7 @@ def pause_or_resume(tenant: str, name: str) -> BaseResponse:
             discard = request.form.get("waiting") == "discard"
             ops.pauses.resume_tenant(ctx, tenant, discard=discard, shown=read_shown())
         else:
-            with ctx.audited_transaction(
-                "tenant.pause", tenant, request_params={"reason": reason}
-            ) as (
-                conn,
-                actor,
-            ):
-                tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
+            ops.pauses.pause_tenant(ctx, tenant, reason=reason)
     except MoreThanShownError:
         return _render_action_confirmation(tenant, name, until=read_database_time(ctx.conn))
     except InvalidInputError as error:
@@ -247,10 +241,12 @@ def save_limits(tenant: str) -> BaseResponse:
         name: field_text_to_api_value(name, request.form.get(name, "").strip())
         for name in _LIMIT_FIELD_LABELS
     }
+
+    def refuse_if_stale(conn: Connection[Any]) -> None:
+        refuse_stale_form(_tenant_limits_as_form_values(tenants.get_tenant(conn, tenant)))
+
     try:
-        with ctx.audited_transaction("tenant.update", tenant) as (conn, actor):
-            refuse_stale_form(_tenant_limits_as_form_values(tenants.get_tenant(conn, tenant)))
-            tenants.update_tenant(conn, tenant, limits, actor=actor)
+        ops.tenants.update_tenant(ctx, tenant, limits, check=refuse_if_stale)
     except InvalidInputError as error:
         return _render_action_confirmation(tenant, "update", fault=error)
     return redirect_after_post(url_for(".show", tenant=tenant))
@@ -269,15 +265,10 @@ def portal_access_dialog(tenant: str) -> Response:
 @requires_role("admin")
 def create_portal_link(tenant: str) -> Response:
     """Create a portal link and show it once."""
-    with ctx.audited_transaction("tenant.portal_link", tenant) as (conn, actor):
-        link = accounts.make_portal_link(
-            conn,
-            tenant,
-            base_url=public_base_url(),
-            read_only="read_only" in request.form,
-            actor=actor,
-            parent=g.actor.token,
-        )
+    terms = {"read_only": "read_only" in request.form}
+    link = ops.tenants.make_portal_link(
+        ctx, tenant, terms, base_url=public_base_url(), parent=g.actor.token
+    )
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, link=link)
 
 
@@ -285,9 +276,7 @@ def create_portal_link(tenant: str) -> Response:
 @requires_role("admin")
 def end_sessions(tenant: str) -> Response:
     """End the tenant's portal sessions and unused links."""
-    with ctx.audited_transaction("tenant.end_sessions", tenant) as (conn, actor):
-        tenants.get_tenant(conn, tenant)
-        ended = accounts.end_portal_sessions(conn, tenant, actor=actor)
+    _, ended = ops.tenants.end_portal_sessions(ctx, tenant)
     return render_page_or_fragment("tenants/portal.html", tenant=tenant, ended=ended)
 
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
 from functools import partial
 from typing import Any, BinaryIO, Final
 
 import click
-import psycopg
 from psycopg import Connection
 
 from fencepost import operations as ops
@@ -38,31 +35,22 @@ from fencepost.cli.waiting import (
     print_resumed_message,
     send_or_discard_option,
 )
-from fencepost.errors import (
-    ConflictError,
-    FencepostError,
-    NotFoundError,
-    SettingsError,
-)
+from fencepost.errors import NotFoundError
 from fencepost.files import read_all_within_limit
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
+from fencepost.operations.moves import MoveInterruptedError, move_tenants
 from fencepost.settings import Settings
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink
 from fencepost.shapes.convert import detailed_tenant_json, json_from_attributes, tenant_json
-from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants as store
 from fencepost.store.configuration.snapshot import read_all_event_types
 from fencepost.store.configuration.subscriptions import list_subscriptions
-from fencepost.store.connections import translate_database_errors
 from fencepost.store.fleet import moves
 
-_MAX_FOREGROUND_ERASE_BATCHES: Final = (
-    20  # batches of a tenant's events that `tenant remove` erases itself; workers do the rest
-)
+_MAX_FOREGROUND_ERASE_BATCHES: Final = 20  # workers erase the rest of a removed tenant
 _NO_LIMIT_KEYWORD: Final = "none"
-_PROGRESS_INTERVAL_SECONDS: Final = 5
 
 
 def _parse_number_or_no_limit(text: str) -> float | str:
@@ -124,7 +112,7 @@ def tenant_command() -> None:
 def list_(*, with_removed: bool, as_json: bool) -> None:
     """List tenants by id."""
     with open_session() as db:
-        tenants = _list_all_tenants(db.conn, with_removed=with_removed)
+        tenants = ops.tenants.list_all_tenants(db.conn, with_removed=with_removed)
         tenants = [ops.tenants.with_erasure_status(db, each) for each in tenants]
         healths = ops.health.read_tenant_health(db, tenants)
     if as_json:
@@ -142,15 +130,6 @@ def list_(*, with_removed: bool, as_json: bool) -> None:
         for t in tenants
     ]
     print_table(columns, [row[: len(columns)] for row in rows])
-
-
-def _list_all_tenants(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
-    page = store.list_tenants(conn, limit=1000, with_removed=with_removed)
-    tenants = list(page.rows)
-    while page.next is not None:
-        page = store.list_tenants(conn, limit=1000, after=page.next, with_removed=with_removed)
-        tenants += page.rows
-    return tenants
 
 
 @tenant_command.command("show", examples=("fencepost tenant show acme",))
@@ -215,17 +194,10 @@ def update(tenant: str, *, as_json: bool, **limits: object) -> None:
 
     The tenant need not have an event or a subscription yet.
     """
+    changes = _tenant_changes_from_options(limits)
+    warn_if_new = partial(_warn_if_tenant_is_new, tenant=tenant)
     with open_session() as db:
-        with db.audited_transaction(
-            "tenant.update", tenant, request_params=_tenant_changes_from_options(limits)
-        ) as (
-            conn,
-            actor,
-        ):
-            _warn_if_tenant_is_new(conn, tenant)
-            updated = store.update_tenant(
-                conn, tenant, _tenant_changes_from_options(limits), actor=actor
-            )
+        updated = ops.tenants.update_tenant(db, tenant, changes, check=warn_if_new)
         _warn_of_unknown_features(db.conn, limits)
         diagnosis = ops.health.read_tenant_health(db, [updated]).get(tenant)
     _print_tenant(updated, diagnosis, as_json=as_json)
@@ -283,14 +255,8 @@ def pause(tenant: str, reason: str | None) -> None:
 
     Its events are still accepted, and still sent to subscriptions for every tenant.
     """
-    with (
-        open_session() as db,
-        db.audited_transaction("tenant.pause", tenant, request_params={"reason": reason}) as (
-            conn,
-            actor,
-        ),
-    ):
-        paused = store.pause_tenant(conn, tenant, reason=reason, actor=actor)
+    with open_session() as db:
+        paused = ops.pauses.pause_tenant(db, tenant, reason=reason)
     click.echo(f"{tenant} is paused: {paused.paused_reason}. Its deliveries are held.")
 
 
@@ -331,36 +297,22 @@ def resume(tenant: str, waiting: str | None) -> None:
     help="How long its login lasts.",
 )
 @click.option("--json", is_flag=True, expose_value=False, help="Print JSON, as it does anyway.")
-def link(tenant: str, **terms: Any) -> None:  # noqa: ANN401  # the options above
+def link(tenant: str, **terms: object) -> None:
     """Print a link that logs in to the tenant's portal once.
 
     It begins with FENCEPOST_PUBLIC_URL, or else with the address in FENCEPOST_BIND.
     """
-    with (
-        open_session() as db,
-        db.audited_transaction("tenant.portal_link", tenant, request_params=terms) as (conn, actor),
-    ):
-        portal_link = accounts.make_portal_link(
-            conn,
-            tenant,
-            base_url=db.settings.link_base_url,
-            origins=db.settings.portal_origins,
-            actor=actor,
-            **terms,
-        )
-    print_json(json_from_attributes(PortalLink, portal_link))
+    with open_session() as db:
+        made = ops.tenants.make_portal_link(db, tenant, terms, base_url=db.settings.link_base_url)
+    print_json(json_from_attributes(PortalLink, made))
 
 
 @tenant_command.command("end-sessions", examples=("fencepost tenant end-sessions acme",))
 @combine_options(_TENANT_ARGUMENT, _PORTAL_USER_ID_OPTION)
 def end_sessions(tenant: str, user: str | None) -> None:
     """End the portal sessions and unused links of a tenant, or of one of its users."""
-    with (
-        open_session() as db,
-        db.audited_transaction("tenant.end_sessions", tenant) as (conn, actor),
-    ):
-        store.get_tenant(conn, tenant)
-        ended_count = accounts.end_portal_sessions(conn, tenant, user=user, actor=actor)
+    with open_session() as db:
+        _, ended_count = ops.tenants.end_portal_sessions(db, tenant, user=user)
     click.echo(f"Sessions and unused links ended: {ended_count}.")
 
 
@@ -416,48 +368,18 @@ def move(tenants: Sequence[str], to: str, file: BinaryIO | None, all_from: str |
     ids = list(tenants)
     if file:
         ids += _read_tenant_ids_from_file(file)
-    settings = Settings.load(program="migrate")
-    if settings.database_url is None:
-        raise SettingsError("FENCEPOST_DATABASE_URL: is not set; only a fleet has nodes")
-    mover = moves.TenantMover(settings.database_url, in_schema=settings.schema, actor=actor_name())
-    with closing(mover), translate_database_errors():
-        mover.fleet.get_node(to)
-        _require_tenants_exist(mover, ids)
-        if all_from is not None:
-            ids += _list_tenants_on_node(mover, all_from)
-        unmoved_tenants = [
-            tenant for tenant in dict.fromkeys(ids) if not _move_tenant(mover, tenant, to)
-        ]
-    if not ids:
-        print_to_stderr("There is no tenant to move.")
-    if unmoved_tenants:
-        raise ConflictError(f"tenants not moved: {len(unmoved_tenants):,}; run this again for them")
-
-
-def _require_tenants_exist(mover: moves.TenantMover, ids: Sequence[str]) -> None:
-    for tenant in ids:
-        try:
-            store.get_tenant(mover.owner_connection, tenant)
-        except NotFoundError as error:
-            raise NotFoundError(
-                f"{error} Nothing was moved. Place a new one with `tenant create --node`."
-            ) from None
-
-
-def _list_tenants_on_node(mover: moves.TenantMover, node: str) -> list[str]:
-    """Return the tenants that are leaving a node, then those that live on it."""
-    mover.fleet.get_node(node)
-    leaving = [
-        each.tenant
-        for each in moves.list_unfinished_moves(mover.owner_connection)
-        if each.source == node
-    ]
-    staying = [
-        each.id
-        for each in _list_all_tenants(mover.owner_connection, with_removed=True)
-        if each.node == node
-    ]
-    return leaving + staying
+    try:
+        move_tenants(
+            Settings.load(program="migrate"),
+            ids,
+            to,
+            all_from=all_from,
+            actor=actor_name(),
+            say=print_to_stderr,
+            on_moved=partial(_print_move, to),
+        )
+    except MoveInterruptedError as error:
+        raise click.ClickException(str(error)) from None
 
 
 def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
@@ -468,47 +390,10 @@ def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
         raise click.BadParameter(str(error), param_hint="--file") from None
 
 
-def _interrupted_move_error(
-    mover: moves.TenantMover, tenant: str, *, is_unfinished: bool
-) -> click.ClickException:
-    if is_unfinished:
-        return click.ClickException(f"interrupted while moving {tenant}")
-    home = store.get_tenant(mover.owner_connection, tenant).node or mover.fleet.owner.name
-    return click.ClickException(
-        f"interrupted; {tenant} lives on node {home}, and nothing is left unfinished"
-    )
-
-
-def _move_tenant(mover: moves.TenantMover, tenant: str, to: str) -> bool:
-    """Move a tenant and print the result. Return False if a conflict blocks this tenant."""
-    transfer = None
-    shown_at = time.monotonic()
-    try:
-        for transfer in mover.move_tenant(tenant, to):
-            if time.monotonic() - shown_at > _PROGRESS_INTERVAL_SECONDS:
-                shown_at = time.monotonic()
-                print_to_stderr(f"{tenant}: {transfer.phase}; events so far: {transfer.events:,}")
-    except (FencepostError, KeyboardInterrupt) as error:
-        if isinstance(error, ConflictError):
-            print_to_stderr(f"{tenant}: {error}")
-        try:
-            is_unfinished = bool(moves.list_unfinished_moves(mover.owner_connection, tenant))
-        except (FencepostError, psycopg.Error):
-            is_unfinished = True
-        if is_unfinished:
-            print_to_stderr(
-                f"{tenant}: the unfinished move can hold up its webhooks until a worker ends it,"
-                " or you run this command again"
-            )
-        if isinstance(error, ConflictError):
-            return False
-        if isinstance(error, KeyboardInterrupt):
-            raise _interrupted_move_error(mover, tenant, is_unfinished=is_unfinished) from None
-        raise
+def _print_move(to: str, tenant: str, transfer: moves.SingleTenantMove | None) -> None:
     if transfer is None:
         click.echo(f"{tenant} already lives on node {to}.")
-        return True
+        return
     gap = transfer.refused_seconds
     refused = f" Publishing was refused for {gap * 1000:,.0f} ms." if gap else ""
     click.echo(f"{tenant} lives on node {to}. Events moved: {transfer.events:,}.{refused}")
-    return True

@@ -1,4 +1,4 @@
-"""Changing a subscription's state, and resuming a tenant. A resume can discard what has waited."""
+"""Changing the state of a subscription or a tenant. A resume can discard what has waited."""
 
 from __future__ import annotations
 
@@ -44,6 +44,13 @@ def remove_subscription(ctx: OperationContext, id_: UUID) -> Subscription:
     """Remove a subscription. Its waiting deliveries become dead letters."""
     with ctx.audited_transaction("subscription.remove", id_) as (conn, actor):
         return subscriptions.remove_subscription(conn, id_, actor=actor, cause=ctx.caller.cause)
+
+
+def pause_tenant(ctx: OperationContext, tenant: str, *, reason: str | None = None) -> Tenant:
+    """Hold a tenant's own deliveries until it is resumed."""
+    asked = {"reason": reason}
+    with ctx.audited_transaction("tenant.pause", tenant, request_params=asked) as (conn, actor):
+        return tenants.pause_tenant(conn, tenant, reason=reason, actor=actor)
 
 
 def count_held_by_subscription(

@@ -1,8 +1,8 @@
-"""Creating, removing and reading tenants, whose data may be on several nodes."""
+"""Changing and reading tenants, whose data may be on several nodes, and their portal access."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -11,9 +11,10 @@ from psycopg import Connection
 
 from fencepost.errors import NodeUnreachableError, NotFoundError
 from fencepost.events import TENANT_WILDCARD
-from fencepost.models import Tenant, TenantHealthStats
+from fencepost.models import ApiToken, Tenant, TenantHealthStats
 from fencepost.operations.context import OperationContext
 from fencepost.operations.statistics import QueryBatch
+from fencepost.store.access import accounts
 from fencepost.store.configuration import tenants
 from fencepost.store.each_node import latest_time
 from fencepost.store.fleet import read_tenant_home_nodes
@@ -29,19 +30,54 @@ def create_or_update_tenant(
     """
     if node is not None and not ctx.fleet:
         ctx.refresh_fleet()  # the database may have only just become a fleet
-    request_params = dict(limits)
-    if node:
-        request_params["node"] = node
-    with ctx.audited_transaction("tenant.create", id_, request_params=request_params) as (
-        conn,
-        actor,
-    ):
+    asked = {**limits, "node": node} if node else limits
+    with ctx.audited_transaction("tenant.create", id_, request_params=asked) as (conn, actor):
         with suppress(NotFoundError):
             if ctx.fleet and tenants.get_tenant(conn, id_).removed_at:
                 for tenant_node in ctx.nodes_to_query(id_):
                     with ctx.using_node(tenant_node):
                         tenants.require_erasure_scan_done(ctx.conn, id_)
         return tenants.create_tenant(conn, id_, limits, node=node, actor=actor)
+
+
+def update_tenant(
+    ctx: OperationContext,
+    id_: str,
+    changes: Mapping[str, object],
+    *,
+    check: Callable[[Connection[Any]], None] | None = None,
+) -> Tenant:
+    """Change a tenant's limits, contacts or features. ``check`` runs first, in the transaction."""
+    with ctx.audited_transaction("tenant.update", id_, request_params=changes) as (conn, actor):
+        if check:
+            check(conn)
+        return tenants.update_tenant(conn, id_, changes, actor=actor)
+
+
+def make_portal_link(
+    ctx: OperationContext,
+    id_: str,
+    terms: Mapping[str, Any],
+    *,
+    base_url: str,
+    parent: ApiToken | None = None,
+) -> accounts.PortalLink:
+    """Create a link that logs in to the portal once. It does not outlast the token ``parent``."""
+    origins = ctx.settings.portal_origins
+    with ctx.audited_transaction("tenant.portal_link", id_, request_params=terms) as (conn, actor):
+        return accounts.make_portal_link(
+            conn, id_, base_url=base_url, origins=origins, actor=actor, parent=parent, **terms
+        )
+
+
+def end_portal_sessions(
+    ctx: OperationContext, id_: str, *, user: str | None = None
+) -> tuple[Tenant, int]:
+    """End a tenant's or its user's sessions and unused links. Return it, and how many ended."""
+    asked = {"user": user}
+    with ctx.audited_transaction("tenant.end_sessions", id_, request_params=asked) as (conn, actor):
+        tenant = tenants.get_tenant(conn, id_)
+        return tenant, accounts.end_portal_sessions(conn, id_, user=user, actor=actor)
 
 
 def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1) -> Tenant:
@@ -59,6 +95,16 @@ def remove_and_erase_tenant(ctx: OperationContext, id_: str, *, batches: int = 1
                 break
         return read_tenant(ctx, id_)
     return replace(removed, erased_at=None)
+
+
+def list_all_tenants(conn: Connection[Any], *, with_removed: bool) -> list[Tenant]:
+    """List the tenants of every page, by id."""
+    page = tenants.list_tenants(conn, limit=1000, with_removed=with_removed)
+    rows = list(page.rows)
+    while page.next is not None:
+        page = tenants.list_tenants(conn, limit=1000, after=page.next, with_removed=with_removed)
+        rows += page.rows
+    return rows
 
 
 def read_tenant(ctx: OperationContext, id_: str) -> Tenant:
