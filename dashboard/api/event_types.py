@@ -11,7 +11,6 @@ from flask import g, request
 from fencepost import operations as ops
 from fencepost import shapes
 from fencepost.catalogue import importing
-from fencepost.catalogue.entries import EventTypeWithUsage
 from fencepost.dashboard.api.errors import ProblemError
 from fencepost.dashboard.api.requests import (
     accepts_json_body,
@@ -23,8 +22,6 @@ from fencepost.dashboard.api.responses import CreatedResponse, NoContentResponse
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.errors import InvalidInputError
 from fencepost.shapes.convert import catalogue_entry_json, json_from_attributes
 from fencepost.store.configuration import event_types
@@ -40,7 +37,7 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
     if g.actor.tenant is None:
         entries = ops.statistics.query_nodes_and_merge(ctx, event_types.list_catalogue_entries)
     else:
-        entries = event_types.list_catalogue_entries(current_request_connection())
+        entries = event_types.list_catalogue_entries(ctx.conn)
     data = [json_from_attributes(shapes.CatalogueEntry, each) for each in entries]
     return {"data": data, "next": None, "prev": None}
 
@@ -50,11 +47,9 @@ def list_event_types() -> shapes.Listing[shapes.CatalogueEntry]:
 @accepts_json_body(shapes.NewEventType)
 def add_event_type(body: dict[str, Any]) -> CreatedResponse[shapes.DetailedCatalogueEntry]:
     """Describe an event type."""
-    with ctx.audited_transaction("event_type.add", body["name"]) as (conn, actor):
-        added = event_types.add_event_type(conn, body, actor=actor)
+    added = ops.event_types.add_event_type(ctx, body)
     headers = location_header(f"/api/v1/event-types/{quote(added.name, safe='')}")
-    entry = _read_catalogue_entry(added.name) if fleet.fleet_nodes() else added
-    return catalogue_entry_json(entry), 201, headers
+    return catalogue_entry_json(ops.event_types.with_fleet_usage(ctx, added)), 201, headers
 
 
 @blueprint.post("/event-types/import")
@@ -81,10 +76,7 @@ def import_event_types() -> shapes.Imported:
     contents = importing.parse_event_types_file(
         data, validation=request.args.get("validation"), name_from=request.args.get("name_from")
     )
-    with ctx.audited_transaction("event_type.import") as (conn, actor):
-        result = event_types.import_event_types(
-            conn, contents, actor=actor, dry_run=flag in {"1", "true"}
-        )
+    result = ops.event_types.import_event_types(ctx, contents, dry_run=flag in {"1", "true"})
     return json_from_attributes(shapes.Imported, result)
 
 
@@ -92,7 +84,9 @@ def import_event_types() -> shapes.Imported:
 @requires_role("viewer")
 def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
     """Get an event type with its example and schema."""
-    return catalogue_entry_json(_read_catalogue_entry(event_type))
+    # A token that is bound to a tenant gets the entry without the counts of published events.
+    nodes = ops.statistics.make_node_query_runner(ctx) if g.actor.tenant is None else None
+    return catalogue_entry_json(event_types.get_catalogue_entry(ctx.conn, event_type, nodes))
 
 
 @blueprint.patch("/event-types/<type:event_type>")
@@ -100,10 +94,8 @@ def read_event_type(event_type: str) -> shapes.DetailedCatalogueEntry:
 @accepts_json_body(shapes.EventTypeChange)
 def update_event_type(event_type: str, body: dict[str, Any]) -> shapes.DetailedCatalogueEntry:
     """Change a described event type. Omitted fields are unchanged."""
-    with ctx.audited_transaction("event_type.update", event_type) as (conn, actor):
-        updated = event_types.update_event_type(conn, event_type, body, actor=actor)
-    entry = _read_catalogue_entry(event_type) if fleet.fleet_nodes() else updated
-    return catalogue_entry_json(entry)
+    updated = ops.event_types.update_event_type(ctx, event_type, body)
+    return catalogue_entry_json(ops.event_types.with_fleet_usage(ctx, updated))
 
 
 @blueprint.delete("/event-types/<type:event_type>")
@@ -114,18 +106,6 @@ def remove_event_type(event_type: str, body: dict[str, Any]) -> NoContentRespons
 
     A private type is refused with 409, since removing it would open it to every tenant.
     """
-    with ctx.audited_transaction("event_type.remove", event_type, request_params=body) as (
-        conn,
-        actor,
-    ):
-        event_types.remove_event_type(conn, event_type, actor=actor)
+    del body
+    ops.event_types.remove_event_type(ctx, event_type)
     return "", 204
-
-
-def _read_catalogue_entry(name: str) -> EventTypeWithUsage:
-    if g.actor.tenant is None:
-        return event_types.get_catalogue_entry(
-            current_request_connection(), name, ops.statistics.make_node_query_runner(ctx)
-        )
-    # A token that is bound to a tenant gets the entry without the counts of published events.
-    return event_types.get_catalogue_entry(current_request_connection(), name)

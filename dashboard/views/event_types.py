@@ -20,7 +20,6 @@ from fencepost.catalogue.entries import (
 from fencepost.catalogue.importing.parsing import parse_json_or_yaml
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import db
 from fencepost.dashboard.ui.errors import error_page_response, http_status_for_error
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
@@ -75,7 +74,7 @@ def index() -> Response:
 def show(event_type: str) -> Response:
     """Show one event type, with the latest events that did not match its schema."""
     entry = event_types.get_catalogue_entry(
-        current_request_connection(), event_type, ops.statistics.make_node_query_runner(ctx)
+        ctx.conn, event_type, ops.statistics.make_node_query_runner(ctx)
     )
     return render_page_or_fragment(
         "event_types/show.html",
@@ -100,9 +99,7 @@ def new() -> Response:
 @requires_role("admin")
 def edit(event_type: str) -> Response:
     """Show the form that edits an event type."""
-    form = _event_type_to_form_values(
-        event_types.get_event_type(current_request_connection(), event_type)
-    )
+    form = _event_type_to_form_values(event_types.get_event_type(ctx.conn, event_type))
     return render_page_or_fragment(
         "event_types/form.html", form=form, existing=event_type, was=original_value_hashes(form)
     )
@@ -114,10 +111,7 @@ def add() -> BaseResponse:
     """Add an event type to the catalogue."""
     name = request.form.get("name", "").strip()
     try:
-        with ctx.audited_transaction("event_type.add", name) as (conn, actor):
-            event_types.add_event_type(
-                conn, {"name": name, **_parse_submitted_fields()}, actor=actor
-            )
+        ops.event_types.add_event_type(ctx, {"name": name, **_parse_submitted_fields()})
     except (InvalidInputError, ConflictError) as error:
         return _render_form_with_error(error, None)
     return redirect_after_post(url_for(".show", event_type=name))
@@ -128,11 +122,7 @@ def add() -> BaseResponse:
 def save_changes(event_type: str) -> BaseResponse:
     """Save the changes to an event type."""
     try:
-        with ctx.audited_transaction("event_type.update", event_type) as (conn, actor):
-            refuse_stale_form(
-                _event_type_to_form_values(event_types.get_event_type(conn, event_type))
-            )
-            event_types.update_event_type(conn, event_type, _parse_submitted_fields(), actor=actor)
+        ops.event_types.update_event_type(ctx, event_type, _parse_unless_stale)
     except InvalidInputError as error:
         return _render_form_with_error(error, event_type)
     return redirect_after_post(url_for(".show", event_type=event_type))
@@ -142,7 +132,7 @@ def save_changes(event_type: str) -> BaseResponse:
 @requires_role("admin")
 def confirm_removal(event_type: str) -> Response:
     """Ask for confirmation before removing an event type."""
-    entry = event_types.get_event_type(current_request_connection(), event_type)
+    entry = event_types.get_event_type(ctx.conn, event_type)
     event_types.refuse_removal_if_private(entry)
     return render_page_or_fragment("event_types/confirm.html", name=entry.name)
 
@@ -151,8 +141,7 @@ def confirm_removal(event_type: str) -> Response:
 @requires_role("admin")
 def remove(event_type: str) -> BaseResponse:
     """Remove a type from the catalogue."""
-    with ctx.audited_transaction("event_type.remove", event_type) as (conn, actor):
-        event_types.remove_event_type(conn, event_type, actor=actor)
+    ops.event_types.remove_event_type(ctx, event_type)
     return redirect_after_post(url_for(".index"))
 
 
@@ -176,10 +165,8 @@ def import_file() -> Response:
             validation=request.form.get("validation") or None,
             name_from=request.form.get("name_from", "").strip(),
         )
-        with ctx.audited_transaction("event_type.import") as (conn, actor):
-            result = event_types.import_event_types(
-                conn, contents, actor=actor, dry_run="dry_run" in request.form
-            )
+        dry_run = "dry_run" in request.form
+        result = ops.event_types.import_event_types(ctx, contents, dry_run=dry_run)
     except InvalidInputError as error:
         return render_page_or_fragment(
             "event_types/import.html", status=422, faults={"file": str(error)}
@@ -196,6 +183,11 @@ def _event_type_to_form_values(event_type: EventType) -> Mapping[str, str]:
     for field, value in (("example", event_type.example), ("schema", event_type.schema)):
         texts[field] = "" if value is None else json.dumps(value, indent=2, ensure_ascii=False)
     return texts
+
+
+def _parse_unless_stale(saved: EventType) -> dict[str, object]:
+    refuse_stale_form(_event_type_to_form_values(saved))
+    return _parse_submitted_fields()
 
 
 def _parse_submitted_fields() -> dict[str, object]:

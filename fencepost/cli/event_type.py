@@ -84,8 +84,8 @@ def import_(
         name_from=name_from,
         path=Path(name) if Path(name).is_file() else None,
     )
-    with open_session() as db, db.audited_transaction("event_type.import") as (conn, actor):
-        result = store.import_event_types(conn, contents, actor=actor, dry_run=dry_run)
+    with open_session() as db:
+        result = ops.event_types.import_event_types(db, contents, dry_run=dry_run)
     if as_json:
         print_json(json_from_attributes(shapes.Imported, result))
         return
@@ -168,8 +168,9 @@ def update(name: str, *, as_json: bool, **options: object) -> None:
     fields: dict[str, object] = {key: value for key, value in options.items() if value is not None}
     if options["feature"] == "none":
         fields["feature"] = None
-    with open_session() as db, db.audited_transaction("event_type.update", name) as (conn, actor):
-        entry = store.update_event_type(conn, name, fields, actor=actor)
+    with open_session() as db:
+        entry = ops.event_types.update_event_type(db, name, fields)
+        entry = ops.event_types.with_fleet_usage(db, entry)
     _print_event_type(entry, as_json=as_json)
 
 
@@ -197,6 +198,6 @@ def remove(name: str, *, yes: bool) -> None:
     with open_snapshot_session() as db:
         store.refuse_removal_if_private(store.get_event_type(db.conn, name))
     require_typed_confirmation("remove it from the catalogue", name, yes=yes)
-    with open_session() as db, db.audited_transaction("event_type.remove", name) as (conn, actor):
-        store.remove_event_type(conn, name, actor=actor)
+    with open_session() as db:
+        ops.event_types.remove_event_type(db, name)
     click.echo(f"{name} is removed from the catalogue.")
