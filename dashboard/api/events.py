@@ -34,7 +34,7 @@ from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection, request_transaction
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.event_list import read_event_filter
-from fencepost.dashboard.ui.names import parse_event_and_switch_node
+from fencepost.dashboard.ui.names import parse_event_and_switch_node, parse_path_id
 from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import (
     InvalidInputError,
@@ -104,9 +104,9 @@ def read_event(event_id: str) -> shapes.Event:
 @accepts_json_body(shapes.Reason)
 def erase_event(event_id: str, body: dict[str, Any]) -> shapes.Event:
     """Permanently delete an event's payload, references and responses. Timelines are kept."""
-    id_ = parse_event_and_switch_node(event_id)
-    with ctx.audited_transaction("event.erase", id_, request_params=body) as (conn, actor):
-        event = events.erase_event(conn, id_, actor=actor, reason=body.get("reason"))
+    id_ = parse_path_id(event_id, "event")
+    event = ops.payloads.erase_event(ctx, id_, reason=body.get("reason"))
+    with request_transaction() as conn:
         rows = deliveries.list_event_deliveries(conn, id_)
         finding = events.read_payload_check_failure(conn, id_)
         filtered = bodies.list_filter_rejections(conn, id_)

@@ -42,7 +42,6 @@ from fencepost.settings import Settings
 from fencepost.shapes.convert import event_json
 from fencepost.store.history.deliveries import list_event_deliveries
 from fencepost.store.history.events import (
-    erase_event,
     get_event,
     read_decrypted_refs,
     read_payload_check_failure,
@@ -140,12 +139,7 @@ def erase(event_id: UUID, reason: str | None, *, yes: bool, as_json: bool) -> No
     """
     require_typed_confirmation("erase its payload", str(event_id)[:8], yes=yes)
     with open_session() as db:
-        ops.deliveries.switch_to_event_node(db, event_id)
-        with db.audited_transaction("event.erase", event_id, request_params={"reason": reason}) as (
-            conn,
-            actor,
-        ):
-            event = erase_event(conn, event_id, actor=actor, reason=reason)
+        event = ops.payloads.erase_event(db, event_id, reason=reason)
         deliveries = list_event_deliveries(db.conn, event_id)
         finding = read_payload_check_failure(db.conn, event_id)
         filtered_out = list_filter_rejections(db.conn, event_id)

@@ -1,4 +1,4 @@
-"""Decrypting payloads and transformed bodies for people. Every access is audited."""
+"""Decrypting payloads and transformed bodies for people, and erasing them. All is audited."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from fencepost.errors import (
     UndecryptableError,
 )
 from fencepost.expressions.sandbox import TransformedBody
+from fencepost.models import Event
 from fencepost.operations.context import OperationContext
+from fencepost.operations.deliveries import switch_to_event_node
+from fencepost.store.history import events
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.history.deliveries import get_delivery
-from fencepost.store.history.events import read_decrypted_payload
 from fencepost.store.history.timelines import RevealedPayload, reveal_payload
 from fencepost.store.sending import bodies
 
@@ -40,7 +42,7 @@ def reveal_event_payload(ctx: OperationContext, event_id: UUID) -> bytes:
         raise ForbiddenError("To reveal a payload, the token needs the scope deliveries too.")
     with ctx.audited_transaction("payload.reveal", event_id) as (conn, actor):
         try:
-            payload = read_decrypted_payload(conn, ctx.keyring, event_id)
+            payload = events.read_decrypted_payload(conn, ctx.keyring, event_id)
         except (KeyUnavailableError, UndecryptableError) as error:
             raise ConflictError(
                 f"The payload cannot be decrypted: {explain_decryption_failure(ctx, error)}."
@@ -69,6 +71,14 @@ def reveal_transformed_body(ctx: OperationContext, delivery_id: UUID) -> Transfo
             conn, actor=actor, action="body.reveal", target=str(delivery_id), params=params
         )
     return body
+
+
+def erase_event(ctx: OperationContext, event_id: UUID, *, reason: str | None = None) -> Event:
+    """Switch to an event's node, and delete its payload, references and responses."""
+    switch_to_event_node(ctx, event_id)
+    asked = {"reason": reason}
+    with ctx.audited_transaction("event.erase", event_id, request_params=asked) as (conn, actor):
+        return events.erase_event(conn, event_id, actor=actor, reason=reason)
 
 
 def explain_decryption_failure(ctx: OperationContext, error: Exception) -> str:
