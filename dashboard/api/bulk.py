@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from fencepost import operations as ops
@@ -23,7 +22,7 @@ from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Discard, Replay
 from fencepost.shapes import convert
-from fencepost.store.sending import bulk, replays
+from fencepost.store.sending import bulk
 
 
 @blueprint.get("/replays")
@@ -106,18 +105,17 @@ def read_replay(replay_id: str) -> shapes.DetailedReplay:
 @accepts_json_body(shapes.ReplayStart)
 def start_replay(replay_id: str, body: dict[str, Any]) -> shapes.Replay:
     """Start a drafted replay. Starting it again has no effect."""
-    id_ = parse_path_id(replay_id, "replay")
-    start_draft = partial(
-        replays.start_replay,
-        replay_id=id_,
+    started = ops.bulk.start_drafted_action(
+        ctx,
+        Replay,
+        parse_path_id(replay_id, "replay"),
+        asked=body,
         reason=body.get("reason"),
         rate=body.get("rate_per_second"),
         newest_first=_is_newest_first(body),
         confirm=body.get("confirm"),
     )
-    return convert.bulk_replay_json(
-        ops.bulk.start_drafted_action(ctx, Replay, id_, start_draft, asked=body)
-    )
+    return convert.bulk_replay_json(started)
 
 
 @blueprint.post("/replays/<replay_id>/pause")
@@ -198,14 +196,10 @@ def read_discard(discard_id: str) -> shapes.Discard:
 def start_discard(discard_id: str, body: dict[str, Any]) -> shapes.Discard:
     """Start a drafted discard. Starting it again has no effect."""
     id_ = parse_path_id(discard_id, "discard")
-    start_draft = partial(
-        bulk.start_action,
-        kind=Discard,
-        id_=id_,
-        reason=body.get("reason"),
-        confirm=body.get("confirm"),
+    started = ops.bulk.start_drafted_action(
+        ctx, Discard, id_, asked=body, reason=body.get("reason"), confirm=body.get("confirm")
     )
-    return _discard_json(ops.bulk.start_drafted_action(ctx, Discard, id_, start_draft, asked=body))
+    return _discard_json(started)
 
 
 @blueprint.post("/discards/<discard_id>/cancel")

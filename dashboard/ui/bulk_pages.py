@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any, TypeVar
 
 from flask import Response, g, request, url_for
@@ -107,10 +106,10 @@ def render_draft_confirmation(
 def start_draft_from_form(
     kind: type[BulkActionT],
     id_: str,
-    start_action: Callable[..., BulkActionT],
     render_form: Callable[..., Response],
+    read_terms: Callable[[BulkActionT], Mapping[str, Any]] = lambda _: {},
 ) -> BaseResponse:
-    """Start a draft with ``start_action``, or on an error show it again with ``render_form``.
+    """Start a draft on the form's terms, or on an error show it again with ``render_form``.
 
     The scope always comes from the draft, never from the form.
     """
@@ -122,15 +121,15 @@ def start_draft_from_form(
     try:
         total = ops.bulk.count_to_confirm(ctx, action)
         require_typed_count_if_large(total, typed_count)
-        confirm = action.eligible if typed_count == total else typed_count
-        start_action = partial(start_action, action, reason=reason, confirm=confirm)
         ops.bulk.start_drafted_action(
             ctx,
             kind,
             action.id,
-            start_action,
             asked={"reason": reason},
             timeout=SLOW_QUERY_TIMEOUT,
+            reason=reason,
+            confirm=action.eligible if typed_count == total else typed_count,
+            **read_terms(action),
         )
     except InvalidInputError as error:
         return render_form(action, faults={error.field: str(error)}, status=422)

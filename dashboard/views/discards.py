@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from flask import Blueprint, Response, request
-from psycopg import Connection
 from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import operations as ops
@@ -19,7 +17,6 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.holds import split_types
 from fencepost.errors import InvalidInputError
 from fencepost.models import Discard
-from fencepost.store.sending import bulk
 
 blueprint = Blueprint("discards", __name__)
 
@@ -62,9 +59,7 @@ def progress(discard_id: str) -> Response:
 @requires_role("operator")
 def start(discard_id: str) -> BaseResponse:
     """Start a drafted discard."""
-    return bulk_pages.start_draft_from_form(
-        Discard, discard_id, _start_discard, _render_discard_page
-    )
+    return bulk_pages.start_draft_from_form(Discard, discard_id, _render_discard_page)
 
 
 @blueprint.get("/discards/<discard_id>/confirm/cancel")
@@ -79,11 +74,6 @@ def confirm_cancel(discard_id: str) -> Response:
 def cancel(discard_id: str) -> BaseResponse:
     """Cancel a discard. Deliveries that it already discarded are not restored."""
     return bulk_pages.pause_resume_or_cancel(Discard, discard_id, "cancel")
-
-
-def _start_discard(discard: Discard, conn: Connection[Any], **options: Any) -> Discard:  # noqa: ANN401
-    started: Discard = bulk.start_action(conn, Discard, discard.id, **options)
-    return started
 
 
 def _render_discard_page(

@@ -9,7 +9,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from flask import Blueprint, Response, g, request
-from psycopg import Connection
 from sqlalchemy import select
 from werkzeug.datastructures import MultiDict
 from werkzeug.wrappers import Response as BaseResponse
@@ -33,7 +32,7 @@ from fencepost.health.incidents import HealthStatus
 from fencepost.models import Replay
 from fencepost.store.configuration.subscriptions import get_subscription
 from fencepost.store.lists import read_database_time
-from fencepost.store.sending import bulk, replays
+from fencepost.store.sending import bulk
 
 blueprint = Blueprint("replays", __name__)
 
@@ -210,7 +209,7 @@ def estimate_duration(replay_id: str) -> Response:
 @requires_role("operator")
 def start(replay_id: str) -> BaseResponse:
     """Start a drafted replay."""
-    return bulk_pages.start_draft_from_form(Replay, replay_id, _start_replay, _render_replay_page)
+    return bulk_pages.start_draft_from_form(Replay, replay_id, _render_replay_page, _read_terms)
 
 
 @blueprint.get("/replays/<replay_id>/confirm/cancel")
@@ -243,21 +242,15 @@ def redraft(replay_id: str) -> BaseResponse:
     return bulk_pages.redirect_to_draft(replay)
 
 
-def _start_replay(replay: Replay, conn: Connection[Any], **options: Any) -> Replay:  # noqa: ANN401
+def _read_terms(replay: Replay) -> dict[str, object]:
     if replay.already_delivered and not request.form.get("again"):
         raise InvalidInputError("again", "Confirm resending the deliveries that already succeeded.")
     rate = _parse_rate_per_second(request.form.get("rate", ""))
     newest_first = None
     if "order" in request.form:
         newest_first = request.form["order"] == "newest_first"
-    return replays.start_replay(
-        conn,
-        replay.id,
-        rate=rate,
-        is_unlimited=rate is None and "rate" in request.form,
-        newest_first=newest_first,
-        **options,
-    )
+    is_unlimited = rate is None and "rate" in request.form
+    return {"rate": rate, "is_unlimited": is_unlimited, "newest_first": newest_first}
 
 
 def _render_replay_page(

@@ -84,8 +84,7 @@ def _confirm_and_start_action(
     count = ops.bulk.count_to_confirm(db, action)
     for other in ops.bulk.list_running_actions(db, kind, _MAX_LISTED_BULK_ACTIONS):
         print_to_stderr(
-            f"{_format_action_kind_and_id(other)} is not finished yet; it has"
-            f" {other.remaining} to go."
+            f"{bulk.action_kind_and_id(other)} is not finished yet; it has {other.remaining} to go."
         )
     try:
         require_typed_confirmation(
@@ -94,8 +93,8 @@ def _confirm_and_start_action(
     except (click.ClickException, click.Abort):
         ops.bulk.change_action_state(db, kind, action.id, "cancel")
         raise
-    begin = partial(bulk.start_action, kind=kind, id_=action.id, confirm=action.eligible)
-    return ops.bulk.start_drafted_action(db, kind, action.id, begin, asked={"confirm": count})
+    asked = {"confirm": count}
+    return ops.bulk.start_drafted_action(db, kind, action.id, asked=asked, confirm=action.eligible)
 
 
 @click.group("dlq", cls=GroupWithExamples)
@@ -256,10 +255,6 @@ def _print_bulk_action_json(action: Mapping[str, object]) -> None:
     )
 
 
-def _format_action_kind_and_id(action: BulkAction) -> str:
-    return f"{action.thing.capitalize()} {action.id}"
-
-
 def _describe_dlq_match_count(draft: BulkAction) -> str:
     return "1 dead letter matches" if draft.matched == 1 else f"{draft.matched} dead letters match"
 
@@ -278,7 +273,7 @@ def _show_bulk_action_progress(action: BulkAction, label: str) -> Iterator[Progr
                 f"cancel it on the dashboard's page /discards/{action.id}, or with"
                 f" POST /api/v1/discards/{action.id}/cancel."
             )
-        name = _format_action_kind_and_id(action)
+        name = bulk.action_kind_and_id(action)
         message = f"{name} continues on the workers. To stop it, {cancel_hint}"
         raise click.ClickException(message) from None
 
@@ -330,7 +325,7 @@ def _show_replay_progress(db: Session, started: Replay) -> Replay:
 
 def _raise_if_action_failed(action: BulkActionT) -> BulkActionT:
     """Return the bulk action, or raise if it failed or one of its nodes is unreachable."""
-    name = _format_action_kind_and_id(action)
+    name = bulk.action_kind_and_id(action)
     if action.state == "FAILED":
         raise ConflictError(f"{name} failed: {action.failure}")
     if action.unreachable_nodes:

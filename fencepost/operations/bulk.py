@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
 from psycopg import Connection
@@ -492,17 +492,22 @@ def start_drafted_action(
     ctx: OperationContext,
     kind: type[BulkActionT],
     id_: UUID,
-    begin: Callable[..., BulkActionT],
     *,
     asked: Mapping[str, object],
     timeout: str | None = None,
     is_follow_up: bool = False,
+    **terms: Any,  # noqa: ANN401 - passed to the store's start_replay or start_action
 ) -> BulkActionT:
-    """Start a draft by calling ``begin(conn, actor=, whole=)`` on one node, then start the rest.
+    """Start a draft on one node, and then on the rest. A refusal is audited with ``asked``.
 
     The first node's transaction checks the total count and the tenant's replay limit, and writes
     the audit entry. The limit does not stop a follow-up, whose request has passed it already.
     """
+    begin: Callable[..., Any]
+    if kind is Replay:
+        begin = partial(replays.start_replay, replay_id=id_, **terms)
+    else:
+        begin = partial(bulk.start_action, kind=kind, id_=id_, **terms)
     act = partial(
         ctx.audited_transaction,
         f"{kind.thing}.start",
@@ -513,7 +518,7 @@ def start_drafted_action(
     )
     if not ctx.nodes_to_query():
         with act() as (conn, actor):
-            return begin(conn, actor=actor)
+            return cast("BulkActionT", begin(conn, actor=actor))
     action = get_merged_action(ctx, kind, id_)
     if action.unreachable_nodes:
         raise ctx.node_unreachable_error(*action.unreachable_nodes)
@@ -538,10 +543,8 @@ def start_own_draft(
     ctx: OperationContext, draft: BulkActionT, *, is_follow_up: bool = False
 ) -> BulkActionT:
     """Start a draft as it is, for an operation that has just made it."""
-    kind = type(draft)
-    begin = partial(bulk.start_action, kind=kind, id_=draft.id)
     asked = {"reason": draft.reason}
-    return start_drafted_action(ctx, kind, draft.id, begin, asked=asked, is_follow_up=is_follow_up)
+    return start_drafted_action(ctx, type(draft), draft.id, asked=asked, is_follow_up=is_follow_up)
 
 
 def change_action_state(
@@ -625,7 +628,7 @@ def _change_portions_on_nodes(
     message = f"Part of this {action.thing} could not be {past_tense}. Try again in a moment."
     if ctx.caller.tenant is None:
         message = (
-            f"This {action.thing} was not {_PAST_TENSE_BY_VERB[verb]} on node"
+            f"This {action.thing} was not {past_tense} on node"
             f" {' and '.join(sorted(unreachable))},"
             f" which did not answer. To finish, {verb} it again when the node is back."
         )
