@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -11,22 +10,17 @@ from typing import Final
 import click
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import (
-    DeliberateRollbackError,
-    open_session,
-    open_snapshot_session,
-    require_workers_header_prefix,
-)
+from fencepost.cli.session import open_session, open_snapshot_session, require_workers_header_prefix
 from fencepost.cli.source import describe_inspection
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
 from fencepost.encryption.transfer import RecipientPublicKey, unseal_transferred_secret
-from fencepost.operations.configuration.applying import Plan, precheck_filters_and_transforms
+from fencepost.operations.configuration.applying import Plan
 from fencepost.operations.configuration.exporting import describe_left_behind, export_sections
 from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, ConfigFile
+from fencepost.operations.configuration.running import apply_file
 from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.sources import inspect_sources
-from fencepost.store.relay.sources import list_sources
 from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 
@@ -93,15 +87,14 @@ def apply_command(
         file = ConfigFile(
             data, name, Path(path).parent, partial(unseal_transferred_secret, db.endpoint_keyring)
         )
-        precheck_filters_and_transforms(file)
-        # A dry run makes the changes and rolls them back, so it hits the same errors as a real run.
-        with suppress(DeliberateRollbackError), db.audited_transaction("configuration.apply"):
-            plan = Plan(db, file, prune=prune, tenant=tenant)
-            plan.apply_changes()
-            warn_of_bad_types_or_filters(db, plan.changed_options)
-            sources = list_sources(db.conn) if plan.changed_sources else ()
-            if dry_run:
-                raise DeliberateRollbackError
+        plan, sources = apply_file(
+            db,
+            file,
+            prune=prune,
+            tenant=tenant,
+            dry_run=dry_run,
+            review=lambda plan: warn_of_bad_types_or_filters(db, plan.changed_options),
+        )
     print_plan = _print_plan_json if as_json else _print_planned_changes
     print_plan(plan, dry_run=dry_run)
     # This only warns: a file may be applied before the table exists, or far from its database.
