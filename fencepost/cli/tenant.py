@@ -39,7 +39,7 @@ from fencepost.errors import NotFoundError
 from fencepost.files import read_all_within_limit
 from fencepost.health.diagnosis import HealthDiagnosis
 from fencepost.models import MAX_ROWS_COUNTED, Tenant
-from fencepost.operations.moves import MoveInterruptedError, move_tenants
+from fencepost.operations.moves import MoveInterruptedError, MoveResult, move_tenants
 from fencepost.settings import Settings
 from fencepost.settings.table import decode_text_file
 from fencepost.shapes import PortalLink
@@ -390,10 +390,10 @@ def _read_tenant_ids_from_file(file: BinaryIO) -> list[str]:
         raise click.BadParameter(str(error), param_hint="--file") from None
 
 
-def _print_move(to: str, tenant: str, transfer: moves.SingleTenantMove | None) -> None:
-    if transfer is None:
+def _print_move(to: str, tenant: str, moved: MoveResult | None) -> None:
+    if moved is None:
         click.echo(f"{tenant} already lives on node {to}.")
         return
-    gap = transfer.refused_seconds
+    gap = moved.refused_seconds
     refused = f" Publishing was refused for {gap * 1000:,.0f} ms." if gap else ""
-    click.echo(f"{tenant} lives on node {to}. Events moved: {transfer.events:,}.{refused}")
+    click.echo(f"{tenant} lives on node {to}. Events moved: {moved.events:,}.{refused}")

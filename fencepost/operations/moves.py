@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import psycopg
 
@@ -14,9 +14,16 @@ from fencepost.operations.tenants import list_all_tenants
 from fencepost.settings import Settings
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.connections import translate_database_errors
-from fencepost.store.fleet.moves import SingleTenantMove, TenantMover, list_unfinished_moves
+from fencepost.store.fleet.moves import TenantMover, list_unfinished_moves
 
 _PROGRESS_INTERVAL_SECONDS: Final = 5
+
+
+class MoveResult(NamedTuple):
+    """How many events were moved, and for how long publishing was refused."""
+
+    events: int
+    refused_seconds: float | None
 
 
 class MoveInterruptedError(Exception):
@@ -31,11 +38,11 @@ def move_tenants(
     all_from: str | None,
     actor: str,
     say: Callable[[str], None],
-    on_moved: Callable[[str, SingleTenantMove | None], None],
+    on_moved: Callable[[str, MoveResult | None], None],
 ) -> None:
     """Move these tenants, and those of the node ``all_from``, one after another.
 
-    ``say`` gets progress and warnings. ``on_moved`` gets no move for a tenant that was already
+    ``say`` gets progress and warnings. ``on_moved`` gets None for a tenant that was already
     there. A conflict skips only its tenant, and ConflictError is raised at the end.
     """
     if settings.database_url is None:
@@ -79,7 +86,7 @@ def _list_tenants_on_node(mover: TenantMover, node: str) -> list[str]:
 
 def _move_tenant(
     mover: TenantMover, tenant: str, to: str, say: Callable[[str], None]
-) -> SingleTenantMove | None:
+) -> MoveResult | None:
     transfer = None
     shown_at = time.monotonic()
     try:
@@ -99,7 +106,7 @@ def _move_tenant(
         raise MoveInterruptedError(
             f"interrupted; {tenant} lives on node {home}, and nothing is left unfinished"
         ) from None
-    return transfer
+    return MoveResult(transfer.events, transfer.refused_seconds) if transfer else None
 
 
 def _warn_if_unfinished(mover: TenantMover, tenant: str, say: Callable[[str], None]) -> bool:
