@@ -7,7 +7,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from psycopg import Connection, sql
-from psycopg.rows import scalar_row
 from psycopg.types.json import Jsonb
 
 from fencepost.deliveries.filters import DeliveryFilter
@@ -66,15 +65,13 @@ def draft_unsent_discard(
 
 def is_any_discard_running(conn: Connection[Any]) -> bool:
     """Return whether any discard is running."""
-    with conn.cursor(row_factory=scalar_row) as cur:
-        return bool(cur.execute(_SQL.is_any_discard_running).fetchone())
+    return bool(fetch_value(conn, _SQL.is_any_discard_running))
 
 
 def lock_running_discard(conn: Connection[Any], after: UUID | None = None) -> Discard | None:
     """Lock and return the next running discard that is not locked, or else the oldest."""
-    return next(
-        iter(bulk.query_actions(conn, Discard, _SQL.lock_running_discard, {"after": after})), None
-    )
+    locked = bulk.query_actions(conn, Discard, _SQL.lock_running_discard, {"after": after})
+    return next(iter(locked), None)
 
 
 def run_discard_batch(

@@ -16,7 +16,7 @@ from fencepost.deliveries.states import State
 from fencepost.errors import ConflictError, InvalidInputError
 from fencepost.ids import uuid7_timestamp
 from fencepost.models import BulkAction, Replay, SubscriptionReplayProgress
-from fencepost.store.lists import fetch_value, filter_to_sql
+from fencepost.store.lists import fetch_all, fetch_one, fetch_value, filter_to_sql
 from fencepost.store.queries import load_named_statements
 from fencepost.store.sending import bulk
 from fencepost.store.sending.backfills import redraft_backfill, run_backfill_batch
@@ -33,7 +33,7 @@ from fencepost.store.sending.bulk_batches import (
 
 _SQL = load_named_statements("sending/replays.sql")
 _DELIVERY_HISTORY_SQL = load_named_statements("history/deliveries.sql")
-_PAGING_SQL_FILE = load_named_statements("lists.sql")
+_LIST_SQL = load_named_statements("lists.sql")
 
 MAX_REPLAY_PARTS_LISTED: Final = 20
 """How many parts (one per subscription) of a replay are listed. A replay may have thousands."""
@@ -175,15 +175,14 @@ def list_replay_parts(
     conn: Connection[Any], replay_id: UUID, *, limit: int = MAX_REPLAY_PARTS_LISTED
 ) -> Sequence[SubscriptionReplayProgress]:
     """List a replay's parts, largest first."""
-    with conn.cursor(row_factory=class_row(SubscriptionReplayProgress)) as cur:
-        return cur.execute(_SQL.list_replay_parts, {"id": replay_id, "limit": limit}).fetchall()
+    params = {"id": replay_id, "limit": limit}
+    return fetch_all(conn, SubscriptionReplayProgress, _SQL.list_replay_parts, params)
 
 
 def summarize_replay_parts(conn: Connection[Any], replay_id: UUID) -> ReplayPartsSummary:
     """Return the number and size of a replay's parts."""
-    with conn.cursor(row_factory=class_row(ReplayPartsSummary)) as cur:
-        summary = cur.execute(_SQL.summarize_replay_parts, {"id": replay_id}).fetchone()
-        return summary or ReplayPartsSummary(0, 0, 0)
+    summary = fetch_one(conn, ReplayPartsSummary, _SQL.summarize_replay_parts, {"id": replay_id})
+    return summary or ReplayPartsSummary(0, 0, 0)
 
 
 def start_replay(
@@ -231,10 +230,8 @@ class ReplayPollResult:
 
 def read_pending_replay_work(conn: Connection[Any]) -> ReplayPollResult:
     """Return when the next replay batch is due, and whether replays' counters need updating."""
-    with conn.cursor(row_factory=class_row(ReplayPollResult)) as cur:
-        return cur.execute(_SQL.read_pending_replay_work).fetchone() or ReplayPollResult(
-            None, has_outcomes=False
-        )
+    work = fetch_one(conn, ReplayPollResult, _SQL.read_pending_replay_work)
+    return work or ReplayPollResult(None, has_outcomes=False)
 
 
 def has_live_traffic(conn: Connection[Any]) -> bool:
@@ -245,8 +242,7 @@ def has_live_traffic(conn: Connection[Any]) -> bool:
 def lock_due_replay(conn: Connection[Any]) -> Replay | None:
     """Lock and return the most overdue running replay that is not locked already."""
     query = sql.SQL(_SQL.lock_due_replay).format(columns=bulk.action_columns_sql(Replay, "r"))
-    with conn.cursor(row_factory=class_row(Replay)) as cur:
-        return cur.execute(query).fetchone()
+    return fetch_one(conn, Replay, query)
 
 
 def run_replay_batch(
@@ -322,28 +318,18 @@ def _filter_for_index_scan(scope: DeliveryFilter) -> DeliveryFilter:
 
 def _keyset_condition(replay: Replay, part: ReplayPartCursor, scope: DeliveryFilter) -> str:
     if part.last_id is None:
-        return _PAGING_SQL_FILE.first_page_keyset
+        return _LIST_SQL.first_page_keyset
     if scope.is_sorted_by_dlq_time:
-        return (
-            _PAGING_SQL_FILE.dlq_older_keyset
-            if replay.is_newest_first
-            else _PAGING_SQL_FILE.dlq_newer_keyset
-        )
-    return (
-        _PAGING_SQL_FILE.older_keyset if replay.is_newest_first else _PAGING_SQL_FILE.newer_keyset
-    )
+        return _LIST_SQL.dlq_older_keyset if replay.is_newest_first else _LIST_SQL.dlq_newer_keyset
+    return _LIST_SQL.older_keyset if replay.is_newest_first else _LIST_SQL.newer_keyset
 
 
 def _order_by_sql(replay: Replay, scope: DeliveryFilter) -> str:
     if scope.is_sorted_by_dlq_time:
         if replay.is_newest_first:
-            return _PAGING_SQL_FILE.dlq_newest_first_order
-        return _PAGING_SQL_FILE.dlq_oldest_first_order
-    return (
-        _PAGING_SQL_FILE.newest_first_order
-        if replay.is_newest_first
-        else _PAGING_SQL_FILE.oldest_first_order
-    )
+            return _LIST_SQL.dlq_newest_first_order
+        return _LIST_SQL.dlq_oldest_first_order
+    return _LIST_SQL.newest_first_order if replay.is_newest_first else _LIST_SQL.oldest_first_order
 
 
 def update_replay_counters(conn: Connection[Any]) -> None:
