@@ -30,14 +30,8 @@ from werkzeug.wrappers import Response as BaseResponse
 
 from fencepost import __version__
 from fencepost import operations as ops
-from fencepost.dashboard.auth import (
-    Actor,
-    Role,
-    also_in_portal,
-    portal_only,
-    portal_return_url,
-    requires_no_login,
-)
+from fencepost.dashboard.access.cookies import portal_return_url
+from fencepost.dashboard.auth import Actor, Role, also_in_portal, portal_only, requires_no_login
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.runtime import (

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from fencepost.dashboard import auth
+from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.models import Replay
 from fencepost.store.access import accounts
@@ -419,7 +419,7 @@ def test_read_commands_print_the_same_json_as_the_api(interfaces, records):
 
 def test_every_api_write_has_a_comparison_case_or_an_exemption(app):
     actions = {
-        auth.audit_action_name(method, rule.rule, {})
+        audit_action_name(method, rule.rule, {})
         for rule in app.url_map.iter_rules()
         for method in rule.methods & {"POST", "PATCH", "DELETE"}
         if rule.endpoint.startswith("api.")

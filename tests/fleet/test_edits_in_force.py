@@ -17,6 +17,7 @@ import pytest
 
 from fencepost.cli.root import cli
 from fencepost.dashboard import auth
+from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.operations import context
 from fencepost.operations.context import is_configuration_change
 from fencepost.shapes import NOT_IN_FORCE
@@ -146,7 +147,7 @@ def routes(app):
         words = re.findall(r"[\w-]+", choice[1]) if choice else [""]
         for method, word in itertools.product(rule.methods & {"POST", "PATCH", "DELETE"}, words):
             path = rule.rule.replace(choice[0], word) if choice else rule.rule
-            action = auth.audit_action_name(method, path, {})
+            action = audit_action_name(method, path, {})
             # The practice receiver exists only under `fencepost up`, which runs no fleet.
             if is_configuration_change(action) and not path.startswith("/practice/"):
                 path = re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", path)

@@ -9,7 +9,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from fencepost.cli.run import SHUTDOWN_GRACE_SECONDS
+from fencepost.local.services import SHUTDOWN_GRACE_SECONDS
 from fencepost.settings import Settings
 from support import ROOT
 

@@ -13,7 +13,8 @@ from flask import Flask
 from flask.testing import FlaskClient
 
 import fencepost.store
-from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, Role, audit_action_name, requires_role
+from fencepost.dashboard.access.action_names import audit_action_name
+from fencepost.dashboard.auth import NO_LOGIN_REQUIRED, Role, requires_role
 from support.access import Route, as_markdown, routes
 from support.records import Records
 
