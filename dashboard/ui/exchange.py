@@ -15,13 +15,14 @@ from itertools import pairwise
 from typing import Final
 
 from fencepost import traces
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import process_services
-from fencepost.dashboard.ui.header_parts import render_masked_headers
 from fencepost.deliveries.compression import decompress_body
 from fencepost.deliveries.states import Fact, State
 from fencepost.errors import KeyUnavailableError, UndecryptableError
 from fencepost.models import Delivery, Event, Subscription, TrailRow
+from fencepost.operations.header_parts import render_masked_headers
 from fencepost.store.history.timelines import StoredResponse
 from fencepost.store.sending.bodies import read_transformed_body
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
@@ -195,7 +196,7 @@ def _rebuild_request_headers(
         custom=[
             *_masked_secret_headers(subscription, CREDENTIAL_MASK),
             *render_masked_headers(
-                subscription, delivery, tenant=event.tenant, timestamp=at, mask=CREDENTIAL_MASK
+                ctx, subscription, delivery, tenant=event.tenant, timestamp=at, mask=CREDENTIAL_MASK
             ),
         ],
     )
@@ -237,7 +238,7 @@ def headers_for_manual_resend(
         custom=[
             *_masked_secret_headers(subscription, "***"),
             *render_masked_headers(
-                subscription, delivery, tenant=tenant, timestamp=now, mask="***"
+                ctx, subscription, delivery, tenant=tenant, timestamp=now, mask="***"
             ),
         ],
     )

@@ -1,7 +1,6 @@
 """The use cases that the API, the pages, the portal and the command line share.
 
-A use case has a function here if it takes several steps or spans the nodes of a fleet. A single
-write needs none: the interface calls the store inside ``OperationContext.audited_transaction``.
+Each use case that writes is one function here, which opens its audited transaction.
 """
 
 from fencepost.operations import (
@@ -12,6 +11,7 @@ from fencepost.operations import (
     dead_letters,
     deliveries,
     event_log,
+    event_types,
     health,
     holds,
     incidents,
@@ -28,7 +28,7 @@ from fencepost.operations import (
 )
 
 __all__ = [
-    "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log", "health",
-    "holds", "incidents", "mail", "nodes", "pauses", "payloads", "publishing", "sources",
-    "statistics", "subscriptions", "tenants", "workers",
+    "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log",
+    "event_types", "health", "holds", "incidents", "mail", "nodes", "pauses", "payloads",
+    "publishing", "sources", "statistics", "subscriptions", "tenants", "workers",
 ]  # fmt: skip

@@ -155,6 +155,12 @@ def test_a_bulk_command_fails_if_a_node_goes_away_half_way(fleet, on, monkeypatc
     assert "is not finished on node b; it continues when that is back." in ended.stderr
 
 
+def test_an_updated_event_type_is_shown_with_its_usage_on_all_nodes(fleet, on):
+    fleet.a.rows("INSERT INTO webhook_event_types VALUES ('a.b')")
+    fleet.b.rows("INSERT INTO webhook_published_types VALUES ('a.b', now())")
+    assert on(fleet.a).json("event-type", "update", "a.b", "--group", "A")["last_published_at"]
+
+
 def test_an_edit_on_any_node_goes_to_the_owner(fleet, on):
     on(fleet.b).run("subscription", "add", "shop", "https://hooks.example.test/")
     for node in fleet:

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from standardwebhooks import Webhook, WebhookVerificationError
 
 from fencepost.cli.root import cli
-from fencepost.dashboard.api import listen as polls
+from fencepost.operations import listening as polls
 from fencepost.store.connections import confine_to_tenant
 from fencepost.store.history import listen
 from support.dashboard import Api, start, stop
