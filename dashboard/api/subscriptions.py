@@ -24,7 +24,6 @@ from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import requires_no_login, requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
-from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.ui.picker import unknown_pattern_warnings
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin, endpoint_urls_if_admin
@@ -173,14 +172,9 @@ def resume_subscription(subscription_id: str, body: dict[str, Any]) -> shapes.Su
 @accepts_json_body()
 def reveal_secret(subscription_id: str, body: dict[str, Any]) -> shapes.SubscriptionWithSecret:
     """Get the current signing secret. The access is recorded in the audit log."""
+    del body
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction("subscription.reveal_secret", id_, request_params=body) as (
-        conn,
-        actor,
-    ):
-        sub, secret = subscriptions.reveal_verification_key(
-            conn, process_services().endpoint_keyring, id_, actor=actor
-        )
+    sub, secret, _ = ops.subscriptions.reveal_secret(ctx, id_)
     return {**_subscription_response(sub), "secret": secret}
 
 
@@ -204,13 +198,9 @@ def rotate_secret(subscription_id: str, body: dict[str, Any]) -> shapes.Subscrip
 @accepts_json_body()
 def revoke_secret(subscription_id: str, body: dict[str, Any]) -> shapes.RevokedSecrets:
     """Revoke old secrets that are still valid after a rotation."""
+    del body
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction("subscription.revoke_secret", id_, request_params=body) as (
-        conn,
-        actor,
-    ):
-        revoked = subscriptions.revoke_old_secrets(conn, id_, actor=actor)
-        sub = subscriptions.get_subscription(conn, id_)
+    sub, revoked = ops.subscriptions.revoke_old_secrets(ctx, id_)
     return {**_subscription_response(sub), "revoked": revoked}
 
 

@@ -94,15 +94,9 @@ def send_test(subscription_id: str) -> BaseResponse:
 def reveal_secret(subscription_id: str) -> Response:
     """Show the signing secret, after recording the access in the audit log."""
     id_ = parse_path_id(subscription_id, "subscription")
-    with ctx.audited_transaction("subscription.reveal_secret", id_) as (conn, actor):
-        subscription, secret = subscriptions.reveal_verification_key(
-            conn, process_services().endpoint_keyring, id_, actor=actor
-        )
+    sub, secret, stops_at = ops.subscriptions.reveal_secret(ctx, id_)
     return render_page_or_fragment(
-        "subscriptions/secret.html",
-        subscription=subscription,
-        secret=secret,
-        stops_at=subscriptions.read_old_secrets_expiry(current_request_connection(), id_),
+        "subscriptions/secret.html", subscription=sub, secret=secret, stops_at=stops_at
     )
 
 
@@ -142,8 +136,7 @@ def revoke_secrets_or_remove(subscription_id: str, name: str) -> BaseResponse:
     if name == "remove":
         ops.pauses.remove_subscription(ctx, id_)
     else:
-        with ctx.audited_transaction("subscription.revoke_secret", id_) as (conn, actor):
-            subscriptions.revoke_old_secrets(conn, id_, actor=actor)
+        ops.subscriptions.revoke_old_secrets(ctx, id_)
     return redirect_after_post(url_for(".show", subscription_id=id_))
 
 

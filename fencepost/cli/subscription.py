@@ -52,7 +52,7 @@ from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
 from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.snapshot import read_all_subscriptions
-from fencepost.store.configuration.subscriptions import revoke_old_secrets, unseal_urls
+from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
@@ -547,11 +547,7 @@ def reveal(which: str, tenant: str | None) -> None:
     """Print the signing secret, or the public key for ed25519. This is audited."""
     with open_session(require=("endpoint_keys",)) as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        with db.audited_transaction("subscription.reveal_secret", sub.id) as (conn, actor):
-            _, secret = store.reveal_verification_key(
-                conn, db.endpoint_keyring, sub.id, actor=actor
-            )
-            stops_at = store.read_old_secrets_expiry(conn, sub.id)
+        _, secret, stops_at = ops.subscriptions.reveal_secret(db, sub.id)
     click.echo(secret)
     if stops_at and sub.signs_with_one_secret:
         print_to_stderr(
@@ -572,8 +568,7 @@ def revoke(which: str, tenant: str | None) -> None:
     """Immediately revoke all signing secrets but the newest."""
     with open_session() as db:
         sub = store.get_subscription_by_id_or_name(db.conn, which, tenant)
-        with db.audited_transaction("subscription.revoke_secret", sub.id) as (conn, actor):
-            revoked_count = revoke_old_secrets(conn, sub.id, actor=actor)
+        _, revoked_count = ops.subscriptions.revoke_old_secrets(db, sub.id)
     click.echo(f"Revoked {format_count_with_noun(revoked_count, 'older secret')} of {sub.name}.")
 
 

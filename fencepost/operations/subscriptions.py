@@ -1,20 +1,15 @@
-"""Adding, changing and testing subscriptions, and the limits that apply to customers."""
+"""Adding, changing and testing subscriptions, their signing secrets, and customers' limits."""
 
 from __future__ import annotations
 
 import itertools
 import re
 from collections.abc import Callable, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
-from fencepost.errors import (
-    ConflictError,
-    ForbiddenError,
-    InvalidInputError,
-    RateLimitedError,
-)
+from fencepost.errors import ConflictError, ForbiddenError, InvalidInputError, RateLimitedError
 from fencepost.events import check_event_type_globs
 from fencepost.models import Subscription
 from fencepost.operations.context import OperationContext
@@ -151,13 +146,6 @@ def apply_validated_change(
     )
 
 
-def rotate_to_given_secret(ctx: OperationContext, id_: UUID, secret: str) -> None:
-    """Rotate to the given signing secret. Call this in the transaction of an audited action."""
-    subscriptions.rotate_signing_secret(
-        ctx.conn, ctx.endpoint_keyring, id_, secret=secret, actor=ctx.caller.name
-    )
-
-
 def url_rules_for_caller(ctx: OperationContext) -> EndpointEgressRules:
     """Return the rules for endpoint URLs, with error messages worded for the caller."""
     return ctx.settings.endpoint_url_rules.with_safe_errors_if_bound(ctx.caller.tenant)
@@ -258,6 +246,21 @@ def rotate_signing_secret(
         return subscriptions.rotate_signing_secret(
             conn, ctx.endpoint_keyring, id_, overlap=overlap, actor=actor, secret=secret
         )
+
+
+def reveal_secret(ctx: OperationContext, id_: UUID) -> tuple[Subscription, str, datetime | None]:
+    """Return the subscription, its secret or public key, and when its old secrets expire."""
+    with ctx.audited_transaction("subscription.reveal_secret", id_) as (conn, actor):
+        keyring = ctx.endpoint_keyring
+        sub, secret = subscriptions.reveal_verification_key(conn, keyring, id_, actor=actor)
+        return sub, secret, subscriptions.read_old_secrets_expiry(conn, id_)
+
+
+def revoke_old_secrets(ctx: OperationContext, id_: UUID) -> tuple[Subscription, int]:
+    """End a rotation's overlap. Return the subscription, and how many secrets were revoked."""
+    with ctx.audited_transaction("subscription.revoke_secret", id_) as (conn, actor):
+        revoked = subscriptions.revoke_old_secrets(conn, id_, actor=actor)
+        return subscriptions.get_subscription(conn, id_), revoked
 
 
 def send_test_event(ctx: OperationContext, id_: UUID, event_type: str | None = None) -> UUID:

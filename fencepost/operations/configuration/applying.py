@@ -22,11 +22,7 @@ from fencepost.operations.configuration.reading import (
 )
 from fencepost.operations.context import OperationContext
 from fencepost.operations.sources import parse_source_spec as read_source
-from fencepost.operations.subscriptions import (
-    add_validated_subscription,
-    apply_validated_change,
-    rotate_to_given_secret,
-)
+from fencepost.operations.subscriptions import add_validated_subscription, apply_validated_change
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.configuration import event_types, imports, snapshot, subscriptions, tenants
 from fencepost.store.configuration.subscriptions import SubscriptionSecrets
@@ -584,7 +580,9 @@ class Plan:
         if change != SubscriptionChange(terms=old.options, endpoint=None, headers=None):
             apply_validated_change(self._ctx, old, replace(change, secret=spec.secret))
         if spec.secret is not None and spec.secret != secrets.secret:
-            rotate_to_given_secret(self._ctx, old.id, spec.secret)
+            subscriptions.rotate_signing_secret(
+                self._conn, self._keyring, old.id, secret=spec.secret, actor=self._ctx.caller.name
+            )
         self._set_subscription_state(old, state)
         return old
 
