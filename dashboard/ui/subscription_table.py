@@ -1,0 +1,258 @@
+"""The table of subscriptions with their statistics, for their list, the overview and tenants."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+from uuid import UUID
+
+from flask import g
+from sqlalchemy import ColumnElement, Select, select
+
+from fencepost import operations as ops
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db.models import Subscription as SubscriptionRow
+from fencepost.dashboard.db.models import Tenant, count_rows, db, equals_any_id
+from fencepost.dashboard.ui.names import select_subscription_ids
+from fencepost.dashboard.ui.periods import StatisticsPageParams
+from fencepost.health.diagnosis import HealthDiagnosis, UnhealthySubscriptions
+from fencepost.health.incidents import HealthStatus
+from fencepost.models import MAX_ROWS_COUNTED
+from fencepost.stats.figures import (
+    DURATION_KINDS_IN_SEGMENT,
+    END_TO_END_DURATION_NAME,
+    DeliveryMetrics,
+    Percentiles,
+)
+from fencepost.store.statistics import backlog, endpoints
+from fencepost.store.statistics.figures import (
+    NO_DURATIONS_OR_DLQ_REASONS,
+    read_metrics_by_subscription,
+)
+
+MAX_UNPAGED_SUBSCRIPTIONS: Final = 100  # subscriptions listed in the sort orders that are not paged
+# Sorting by a metric considers only this many subscriptions, taken in name order, plus those that
+# are least healthy or have the most deliveries due.
+_MAX_METRIC_SORT_CANDIDATES: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionTableRow:
+    """A subscription and its statistics."""
+
+    id: UUID
+    name: str
+    endpoint_masked: str
+    state: str
+    tenant: str | None
+    certificate_expires_at: datetime | None
+    is_failing: bool
+    figures: DeliveryMetrics
+    per_minute: float  # successful deliveries per minute
+    total: Percentiles | None  # percentiles of the end-to-end delivery time
+    standing: backlog.SubscriptionBacklog
+    failure: endpoints.SubscriptionLastFailure | None  # the subscription's most recent failure
+    streak: endpoints.FailureStreak
+    away: str | None  # the name of its tenant's node, if that node is unreachable
+    diagnosis: HealthDiagnosis | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SubscriptionTable:
+    """The rows to show, out of ``total`` matching subscriptions (capped or estimated)."""
+
+    rows: Sequence[SubscriptionTableRow]
+    total: int
+    sort: str
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether some subscriptions are not shown."""
+        return len(self.rows) < self.total
+
+
+def read_subscription_table(
+    period: StatisticsPageParams,
+    *,
+    sort: str = "failing",
+    state: str | None = None,
+    name: str | None = None,
+    limit: int,
+    survey: UnhealthySubscriptions | None = None,
+    then: Sequence[UUID] = (),
+) -> SubscriptionTable:
+    """Load the table of subscriptions.
+
+    Pass ``survey`` if it is already loaded. The ids in ``then`` rank after the unhealthy ones.
+    """
+    if survey is None:
+        survey = ops.health.find_unhealthy_subscriptions(ctx, period.effective_tenant, period.sub)
+    worst = list(dict.fromkeys([*survey.ids_worst_first(), *then]))
+    unexamined = 0
+    if state and state != HealthStatus.PAUSED:
+        worst = survey.ids_with_health(HealthStatus(state))
+        unexamined = 0 if name else survey.estimates[state]
+    query = _select_ids_by_list_filter(period, state, name, worst)
+    if sort == "waiting":
+        worst = [
+            each.id
+            for each in ops.statistics.query_nodes_and_merge(
+                ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
+            )
+        ]
+    # Cutting ``worst`` to ``limit`` is safe only when no list filter can remove any of them later.
+    if sort == "failing" and not name and state != HealthStatus.PAUSED:
+        worst = worst[:limit]
+    if sort in {"failing", "waiting", "name"}:
+        candidate_ids, total = _candidate_ids_and_match_count(
+            query, limit, worst[:_MAX_METRIC_SORT_CANDIDATES]
+        )
+    else:
+        candidate_ids, total = _candidate_ids_and_match_count(
+            query, _MAX_METRIC_SORT_CANDIDATES, worst[:MAX_UNPAGED_SUBSCRIPTIONS]
+        )
+    ids = _sort_ids_by_metric(candidate_ids, sort, worst, period)[:limit]
+    return SubscriptionTable(read_table_rows(ids, period, survey), total + unexamined, sort)
+
+
+def _select_ids_by_list_filter(
+    period: StatisticsPageParams, state: str | None, name: str | None, ids_in_state: Sequence[UUID]
+) -> Select[Any]:
+    query = select_subscription_ids(period.effective_tenant)
+    if name:
+        query = query.where(SubscriptionRow.name.icontains(name, autoescape=True))
+    if period.sub is not None:
+        query = query.where(SubscriptionRow.id == period.sub)
+    if state == "paused":
+        query = query.where(_is_paused_sql_condition())
+    elif state:
+        query = query.where(equals_any_id(SubscriptionRow.id, ids_in_state[: MAX_ROWS_COUNTED + 1]))
+    return query
+
+
+def _is_paused_sql_condition() -> ColumnElement[bool]:
+    """Return the condition that a subscription or its tenant is paused."""
+    paused = select(Tenant.id).where(Tenant.paused_reason.is_not(None), Tenant.removed_at.is_(None))
+    return (SubscriptionRow.state == "paused") | SubscriptionRow.tenant.in_(paused)
+
+
+def _candidate_ids_and_match_count(
+    query: Select[Any], maximum: int, worst: Sequence[UUID]
+) -> tuple[Sequence[UUID], int]:
+    """Return the first matching ids by name plus those among ``worst``, and the total count."""
+    by_name = query.order_by(SubscriptionRow.name, SubscriptionRow.id)
+    ids = list(db.session.scalars(by_name.limit(maximum)))
+    if len(ids) < maximum:
+        return ids, len(ids)
+    ids += db.session.scalars(by_name.where(equals_any_id(SubscriptionRow.id, worst)))
+    return list(dict.fromkeys(ids)), count_rows(query)
+
+
+def _sort_ids_by_metric(
+    ids: Sequence[UUID], sort: str, worst: Sequence[UUID], period: StatisticsPageParams
+) -> Sequence[UUID]:
+    """Sort ids that are in name order by a metric: worst first, missing values last."""
+    scores: Mapping[UUID, float | None]
+    match sort:
+        case "failing" | "waiting":
+            scores = {id_: len(worst) - rank for rank, id_ in enumerate(worst)}
+        case "retry_rate":
+            figures = ops.statistics.query_nodes_and_merge(
+                ctx,
+                read_metrics_by_subscription,
+                period.window,
+                ids,
+                of=NO_DURATIONS_OR_DLQ_REASONS,
+                tenant=period.effective_tenant,
+            )
+            scores = {id_: each.retry_rate for id_, each in figures.items()}
+        case "p95":
+            figures = ops.statistics.query_nodes_and_merge(
+                ctx,
+                read_metrics_by_subscription,
+                period.window,
+                ids,
+                of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
+                tenant=period.effective_tenant,
+            )
+            totals = {
+                id_: each.percentiles_of_segment(END_TO_END_DURATION_NAME)
+                for id_, each in figures.items()
+            }
+            scores = {id_: total.p95_ms for id_, total in totals.items() if total}
+        case "dlq":
+            backlogs = ops.statistics.query_nodes_and_merge(
+                ctx, backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant
+            )
+            scores = {id_: each.dead for id_, each in backlogs.items()}
+        case _:
+            return ids
+
+    def sort_key(id_: UUID) -> float:
+        score = scores.get(id_)
+        return 1.0 if score is None else -score
+
+    return sorted(ids, key=sort_key)
+
+
+def read_table_rows(
+    ids: Sequence[UUID], period: StatisticsPageParams, survey: UnhealthySubscriptions | None
+) -> Sequence[SubscriptionTableRow]:
+    reads = ops.statistics.QueryBatch(ctx)
+    pending_reads = (
+        reads.add_query(
+            read_metrics_by_subscription,
+            period.window,
+            ids,
+            of=DURATION_KINDS_IN_SEGMENT[END_TO_END_DURATION_NAME],
+            tenant=period.effective_tenant,
+        ),
+        reads.add_query(backlog.read_subscription_backlogs, ids, tenant=g.actor.tenant),
+        reads.add_query(endpoints.read_last_failures, ids),
+        reads.add_query(endpoints.read_failure_streaks, ids),
+    )
+    figures = pending_reads[0]()
+    backlogs = pending_reads[1]()
+    failures = pending_reads[2]()
+    streaks = pending_reads[3]()
+    query = select(
+        SubscriptionRow.id,
+        SubscriptionRow.name,
+        SubscriptionRow.endpoint_masked,
+        SubscriptionRow.state,
+        SubscriptionRow.tenant,
+        SubscriptionRow.certificate_expires_at,
+        SubscriptionRow.created_at,
+    ).where(equals_any_id(SubscriptionRow.id, ids))
+    row_by_id = {row.id: row for row in db.session.execute(query)}
+    away = ops.tenants.find_unreachable_tenants(ctx, {row.tenant for row in row_by_id.values()})
+    diagnoses = survey.found if survey else {}
+    healths = {
+        id_: diagnoses[id_]
+        for id_ in row_by_id
+        if id_ in diagnoses and row_by_id[id_].tenant not in away
+    }
+    undiagnosed_ids = [id_ for id_ in ids if id_ not in healths]
+    healths |= ops.health.read_subscription_health(
+        ctx, undiagnosed_ids, may_wait=not survey or bool(survey.estimates)
+    )
+    return [
+        SubscriptionTableRow(
+            *row_by_id[subscription_id][:6],
+            is_failing=subscription_id in healths
+            and healths[subscription_id].health is HealthStatus.FAILING,
+            figures=figures[subscription_id],
+            per_minute=figures[subscription_id].delivered
+            / period.length_in_minutes(row_by_id[subscription_id].created_at),
+            total=figures[subscription_id].percentiles_of_segment(END_TO_END_DURATION_NAME),
+            standing=backlogs[subscription_id],
+            failure=failures.get(subscription_id),
+            streak=streaks[subscription_id],
+            away=away.get(row_by_id[subscription_id].tenant),
+            diagnosis=healths.get(subscription_id),
+        )
+        for subscription_id in ids
+        if subscription_id in row_by_id
+    ]

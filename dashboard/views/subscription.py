@@ -1,0 +1,447 @@
+"""``/subscriptions/<id>``: one subscription's page, and the result of its test."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from flask import Response, g, request, url_for
+
+from fencepost import models
+from fencepost import operations as ops
+from fencepost.dashboard.auth import also_in_portal, requires_role
+from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodCharts
+from fencepost.dashboard.charts.success import read_success_charts
+from fencepost.dashboard.context import ctx
+from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.database import current_request_connection
+from fencepost.dashboard.runtime import is_portal_request
+from fencepost.dashboard.ui import actions, picker
+from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
+from fencepost.dashboard.ui.htmx import (
+    coalesce_identical_requests,
+    is_htmx_fragment_request,
+    render_block_or_304,
+    render_list_and_push_url,
+    render_page_or_fragment,
+)
+from fencepost.dashboard.ui.names import (
+    parse_event_and_switch_node,
+    parse_path_id,
+    read_enum_query_param,
+)
+from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
+from fencepost.dashboard.ui.presentation import format_time_to_minute
+from fencepost.dashboard.ui.revealing import (
+    describe_last_attempt,
+    endpoint_url_if_admin,
+    read_failure_hint,
+    read_last_subscription_failure,
+    read_response_if_permitted,
+)
+from fencepost.dashboard.ui.rows import DeliveryListRows
+from fencepost.dashboard.views.subscriptions import blueprint, fill_in_missing_health
+from fencepost.deliveries import customer_wording
+from fencepost.deliveries.filters import AuditLogFilter, DeliveryFilter
+from fencepost.deliveries.retry import RETRY_PRESETS, RetryPolicy
+from fencepost.deliveries.states import Fact, State
+from fencepost.errors import NotFoundError
+from fencepost.events import TENANT_WILDCARD, type_test_event_is_sent_as
+from fencepost.health.failing_types import find_failing_types
+from fencepost.health.incidents import HealthStatus
+from fencepost.models import Delivery, Subscription
+from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.subscriptions import has_valid_old_secrets
+from fencepost.store.configuration.tenants import get_tenant
+from fencepost.store.health.incidents import IncidentFilter
+from fencepost.store.history import deliveries
+from fencepost.store.history.events import get_event
+from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.sending.workers import read_endpoint_slowdowns
+from fencepost.store.statistics import backlog, endpoints
+from fencepost.store.statistics.failing_types import sample_types
+from fencepost.store.statistics.figures import read_rollup_checksum
+from fencepost.store.statistics.trends import read_backlog_trend
+from fencepost.subscriptions.urls import url_warnings
+
+_DETAIL_PAGE_TEMPLATE: Final = "subscriptions/show.html"
+DETAIL_PAGE_TABS: Final = ("activity", "deliveries", "settings")
+_MAX_RECENT_DELIVERIES: Final = 20
+_MAX_RECENT_INCIDENTS: Final = 5
+_MAX_SCHEDULE_ATTEMPTS_SHOWN: Final = 12
+_OVERDUE_DELIVERY_THRESHOLD: Final = timedelta(seconds=5)
+_TEST_EVENT_LATE_AFTER: Final = timedelta(minutes=1)
+
+
+@blueprint.get("/subscriptions/<subscription_id>")
+@requires_role("viewer")
+@also_in_portal
+def show(subscription_id: str) -> Response:
+    """Show one subscription."""
+    page_context = _detail_page_context(subscription_id)
+    id_ = page_context["id"]
+    period = page_context["period"]
+    context = (
+        page_context
+        | read_health_and_backlog_context(id_)
+        | read_detail_tab_context(id_, period, page_context["tab"])
+    )
+    return render_list_and_push_url(
+        _DETAIL_PAGE_TEMPLATE, url=page_context["link"](), charts=PeriodCharts(period), **context
+    )
+
+
+@blueprint.get("/_f/subscriptions/<subscription_id>/state")
+@requires_role("viewer")
+@also_in_portal
+@coalesce_identical_requests
+def state_region(subscription_id: str) -> Response:
+    """Refresh a subscription's settings, status and backlog."""
+    page_context = _detail_page_context(subscription_id)
+    context = read_health_and_backlog_context(page_context["id"])
+    version = (context, page_context["params"])
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE, "state", version=version, **page_context | context
+    )
+
+
+@blueprint.get("/_f/subscriptions/<subscription_id>/charts")
+@requires_role("viewer")
+@coalesce_identical_requests
+def charts_region(subscription_id: str) -> Response:
+    """Refresh the charts."""
+    page_context = _detail_page_context(subscription_id)
+    id_ = page_context["id"]
+    period = page_context["period"]
+    subscription = subscriptions.get_subscription(
+        current_request_connection(), id_, with_removed=True
+    )
+    checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
+        read_rollup_checksum, period.step_aligned_window, id_, tenant=period.effective_tenant
+    )()
+    charts = PeriodCharts(period)
+    version = (
+        checksum,
+        format_time_to_minute(g.now),
+        period.query_params(),
+        charts.incident_ids_and_states,
+    )
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE,
+        "charts",
+        version=version,
+        subscription=subscription,
+        charts=charts,
+        **page_context,
+    )
+
+
+@blueprint.get("/_f/subscriptions/<subscription_id>/lists")
+@requires_role("viewer")
+@also_in_portal
+@coalesce_identical_requests
+def lists_region(subscription_id: str) -> Response:
+    """Refresh the responses, dead letters and newest deliveries."""
+    page_context = _detail_page_context(subscription_id)
+    context = read_detail_tab_context(
+        page_context["id"], page_context["period"], page_context["tab"]
+    )
+    newest = [(row.id, row.seq) for row in context.get("rows", ())]
+    stages = [(each.id, each.stage, each.cause) for each in context.get("incidents", ())]
+    version = (
+        context.get("answers"),
+        context.get("groups"),
+        newest,
+        stages,
+        page_context["params"],
+    )
+    return render_block_or_304(
+        _DETAIL_PAGE_TEMPLATE, "lists", version=version, **page_context | context
+    )
+
+
+def _detail_page_context(subscription_id: str) -> dict[str, Any]:
+    """Return the context that all regions of a subscription's page share."""
+    id_ = parse_path_id(subscription_id, "subscription")
+    period = read_period(id_)
+    # The portal has no tabs.
+    tab = None if is_portal_request() else read_enum_query_param("tab", DETAIL_PAGE_TABS)
+
+    def query_params(**overrides: str | None) -> dict[str, Any]:
+        all_params = period.query_params(**{"sub": None, "tab": tab, **overrides})
+        return {
+            name: value
+            for name, value in all_params.items()
+            if (name, value) != ("tab", DETAIL_PAGE_TABS[0])
+        }
+
+    def detail_page_url(**overrides: str | None) -> str:
+        return url_for(".show", subscription_id=id_, **query_params(**overrides))
+
+    context = {"id": id_, "period": period, "tab": tab, "tabs": DETAIL_PAGE_TABS}
+    return context | {"params": query_params(), "link": detail_page_url, **CHART_TEMPLATE_CONTEXT}
+
+
+def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
+    """Load a subscription's settings, status and backlog."""
+    conn = current_request_connection()
+    subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
+    reads = ops.statistics.QueryBatch(ctx)
+    tenant = subscription.tenant
+    owner = get_tenant(conn, tenant) if tenant and tenant != TENANT_WILDCARD else None
+    healths = reads.add_query(endpoints.read_subscription_health, [id_])
+    streaks = reads.add_query(endpoints.read_failure_streaks, [id_])
+    slowdowns = reads.add_query(read_endpoint_slowdowns, [id_])
+    failures = reads.add_query(endpoints.read_last_failures, [id_])
+    types = reads.add_query(sample_types, id_, tenant=g.actor.tenant)
+    current_backlog = reads.add_query(
+        backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=not is_portal_request()
+    )()
+    health = fill_in_missing_health(healths(), [id_])[id_]
+    slowdown = slowdowns().get(id_)
+    diagnosis = ops.health.read_subscription_health(ctx, [id_]).get(id_)
+    is_limited = _is_held_up_by_limits(subscription, owner, current_backlog.oldest_due_at)
+    backlog_in_words = ""
+    if slowdown or is_limited:
+        trend = ops.statistics.query_nodes_and_merge(
+            ctx, read_backlog_trend, id_, tenant=g.actor.tenant
+        )
+        backlog_in_words = trend.size_and_trend_sentence
+    whole_url = endpoint_url_if_admin(id_)
+    has_key_pair = subscription.signature_scheme == "ed25519"
+    return {
+        "subscription": subscription,
+        "owner": owner,
+        "is_limited": is_limited,
+        "health": health,
+        "last_success_at": streaks()[id_].last_success_at,
+        "slowdown": slowdown,
+        "backlog_in_words": backlog_in_words,
+        "whole_url": whole_url,
+        "url_warnings": url_warnings(whole_url),
+        "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
+        "knows_pauser": not fleet.fleet_nodes()
+        or fleet.fleet_nodes().owner.name not in fleet.sorted_omitted_node_names(),
+        "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
+        "diagnosis": diagnosis,
+        "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,
+        "failure": read_last_subscription_failure(id_),
+        "last_error": next((each.error for each in failures().values()), None),
+        "failing_types": find_failing_types(types()),
+        "standing": current_backlog,
+        "release": _read_fixable_wait_reason(subscription),
+        "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
+        "strip": compute_retry_schedule(subscription),
+        "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
+        "success": read_success_charts([id_])[id_] if is_portal_request() else None,
+        "overlap_end": subscriptions.read_old_secrets_expiry(conn, id_),
+        "actions": actions.buttons_for_subscription(
+            subscription, g.actor.role, has_old_secrets=has_valid_old_secrets(conn, id_)
+        ),
+    }
+
+
+def _is_held_up_by_limits(
+    subscription: Subscription, owner: models.Tenant | None, oldest_due_at: datetime | None
+) -> bool:
+    """Return whether ordering or a limit can explain why deliveries are late while workers run."""
+    if oldest_due_at is None or g.now - oldest_due_at <= _OVERDUE_DELIVERY_THRESHOLD:
+        return False
+    has_limits = subscription.ordered or any(
+        each.rate_limit_per_second or each.max_in_flight
+        for each in (subscription, owner or subscription)
+    )
+    return (
+        has_limits
+        and ops.statistics.QueryBatch(ctx, subscription.tenant).add_query(
+            backlog.has_running_workers
+        )()
+    )
+
+
+def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
+    """Return why a recent delivery is waiting for an OAuth2 token or an expression, if one is."""
+    if not (subscription.oauth2 or subscription.filter or subscription.transform):
+        return None
+    list_filter = DeliveryFilter(sub=(subscription.id,))
+    return _first_retry_wait_reason(
+        ops.deliveries.list_delivery_page(ctx, list_filter, limit=_MAX_RECENT_DELIVERIES).rows
+    )
+
+
+def read_detail_tab_context(
+    id_: UUID, period: StatisticsPageParams, tab: str | None
+) -> dict[str, Any]:
+    """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
+    list_filter = DeliveryFilter(sub=(id_,))
+    context: dict[str, Any] = {
+        "subscription": subscriptions.get_subscription(
+            current_request_connection(), id_, with_removed=True
+        )
+    }
+    if tab == "settings":
+        return context
+    if tab != "deliveries":
+        recent = ops.incidents.list_incident_page(
+            ctx, IncidentFilter(sub=id_), limit=_MAX_RECENT_INCIDENTS
+        )
+        context["incidents"] = recent.rows
+    if tab != "activity":
+        rows = ops.deliveries.list_delivery_page(
+            ctx, list_filter, limit=_MAX_RECENT_DELIVERIES
+        ).rows
+        return context | {"rows": rows, "drawn": DeliveryListRows.with_auto_fit_time_axis(rows)}
+    samples = ops.statistics.make_node_query_runner(ctx)(
+        lambda node: endpoints.count_by_http_status(node, id_, period.window)
+    )
+    sizes = [sum(each.count for each in sample) for sample in samples]
+    return context | {
+        "answers": endpoints.HttpStatusCount.merge_from_nodes(samples),
+        "newest": sum(sizes) if endpoints.HTTP_STATUS_SAMPLE_SIZE in sizes else None,
+        "groups": ops.dead_letters.group_by_subscription(ctx, list_filter),
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryWaitReason:
+    """Why a delivery waits without having failed."""
+
+    delivery_id: UUID
+    reason: str  # a key of ``customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON``
+    message: str | None
+
+
+def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | None:
+    """Return why the first retrying delivery waits, if for an OAuth2 token or an expression."""
+    waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
+    if waiting is None:
+        return None
+    with fleet.using_node(
+        ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
+    ):
+        details = read_detailed_delivery(current_request_connection(), waiting.id, limit=2)
+    for row in details.timeline.rows[-2:]:
+        reason = str((row.detail or {}).get("reason"))
+        if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
+            return DeliveryWaitReason(waiting.id, reason, row.error_message)
+    return None
+
+
+def _find_pausing_actor(health: endpoints.SubscriptionHealth) -> str | None:
+    """Return who paused the subscription, from the audit log. A tenant sees only its own pauses."""
+    pauses = AuditLogFilter(
+        action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
+    )
+    return next(
+        (each.row.actor for each in ops.audit.list_audit_entries(ctx, pauses, limit=1).rows), None
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class RetryScheduleEntry:
+    """An attempt in the retry schedule."""
+
+    number: int
+    after: timedelta | None  # the wait before this attempt, without jitter
+    at: timedelta  # the latest time of this attempt, relative to the first attempt
+
+
+@dataclass(frozen=True, slots=True)
+class RetrySchedule:
+    """A retry schedule. Times are relative to the first attempt."""
+
+    tries: Sequence[RetryScheduleEntry]
+    left_out: int  # the number of later attempts that ``tries`` omits
+    ends_after: timedelta  # the latest time of the last attempt
+    horizon: timedelta | None  # the retry preset's time limit, at which the last attempt is made
+    jitter: tuple[float, float]  # the range of factors applied to each wait
+
+
+def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
+    """Compute the retry schedule, assuming the receiver never asks for a longer wait."""
+    policy = RetryPolicy(
+        max_attempts=subscription.max_attempts,
+        base=timedelta(seconds=subscription.backoff_base_seconds),
+        cap=timedelta(seconds=subscription.backoff_cap_seconds),
+        preset=subscription.retry_preset,
+    )
+    horizon = RETRY_PRESETS[policy.preset].horizon if policy.preset else None
+    attempts = [RetryScheduleEntry(1, None, timedelta(0))]
+    at = timedelta(0)
+    for number in range(2, policy.max_attempts + 1):
+        step = policy.delay_before_jitter(number - 1)
+        at += step * policy.jitter_range[1]
+        attempts.append(RetryScheduleEntry(number, step, at))
+    ends_after = at if horizon is None else min(at, horizon)
+    return RetrySchedule(
+        attempts[:_MAX_SCHEDULE_ATTEMPTS_SHOWN],
+        max(0, len(attempts) - _MAX_SCHEDULE_ATTEMPTS_SHOWN),
+        ends_after,
+        horizon,
+        policy.jitter_range,
+    )
+
+
+# The result of a test
+
+
+@blueprint.get("/subscriptions/<subscription_id>/tests/<event_id>")
+@requires_role("viewer")
+@also_in_portal
+def test_result(subscription_id: str, event_id: str) -> Response:
+    """Show the response to a test event. The page polls until there is one."""
+    sub = subscriptions.get_subscription(
+        current_request_connection(), parse_path_id(subscription_id, "subscription")
+    )
+    id_ = parse_event_and_switch_node(event_id)
+    conn = current_request_connection()
+    event = get_event(conn, id_)
+    rows = deliveries.list_event_deliveries(conn, event.id)
+    delivery = next((row for row in rows if row.subscription_id == sub.id), None)
+    if delivery is None and event.only_subscription_id != sub.id:
+        raise NotFoundError("This endpoint has no such test.")
+    context: dict[str, Any] = {
+        "subscription": sub,
+        "event": event,
+        "event_type": type_test_event_is_sent_as(event.event_type) or event.event_type,
+        "delivery": delivery,
+    }
+    if delivery and (delivery.last_status or delivery.last_error or delivery.dead_at):
+        context |= _test_delivery_context(delivery)
+    else:
+        release = _first_retry_wait_reason([delivery]) if delivery else None
+        wait_reason = release.reason if release else ""
+        delay = _why_test_event_waits(sub, event.created_at, wait_reason)
+        if is_htmx_fragment_request() and request.args.get("shown") == delay:
+            # The status is unchanged, so send nothing: screen readers would repeat replaced text.
+            return Response(status=204)
+        context |= {"outcome": "held" if delay else "pending", "delay": delay}
+    return render_page_or_fragment("subscriptions/test.html", **context)
+
+
+def _test_delivery_context(delivery: Delivery) -> dict[str, Any]:
+    response, _ = read_response_if_permitted(delivery.id, delivery.attempt_count)
+    return {
+        "outcome": "delivered" if delivery.current_state is State.DELIVERED else "failed",
+        "said": describe_last_attempt(delivery),
+        "hint": read_failure_hint(delivery),
+        "content": response
+        and prepare_body_for_display(response.body, response_decoding_hints(response)),
+        "is_cut": response and response.is_truncated,
+    }
+
+
+def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
+    """Return why a test is delayed, or an empty string if its response is expected any moment."""
+    if endpoints.read_subscription_health(current_request_connection(), [sub.id])[
+        sub.id
+    ].tenant_paused_at:
+        return "tenant"
+    if not backlog.has_running_workers(current_request_connection()):
+        return "stopped"
+    if wait_reason:
+        return wait_reason
+    return "late" if g.now - published_at > _TEST_EVENT_LATE_AFTER else ""
