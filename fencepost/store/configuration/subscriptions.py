@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -99,14 +100,12 @@ def add_subscription(
         **_options_as_sql_params(spec.terms),
         **seal_url(endpoint_keyring, ids["id"], spec.endpoint),
         **seal_headers(endpoint_keyring, ids["id"], spec.headers),
-        **_seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
-        **_seal_client_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
+        **seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
+        **seal_client_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
         "secret_sealed": seal_signing_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
         "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
     }
-    added = _subscription_or_not_found(
-        _fetch_subscription(conn, _SQL.add_subscription, params), ids["id"]
-    )
+    added = _require_subscription(conn, _SQL.add_subscription, params)
     _audit_change(conn, "add", added, actor, name=added.name, url=added.endpoint_masked)
     return added, signing.derive_verification_key(secret, scheme)
 
@@ -184,9 +183,7 @@ def get_subscription(
     conn: Connection[Any], subscription_id: UUID, *, with_removed: bool = False
 ) -> Subscription:
     """Return the subscription with this id."""
-    sub = _subscription_or_not_found(
-        _fetch_subscription(conn, _SQL.get_subscription, {"id": subscription_id}), subscription_id
-    )
+    sub = _require_subscription(conn, _SQL.get_subscription, {"id": subscription_id})
     if sub.removed_at is not None and not with_removed:
         raise NotFoundError(f"Subscription {subscription_id} was removed.")
     return sub
@@ -270,9 +267,7 @@ def list_subscriptions(
 def lock_subscription(conn: Connection[Any], subscription_id: UUID) -> Subscription:
     """Lock and return a subscription. Do this before ``parse_subscription_change``."""
     require_transaction(conn)
-    return _subscription_or_not_found(
-        _fetch_subscription(conn, _SQL.lock_subscription, {"id": subscription_id}), subscription_id
-    )
+    return _require_subscription(conn, _SQL.lock_subscription, {"id": subscription_id})
 
 
 def update_subscription(
@@ -305,17 +300,13 @@ def update_subscription(
     needs_new_secret = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_new_secret:
         _check_secrets_fit_scheme(
-            _unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
+            unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
     _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and CREDENTIAL_MASK in headers.values():
-        ((_, stored, _, _),) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
-        headers = restore_masked_headers(endpoint_keyring, subscription_id, headers, stored)
+        headers = restore_masked_headers(conn, endpoint_keyring, subscription_id, headers)
     if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
-        ((_, _, stored, _),) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
-        oauth2 = oauth2.with_stored_secrets(
-            unseal_oauth2(endpoint_keyring, subscription_id, stored)
-        )
+        oauth2 = restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
     params = {
         "id": subscription_id,
         "revision": head_revision(),
@@ -324,12 +315,10 @@ def update_subscription(
         **_options_as_sql_params(change.terms),
         **seal_url(endpoint_keyring, subscription_id, change.endpoint),
         **seal_headers(endpoint_keyring, subscription_id, headers),
-        **_seal_oauth2(endpoint_keyring, subscription_id, oauth2),
-        **_seal_client_certificate(endpoint_keyring, subscription_id, certificate),
+        **seal_oauth2(endpoint_keyring, subscription_id, oauth2),
+        **seal_client_certificate(endpoint_keyring, subscription_id, certificate),
     }
-    updated = _subscription_or_not_found(
-        _fetch_subscription(conn, _SQL.update_subscription, params), subscription_id
-    )
+    updated = _require_subscription(conn, _SQL.update_subscription, params)
     _audit_change(
         conn, "update", updated, actor, **_changed_fields_for_audit(previous, updated, change)
     )
@@ -359,7 +348,7 @@ def _changed_fields_for_audit(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and _without_oauth2_secret(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and without_oauth2_secret(updated.oauth2)
     return changed
 
 
@@ -445,9 +434,9 @@ def remove_subscription(
     """Remove a subscription but keep its history. Workers dead-letter its pending deliveries."""
     lock_subscription(conn, subscription_id)
     change = find_change(SubscriptionState.REMOVED, cause)
-    removed = _subscription_or_not_found(
-        _change_state(conn, _SQL.remove_subscription, subscription_id, change), subscription_id
-    )
+    removed = _change_state(conn, _SQL.remove_subscription, subscription_id, change)
+    if removed is None:
+        raise NotFoundError(f"There is no subscription {subscription_id}.")
     _audit_change(conn, "remove", removed, actor, name=removed.name)
     return removed
 
@@ -481,7 +470,7 @@ def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a 
     return Subscription(**columns)
 
 
-def _without_oauth2_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
+def without_oauth2_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the masked secret, because the database's encoding may lack the mask's characters."""
     return {name: value for name, value in oauth2.items() if name != "client_secret"}
 
@@ -504,9 +493,12 @@ def _fetch_subscription(
             raise
 
 
-def _subscription_or_not_found(sub: Subscription | None, subscription_id: UUID) -> Subscription:
+def _require_subscription(
+    conn: Connection[Any], query: str, params: Mapping[str, Any]
+) -> Subscription:
+    sub = _fetch_subscription(conn, query, params)
     if sub is None:
-        raise NotFoundError(f"There is no subscription {subscription_id}.")
+        raise NotFoundError(f"There is no subscription {params['id']}.")
     return sub
 
 
@@ -514,9 +506,6 @@ def _audit_change(
     conn: Connection[Any], verb: str, sub: Subscription, actor: str, /, **params: object
 ) -> None:
     log_single_object_action(conn, actor, f"subscription.{verb}", sub.id, params)
-
-
-# Sealed columns. The encryption context binds each value to its row.
 
 
 def seal_url(
@@ -548,36 +537,45 @@ def seal_headers(
 
 
 def restore_masked_headers(
-    keyring: Keyring, subscription_id: UUID, new_headers: Mapping[str, str], stored: bytes
+    conn: Connection[Any], keyring: Keyring, id_: UUID, new_headers: Mapping[str, str]
 ) -> dict[str, str]:
     """Replace masked header values with the stored ones, and validate the result."""
-    stored_values = {
-        n.lower(): value for n, value in unseal_headers(keyring, subscription_id, stored).items()
-    }
+    ((_, sealed, _, _),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
+    stored = {name.lower(): value for name, value in unseal_headers(keyring, id_, sealed).items()}
     headers = dict(new_headers)
     for name, value in new_headers.items():
         if value == CREDENTIAL_MASK:
-            headers[name] = stored_values[name.lower()]
+            headers[name] = stored[name.lower()]
     check_custom_headers(headers)
     return headers
 
 
-def _seal_oauth2(
+def restore_masked_oauth2(
+    conn: Connection[Any], keyring: Keyring, id_: UUID, client: OAuth2Client
+) -> OAuth2Client:
+    """Replace an OAuth2 client's masked values with the stored ones."""
+    ((_, _, sealed, _),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
+    return client.with_stored_secrets(unseal_oauth2(keyring, id_, sealed))
+
+
+def seal_oauth2(
     keyring: Keyring, subscription_id: UUID, client: OAuth2Client | EllipsisType | None
 ) -> dict[str, Any]:
+    """Return the column values for an OAuth2 client. ``...`` keeps the stored one."""
     if not isinstance(client, OAuth2Client):
         return {"keeps_oauth2": client is ..., "oauth2": None, "oauth2_sealed": None}
     text = json.dumps(client.as_json()).encode()
     return {
         "keeps_oauth2": False,
-        "oauth2": Jsonb(_without_oauth2_secret(client.as_masked_json)),
+        "oauth2": Jsonb(without_oauth2_secret(client.as_masked_json)),
         "oauth2_sealed": keyring.seal_with_context(text, context=("oauth2", str(subscription_id))),
     }
 
 
-def _seal_client_certificate(
+def seal_client_certificate(
     keyring: Keyring, subscription_id: UUID, certificate: ClientCertificate | EllipsisType | None
 ) -> dict[str, Any]:
+    """Return the column values for a client certificate. ``...`` keeps the stored one."""
     if not isinstance(certificate, ClientCertificate):
         columns = ("certificate_subject", "certificate_expires_at", "certificate_sealed")
         return {"keeps_certificate": certificate is ..., **dict.fromkeys(columns)}
@@ -592,11 +590,15 @@ def _seal_client_certificate(
     }
 
 
+def unseal_url(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> str:
+    """Decrypt a URL."""
+    return keyring.unseal_with_context(sealed, context=("endpoint", str(subscription_id))).decode()
+
+
 def unseal_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
     """Decrypt custom headers."""
-    return dict(
-        json.loads(keyring.unseal_with_context(sealed, context=("headers", str(subscription_id))))
-    )
+    text = keyring.unseal_with_context(sealed, context=("headers", str(subscription_id)))
+    return dict(json.loads(text))
 
 
 def unseal_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
@@ -637,52 +639,48 @@ def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> di
 
 
 def read_subscription_secrets(
-    conn: Connection[Any], keyring: Keyring, subscription_id: UUID
+    conn: Connection[Any], keyring: Keyring, id_: UUID
 ) -> SubscriptionSecrets:
     """Decrypt a subscription's secrets without auditing. Raises like ``Keyring.unseal_payload``."""
-    id_ = subscription_id
-    ((url, headers, oauth2, certificate),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
-    ((secret_id, secret),) = conn.execute(_SQL.get_current_secret, {"id": id_})
+    ((url, headers, oauth2, pem),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
     return SubscriptionSecrets(
-        url=keyring.unseal_with_context(url, context=("endpoint", str(id_))).decode(),
+        url=unseal_url(keyring, id_, url),
         headers=unseal_headers(keyring, id_, headers) if headers else {},
-        secret=keyring.unseal_with_context(
-            secret, context=_signing_secret_context(id_, secret_id)
-        ).decode(),
+        secret=get_current_secret(conn, keyring, id_),
         oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
-        client_certificate=unseal_client_certificate(keyring, id_, certificate)
-        if certificate
-        else None,
+        client_certificate=unseal_client_certificate(keyring, id_, pem) if pem else None,
     )
 
 
-def seal_signing_secret(
-    keyring: Keyring, subscription_id: UUID, secret_id: UUID, text: str
-) -> bytes:
+def seal_signing_secret(keyring: Keyring, id_: UUID, secret_id: UUID, text: str) -> bytes:
     """Seal a signing secret."""
-    return keyring.seal_with_context(
-        text.encode(), context=_signing_secret_context(subscription_id, secret_id)
-    )
+    context = ("signing-secret", str(id_), str(secret_id))
+    return keyring.seal_with_context(text.encode(), context=context)
 
 
-def _signing_secret_context(subscription_id: UUID, secret_id: UUID) -> tuple[str, ...]:
-    return ("signing-secret", str(subscription_id), str(secret_id))
+def unseal_signing_secret(keyring: Keyring, id_: UUID, secret_id: UUID, sealed: bytes) -> str:
+    """Decrypt a signing secret."""
+    context = ("signing-secret", str(id_), str(secret_id))
+    return keyring.unseal_with_context(sealed, context=context).decode()
 
 
-def _unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
-    return [
-        keyring.unseal_with_context(
-            sealed, context=_signing_secret_context(id_, secret_id)
-        ).decode()
-        for secret_id, sealed in conn.execute(_SQL.read_valid_secrets, {"id": id_})
-    ]
+def get_current_secret(conn: Connection[Any], keyring: Keyring, id_: UUID) -> str:
+    """Decrypt the current signing secret without auditing."""
+    (row,) = conn.execute(_SQL.get_current_secret, {"id": id_})
+    return unseal_signing_secret(keyring, id_, *row)
+
+
+def unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
+    """Return the valid signing secrets as they were stored. Raise if one cannot be decrypted."""
+    rows = conn.execute(_SQL.read_valid_secrets, {"id": id_})
+    return [unseal_signing_secret(keyring, id_, *row) for row in rows]
 
 
 def _check_secrets_valid_in_headers(
     conn: Connection[Any], keyring: Keyring, id_: UUID, terms: SubscriptionOptions
 ) -> None:
     if templates.sends_plain_secret(terms.header_templates):
-        for secret in _unseal_signing_secrets(conn, keyring, id_):
+        for secret in unseal_signing_secrets(conn, keyring, id_):
             templates.check_secret_fits_header(terms.header_templates, secret)
 
 
@@ -753,7 +751,7 @@ def rotate_signing_secret(
         "overlap": overlap,
         "replaced": replaced,
     }
-    conn.execute(sql.SQL(_SQL.rotate_signing_secret).format(columns=sql.SQL("id")), params)
+    conn.execute(_SQL.rotate_signing_secret, params)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
 
@@ -768,8 +766,8 @@ def read_valid_secrets(
     secrets: dict[UUID, str | None] = {}
     for id_, sealed in conn.execute(_SQL.read_valid_secrets, {"id": sub.id}):
         try:
-            text = keyring.unseal_with_context(sealed, context=_signing_secret_context(sub.id, id_))
-            secrets[id_] = signing.secret_in_scheme_format(text.decode(), sub.signature_scheme)
+            text = unseal_signing_secret(keyring, sub.id, id_, sealed)
+            secrets[id_] = signing.secret_in_scheme_format(text, sub.signature_scheme)
         except (KeyUnavailableError, UndecryptableError):
             secrets[id_] = None
     return secrets
@@ -796,15 +794,12 @@ def reveal_verification_key(
 ) -> tuple[Subscription, str]:
     """Return a subscription and its current secret. Raise ConflictError if decryption fails."""
     sub = lock_subscription(conn, subscription_id)
-    ((secret_id, sealed),) = conn.execute(_SQL.get_current_secret, {"id": sub.id})
     try:
-        secret = endpoint_keyring.unseal_with_context(
-            sealed, context=_signing_secret_context(sub.id, secret_id)
-        )
+        secret = get_current_secret(conn, endpoint_keyring, sub.id)
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
     log_single_object_action(conn, actor, "subscription.reveal_secret", sub.id, {})
-    return sub, signing.derive_verification_key(secret.decode(), sub.signature_scheme)
+    return sub, signing.derive_verification_key(secret, sub.signature_scheme)
 
 
 def list_public_keys(
@@ -838,9 +833,6 @@ def unseal_urls(
     """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
     urls = {}
     for id_, sealed in conn.execute(_SQL.read_sealed_urls, {"ids": list(ids)}):
-        try:
-            url = endpoint_keyring.unseal_with_context(sealed, context=("endpoint", str(id_)))
-        except (KeyUnavailableError, UndecryptableError):
-            continue  # callers fall back to the masked URL
-        urls[id_] = url.decode()
+        with suppress(KeyUnavailableError, UndecryptableError):  # callers use the masked URL
+            urls[id_] = unseal_url(endpoint_keyring, id_, sealed)
     return urls

@@ -218,7 +218,6 @@ UPDATE webhook_subscriptions
    SET config_version = config_version + 1, updated_at = t.now
   FROM t
  WHERE id = %(id)s
-RETURNING {columns}
 
 -- name: revoke_old_secrets
 -- Expire the old signing secrets now. Raising config_version makes workers reload the secrets with their next batch.
