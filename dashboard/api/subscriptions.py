@@ -31,7 +31,7 @@ from fencepost.deliveries.filters import parse_uuid_or_none
 from fencepost.errors import NotFoundError
 from fencepost.models import Subscription
 from fencepost.shapes import convert
-from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration import secrets, subscriptions
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.spec import WRITABLE_FIELDS
 from fencepost.subscriptions.urls import url_warnings
@@ -107,7 +107,7 @@ def list_public_keys(subscription_id: str) -> tuple[shapes.PublicKeys, ResponseH
     keys = []
     if id_ := parse_uuid_or_none(subscription_id):
         with request_transaction() as conn:
-            keys = subscriptions.list_public_keys(conn, id_)
+            keys = secrets.list_public_keys(conn, id_)
     if not keys:
         raise NotFoundError("There are no public keys at this address.")
     return convert.public_keys_json(keys), {"Cache-Control": "public, max-age=300"}

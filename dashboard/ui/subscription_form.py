@@ -17,7 +17,7 @@ from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
 from fencepost.errors import InvalidInputError
 from fencepost.models import Subscription
-from fencepost.store.configuration.subscriptions import read_secret_fingerprints
+from fencepost.store.configuration.secrets import read_secret_fingerprints
 from fencepost.subscriptions.chat import BODY_TEMPLATES
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.defaults import for_form

@@ -54,7 +54,11 @@ from fencepost.health.failing_types import find_failing_types
 from fencepost.health.incidents import HealthStatus
 from fencepost.models import Delivery, Subscription
 from fencepost.store.configuration import subscriptions
-from fencepost.store.configuration.subscriptions import has_valid_old_secrets
+from fencepost.store.configuration.secrets import (
+    has_valid_old_secrets,
+    list_public_keys,
+    read_old_secrets_expiry,
+)
 from fencepost.store.configuration.tenants import get_tenant
 from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
@@ -233,11 +237,11 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "failing_types": find_failing_types(types()),
         "standing": current_backlog,
         "release": _read_fixable_wait_reason(subscription),
-        "public_keys": subscriptions.list_public_keys(conn, id_) if has_key_pair else [],
+        "public_keys": list_public_keys(conn, id_) if has_key_pair else [],
         "strip": compute_retry_schedule(subscription),
         "unknown_types": picker.unknown_pattern_warnings(subscription.event_types),
         "success": read_success_charts([id_])[id_] if is_portal_request() else None,
-        "overlap_end": subscriptions.read_old_secrets_expiry(conn, id_),
+        "overlap_end": read_old_secrets_expiry(conn, id_),
         "actions": actions.buttons_for_subscription(
             subscription, g.actor.role, has_old_secrets=has_valid_old_secrets(conn, id_)
         ),

@@ -29,6 +29,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import Event, Subscription
 from fencepost.operations.accounts import MoreThanShownError
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.secrets import read_old_secrets_expiry
 from fencepost.store.configuration.tenants import is_tenant_paused
 from fencepost.store.history.event_log import EventListFilter
 from fencepost.store.lists import read_database_time
@@ -123,7 +124,7 @@ def rotate_secret(subscription_id: str) -> Response:
         secret=secret,
         # A typed secret may be one that it has already, and then no overlap begins.
         stops=None if typed_secret else _SECRET_OVERLAP_CHOICES[seconds],
-        stops_at=subscriptions.read_old_secrets_expiry(current_request_connection(), id_),
+        stops_at=read_old_secrets_expiry(current_request_connection(), id_),
     )
 
 

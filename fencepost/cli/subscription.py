@@ -51,8 +51,12 @@ from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
 from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
+from fencepost.store.configuration.secrets import (
+    list_public_keys,
+    read_old_secrets_expiry,
+    unseal_urls,
+)
 from fencepost.store.configuration.snapshot import read_all_subscriptions
-from fencepost.store.configuration.subscriptions import unseal_urls
 from fencepost.store.configuration.typos import unknown_event_type_warnings
 from fencepost.store.history.deliveries import count_deliveries_by_state
 from fencepost.store.sending.bodies import DEFAULT_SAMPLE_EVENT_COUNT, MAX_SAMPLE_EVENT_COUNT
@@ -396,7 +400,7 @@ def show(which: str, tenant: str | None, *, as_json: bool) -> None:
         )
         counts = {state: sum(part[state] for part in parts) for state in parts[0]}
         url = _unmasked_url(db, sub.id)
-        public_keys = [key for key, _ in store.list_public_keys(db.conn, sub.id)]
+        public_keys = [key for key, _ in list_public_keys(db.conn, sub.id)]
         diagnosis = ops.health.read_health_ignoring_db_errors(db, [sub]).get(sub.id)
     _warn_certificate_expiry([sub])
     _warn_of_url(url)
@@ -526,7 +530,7 @@ def rotate(
             timedelta(hours=overlap_hours),
             secret=fields_from_options(options).get("secret"),
         )
-        stops_at = store.read_old_secrets_expiry(db.conn, sub.id)
+        stops_at = read_old_secrets_expiry(db.conn, sub.id)
         json_object = _subscription_as_json(db, sub) if as_json else {}
     if as_json:
         print_json({**json_object, "secret": secret})

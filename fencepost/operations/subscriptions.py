@@ -15,6 +15,7 @@ from fencepost.models import Subscription
 from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.secrets import read_old_secrets_expiry, unseal_urls
 from fencepost.store.history.audit import write_audit_entry
 from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
@@ -176,7 +177,7 @@ def default_endpoint_name(ctx: OperationContext, url: str, *, own_id: UUID | Non
         namesake_ids = set(subscriptions.list_ids_by_name(ctx.conn, name, ctx.caller.tenant)) - {
             own_id
         }
-        urls = subscriptions.unseal_urls(ctx.conn, ctx.endpoint_keyring, namesake_ids).values()
+        urls = unseal_urls(ctx.conn, ctx.endpoint_keyring, namesake_ids).values()
         # If a new endpoint has the URL of one with this name, keep the name, so that the new
         # endpoint is refused as a duplicate.
         if not namesake_ids or (own_id is None and url in urls):
@@ -253,7 +254,7 @@ def reveal_secret(ctx: OperationContext, id_: UUID) -> tuple[Subscription, str, 
     with ctx.audited_transaction("subscription.reveal_secret", id_) as (conn, actor):
         keyring = ctx.endpoint_keyring
         sub, secret = subscriptions.reveal_verification_key(conn, keyring, id_, actor=actor)
-        return sub, secret, subscriptions.read_old_secrets_expiry(conn, id_)
+        return sub, secret, read_old_secrets_expiry(conn, id_)
 
 
 def revoke_old_secrets(ctx: OperationContext, id_: UUID) -> tuple[Subscription, int]:

@@ -25,7 +25,12 @@ from fencepost.operations.sources import parse_source_spec as read_source
 from fencepost.operations.subscriptions import add_validated_subscription, apply_validated_change
 from fencepost.relay.sources import Source, SourceSettings
 from fencepost.store.configuration import event_types, imports, snapshot, subscriptions, tenants
-from fencepost.store.configuration.subscriptions import SubscriptionSecrets
+from fencepost.store.configuration.secrets import (
+    SubscriptionSecrets,
+    read_subscription_secrets,
+    read_valid_secrets,
+    unseal_urls,
+)
 from fencepost.store.relay import sources
 from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.subscriptions import defaults
@@ -411,7 +416,7 @@ class Plan:
 
     def _record_likely_renames(self, unlisted: list[Subscription]) -> None:
         """Record unlisted subscriptions with a new entry's tenant and URL, as likely renames."""
-        urls = subscriptions.unseal_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
+        urls = unseal_urls(self._conn, self._keyring, [sub.id for sub in unlisted])
         for sub in unlisted:
             if name := self._added_names.get((sub.tenant, urls.get(sub.id, ""))):
                 self.likely_renames.append((name, sub))
@@ -426,9 +431,7 @@ class Plan:
         id_ = entry.fields.get("id")
         matches = namesakes
         if id_ is not None:
-            urls = subscriptions.unseal_urls(
-                self._conn, self._keyring, [sub.id for sub in namesakes]
-            )
+            urls = unseal_urls(self._conn, self._keyring, [sub.id for sub in namesakes])
             unclaimed = (sub for sub in reversed(namesakes) if str(sub.id) not in self._ids_in_file)
             matches = [sub for sub in namesakes if str(sub.id) == id_]
             matches = matches or [
@@ -446,11 +449,7 @@ class Plan:
         self, section: str, entry: SectionEntry, old: Subscription | None, *, has_namesake: bool
     ) -> None:
         try:
-            secrets = (
-                subscriptions.read_subscription_secrets(self._conn, self._keyring, old.id)
-                if old
-                else None
-            )
+            secrets = read_subscription_secrets(self._conn, self._keyring, old.id) if old else None
         except FencepostError as error:
             self._file.record_problem(entry.line, f"its stored secrets cannot be compared: {error}")
             return
@@ -486,7 +485,7 @@ class Plan:
             self.generated_secret_count += spec.secret is None and changes_key_type
             is_rotated = spec.secret not in (None, secrets.secret) and not changes_key_type
             if is_rotated and terms.signs_with_one_secret:
-                valid = subscriptions.read_valid_secrets(self._conn, self._keyring, old).values()
+                valid = read_valid_secrets(self._conn, self._keyring, old).values()
                 details.append(_GOING_BACK_NOTE if spec.secret in valid else _SECRET_OVERLAP_NOTE)
         details += _format_state_flag_diffs(old_state, state)
         if details:

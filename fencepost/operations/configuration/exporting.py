@@ -19,10 +19,7 @@ from fencepost.operations.configuration.reading import FIELD_TYPES_BY_SECTION
 from fencepost.operations.context import OperationContext
 from fencepost.relay.sources import Source
 from fencepost.store.configuration import imports, snapshot
-from fencepost.store.configuration.subscriptions import (
-    SubscriptionSecrets,
-    read_subscription_secrets,
-)
+from fencepost.store.configuration.secrets import SubscriptionSecrets, read_subscription_secrets
 from fencepost.store.history.audit import log_single_object_action
 from fencepost.store.relay import sources
 from fencepost.store.sending.holds import list_holds

@@ -16,7 +16,7 @@ from fencepost.models import Subscription
 from fencepost.operations.configuration.reading import ConfigFile, SectionEntry
 from fencepost.operations.context import OperationContext
 from fencepost.store.configuration.imports import read_import_ids
-from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.subscriptions.options import MAX_TEXT_OPTION_LENGTH
 from fencepost.text import check_single_line_text
 

@@ -1,4 +1,4 @@
-"""Subscriptions and their signing secrets.
+"""Finds, adds and changes subscriptions, and rotates their signing secrets.
 
 Every change needs a transaction and writes to the audit log in it. An unknown or removed id raises
 NotFoundError. URLs, header values and secrets are sealed before they reach the database. Sealing
@@ -7,13 +7,10 @@ raises KeyUnavailableError if the workers have none of the keyring's keys.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, field, fields, replace
-from datetime import datetime, timedelta
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, fields, replace
+from datetime import timedelta
 from functools import partial
-from types import EllipsisType
 from typing import Any, LiteralString, cast
 from uuid import UUID
 
@@ -34,6 +31,7 @@ from fencepost.errors import (
 )
 from fencepost.events import TENANT_WILDCARD, glob_to_sql_like
 from fencepost.models import Subscription
+from fencepost.store.configuration import secrets
 from fencepost.store.history.audit import (
     log_single_object_action,
     require_transaction,
@@ -44,8 +42,7 @@ from fencepost.store.queries import load_named_statements
 from fencepost.store.schema import head_revision
 from fencepost.store.sending.workers import keyring_workers_can_decrypt
 from fencepost.subscriptions import signing, templates
-from fencepost.subscriptions.credentials import CREDENTIAL_MASK, ClientCertificate, OAuth2Client
-from fencepost.subscriptions.headers import check_custom_headers
+from fencepost.subscriptions.credentials import CREDENTIAL_MASK, OAuth2Client
 from fencepost.subscriptions.options import (
     MAX_SUBSCRIPTION_NAME_LENGTH,
     SubscriptionOptions,
@@ -63,13 +60,7 @@ from fencepost.subscriptions.states import (
     SubscriptionState,
     find_change,
 )
-from fencepost.subscriptions.urls import ValidatedUrl
-from fencepost.text import (
-    MAX_AUDIT_REASON_LENGTH,
-    check_single_line_text,
-    escape_to_one_line,
-    format_timestamp,
-)
+from fencepost.text import MAX_AUDIT_REASON_LENGTH, check_single_line_text, format_timestamp
 
 _SQL = load_named_statements("configuration/subscriptions.sql")
 _OPTION_FIELD_NAMES = [each.name for each in fields(SubscriptionOptions)]
@@ -98,11 +89,13 @@ def add_subscription(
         "needs_revision": required_worker_revision(spec.terms),
         **ids,
         **_options_as_sql_params(spec.terms),
-        **seal_url(endpoint_keyring, ids["id"], spec.endpoint),
-        **seal_headers(endpoint_keyring, ids["id"], spec.headers),
-        **seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
-        **seal_client_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
-        "secret_sealed": seal_signing_secret(endpoint_keyring, ids["id"], ids["secret_id"], secret),
+        **secrets.seal_url(endpoint_keyring, ids["id"], spec.endpoint),
+        **secrets.seal_headers(endpoint_keyring, ids["id"], spec.headers),
+        **secrets.seal_oauth2(endpoint_keyring, ids["id"], spec.oauth2),
+        **secrets.seal_client_certificate(endpoint_keyring, ids["id"], spec.client_certificate),
+        "secret_sealed": secrets.seal_signing_secret(
+            endpoint_keyring, ids["id"], ids["secret_id"], secret
+        ),
         "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
     }
     added = _require_subscription(conn, _SQL.add_subscription, params)
@@ -127,7 +120,7 @@ def find_duplicate_subscription(
         tenant_condition=sql.SQL(tenant_condition)
     )
     ids = [id_ for (id_,) in conn.execute(query, params)]
-    urls = unseal_urls(conn, endpoint_keyring, ids)
+    urls = secrets.unseal_urls(conn, endpoint_keyring, ids)
     for id_ in ids:
         if id_ not in urls or urls[id_] == spec.endpoint.url:
             return get_subscription(conn, id_)
@@ -300,23 +293,23 @@ def update_subscription(
     needs_new_secret = scheme != old_scheme and "ed25519" in (scheme, old_scheme)
     if scheme != old_scheme and not needs_new_secret:
         _check_secrets_fit_scheme(
-            unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
+            secrets.unseal_signing_secrets(conn, endpoint_keyring, previous.id), previous, scheme
         )
     _check_secrets_valid_in_headers(conn, endpoint_keyring, previous.id, change.terms)
     if headers and CREDENTIAL_MASK in headers.values():
-        headers = restore_masked_headers(conn, endpoint_keyring, subscription_id, headers)
+        headers = secrets.restore_masked_headers(conn, endpoint_keyring, subscription_id, headers)
     if isinstance(oauth2, OAuth2Client) and oauth2.has_masked_values(previous.oauth2):
-        oauth2 = restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
+        oauth2 = secrets.restore_masked_oauth2(conn, endpoint_keyring, subscription_id, oauth2)
     params = {
         "id": subscription_id,
         "revision": head_revision(),
         "former_signatures": _updated_former_signatures(previous, scheme),
         "needs_revision": required_worker_revision(change.terms),
         **_options_as_sql_params(change.terms),
-        **seal_url(endpoint_keyring, subscription_id, change.endpoint),
-        **seal_headers(endpoint_keyring, subscription_id, headers),
-        **seal_oauth2(endpoint_keyring, subscription_id, oauth2),
-        **seal_client_certificate(endpoint_keyring, subscription_id, certificate),
+        **secrets.seal_url(endpoint_keyring, subscription_id, change.endpoint),
+        **secrets.seal_headers(endpoint_keyring, subscription_id, headers),
+        **secrets.seal_oauth2(endpoint_keyring, subscription_id, oauth2),
+        **secrets.seal_client_certificate(endpoint_keyring, subscription_id, certificate),
     }
     updated = _require_subscription(conn, _SQL.update_subscription, params)
     _audit_change(
@@ -348,7 +341,7 @@ def _changed_fields_for_audit(
     if changed.get("certificate_expires_at"):
         changed["certificate_expires_at"] = format_timestamp(after["certificate_expires_at"])
     if change.oauth2 is not ...:
-        changed["oauth2"] = updated.oauth2 and without_oauth2_secret(updated.oauth2)
+        changed["oauth2"] = updated.oauth2 and secrets.without_oauth2_secret(updated.oauth2)
     return changed
 
 
@@ -470,11 +463,6 @@ def _subscription_from_row(**columns: Any) -> Subscription:  # noqa: ANN401 - a 
     return Subscription(**columns)
 
 
-def without_oauth2_secret(oauth2: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop the masked secret, because the database's encoding may lack the mask's characters."""
-    return {name: value for name, value in oauth2.items() if name != "client_secret"}
-
-
 def _fetch_subscription(
     conn: Connection[Any], query: str, params: Mapping[str, Any]
 ) -> Subscription | None:
@@ -508,183 +496,15 @@ def _audit_change(
     log_single_object_action(conn, actor, f"subscription.{verb}", sub.id, params)
 
 
-def seal_url(
-    keyring: Keyring, subscription_id: UUID, endpoint: ValidatedUrl | None
-) -> dict[str, Any]:
-    """Return the column values for a URL, all None if it is unchanged."""
-    if endpoint is None:
-        return dict.fromkeys(("endpoint_sealed", "endpoint_origin", "endpoint_masked"))
-    context = ("endpoint", str(subscription_id))
-    return {
-        "endpoint_sealed": keyring.seal_with_context(endpoint.url.encode(), context=context),
-        "endpoint_origin": endpoint.origin,
-        "endpoint_masked": endpoint.masked,
-    }
-
-
-def seal_headers(
-    keyring: Keyring, subscription_id: UUID, headers: Mapping[str, str] | None
-) -> dict[str, Any]:
-    """Return the column values for custom headers, all None if they are unchanged."""
-    if headers is None:
-        return {"headers_sealed": None, "header_names": None}
-    text = json.dumps(dict(headers), separators=(",", ":")).encode()
-    context = ("headers", str(subscription_id))
-    return {
-        "headers_sealed": keyring.seal_with_context(text, context=context) if headers else None,
-        "header_names": list(headers),
-    }
-
-
-def restore_masked_headers(
-    conn: Connection[Any], keyring: Keyring, id_: UUID, new_headers: Mapping[str, str]
-) -> dict[str, str]:
-    """Replace masked header values with the stored ones, and validate the result."""
-    ((_, sealed, _, _),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
-    stored = {name.lower(): value for name, value in unseal_headers(keyring, id_, sealed).items()}
-    headers = dict(new_headers)
-    for name, value in new_headers.items():
-        if value == CREDENTIAL_MASK:
-            headers[name] = stored[name.lower()]
-    check_custom_headers(headers)
-    return headers
-
-
-def restore_masked_oauth2(
-    conn: Connection[Any], keyring: Keyring, id_: UUID, client: OAuth2Client
-) -> OAuth2Client:
-    """Replace an OAuth2 client's masked values with the stored ones."""
-    ((_, _, sealed, _),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
-    return client.with_stored_secrets(unseal_oauth2(keyring, id_, sealed))
-
-
-def seal_oauth2(
-    keyring: Keyring, subscription_id: UUID, client: OAuth2Client | EllipsisType | None
-) -> dict[str, Any]:
-    """Return the column values for an OAuth2 client. ``...`` keeps the stored one."""
-    if not isinstance(client, OAuth2Client):
-        return {"keeps_oauth2": client is ..., "oauth2": None, "oauth2_sealed": None}
-    text = json.dumps(client.as_json()).encode()
-    return {
-        "keeps_oauth2": False,
-        "oauth2": Jsonb(without_oauth2_secret(client.as_masked_json)),
-        "oauth2_sealed": keyring.seal_with_context(text, context=("oauth2", str(subscription_id))),
-    }
-
-
-def seal_client_certificate(
-    keyring: Keyring, subscription_id: UUID, certificate: ClientCertificate | EllipsisType | None
-) -> dict[str, Any]:
-    """Return the column values for a client certificate. ``...`` keeps the stored one."""
-    if not isinstance(certificate, ClientCertificate):
-        columns = ("certificate_subject", "certificate_expires_at", "certificate_sealed")
-        return {"keeps_certificate": certificate is ..., **dict.fromkeys(columns)}
-    text = json.dumps(asdict(certificate)).encode()
-    return {
-        "keeps_certificate": False,
-        "certificate_subject": escape_to_one_line(certificate.subject),
-        "certificate_expires_at": certificate.expires_at,
-        "certificate_sealed": keyring.seal_with_context(
-            text, context=("certificate", str(subscription_id))
-        ),
-    }
-
-
-def unseal_url(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> str:
-    """Decrypt a URL."""
-    return keyring.unseal_with_context(sealed, context=("endpoint", str(subscription_id))).decode()
-
-
-def unseal_headers(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> dict[str, str]:
-    """Decrypt custom headers."""
-    text = keyring.unseal_with_context(sealed, context=("headers", str(subscription_id)))
-    return dict(json.loads(text))
-
-
-def unseal_oauth2(keyring: Keyring, subscription_id: UUID, sealed: bytes) -> OAuth2Client:
-    """Decrypt an OAuth2 client."""
-    text = keyring.unseal_with_context(sealed, context=("oauth2", str(subscription_id)))
-    return OAuth2Client.from_json(json.loads(text))
-
-
-def unseal_client_certificate(
-    keyring: Keyring, subscription_id: UUID, sealed: bytes
-) -> ClientCertificate:
-    """Decrypt a client certificate and its key."""
-    text = keyring.unseal_with_context(sealed, context=("certificate", str(subscription_id)))
-    return ClientCertificate(**json.loads(text))
-
-
-@dataclass(frozen=True, slots=True)
-class SubscriptionSecrets:
-    """A subscription's decrypted values. ``secret`` is the current signing secret or key."""
-
-    url: str = field(repr=False)
-    headers: Mapping[str, str] = field(repr=False)
-    secret: str = field(repr=False)
-    oauth2: OAuth2Client | None
-    client_certificate: ClientCertificate | None
-
-    def formatted_for_scheme(self, scheme: str) -> SubscriptionSecrets:
-        """Return a copy whose signing secret is in the format that this scheme uses in a file."""
-        return replace(self, secret=signing.secret_in_scheme_format(self.secret, scheme))
-
-
-def read_secret_fingerprints(conn: Connection[Any], subscription_id: UUID) -> dict[str, str]:
-    """Return a fingerprint of each sealed field, which changes when the field is replaced."""
-    (row,) = conn.execute(_SQL.read_sealed_columns, {"id": subscription_id})
-    names = ("url", "headers", "oauth2", "client_certificate")
-    # Use the authentication tag at the end of the ciphertext, which a key rotation does not change.
-    return {name: (blob or b"")[-16:].hex() for name, blob in zip(names, row, strict=True)}
-
-
-def read_subscription_secrets(
-    conn: Connection[Any], keyring: Keyring, id_: UUID
-) -> SubscriptionSecrets:
-    """Decrypt a subscription's secrets without auditing. Raises like ``Keyring.unseal_payload``."""
-    ((url, headers, oauth2, pem),) = conn.execute(_SQL.read_sealed_columns, {"id": id_})
-    return SubscriptionSecrets(
-        url=unseal_url(keyring, id_, url),
-        headers=unseal_headers(keyring, id_, headers) if headers else {},
-        secret=get_current_secret(conn, keyring, id_),
-        oauth2=unseal_oauth2(keyring, id_, oauth2) if oauth2 else None,
-        client_certificate=unseal_client_certificate(keyring, id_, pem) if pem else None,
-    )
-
-
-def seal_signing_secret(keyring: Keyring, id_: UUID, secret_id: UUID, text: str) -> bytes:
-    """Seal a signing secret."""
-    context = ("signing-secret", str(id_), str(secret_id))
-    return keyring.seal_with_context(text.encode(), context=context)
-
-
-def unseal_signing_secret(keyring: Keyring, id_: UUID, secret_id: UUID, sealed: bytes) -> str:
-    """Decrypt a signing secret."""
-    context = ("signing-secret", str(id_), str(secret_id))
-    return keyring.unseal_with_context(sealed, context=context).decode()
-
-
-def get_current_secret(conn: Connection[Any], keyring: Keyring, id_: UUID) -> str:
-    """Decrypt the current signing secret without auditing."""
-    (row,) = conn.execute(_SQL.get_current_secret, {"id": id_})
-    return unseal_signing_secret(keyring, id_, *row)
-
-
-def unseal_signing_secrets(conn: Connection[Any], keyring: Keyring, id_: UUID) -> list[str]:
-    """Return the valid signing secrets as they were stored. Raise if one cannot be decrypted."""
-    rows = conn.execute(_SQL.read_valid_secrets, {"id": id_})
-    return [unseal_signing_secret(keyring, id_, *row) for row in rows]
-
-
 def _check_secrets_valid_in_headers(
     conn: Connection[Any], keyring: Keyring, id_: UUID, terms: SubscriptionOptions
 ) -> None:
     if templates.sends_plain_secret(terms.header_templates):
-        for secret in unseal_signing_secrets(conn, keyring, id_):
+        for secret in secrets.unseal_signing_secrets(conn, keyring, id_):
             templates.check_secret_fits_header(terms.header_templates, secret)
 
 
-def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme: str) -> None:
+def _check_secrets_fit_scheme(valid: Iterable[str], sub: Subscription, scheme: str) -> None:
     """Raise InvalidInputError if a new scheme would sign with a key that the receiver lacks.
 
     Secrets are never rewritten, so that going back to the old scheme restores its signature.
@@ -696,7 +516,7 @@ def _check_secrets_fit_scheme(secrets: Iterable[str], sub: Subscription, scheme:
     if all(
         secret == signing.to_standard_webhooks_secret(secret)
         and not signing.has_nonstandard_key_size(secret, scheme)
-        for secret in secrets
+        for secret in valid
     ):
         return
     raise InvalidInputError(
@@ -734,7 +554,7 @@ def rotate_signing_secret(
     sub = lock_subscription(conn, subscription_id)
     ((_, secret_id),) = conn.execute(_SQL.generate_ids)
     scheme = sub.signature_scheme
-    valid = {} if secret is None else read_valid_secrets(conn, endpoint_keyring, sub)
+    valid = {} if secret is None else secrets.read_valid_secrets(conn, endpoint_keyring, sub)
     secret = signing.generate_secret(scheme) if secret is None else secret
     secret = signing.parse_signing_secret(secret, scheme)
     templates.check_secret_fits_header(sub.header_templates, secret)
@@ -746,7 +566,9 @@ def rotate_signing_secret(
     params = {
         "id": subscription_id,
         "secret_id": secret_id,
-        "secret_sealed": seal_signing_secret(endpoint_keyring, subscription_id, secret_id, secret),
+        "secret_sealed": secrets.seal_signing_secret(
+            endpoint_keyring, subscription_id, secret_id, secret
+        ),
         "public_key": signing.derive_public_key(secret) if scheme == "ed25519" else None,
         "overlap": overlap,
         "replaced": replaced,
@@ -754,23 +576,6 @@ def rotate_signing_secret(
     conn.execute(_SQL.rotate_signing_secret, params)
     _audit_change(conn, "rotate_secret", sub, actor, overlap_seconds=overlap.total_seconds())
     return sub, signing.derive_verification_key(secret, scheme)
-
-
-def read_valid_secrets(
-    conn: Connection[Any], keyring: Keyring, sub: Subscription
-) -> dict[UUID, str | None]:
-    """Return the valid signing secrets by id, newest first, in the format of the scheme.
-
-    One that cannot be decrypted is None, so that a rotation can still replace it.
-    """
-    secrets: dict[UUID, str | None] = {}
-    for id_, sealed in conn.execute(_SQL.read_valid_secrets, {"id": sub.id}):
-        try:
-            text = unseal_signing_secret(keyring, sub.id, id_, sealed)
-            secrets[id_] = signing.secret_in_scheme_format(text, sub.signature_scheme)
-        except (KeyUnavailableError, UndecryptableError):
-            secrets[id_] = None
-    return secrets
 
 
 def _secrets_replaced_by(
@@ -795,18 +600,11 @@ def reveal_verification_key(
     """Return a subscription and its current secret. Raise ConflictError if decryption fails."""
     sub = lock_subscription(conn, subscription_id)
     try:
-        secret = get_current_secret(conn, endpoint_keyring, sub.id)
+        secret = secrets.get_current_secret(conn, endpoint_keyring, sub.id)
     except (KeyUnavailableError, UndecryptableError) as error:
         raise ConflictError("The secret cannot be decrypted. Try later, or rotate it.") from error
     log_single_object_action(conn, actor, "subscription.reveal_secret", sub.id, {})
     return sub, signing.derive_verification_key(secret, sub.signature_scheme)
-
-
-def list_public_keys(
-    conn: Connection[Any], subscription_id: UUID
-) -> list[tuple[str, datetime | None]]:
-    """Return the valid public keys, newest first, each with its expiry."""
-    return conn.execute(_SQL.list_public_keys, {"id": subscription_id}).fetchall()
 
 
 def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: str) -> int:
@@ -815,24 +613,3 @@ def revoke_old_secrets(conn: Connection[Any], subscription_id: UUID, *, actor: s
     revoked_count = cast("int", fetch_value(conn, _SQL.revoke_old_secrets, {"id": sub.id}))
     _audit_change(conn, "revoke_secret", sub, actor, ended=revoked_count)
     return revoked_count
-
-
-def has_valid_old_secrets(conn: Connection[Any], subscription_id: UUID) -> bool:
-    """Return whether any secret other than the newest is still valid."""
-    return len(conn.execute(_SQL.read_valid_secrets, {"id": subscription_id}).fetchall()) > 1
-
-
-def read_old_secrets_expiry(conn: Connection[Any], subscription_id: UUID) -> datetime | None:
-    """Return when the last old secret expires, or None if no old secret is valid."""
-    return fetch_value(conn, _SQL.read_old_secrets_expiry, {"id": subscription_id})
-
-
-def unseal_urls(
-    conn: Connection[Any], endpoint_keyring: Keyring, ids: Collection[UUID]
-) -> dict[UUID, str]:
-    """Decrypt full URLs, skipping any that fail. They may hold tokens: show them only to admins."""
-    urls = {}
-    for id_, sealed in conn.execute(_SQL.read_sealed_urls, {"ids": list(ids)}):
-        with suppress(KeyUnavailableError, UndecryptableError):  # callers use the masked URL
-            urls[id_] = unseal_url(endpoint_keyring, id_, sealed)
-    return urls
