@@ -70,13 +70,9 @@ def create_subscription(body: dict[str, Any]) -> CreatedResponse[shapes.Subscrip
         for name, value in body.items()
         if value is not None or name not in WRITABLE_FIELDS
     }
-    subscription, secret = ops.subscriptions.create_subscription(ctx, body, if_exists="add")
-    path = f"/api/v1/subscriptions/{subscription.id}"
-    return (
-        {**_subscription_response(subscription), "secret": str(secret)},
-        201,
-        location_header(path),
-    )
+    sub, secret = ops.subscriptions.create_subscription(ctx, body, if_exists="add")
+    location = location_header(f"/api/v1/subscriptions/{sub.id}")
+    return {**_subscription_response(sub), "secret": str(secret)}, 201, location
 
 
 @blueprint.post("/subscriptions/try")
@@ -87,14 +83,8 @@ def try_subscription(body: dict[str, Any]) -> shapes.Trials:
 
     This reveals payloads: it is recorded in the audit log, and needs the scope `deliveries` too.
     """
-    return {
-        "data": list(
-            map(
-                convert.expression_trial_json,
-                ops.subscriptions.preview_filter_and_transform(ctx, body),
-            )
-        )
-    }
+    trials = ops.subscriptions.preview_filter_and_transform(ctx, body)
+    return {"data": [convert.expression_trial_json(trial) for trial in trials]}
 
 
 @blueprint.get("/subscriptions/<subscription_id>/public-keys")

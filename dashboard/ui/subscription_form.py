@@ -11,7 +11,6 @@ from flask import request
 from fencepost import operations as ops
 from fencepost.dashboard.auth import resolve_acting_tenant
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, reword_for_portal
 from fencepost.dashboard.ui import picker, stale_forms
 from fencepost.dashboard.ui.revealing import endpoint_url_if_admin
@@ -140,7 +139,7 @@ def values_for_stale_check(
     values = (
         defaults | dict(form_values) | {"event_types": " ".join(sorted(subscription.event_types))}
     )
-    fingerprints = read_secret_fingerprints(current_request_connection(), subscription.id)
+    fingerprints = read_secret_fingerprints(ctx.conn, subscription.id)
     values |= {
         name + stale_forms.WRITE_ONLY_FIELD_SUFFIX: fingerprint
         for name, fingerprint in fingerprints.items()

@@ -96,12 +96,10 @@ def read_subscription_table(
         unexamined = 0 if name else survey.estimates[state]
     query = _select_ids_by_list_filter(period, state, name, worst)
     if sort == "waiting":
-        worst = [
-            each.id
-            for each in ops.statistics.query_nodes_and_merge(
-                ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
-            )
-        ]
+        due = ops.statistics.query_nodes_and_merge(
+            ctx, backlog.count_due_by_subscription, tenant=g.actor.tenant
+        )
+        worst = [each.id for each in due]
     # Cutting ``worst`` to ``limit`` is safe only when no list filter can remove any of them later.
     if sort == "failing" and not name and state != HealthStatus.PAUSED:
         worst = worst[:limit]
@@ -200,6 +198,7 @@ def _sort_ids_by_metric(
 def read_table_rows(
     ids: Sequence[UUID], period: StatisticsPageParams, survey: UnhealthySubscriptions | None
 ) -> Sequence[SubscriptionTableRow]:
+    """Load the rows of these subscriptions, in the same order."""
     reads = ops.statistics.QueryBatch(ctx)
     pending_reads = (
         reads.add_query(
@@ -238,21 +237,19 @@ def read_table_rows(
     healths |= ops.health.read_subscription_health(
         ctx, undiagnosed_ids, may_wait=not survey or bool(survey.estimates)
     )
+    rows = [row_by_id[id_] for id_ in ids if id_ in row_by_id]
     return [
         SubscriptionTableRow(
-            *row_by_id[subscription_id][:6],
-            is_failing=subscription_id in healths
-            and healths[subscription_id].health is HealthStatus.FAILING,
-            figures=figures[subscription_id],
-            per_minute=figures[subscription_id].delivered
-            / period.length_in_minutes(row_by_id[subscription_id].created_at),
-            total=figures[subscription_id].percentiles_of_segment(END_TO_END_DURATION_NAME),
-            standing=backlogs[subscription_id],
-            failure=failures.get(subscription_id),
-            streak=streaks[subscription_id],
-            away=away.get(row_by_id[subscription_id].tenant),
-            diagnosis=healths.get(subscription_id),
+            *row[:6],
+            is_failing=row.id in healths and healths[row.id].health is HealthStatus.FAILING,
+            figures=figures[row.id],
+            per_minute=figures[row.id].delivered / period.length_in_minutes(row.created_at),
+            total=figures[row.id].percentiles_of_segment(END_TO_END_DURATION_NAME),
+            standing=backlogs[row.id],
+            failure=failures.get(row.id),
+            streak=streaks[row.id],
+            away=away.get(row.tenant),
+            diagnosis=healths.get(row.id),
         )
-        for subscription_id in ids
-        if subscription_id in row_by_id
+        for row in rows
     ]

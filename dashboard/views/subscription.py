@@ -17,7 +17,6 @@ from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodChar
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
@@ -120,9 +119,7 @@ def charts_region(subscription_id: str) -> Response:
     page_context = _detail_page_context(subscription_id)
     id_ = page_context["id"]
     period = page_context["period"]
-    subscription = subscriptions.get_subscription(
-        current_request_connection(), id_, with_removed=True
-    )
+    subscription = subscriptions.get_subscription(ctx.conn, id_, with_removed=True)
     checksum = ops.statistics.QueryBatch(ctx, period.effective_tenant).add_query(
         read_rollup_checksum, period.step_aligned_window, id_, tenant=period.effective_tenant
     )()
@@ -191,7 +188,7 @@ def _detail_page_context(subscription_id: str) -> dict[str, Any]:
 
 def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
     """Load a subscription's settings, status and backlog."""
-    conn = current_request_connection()
+    conn = ctx.conn
     subscription = subscriptions.get_subscription(conn, id_, with_removed=True)
     reads = ops.statistics.QueryBatch(ctx)
     tenant = subscription.tenant
@@ -258,12 +255,10 @@ def _is_held_up_by_limits(
         each.rate_limit_per_second or each.max_in_flight
         for each in (subscription, owner or subscription)
     )
-    return (
-        has_limits
-        and ops.statistics.QueryBatch(ctx, subscription.tenant).add_query(
-            backlog.has_running_workers
-        )()
-    )
+    if not has_limits:
+        return False
+    reads = ops.statistics.QueryBatch(ctx, subscription.tenant)
+    return reads.add_query(backlog.has_running_workers)()
 
 
 def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
@@ -281,11 +276,8 @@ def read_detail_tab_context(
 ) -> dict[str, Any]:
     """Load what a tab lists: the responses and dead letters, or the newest deliveries."""
     list_filter = DeliveryFilter(sub=(id_,))
-    context: dict[str, Any] = {
-        "subscription": subscriptions.get_subscription(
-            current_request_connection(), id_, with_removed=True
-        )
-    }
+    subscription = subscriptions.get_subscription(ctx.conn, id_, with_removed=True)
+    context: dict[str, Any] = {"subscription": subscription}
     if tab == "settings":
         return context
     if tab != "deliveries":
@@ -323,10 +315,9 @@ def _first_retry_wait_reason(rows: Sequence[Delivery]) -> DeliveryWaitReason | N
     waiting = next((row for row in rows if row.current_state is State.RETRIED), None)
     if waiting is None:
         return None
-    with fleet.using_node(
-        ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
-    ):
-        details = read_detailed_delivery(current_request_connection(), waiting.id, limit=2)
+    node = ctx.find_node_where(lambda conn: deliveries.get_delivery(conn, waiting.id))
+    with fleet.using_node(node):
+        details = read_detailed_delivery(ctx.conn, waiting.id, limit=2)
     for row in details.timeline.rows[-2:]:
         reason = str((row.detail or {}).get("reason"))
         if row.state == Fact.RELEASED and reason in customer_wording.TEXT_AND_FIX_BY_RELEASE_REASON:
@@ -339,9 +330,8 @@ def _find_pausing_actor(health: endpoints.SubscriptionHealth) -> str | None:
     pauses = AuditLogFilter(
         action="subscription.pause", target=str(health.id), outcome="done", since=health.paused_at
     )
-    return next(
-        (each.row.actor for each in ops.audit.list_audit_entries(ctx, pauses, limit=1).rows), None
-    )
+    entries = ops.audit.list_audit_entries(ctx, pauses, limit=1).rows
+    return entries[0].row.actor if entries else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,11 +387,9 @@ def compute_retry_schedule(subscription: Subscription) -> RetrySchedule:
 @also_in_portal
 def test_result(subscription_id: str, event_id: str) -> Response:
     """Show the response to a test event. The page polls until there is one."""
-    sub = subscriptions.get_subscription(
-        current_request_connection(), parse_path_id(subscription_id, "subscription")
-    )
+    sub = subscriptions.get_subscription(ctx.conn, parse_path_id(subscription_id, "subscription"))
     id_ = parse_event_and_switch_node(event_id)
-    conn = current_request_connection()
+    conn = ctx.conn
     event = get_event(conn, id_)
     rows = deliveries.list_event_deliveries(conn, event.id)
     delivery = next((row for row in rows if row.subscription_id == sub.id), None)
@@ -440,11 +428,9 @@ def _test_delivery_context(delivery: Delivery) -> dict[str, Any]:
 
 def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason: str) -> str:
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
-    if endpoints.read_subscription_health(current_request_connection(), [sub.id])[
-        sub.id
-    ].tenant_paused_at:
+    if endpoints.read_subscription_health(ctx.conn, [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
-    if not backlog.has_running_workers(current_request_connection()):
+    if not backlog.has_running_workers(ctx.conn):
         return "stopped"
     if wait_reason:
         return wait_reason

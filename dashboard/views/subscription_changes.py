@@ -15,8 +15,7 @@ from werkzeug.wrappers import Response as BaseResponse
 from fencepost import operations as ops
 from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import current_request_connection
-from fencepost.dashboard.runtime import is_portal_request, process_services
+from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker, stale_forms
 from fencepost.dashboard.ui import subscription_form as form
 from fencepost.dashboard.ui.confirming import read_shown
@@ -124,7 +123,7 @@ def rotate_secret(subscription_id: str) -> Response:
         secret=secret,
         # A typed secret may be one that it has already, and then no overlap begins.
         stops=None if typed_secret else _SECRET_OVERLAP_CHOICES[seconds],
-        stops_at=read_old_secrets_expiry(current_request_connection(), id_),
+        stops_at=read_old_secrets_expiry(ctx.conn, id_),
     )
 
 
@@ -150,7 +149,7 @@ def _render_action_confirmation(
         abort(404)
     if not g.actor.role.is_at_least(action.role):
         raise Forbidden(f"This needs the role {action.role}.")
-    subscription = subscriptions.get_subscription(current_request_connection(), id_)
+    subscription = subscriptions.get_subscription(ctx.conn, id_)
     current_backlog = ops.statistics.query_nodes_and_merge(
         ctx, backlog.read_backlog, id_, tenant=g.actor.tenant, counts_dead=False
     )
@@ -214,10 +213,8 @@ def add() -> Response:
 @also_in_portal
 def edit(subscription_id: str) -> Response:
     """Show the edit form."""
-    subscription = subscriptions.get_subscription(
-        current_request_connection(), parse_path_id(subscription_id, "subscription")
-    )
-    return _render_subscription_form(subscription)
+    id_ = parse_path_id(subscription_id, "subscription")
+    return _render_subscription_form(subscriptions.get_subscription(ctx.conn, id_))
 
 
 @blueprint.post("/subscriptions/<subscription_id>/update")
@@ -227,18 +224,12 @@ def save_changes(subscription_id: str) -> BaseResponse:
     """Save the fields that the user changed, or only preview the filter and transformation."""
     id_ = parse_path_id(subscription_id, "subscription")
     if "try" in request.form:
-        return _preview_filter_and_transform(
-            subscriptions.get_subscription(current_request_connection(), id_)
-        )
+        return _preview_filter_and_transform(subscriptions.get_subscription(ctx.conn, id_))
     try:
-        fields = form.read_changed_fields(
-            subscriptions.get_subscription(current_request_connection(), id_)
-        )
+        fields = form.read_changed_fields(subscriptions.get_subscription(ctx.conn, id_))
         ops.subscriptions.edit_subscription(ctx, id_, fields, review=_reject_unknown_types_once)
     except InvalidInputError as error:
-        return _render_subscription_form(
-            subscriptions.get_subscription(current_request_connection(), id_), fault=error
-        )
+        return _render_subscription_form(subscriptions.get_subscription(ctx.conn, id_), fault=error)
     tab = None if is_portal_request() else "settings"
     return redirect_after_post(url_for(".show", subscription_id=id_, tab=tab))
 
@@ -299,7 +290,7 @@ def _render_subscription_form(
         usual=form.default_form_values(),
         usual_scheme=ctx.settings.conventions.default_signature_scheme,
         presets=list(RETRY_PRESETS),
-        usual_deadline=process_services().settings.deadline_seconds,
+        usual_deadline=ctx.settings.deadline_seconds,
         trials=trials,
         sample=_find_sample_event(values.get("event_types", "").split()),
         read_content=prepare_body_for_display,
@@ -311,9 +302,10 @@ def _find_sample_event(patterns: Sequence[str]) -> Event | None:
     if not is_portal_request():
         return None
     all_patterns = [*request.form.getlist("picked"), *patterns] or ["*"]
-    for entry in ops.event_log.list_event_page(
+    page = ops.event_log.list_event_page(
         ctx, EventListFilter(), limit=_MAX_EVENTS_SCANNED_FOR_SAMPLE
-    ).rows:
+    )
+    for entry in page.rows:
         event = entry.event
         is_real = event.only_subscription_id is None and not event.erased_at
         if is_real and any(fnmatchcase(event.event_type, pattern) for pattern in all_patterns):

@@ -14,7 +14,6 @@ from fencepost.dashboard.auth import also_in_portal, requires_role
 from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.runtime import is_portal_request, process_services
 from fencepost.dashboard.ui.event_log import LOG_PREVIEW_ROWS, load_log_template_context
 from fencepost.dashboard.ui.htmx import (
@@ -51,9 +50,8 @@ NEWEST_FIRST_SORT: Final = "newest"  # the only order that supports pagination
 def index() -> Response:
     """List the top subscriptions by a metric, or page through all of them by age."""
     if is_portal_request():
-        context = _portal_list_context() | load_log_template_context(
-            LOG_PREVIEW_ROWS, is_paged=False
-        )
+        context = _portal_list_context()
+        context |= load_log_template_context(LOG_PREVIEW_ROWS, is_paged=False)
     else:
         context = _operator_list_context()
     return render_list_and_push_url("subscriptions/list.html", url=context["here"], **context)
@@ -122,8 +120,7 @@ def _portal_list_context() -> dict[str, Any]:
             for row in page.rows
         ],
         "maximum": backlog.COUNT_CAP_PER_SUBSCRIPTION,
-        "paused_reason": is_paused
-        and get_tenant(current_request_connection(), g.actor.tenant).paused_reason,
+        "paused_reason": is_paused and get_tenant(ctx.conn, g.actor.tenant).paused_reason,
         "why_full": ops.subscriptions.message_if_at_endpoint_limit(ctx),
     }
 
@@ -135,7 +132,7 @@ def fill_in_missing_health(
     missing = [id_ for id_ in ids if id_ not in healths]
     if not missing:
         return healths
-    return {**healths, **endpoints.read_subscription_health(current_request_connection(), missing)}
+    return {**healths, **endpoints.read_subscription_health(ctx.conn, missing)}
 
 
 def _paginate_subscriptions(
@@ -146,17 +143,14 @@ def _paginate_subscriptions(
     after = request.args.get("after") or None
     before = request.args.get("before") or None
     page = subscriptions.list_subscriptions(
-        current_request_connection(),
+        ctx.conn,
         after=cursors.decode(after, scope=_PAGE_CURSOR_SCOPE, field="after"),
         before=cursors.decode(before, scope=_PAGE_CURSOR_SCOPE, field="before"),
         tenant=tenant,
     )
+    encode = partial(cursors.encode, scope=_PAGE_CURSOR_SCOPE)
     return page, {
         "here": link(after=after, before=before),
-        "next": link(after=cursors.encode(page.next, scope=_PAGE_CURSOR_SCOPE))
-        if page.next
-        else None,
-        "prev": link(before=cursors.encode(page.prev, scope=_PAGE_CURSOR_SCOPE))
-        if page.prev
-        else None,
+        "next": link(after=encode(page.next)) if page.next else None,
+        "prev": link(before=encode(page.prev)) if page.prev else None,
     }

@@ -580,7 +580,7 @@ class Plan:
             apply_validated_change(self._ctx, old, replace(change, secret=spec.secret))
         if spec.secret is not None and spec.secret != secrets.secret:
             subscriptions.rotate_signing_secret(
-                self._conn, self._keyring, old.id, secret=spec.secret, actor=self._ctx.caller.name
+                self._conn, self._keyring, old.id, secret=spec.secret, actor=self._actor
             )
         self._set_subscription_state(old, state)
         return old
