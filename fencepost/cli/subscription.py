@@ -507,7 +507,7 @@ def resume(which: str, tenant: str | None, waiting: str | None) -> None:
 @_SUBSCRIPTION_ARGUMENT
 @click.option(
     "--overlap-hours",
-    type=click.FloatRange(0, 720),
+    type=click.FloatRange(0, signing.MAX_ROTATION_OVERLAP // timedelta(hours=1)),
     default=signing.DEFAULT_ROTATION_OVERLAP.total_seconds() / 3600,
     help="How long the old secret stays valid.",
 )

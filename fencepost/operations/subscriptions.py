@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
 from fencepost.errors import ConflictError, ForbiddenError, InvalidInputError, RateLimitedError
-from fencepost.events import check_event_type_globs
 from fencepost.models import Subscription
 from fencepost.operations.context import OperationContext
 from fencepost.operations.publishing import NodeByTenant, publish_on_tenant_nodes
@@ -21,17 +20,13 @@ from fencepost.store.publishing.publish import publish_test_event
 from fencepost.store.sending import bodies
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.egress import EndpointEgressRules
-from fencepost.subscriptions.options import (
-    MAX_EVENT_TYPE_PATTERNS,
-    OPTIONS_BY_NAME,
-    SubscriptionOptions,
-)
+from fencepost.subscriptions.options import OPTIONS_BY_NAME, SubscriptionOptions
 from fencepost.subscriptions.spec import (
     WRITABLE_FIELDS,
     SubscriptionChange,
     SubscriptionSpec,
     check_expressions,
-    parse_expression,
+    parse_option,
     parse_subscription_change,
     parse_subscription_spec,
     parse_subscription_tenant,
@@ -304,26 +299,13 @@ def preview_filter_and_transform(
             "A trial reveals payloads, so the token needs the scope deliveries too."
         )
     tenant = ctx.caller.tenant_to_act_for(parse_subscription_tenant(fields.get("tenant")))
-    types = fields.get("event_types") or ["*"]
-    event_types = check_event_type_globs(
-        types, field="event_types", maximum=MAX_EVENT_TYPE_PATTERNS
-    )
+    event_types = parse_option("event_types", fields.get("event_types") or None)
     ctx.release_connections()  # free the connection, because checking expressions can take seconds
-    terms = SubscriptionOptions(
-        name="",
-        tenant=tenant,
-        event_types=event_types,
-        filter=parse_expression("filter", fields.get("filter")),
-        transform=parse_expression("transform", fields.get("transform")),
-        transform_content_type=OPTIONS_BY_NAME[
-            "transform_content_type"
-        ].validate_or_default_if_none(fields.get("transform_content_type")),
-    )
-    trials = try_expressions_on_events(
-        ctx,
-        terms,
-        min(fields.get("limit", bodies.DEFAULT_SAMPLE_EVENT_COUNT), bodies.MAX_SAMPLE_EVENT_COUNT),
-    )
+    names = ("filter", "transform", "transform_content_type")
+    expressions = {name: parse_option(name, fields.get(name)) for name in names}
+    terms = SubscriptionOptions(name="", tenant=tenant, event_types=event_types, **expressions)
+    limit = fields.get("limit", bodies.DEFAULT_SAMPLE_EVENT_COUNT)
+    trials = try_expressions_on_events(ctx, terms, min(limit, bodies.MAX_SAMPLE_EVENT_COUNT))
     with ctx.audited_transaction("subscription.try") as (conn, actor):
         write_audit_entry(
             conn,

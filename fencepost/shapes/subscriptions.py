@@ -1,18 +1,14 @@
-"""The shapes of subscriptions, their secrets, and trials of their expressions."""
+"""The shapes of subscriptions, their secrets, and trials of their expressions.
+
+An option's bounds, pattern and choices come from its declaration in ``subscriptions.options``.
+"""
 
 from __future__ import annotations
 
-from typing import (
-    Annotated,
-    Literal,
-    NotRequired,
-    TypeAlias,
-    TypedDict,
-)
+from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
 
 from msgspec import Meta
 
-from fencepost.deliveries import retry
 from fencepost.health.incidents import HealthStatus
 from fencepost.shapes.bulk import Reason
 from fencepost.shapes.common import LINE, MAX_LIMIT, EventType, Id, Moment, TenantOrAll
@@ -20,6 +16,12 @@ from fencepost.shapes.deliveries import Body
 from fencepost.shapes.queries import Glob
 from fencepost.subscriptions import credentials, headers, options, signing, spec, templates
 from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
+
+
+def _rules(option: str) -> Meta:
+    """Return the constraints on an option's value."""
+    return Meta(**options.OPTIONS_BY_NAME[option].kind.constraints)
+
 
 SubscriptionName: TypeAlias = Annotated[
     str,
@@ -40,18 +42,16 @@ Url: TypeAlias = Annotated[
 ]
 EventTypes: TypeAlias = Annotated[
     list[Glob],
+    _rules("event_types"),
     Meta(
         description="event types to send; `*` matches any characters, including dots",
-        min_length=1,
-        max_length=options.MAX_EVENT_TYPE_PATTERNS,
         extra_json_schema={"default": ["*"]},
     ),
 ]
-Scheme: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.SIGNATURE_SCHEMES]})]
-Algorithm: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*signing.HMAC_ALGORITHMS]})]
-Encoding: TypeAlias = Annotated[
-    str, Meta(extra_json_schema={"enum": [*signing.SIGNATURE_ENCODINGS]})
-]
+Scheme: TypeAlias = Annotated[str, _rules("signature_scheme")]
+Algorithm: TypeAlias = Annotated[str, _rules("signature_algorithm")]
+Encoding: TypeAlias = Annotated[str, _rules("signature_encoding")]
+HttpMethod: TypeAlias = Annotated[str, _rules("http_method")]
 HeaderName: TypeAlias = Annotated[
     str, Meta(max_length=headers.MAX_NAME_CHARACTERS, pattern=headers.HEADER_NAME_PATTERN)
 ]
@@ -60,18 +60,14 @@ CustomHeaders: TypeAlias = Annotated[
     Meta(max_length=headers.MAX_CUSTOM_HEADERS),
 ]
 _UNLESS_PRESET = Meta(description="ignored while there is a `retry_preset`, with its own delays")
-Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=options.MAX_BACKOFF_SECONDS)]
-Preset: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*retry.RETRY_PRESETS]})]
-Statuses: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=300, le=599)]],
-    Meta(max_length=options.MAX_HTTP_STATUSES_PER_OPTION),
-]
-Successes: TypeAlias = Annotated[
-    list[Annotated[int, Meta(ge=200, le=599)]],
-    Meta(max_length=options.MAX_HTTP_STATUSES_PER_OPTION),
-]
-Phrase: TypeAlias = Annotated[
-    str, Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, extra_json_schema=LINE)
+Seconds: TypeAlias = Annotated[float, _rules("backoff_base_seconds")]
+FailureStatus: TypeAlias = Annotated[int, Meta(**options.FAILURE_STATUS.constraints)]
+SuccessStatus: TypeAlias = Annotated[int, Meta(**options.SUCCESS_STATUS.constraints)]
+Statuses: TypeAlias = Annotated[list[FailureStatus], _rules("retry_statuses")]
+Successes: TypeAlias = Annotated[list[SuccessStatus], _rules("success_statuses")]
+Phrase: TypeAlias = Annotated[str, _rules("success_text")]
+MediaType: TypeAlias = Annotated[
+    str, Meta(examples=["application/cloudevents+json"]), _rules("transform_content_type")
 ]
 Credential: TypeAlias = Annotated[
     str, Meta(max_length=credentials.MAX_OAUTH2_VALUE_LENGTH, extra_json_schema=LINE)
@@ -86,7 +82,7 @@ ClientAuth: TypeAlias = Annotated[
 TrialOutcome: TypeAlias = Literal[
     "sent", "filtered", "filter_failed", "transform_failed", "not_tried"
 ]
-Pem: TypeAlias = Annotated[str, Meta(max_length=credentials.MAX_PEM_LENGTH)]
+Pem: TypeAlias = Annotated[str, _rules("certificate_authority")]
 
 
 class NewOAuth2(TypedDict, total=False):
@@ -146,32 +142,19 @@ class Expressions(TypedDict, total=False):
         str | None,
         Meta(description="CEL that makes the body; or slack, teams or discord", examples=["slack"]),
     ]
-    transform_content_type: (
-        Annotated[
-            str,
-            Meta(
-                examples=["application/cloudevents+json"],
-                extra_json_schema={"format": "media-type"},
-            ),
-        ]
-        | None
-    )
+    transform_content_type: MediaType | None
 
 
 class Limits(TypedDict, total=False):
     """Limits on requests, across all workers. Null means no limit."""
 
-    max_in_flight: Annotated[int, Meta(ge=1, le=options.MAX_IN_FLIGHT_REQUESTS)] | None
-    rate_limit_per_second: (
-        Annotated[float, Meta(ge=options.MIN_RATE_PER_SECOND, le=options.MAX_RATE_PER_SECOND)]
-        | None
-    )
+    max_in_flight: Annotated[int, _rules("max_in_flight")] | None
+    rate_limit_per_second: Annotated[float, _rules("rate_limit_per_second")] | None
 
 
 HeaderTemplate: TypeAlias = Annotated[
     str, Meta(max_length=templates.MAX_TEMPLATE_LENGTH, examples=["X-Event: {event.type}"])
 ]
-HttpMethod: TypeAlias = Annotated[str, Meta(extra_json_schema={"enum": [*options.HTTP_METHODS]})]
 
 
 class Terms(Limits, Expressions, total=False):
@@ -189,19 +172,19 @@ class Terms(Limits, Expressions, total=False):
     ]
     signature_algorithm: Algorithm | None
     signature_encoding: Encoding | None
-    signature_prefix: Annotated[str, Meta(pattern=signing.SIGNATURE_PREFIX_PATTERN)] | None
-    signature_content: Annotated[str, Meta(pattern=signing.SIGNED_CONTENT_OPTION_PATTERN)] | None
+    signature_prefix: Annotated[str, _rules("signature_prefix")] | None
+    signature_content: Annotated[str, _rules("signature_content")] | None
     signature_timestamp_header: HeaderName | None
     standard_signature: bool | None
     headers: Annotated[
         CustomHeaders | None,
         Meta(description="added to every request; masked values stay unchanged"),
     ]
-    max_attempts: Annotated[int, Meta(ge=1, le=options.MAX_ATTEMPTS_UPPER_BOUND)] | None
+    max_attempts: Annotated[int, _rules("max_attempts")] | None
     backoff_base_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     backoff_cap_seconds: Annotated[Seconds | None, _UNLESS_PRESET]
     retry_preset: Annotated[
-        Preset | None,
+        Annotated[str, _rules("retry_preset")] | None,
         Meta(
             description="null removes a preset; a new, unordered subscription without back-off"
             " settings gets the installation's"
@@ -211,22 +194,12 @@ class Terms(Limits, Expressions, total=False):
     no_retry_statuses: Annotated[Statuses | None, Meta(description="dead-lettered immediately")]
     ordered: Annotated[bool | None, Meta(description="deliver one at a time, in publishing order")]
     deadline_seconds: Annotated[
-        Annotated[
-            float,
-            Meta(ge=options.MIN_ATTEMPT_DEADLINE_SECONDS, le=options.MAX_ATTEMPT_DEADLINE_SECONDS),
-        ]
-        | None,
+        Annotated[float, _rules("deadline_seconds")] | None,
         Meta(
             description=f"for one request; bound tokens may set {spec.MAX_CUSTOMER_ATTEMPT_SECONDS}"
         ),
     ]
-    user_agent: (
-        Annotated[
-            str,
-            Meta(max_length=options.MAX_TEXT_OPTION_LENGTH, pattern=headers.HEADER_VALUE_PATTERN),
-        ]
-        | None
-    )
+    user_agent: Annotated[str, _rules("user_agent")] | None
     success_statuses: Annotated[Successes | None, Meta(description="empty means every 2xx")]
     success_text: Annotated[Phrase | None, Meta(description="a response's body must contain it")]
     failure_text: Annotated[Phrase | None, Meta(description="a body that contains it is a failure")]

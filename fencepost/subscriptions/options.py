@@ -1,8 +1,8 @@
 """The options of a subscription, each declared once with its type, check and help.
 
 ``OPTIONS_BY_NAME`` generates the SQL column lists, the CLI flags, the dashboard's form, the file
-format of ``apply`` and the reference docs. Rules across options, and the secret fields, are in
-``spec.py``.
+format of ``apply``, the constraints in the API's schema and the reference docs. Rules across
+options, and the secret fields, are in ``spec.py``.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.events import check_content_type, check_event_type_globs
 from fencepost.subscriptions import signing, templates
 from fencepost.subscriptions.conventions import RETRY_PRESET_NAMES
+from fencepost.subscriptions.headers import HEADER_VALUE_PATTERN, is_valid_value
 from fencepost.text import check_single_line_text
 
 MAX_SUBSCRIPTION_NAME_LENGTH: Final = 120
@@ -31,15 +32,10 @@ MAX_EVENT_TYPE_PATTERNS: Final = 200
 MAX_HTTP_STATUSES_PER_OPTION: Final = 100
 MAX_IN_FLIGHT_REQUESTS: Final = 10_000
 MAX_BACKOFF_SECONDS: Final = 7 * 86_400
-MIN_RATE_PER_SECOND: Final = 0.001
-MAX_RATE_PER_SECOND: Final = 10_000
 MIN_ATTEMPT_DEADLINE_SECONDS: Final = 0.1
 MAX_ATTEMPT_DEADLINE_SECONDS: Final = 300
 HTTP_METHODS: Final = ("POST", "PUT", "PATCH")
 BACKOFF_FIELDS: Final = ("max_attempts", "backoff_base_seconds", "backoff_cap_seconds")
-
-_HIGHEST_HTTP_STATUS: Final = 599
-_PRINTABLE_ASCII: Final = re.compile(r"[ -~]*")
 
 
 class OptionType(ABC):
@@ -56,6 +52,11 @@ class OptionType(ABC):
     @abstractmethod
     def valid_values_text(self) -> str:
         """A description of the valid values, for error messages and the reference docs."""
+
+    @property
+    def constraints(self) -> dict[str, Any]:
+        """The valid values for the API's schema, as arguments of ``msgspec.Meta``."""
+        return {}
 
     def check(self, name: str, value: object) -> object:
         """Return a value in its stored form, or raise InvalidInputError. ``value`` is not None."""
@@ -78,8 +79,14 @@ class TextType(OptionType):
     def valid_values_text(self) -> str:
         return "printable ASCII" if self.is_ascii else "text"
 
+    @property
+    def constraints(self) -> dict[str, Any]:
+        if self.is_ascii:
+            return {"max_length": MAX_TEXT_OPTION_LENGTH, "pattern": HEADER_VALUE_PATTERN}
+        return {"max_length": MAX_TEXT_OPTION_LENGTH, "extra_json_schema": {"format": "line"}}
+
     def accepts(self, value: object) -> bool:
-        return not self.is_ascii or _PRINTABLE_ASCII.fullmatch(str(value)) is not None
+        return not self.is_ascii or is_valid_value(value)
 
     def check(self, name: str, value: object) -> object:
         if value == "":
@@ -99,6 +106,10 @@ class ChoiceType(OptionType):
     def valid_values_text(self) -> str:
         return f"one of {', '.join(self.values)}"
 
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"extra_json_schema": {"enum": list(self.values)}}
+
     def accepts(self, value: object) -> bool:
         return value in self.values
 
@@ -114,6 +125,10 @@ class RegexTextType(OptionType):
     def valid_values_text(self) -> str:
         return self.form
 
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"pattern": self.pattern}
+
     def accepts(self, value: object) -> bool:
         return isinstance(value, str) and re.fullmatch(self.pattern, value) is not None
 
@@ -127,6 +142,10 @@ class MediaTypeOptionType(OptionType):
     valid_values_text = (
         "a media type such as application/cloudevents+json, with no charset but UTF-8"
     )
+
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"extra_json_schema": {"format": "media-type"}}
 
     def check(self, name: str, value: object) -> object:
         return None if value == "" else super().check(name, value)
@@ -156,6 +175,10 @@ class NumberType(OptionType):
         noun = "whole number" if self.is_whole else "number"
         return f"a {noun} from {self.lowest} to {self.highest}"
 
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"ge" if self.lowest else "gt": self.lowest, "le": self.highest}
+
     def accepts(self, value: object) -> TypeGuard[float]:
         if isinstance(value, bool) or not isinstance(value, int | float):
             return False
@@ -184,19 +207,22 @@ class HttpStatusSetType(OptionType):
 
     written_as = "numbers"
 
-    lowest: int
+    status: NumberType
 
     @property
     def valid_values_text(self) -> str:
-        bounds = f"from {self.lowest} to {_HIGHEST_HTTP_STATUS}"
+        bounds = f"from {self.status.lowest} to {self.status.highest}"
         return f"a list of up to {MAX_HTTP_STATUSES_PER_OPTION} statuses {bounds}"
 
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"max_length": MAX_HTTP_STATUSES_PER_OPTION}
+
     def check(self, name: str, value: object) -> object:
-        status_type = NumberType(self.lowest, _HIGHEST_HTTP_STATUS, is_whole=True)
         if (
             not isinstance(value, list | tuple)
             or len(value) > MAX_HTTP_STATUSES_PER_OPTION
-            or not all(map(status_type.accepts, value))
+            or not all(map(self.status.accepts, value))
         ):
             raise InvalidInputError(name, f"{name} must be {self.valid_values_text}")
         return tuple(sorted(set(value)))
@@ -207,6 +233,10 @@ class EventTypePatternsType(OptionType):
 
     written_as = "texts"
     valid_values_text = "a non-empty list"
+
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"min_length": 1, "max_length": MAX_EVENT_TYPE_PATTERNS}
 
     def check(self, name: str, value: object) -> object:
         if not isinstance(value, list | tuple) or not value:
@@ -237,6 +267,10 @@ class CaCertificatesType(OptionType):
 
     written_as = "document"
     valid_values_text = f"certificates in PEM, up to {MAX_PEM_LENGTH} characters"
+
+    @property
+    def constraints(self) -> dict[str, Any]:
+        return {"max_length": MAX_PEM_LENGTH}
 
     def check(self, name: str, value: object) -> object:
         if value == "":
@@ -299,6 +333,8 @@ class OptionDefinition:
         return self.default if value is None else self.kind.check(self.name, value)
 
 
+SUCCESS_STATUS: Final = NumberType(200, 599, is_whole=True)
+FAILURE_STATUS: Final = NumberType(300, 599, is_whole=True)
 _BACKOFF_SECONDS_TYPE: Final = NumberType(0, MAX_BACKOFF_SECONDS)
 
 
@@ -363,10 +399,10 @@ class SendingOptions:
         _BACKOFF_SECONDS_TYPE, "The longest delay between attempts, without a preset.",
     )] = 3600.0
     retry_statuses: Annotated[Sequence[int], OptionDefinition(
-        HttpStatusSetType(300), "Further HTTP statuses to retry.", flag="--retry-status",
+        HttpStatusSetType(FAILURE_STATUS), "Further HTTP statuses to retry.", flag="--retry-status",
     )] = ()
     no_retry_statuses: Annotated[Sequence[int], OptionDefinition(
-        HttpStatusSetType(300), "HTTP statuses not to retry.", flag="--no-retry-status",
+        HttpStatusSetType(FAILURE_STATUS), "HTTP statuses not to retry.", flag="--no-retry-status",
     )] = ()
     filter: Annotated[str | None, OptionDefinition(
         CelExpressionType(),
@@ -393,7 +429,8 @@ class SendingOptions:
         FormFieldLayout("request", "Deadline (seconds)"), by_customers=True,
     )] = None
     success_statuses: Annotated[Sequence[int], OptionDefinition(
-        HttpStatusSetType(200), "The HTTP statuses that count as success, instead of any 2xx.",
+        HttpStatusSetType(SUCCESS_STATUS),
+        "The HTTP statuses that count as success, instead of any 2xx.",
         FormFieldLayout(), flag="--success-status", by_customers=True,
     )] = ()
     success_text: Annotated[str | None, OptionDefinition(
@@ -443,7 +480,7 @@ class SubscriptionOptions(SendingOptions):
         FormFieldLayout(), flag="--event-type", by_customers=True,
     )] = ("*",)
     rate_limit_per_second: Annotated[float | None, OptionDefinition(
-        NumberType(MIN_RATE_PER_SECOND, MAX_RATE_PER_SECOND),
+        NumberType(0.001, 10_000),
         "Requests per second, over all workers.",
         FormFieldLayout("limits", "Requests per second", "no limit"),
     )] = None

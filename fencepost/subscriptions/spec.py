@@ -238,7 +238,7 @@ def _parse_options(
         )
     new = replace(
         old,
-        **{name: _parse_option(name, values[name]) for name in OPTIONS_BY_NAME if name in values},
+        **{name: parse_option(name, values[name]) for name in OPTIONS_BY_NAME if name in values},
     )
     preset = new.retry_preset
     clears_preset = "retry_preset" not in values and any(
@@ -267,7 +267,8 @@ def _parse_options(
     )
 
 
-def _parse_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
+def parse_option(name: str, value: object) -> Any:  # noqa: ANN401 - the option's type
+    """Return one option's value in its stored form, or its default for None."""
     if OPTIONS_BY_NAME[name].kind.written_as == "expression":
         return parse_expression(cast("ExpressionKind", name), value)
     return OPTIONS_BY_NAME[name].validate_or_default_if_none(value)
