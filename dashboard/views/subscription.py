@@ -63,6 +63,7 @@ from fencepost.store.health.incidents import IncidentFilter
 from fencepost.store.history import deliveries
 from fencepost.store.history.events import get_event
 from fencepost.store.history.timelines import read_detailed_delivery
+from fencepost.store.installation.checks import is_any_worker_alive
 from fencepost.store.sending.workers import read_endpoint_slowdowns
 from fencepost.store.statistics import backlog, endpoints
 from fencepost.store.statistics.failing_types import sample_types
@@ -258,7 +259,7 @@ def _is_held_up_by_limits(
     if not has_limits:
         return False
     reads = ops.statistics.QueryBatch(ctx, subscription.tenant)
-    return reads.add_query(backlog.has_running_workers)()
+    return reads.add_query(is_any_worker_alive)()
 
 
 def _read_fixable_wait_reason(subscription: Subscription) -> DeliveryWaitReason | None:
@@ -430,7 +431,7 @@ def _why_test_event_waits(sub: Subscription, published_at: datetime, wait_reason
     """Return why a test is delayed, or an empty string if its response is expected any moment."""
     if endpoints.read_subscription_health(ctx.conn, [sub.id])[sub.id].tenant_paused_at:
         return "tenant"
-    if not backlog.has_running_workers(ctx.conn):
+    if not is_any_worker_alive(ctx.conn):
         return "stopped"
     if wait_reason:
         return wait_reason
