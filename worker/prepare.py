@@ -23,19 +23,17 @@ from fencepost.expressions.source import any_expression_reads_refs
 from fencepost.models import AttemptResult, ErrorClass, Lease
 from fencepost.settings import Settings
 from fencepost.store.configuration.event_types import read_display_labels
-from fencepost.store.configuration.subscriptions import (
+from fencepost.store.configuration.secrets import (
     unseal_client_certificate,
     unseal_headers,
     unseal_oauth2,
+    unseal_signing_secret,
+    unseal_url,
 )
 from fencepost.store.history.events import StoredRefs, read_stored_refs
 from fencepost.store.schema import head_revision
 from fencepost.store.sending import bodies
-from fencepost.store.sending.leases import (
-    ClaimedDelivery,
-    SealedEndpoint,
-    SealedPayload,
-)
+from fencepost.store.sending.leases import ClaimedDelivery, SealedEndpoint, SealedPayload
 from fencepost.store.sending.refused_rows import transient_retry_delay
 from fencepost.store.sending.settlements import LeaseOutcome
 from fencepost.subscriptions import chat, templates
@@ -474,8 +472,7 @@ class DeliveryPreparer:
     def _decrypt_endpoint(self, sealed: SealedEndpoint) -> DecryptedEndpoint:
         """Decrypt and cache an endpoint. Validate it again, in case the row was edited by hand."""
         ring = self._endpoint_keyring
-        id_ = str(sealed.id)
-        url = ring.unseal_with_context(sealed.endpoint_sealed, context=("endpoint", id_)).decode()
+        url = unseal_url(ring, sealed.id, sealed.endpoint_sealed)
         check_url(url, self._tenant_rules if sealed.has_tenant else self._rules)
         OPTIONS_BY_NAME["http_method"].validate_or_default_if_none(sealed.http_method)
         templates.check_templates(sealed.header_templates)
@@ -484,9 +481,7 @@ class DeliveryPreparer:
             headers = unseal_headers(ring, sealed.id, sealed.headers_sealed)
             check_custom_headers(headers, reserved_names=sealed.signature_format.header_names)
         secrets = tuple(
-            ring.unseal_with_context(
-                secret, context=("signing-secret", id_, str(secret_id))
-            ).decode()
+            unseal_signing_secret(ring, sealed.id, secret_id, secret)
             for secret_id, secret in zip(sealed.secret_ids, sealed.secrets_sealed, strict=True)
         )
         oauth2 = certificate = None

@@ -28,7 +28,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, KeyUnavailableError, NotFoundError, UndecryptableError
 from fencepost.models import Delivery, ErrorClass, Event
 from fencepost.shapes import Key
-from fencepost.store.configuration.subscriptions import unseal_urls
+from fencepost.store.configuration.secrets import unseal_urls
 from fencepost.store.history.timelines import (
     StoredResponse,
     decrypt_response,

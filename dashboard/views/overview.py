@@ -37,7 +37,7 @@ from fencepost.dashboard.ui.htmx import (
 from fencepost.dashboard.ui.layout import NavigationBarData
 from fencepost.dashboard.ui.names import subscription_names_by_id
 from fencepost.dashboard.ui.periods import StatisticsPageParams, read_period
-from fencepost.dashboard.views.subscriptions import SubscriptionTable, read_subscription_table
+from fencepost.dashboard.ui.subscription_table import SubscriptionTable, read_subscription_table
 from fencepost.deliveries.explanation import FENCED_OUT_LABEL
 from fencepost.deliveries.states import UNFINISHED
 from fencepost.health.alerts import Alert, AlertKind

@@ -38,7 +38,7 @@ from fencepost.dashboard.ui.names import read_enum_query_param, select_subscript
 from fencepost.dashboard.ui.periods import read_period
 from fencepost.dashboard.ui.stale_forms import original_value_hashes, refuse_stale_form
 from fencepost.dashboard.ui.subscription_form import field_text_to_api_value
-from fencepost.dashboard.views.subscriptions import read_subscription_table
+from fencepost.dashboard.ui.subscription_table import read_subscription_table
 from fencepost.deliveries import filters
 from fencepost.deliveries.dead_letters import DeadGroups
 from fencepost.deliveries.filters import DeliveryFilter

@@ -15,7 +15,7 @@ import yaml
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.store.connections import connect
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS

@@ -11,7 +11,7 @@ import trustme
 
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.subscriptions import options, signing
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.options import OPTIONS_BY_NAME

@@ -11,7 +11,7 @@ import yaml
 from fencepost.cli import switching
 from fencepost.client.svix import SvixClient
 from fencepost.store.configuration import snapshot
-from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.worker.worker import Worker
 from support.receiver import Receiver
 from support.svix import SECRET, TOKEN, FakeSvix

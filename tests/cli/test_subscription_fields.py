@@ -6,7 +6,7 @@ import psycopg
 import pytest
 import trustme
 
-from fencepost.store.configuration.subscriptions import read_subscription_secrets
+from fencepost.store.configuration.secrets import read_subscription_secrets
 from fencepost.store.sending import fanout
 from fencepost.subscriptions.signing import generate_secret
 from fencepost.subscriptions.spec import WRITABLE_FIELDS

@@ -9,7 +9,7 @@ import pytest
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.errors import ConflictError
 from fencepost.store.configuration import tenants
-from fencepost.store.configuration.subscriptions import unseal_urls
+from fencepost.store.configuration.secrets import unseal_urls
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.history.retention import delete_expired_events
 from fencepost.store.sending import replays

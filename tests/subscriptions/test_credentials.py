@@ -9,6 +9,11 @@ from cryptography.hazmat.primitives import serialization
 
 from fencepost.errors import InvalidInputError
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.secrets import (
+    has_valid_old_secrets,
+    list_public_keys,
+    read_subscription_secrets,
+)
 from fencepost.subscriptions import signing
 from fencepost.subscriptions.credentials import CREDENTIAL_MASK
 from fencepost.subscriptions.egress import EndpointEgressRules
@@ -64,7 +69,7 @@ def edit(db, endpoint_keyring):
             fields, subscriptions.lock_subscription(db, sub.id), RULES
         )
         subscriptions.update_subscription(db, endpoint_keyring, sub.id, wanted, actor="dana")
-        return subscriptions.read_subscription_secrets(db, endpoint_keyring, sub.id)
+        return read_subscription_secrets(db, endpoint_keyring, sub.id)
 
     return change
 
@@ -160,16 +165,16 @@ def test_only_the_public_key_is_ever_shown(db, add, endpoint_keyring):
         subscriptions.reveal_verification_key(db, endpoint_keyring, sub.id, actor="dana")[1]
         == second
     )
-    assert [key for key, _ in subscriptions.list_public_keys(db, sub.id)] == [second, first]
+    assert [key for key, _ in list_public_keys(db, sub.id)] == [second, first]
 
 
 @pytest.mark.parametrize(("scheme", "overlaps"), [("standard", True), ("stripe", False)])
 def test_changing_to_or_from_ed25519_makes_a_new_secret(db, add, edit, scheme, overlaps):
     sub, shared = add(signature_scheme=scheme)
     assert edit(sub, signature_scheme="ed25519").secret.startswith("whsk_")
-    assert subscriptions.has_valid_old_secrets(db, sub.id) is overlaps
+    assert has_valid_old_secrets(db, sub.id) is overlaps
     secret = edit(sub, signature_scheme=scheme).secret
     assert secret.startswith("whsec_")
     assert secret != shared
-    assert not subscriptions.has_valid_old_secrets(db, sub.id)
-    assert not subscriptions.list_public_keys(db, sub.id)
+    assert not has_valid_old_secrets(db, sub.id)
+    assert not list_public_keys(db, sub.id)

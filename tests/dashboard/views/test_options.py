@@ -11,6 +11,7 @@ from html.parser import HTMLParser
 import pytest
 
 from fencepost.store.configuration import subscriptions
+from fencepost.store.configuration.secrets import list_public_keys, read_subscription_secrets
 from fencepost.subscriptions import signing
 from fencepost.worker.worker import Worker
 from support.dashboard import assert_nothing_internal, portal_client
@@ -89,7 +90,7 @@ def sub(records):
 def stored(records, endpoint_keyring):
     return lambda sub: (
         subscriptions.get_subscription(records.conn, sub.id),
-        subscriptions.read_subscription_secrets(records.conn, endpoint_keyring, sub.id),
+        read_subscription_secrets(records.conn, endpoint_keyring, sub.id),
     )
 
 
@@ -196,7 +197,7 @@ def test_ed25519_rotation_speaks_of_key_pairs_and_lists_both_public_keys(user, r
     token = Form(user.read("/subscriptions/new")).values["csrf_token"]
     path = f"{user.root}/subscriptions/{sub.id}/rotate-secret"
     assert "New public key" in user.client.post(path, data={"csrf_token": token}).text
-    keys = [key for key, _ in subscriptions.list_public_keys(records.conn, sub.id)]
+    keys = [key for key, _ in list_public_keys(records.conn, sub.id)]
     assert len(keys) == 2
     assert re.findall(r"whpk_[^<]+", user.read(f"/subscriptions/{sub.id}?tab=settings")) == keys
 

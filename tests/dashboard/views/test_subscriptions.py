@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from flask.testing import FlaskClient
 
-from fencepost.dashboard.views.subscriptions import compute_retry_schedule
+from fencepost.dashboard.views.subscription import compute_retry_schedule
 from fencepost.stats.figures import BUCKETS_PER_DURATION_KIND, DurationKind
 from fencepost.stats.histograms import bucket_of_duration
 from support.dashboard import matches, rows_of, tiles

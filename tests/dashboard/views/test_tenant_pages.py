@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from fencepost.dashboard.views import subscriptions
+from fencepost.dashboard.ui import subscription_table
 from support.dashboard import matches, tiles
 from support.transitions import roll
 
@@ -60,7 +60,7 @@ def test_tenant_tiles_match_their_lists_and_overview_names_affected_tenants(view
         shown = tiles(viewer.get(path).text)
         for name, count in (("waiting", "5"), ("dlq", "2")):
             assert shown[name][0] == matches(viewer, shown[name][1]) == count
-    monkeypatch.setattr(subscriptions, "_MAX_METRIC_SORT_CANDIDATES", 1)
+    monkeypatch.setattr(subscription_table, "_MAX_METRIC_SORT_CANDIDATES", 1)
     page = viewer.get("/overview").text
     assert links(part(page, "affected")) == ["/tenants/globex", "/tenants/acme"]
     assert page.count('data-testid="row-') == 3  # failing ones are listed whatever their name
