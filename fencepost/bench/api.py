@@ -14,23 +14,22 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from fencepost.bench import results
+from fencepost.bench import machine
 from fencepost.bench.caller import ApiCaller
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
+from fencepost.bench.plan import (
+    API_BENCHMARKS,
+    HEALTHY_SUBSCRIPTION_PREFIX,
+    BenchmarkName,
+    BenchmarkPlan,
+)
 from fencepost.bench.receivers import (
     RunningReceivers,
     WebhookCounter,
     find_unused_port,
     is_listening,
 )
-from fencepost.bench.results import (
-    API_BENCHMARKS,
-    HEALTHY_SUBSCRIPTION_PREFIX,
-    BenchmarkName,
-    BenchmarkPlan,
-    LatencyPercentiles,
-    PublishBenchmarkResults,
-)
+from fencepost.bench.results import LatencyPercentiles, PublishBenchmarkResults
 from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
@@ -96,15 +95,15 @@ class _ApiBenchmark:
         pids = [
             pid
             for parent in self.programs.pids.values()
-            for pid in results.pid_and_child_pids(parent)
+            for pid in machine.pid_and_child_pids(parent)
         ]
         return PublishBenchmarkResults(
             events=count,
             per_second=count / elapsed_seconds,
             latency_ms=LatencyPercentiles.from_latencies(latencies) if latencies else None,
-            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(before, after, count),
-            rss_mb=results.total_memory_mb(pids, "Rss"),
-            pss_mb=results.total_memory_mb(pids, "Pss"),
+            cpu_seconds_per_1000=machine.cpu_seconds_per_1000_events(before, after, count),
+            rss_mb=machine.total_memory_mb(pids, "Rss"),
+            pss_mb=machine.total_memory_mb(pids, "Pss"),
         )
 
     def _publish_and_await_workers(
@@ -145,11 +144,11 @@ def cpu_seconds_by_program(
     conn: Connection[Any], programs: RunningSubprocesses, others: Mapping[str, int]
 ) -> dict[str, float]:
     """Return the CPU seconds that each program has used so far, including this process."""
-    if not results.has_proc_filesystem():
+    if not machine.has_proc_filesystem():
         return {}
-    server = results.postmaster_pid(server_pid(conn))
+    server = machine.postmaster_pid(server_pid(conn))
     pids = {**programs.pids, "PostgreSQL": server, **others}
     seconds_by_program = {
-        name: results.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid
+        name: machine.cpu_seconds_with_children(pid) for name, pid in pids.items() if pid
     }
     return seconds_by_program | {"caller": time.process_time()}

@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from psycopg import Connection, sql
 
-from fencepost.bench import results
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench import machine
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import FencepostError, SettingsError
 from fencepost.local.postgres import EmbeddedServer
@@ -239,11 +239,11 @@ class RunningSubprocesses:
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time used so far."""
-        return sum(results.process_cpu_seconds(process.pid) for process in self._processes.values())
+        return sum(machine.process_cpu_seconds(process.pid) for process in self._processes.values())
 
     def largest_rss_mb(self, *, peak: bool = False) -> float | None:
         """Return the current or peak RSS of the largest process, or None if unknown."""
-        return results.largest_rss_mb(
+        return machine.largest_rss_mb(
             (process.pid for process in self._processes.values()), peak=peak
         )
 

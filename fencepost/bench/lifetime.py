@@ -25,7 +25,8 @@ from fencepost.bench.customers import (
 )
 from fencepost.bench.database import SubprocessFailedError, temporary_database
 from fencepost.bench.delay import delayed_url
-from fencepost.bench.results import BenchmarkPlan, LatencyPercentiles
+from fencepost.bench.plan import BenchmarkPlan
+from fencepost.bench.results import LatencyPercentiles
 from fencepost.bench.stages import ByStage, MeteredWorker
 from fencepost.bench.transaction import (
     SimulatedAppProcess,

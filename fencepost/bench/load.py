@@ -16,8 +16,8 @@ from uuid import UUID
 from psycopg import Connection
 
 from fencepost.bench.database import BenchmarkDatabase
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import RunningReceivers
-from fencepost.bench.results import BenchmarkPlan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent, argv_to_run_module
 from fencepost.store.configuration.subscriptions import add_subscription

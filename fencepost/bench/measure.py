@@ -15,17 +15,15 @@ from uuid import UUID
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost.bench import load, results
+from fencepost.bench import load, machine, results
 from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.load import ProducerProcess, running_producer
 from fencepost.bench.overload import measure_overload
+from fencepost.bench.plan import DEFAULT_BENCHMARKS, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter
 from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
-    DEFAULT_BENCHMARKS,
-    HEALTHY_SUBSCRIPTION_PREFIX,
-    BenchmarkPlan,
     BenchmarkResults,
     DrainBenchmarkResults,
     ProgressAndCpuSample,
@@ -65,7 +63,7 @@ def run_benchmark(
             watch,
             subscriptions,
             conn,
-            results.postmaster_pid(server.pop("pid")),
+            machine.postmaster_pid(server.pop("pid")),
         )
         run.create_backlog()
         # ``verify_database`` checks only rows from this time on. That skips the backlog that
@@ -259,8 +257,8 @@ class ResourceSampler:
         """Record and return a sample."""
         cpu = {RECEIVER_CPU_SAMPLE_KEY: self.to.cpu_seconds()}
         if self.server is not None:
-            cpu[POSTGRES_CPU_SAMPLE_KEY] = results.cpu_seconds_with_children(self.server)
-        if results.has_proc_filesystem():
+            cpu[POSTGRES_CPU_SAMPLE_KEY] = machine.cpu_seconds_with_children(self.server)
+        if machine.has_proc_filesystem():
             cpu[WORKER_CPU_SAMPLE_KEY] = 0.0 if self.pool is None else self.pool.cpu_seconds()
         memory = None if self.pool is None else self.pool.largest_rss_mb()
         now = time.monotonic()

@@ -15,13 +15,14 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench import results
+from fencepost.bench import machine
 from fencepost.bench.clock import MovedClock, worker_on_moved_clock
 from fencepost.bench.customers import subscribe_tenants
 from fencepost.bench.database import BenchmarkDatabase, running_workers, temporary_database
 from fencepost.bench.measure import DeliveriesStalledError
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import RecordingReceiver, recording_receiver
-from fencepost.bench.results import BenchmarkPlan, LatencyPercentiles
+from fencepost.bench.results import LatencyPercentiles
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
 
@@ -84,10 +85,10 @@ def _measure_dead(db: BenchmarkDatabase, plan: BenchmarkPlan) -> Figures:
     """Publish for an hour to an endpoint that never returns, until every event is given up."""
     with _one_endpoint_down(db, plan) as outage:
         conn = outage.conn
-        server = results.postmaster_pid(next(conn.execute(_SQL.read_postgres_info))[0])
+        server = machine.postmaster_pid(next(conn.execute(_SQL.read_postgres_info))[0])
 
         def cpu_seconds() -> float:
-            return results.cpu_seconds_with_children(server) if server else 0.0
+            return machine.cpu_seconds_with_children(server) if server else 0.0
 
         idle_steps = math.ceil(_HOUR / plan.step)
         for _ in range(idle_steps):  # prepares the statements

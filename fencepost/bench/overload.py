@@ -22,7 +22,8 @@ from fencepost.bench.customers import (
 )
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.payloads import numbered_payload
-from fencepost.bench.results import BenchmarkPlan, OverloadResults
+from fencepost.bench.plan import BenchmarkPlan
+from fencepost.bench.results import OverloadResults
 from fencepost.producer import NewEvent, Producer
 from fencepost.store.queries import (
     encode_bigint_array,

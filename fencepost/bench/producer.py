@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
 from fencepost.settings import Settings

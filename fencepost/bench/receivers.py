@@ -20,12 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, cast
 
-from fencepost.bench import responder, results
-from fencepost.bench.results import (
-    FAILING_SUBSCRIPTION_NAME,
-    HANGING_SUBSCRIPTION_NAME,
-    BenchmarkPlan,
-)
+from fencepost.bench import machine, responder
+from fencepost.bench.plan import FAILING_SUBSCRIPTION_NAME, HANGING_SUBSCRIPTION_NAME, BenchmarkPlan
 from fencepost.errors import FencepostError
 from fencepost.local.processes import argv_exiting_with_parent
 
@@ -78,7 +74,7 @@ class RunningReceivers:
 
     def cpu_seconds(self) -> float:
         """Return the healthy receiver's CPU time so far."""
-        return results.cpu_seconds_with_children(self.pid)
+        return machine.cpu_seconds_with_children(self.pid)
 
     def request_count(self) -> int:
         """Return the healthy receiver's request count, including this request."""

@@ -15,17 +15,10 @@ from psycopg import Connection
 
 from fencepost.bench import sources
 from fencepost.bench.customers import HTTPS_TRAFFIC_PROFILE, running_customer_servers
-from fencepost.bench.database import (
-    BenchmarkDatabase,
-    preallocate_wal,
-    running_workers,
-)
+from fencepost.bench.database import BenchmarkDatabase, preallocate_wal, running_workers
 from fencepost.bench.payloads import generate_payloads
-from fencepost.bench.results import (
-    BenchmarkPlan,
-    PublishBenchmarkResults,
-    RelayResults,
-)
+from fencepost.bench.plan import BenchmarkPlan
+from fencepost.bench.results import PublishBenchmarkResults, RelayResults
 from fencepost.bench.transaction import (
     ENVELOPE_BYTES,
     PublishMethod,

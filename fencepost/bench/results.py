@@ -1,144 +1,30 @@
-"""The benchmark's parameters and results, and the measurements from /proc and the trail."""
+"""The benchmark's results, and how they are read from samples and the trail."""
 
 from __future__ import annotations
 
 import math
-import os
-import platform
 import random
-import ssl
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Self
 from uuid import UUID
 
 from psycopg import Connection
 from psycopg.rows import dict_row
 
-from fencepost import __version__
-from fencepost.bench.payloads import numbered_payload
+from fencepost.bench.machine import describe_machine, software_versions
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.deliveries.explanation import format_trail
 from fencepost.deliveries.timeline import build_timeline
 from fencepost.store.history.deliveries import get_delivery, read_fenced_writes, read_trail
 from fencepost.store.lists import read_database_time
 from fencepost.store.queries import load_named_statements
 
-_PACKAGES_IN_VERSION_REPORT: Final = ("psycopg", "requests", "urllib3", "cryptography")
 _SQL: Final = load_named_statements("bench.sql")
 # The receiver must be this many times faster than the measured rate, or it may be the bottleneck.
 _RECEIVER_HEADROOM_FACTOR: Final = 2.0
 _WARM_UP_END_FRACTION: Final = 0.1  # the fraction of requests received when the warm-up ends
 _COOL_DOWN_START_FRACTION: Final = 0.9  # the fraction received when the cool-down begins
-_PROC_DIR: Final = Path("/proc")
-# Indexes of fields in /proc/PID/stat, counted from after the process name.
-_PROC_STAT_PPID_INDEX: Final = 1
-_PROC_STAT_OWN_CPU_SLICE: Final = slice(11, 13)
-_PROC_STAT_CHILD_CPU_SLICE: Final = slice(13, 15)
-
-_GOLDEN_RATIO_CONJUGATE: Final = 0.6180339887498949
-"""This number's multiples spread evenly mod 1, so failures spread evenly over the events."""
-
-BenchmarkName = Literal[
-    "drain", "published", "steady", "one-endpoint", "latency", "http", "unsubscribed",
-    "https", "long-tail", "tenants", "tenants-latency", "overload", "transaction", "relay",
-    "outage", "lifetime",
-]  # fmt: skip
-DEFAULT_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("drain", "published", "steady")
-API_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = ("latency", "http", "unsubscribed")
-TENANT_TRAFFIC_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
-    "https",
-    "long-tail",
-    "tenants",
-    "tenants-latency",
-)
-CUSTOMER_SERVER_BENCHMARKS: Final[tuple[BenchmarkName, ...]] = (
-    *TENANT_TRAFFIC_BENCHMARKS,
-    "overload",
-    "transaction",
-    "relay",
-)
-ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
-    *DEFAULT_BENCHMARKS,
-    "one-endpoint",
-    *API_BENCHMARKS,
-    *CUSTOMER_SERVER_BENCHMARKS,
-    "outage",
-    "lifetime",
-)
-AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
-
-HEALTHY_SUBSCRIPTION_PREFIX: Final = "well"
-FAILING_SUBSCRIPTION_NAME: Final = "failing"
-HANGING_SUBSCRIPTION_NAME: Final = "hanging"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BenchmarkPlan:
-    """The parameters of a run. See ``fencepost bench --help``."""
-
-    transport: str = "curl"  # an alias of "native" that earlier Fencepost versions accept too
-    workers: int = 1
-    parts: tuple[BenchmarkName, ...] = DEFAULT_BENCHMARKS
-    deliveries: int = 20_000
-    seconds: float = 5.0
-    rate: float | None = None
-    payload: int = 500
-    response: int = 0
-    subscriptions: int = 100
-    failing: float = 0.0
-    hanging: float = 0.0
-    backlog: int = 0
-    is_sleeping: bool = False
-    connections: int = 64
-    has_tenant: bool = False
-    tenants: int | None = None
-    tenant_payload: int = 2000
-    aged: int = 0  # the number of old events to insert before ``transaction`` or ``lifetime``
-    keys: Literal["random", "sorted"] = "random"  # the application's idempotency keys
-    database_delay: float = 0.0  # milliseconds added to the worker's round trips in ``lifetime``
-    step: int = 60  # the most seconds that the clock of ``outage`` skips at once
-
-    @property
-    def subscription_names(self) -> list[str]:
-        """The subscription names. Each subscribes to the event type ``bench.<name>``."""
-        troubled = [
-            name
-            for name in (FAILING_SUBSCRIPTION_NAME, HANGING_SUBSCRIPTION_NAME)
-            if getattr(self, name)
-        ]
-        return [
-            *(f"{HEALTHY_SUBSCRIPTION_PREFIX}_{n}" for n in range(self.subscriptions)),
-            *troubled,
-        ]
-
-    def subscription_for_event(self, number: int) -> str:
-        """Return the subscription that receives the event with this number."""
-        position = (number * _GOLDEN_RATIO_CONJUGATE) % 1
-        if position < self.hanging:
-            return HANGING_SUBSCRIPTION_NAME
-        if position < self.hanging + self.failing:
-            return FAILING_SUBSCRIPTION_NAME
-        return f"{HEALTHY_SUBSCRIPTION_PREFIX}_{number % self.subscriptions}"
-
-    def count_healthy_deliveries(self, count: int, *, start: int = 0) -> int:
-        """Count the events in this range that go to healthy subscriptions."""
-        return sum(
-            self.subscription_for_event(n)
-            not in {HANGING_SUBSCRIPTION_NAME, FAILING_SUBSCRIPTION_NAME}
-            for n in range(start, start + count)
-        )
-
-    def generate_events(self, count: int, *, start: int = 0) -> Iterator[tuple[str, bytes]]:
-        """Generate event types and payloads."""
-        for number in range(start, start + count):
-            yield f"bench.{self.subscription_for_event(number)}", self.event_payload(number)
-
-    def event_payload(self, number: int) -> bytes:
-        """Return the payload of the event with this number."""
-        return numbered_payload(f'"number": {number}', number, self.payload)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -332,39 +218,6 @@ class BenchmarkResults:
         }
 
 
-def describe_machine() -> dict[str, Any]:
-    """Describe the hardware and operating system."""
-    total_memory = _read_proc_value_by_key("/proc/meminfo", "MemTotal") or "0 kB"
-    return {
-        "system": platform.platform(terse=True),
-        "processor": _read_proc_value_by_key("/proc/cpuinfo", "model name") or platform.processor(),
-        "cores": os.cpu_count(),
-        "memory_mb": int(total_memory.split()[0]) // 1024,
-    }
-
-
-def software_versions() -> dict[str, str]:
-    """Return the versions of Fencepost, Python and the libraries that affect the result."""
-    values = {
-        "fencepost": __version__,
-        "python": platform.python_version(),
-        "openssl": ssl.OPENSSL_VERSION.split()[1],
-    }
-    for package in _PACKAGES_IN_VERSION_REPORT:
-        with suppress(PackageNotFoundError):
-            values[package] = version(package)
-    return values
-
-
-def _read_proc_value_by_key(path: str, name: str) -> str | None:
-    try:
-        lines = Path(path).read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return None
-    values = (line.partition(":")[2].strip() for line in lines if line.startswith(name))
-    return next(values, None)
-
-
 def _latencies_to_rounded_dict(waits: LatencyPercentiles | None) -> dict[str, float] | None:
     if waits is None:
         return None
@@ -428,82 +281,6 @@ class ProgressSampleSeries:
         if first is None or last is None or not self.request_count:
             return None
         return (last - first) / self.request_count * 1e6
-
-
-# CPU time and memory, from Linux's /proc
-
-
-def process_cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process and its reaped children, or 0 if it has exited."""
-    stat = _read_proc_stat(pid)
-    if stat is None:
-        return 0.0
-    ticks = (*stat[_PROC_STAT_OWN_CPU_SLICE], *stat[_PROC_STAT_CHILD_CPU_SLICE])
-    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-
-
-def cpu_seconds_with_children(parent: int) -> float:
-    """Return the CPU time of a process and all its children, running or exited."""
-    return sum(map(process_cpu_seconds, pid_and_child_pids(parent)))
-
-
-def cpu_seconds_per_1000_events(
-    before: Mapping[str, float], after: Mapping[str, float], events: int
-) -> dict[str, float]:
-    """Return each program's CPU seconds for 1,000 events, given two readings."""
-    return {name: (after[name] - before[name]) / events * 1000 for name in after}
-
-
-def largest_rss_mb(pids: Iterable[int], *, peak: bool = False) -> float | None:
-    """Return the largest current or peak RSS among these processes, or None if unknown."""
-    field_name = "VmHWM:" if peak else "VmRSS:"
-    sizes = (_read_proc_value_by_key(f"/proc/{pid}/status", field_name) for pid in pids)
-    return max((int(size.split()[0]) / 1024 for size in sizes if size), default=None)
-
-
-def total_memory_mb(pids: Iterable[int], kind: Literal["Rss", "Pss"]) -> float | None:
-    """Return the combined memory of these processes, or None if unknown."""
-    sizes = (_read_proc_value_by_key(f"/proc/{pid}/smaps_rollup", f"{kind}:") for pid in pids)
-    return sum(int(size.split()[0]) / 1024 for size in sizes if size) or None
-
-
-def pid_and_child_pids(pid: int) -> list[int]:
-    """Return the ids of a process and its running children."""
-    return [pid, *child_pids(pid)]
-
-
-def child_pids(pid: int) -> list[int]:
-    """Return the ids of a process's running children."""
-    pids: list[int] = []
-    for path in _PROC_DIR.glob(f"{pid}/task/*/children"):
-        with suppress(OSError):  # the thread has exited
-            pids += map(int, path.read_text(encoding="utf-8").split())
-    return pids
-
-
-def postmaster_pid(backend: int) -> int | None:
-    """Return the postmaster's pid for a backend's pid, or None if the server is remote."""
-    try:
-        title = (_PROC_DIR / str(backend) / "cmdline").read_bytes()
-    except OSError:
-        return None
-    stat = _read_proc_stat(backend)
-    if stat is None or not title.startswith(b"postgres:"):
-        return None
-    return int(stat[_PROC_STAT_PPID_INDEX])
-
-
-def has_proc_filesystem() -> bool:
-    """Return whether this system has /proc."""
-    return (_PROC_DIR / "self" / "stat").exists()
-
-
-def _read_proc_stat(pid: int) -> list[str] | None:
-    try:
-        text = (_PROC_DIR / str(pid) / "stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    return text.rpartition(")")[2].split()
 
 
 # Measurements from the trail. The functions' ``since`` argument is a time on the database's clock.

@@ -14,8 +14,9 @@ from psycopg import Connection, sql
 from fencepost.bench.customers import subscribe_tenants
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.payloads import generate_payloads
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import recording_receiver
-from fencepost.bench.results import BenchmarkPlan, ManySourcesResults, SourceDrainResults
+from fencepost.bench.results import ManySourcesResults, SourceDrainResults
 from fencepost.store.connections import connect_without_role
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements

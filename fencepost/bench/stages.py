@@ -11,12 +11,8 @@ from typing import Any, Final
 
 from psycopg import Connection
 
-from fencepost.bench import results
-from fencepost.bench.database import (
-    BenchmarkDatabase,
-    RunningSubprocesses,
-    launched_worker,
-)
+from fencepost.bench import machine
+from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, launched_worker
 from fencepost.store.pooling import server_pid
 from fencepost.store.queries import load_named_statements
 
@@ -81,10 +77,10 @@ def read_counters(conn: Connection[Any], worker: MeteredWorker) -> dict[str, ByS
         [(name, 1000 * seconds) for name, seconds in threads.items()], 1000 * sum(threads.values())
     )
     postgres_ms: ByStage = {}
-    if server := results.postmaster_pid(server_pid(conn)):
+    if server := machine.postmaster_pid(server_pid(conn)):
         postgres_ms = _by_stage(
-            [(name, 1000 * results.process_cpu_seconds(pid)) for name, pid in sessions],
-            1000 * results.cpu_seconds_with_children(server),
+            [(name, 1000 * machine.process_cpu_seconds(pid)) for name, pid in sessions],
+            1000 * machine.cpu_seconds_with_children(server),
         )
     ((position,),) = conn.execute(_SQL.read_wal_position)
     wal_kb: ByStage = {"total": int(position) / 1000}

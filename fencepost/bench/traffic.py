@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, count
 from typing import Final
 
-from fencepost.bench import results
+from fencepost.bench import machine
 from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.caller import ApiCaller
 from fencepost.bench.customers import (
@@ -24,14 +24,9 @@ from fencepost.bench.customers import (
 )
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers_and_api
 from fencepost.bench.payloads import numbered_payload
+from fencepost.bench.plan import TENANT_TRAFFIC_BENCHMARKS, BenchmarkName, BenchmarkPlan
 from fencepost.bench.receivers import find_unused_port, is_listening
-from fencepost.bench.results import (
-    TENANT_TRAFFIC_BENCHMARKS,
-    BenchmarkName,
-    BenchmarkPlan,
-    LatencyPercentiles,
-    PublishBenchmarkResults,
-)
+from fencepost.bench.results import LatencyPercentiles, PublishBenchmarkResults
 
 _WARM_UP_FRACTION: Final = 0.25  # the warm-up's length, as a fraction of the measured time
 
@@ -110,17 +105,17 @@ class _TenantTrafficBenchmark:
             end = self.to.read_webhook_stats(since=warm_up)
             self.programs.wait_until_delivered(conn, f"bench.{self.part}", warm_up + events)
         pids_by_program = {
-            name: results.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
+            name: machine.pid_and_child_pids(pid) for name, pid in self.programs.pids.items()
         }
         pids = [pid for family in pids_by_program.values() for pid in family]
         return PublishBenchmarkResults(
             events=events,
             per_second=events / (end["last_at"] - began),
             latency_ms=LatencyPercentiles.from_latencies(end["delays_ms"].values()),
-            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(before, after, events),
-            rss_mb=results.total_memory_mb(pids, "Rss"),
-            pss_mb=results.total_memory_mb(pids, "Pss"),
-            worker_mb=results.largest_rss_mb(pids_by_program["workers"], peak=True),
+            cpu_seconds_per_1000=machine.cpu_seconds_per_1000_events(before, after, events),
+            rss_mb=machine.total_memory_mb(pids, "Rss"),
+            pss_mb=machine.total_memory_mb(pids, "Pss"),
+            worker_mb=machine.largest_rss_mb(pids_by_program["workers"], peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
         )
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal, LiteralString
 
 from psycopg import Connection, sql
 
-from fencepost.bench import application, results
+from fencepost.bench import application, machine
 from fencepost.bench.api import cpu_seconds_by_program
 from fencepost.bench.customers import (
     HTTPS_TRAFFIC_PROFILE,
@@ -33,8 +33,8 @@ from fencepost.bench.database import (
     running_workers,
 )
 from fencepost.bench.payloads import generate_payloads
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.results import (
-    BenchmarkPlan,
     LatencyPercentiles,
     PublishBenchmarkResults,
     PublishMethodResults,
@@ -253,7 +253,7 @@ class TransactionalPublishBenchmark:
             events=events,
             per_second=events / (end["last_at"] - began),
             latency_ms=commit_latency(end, before_commit),
-            cpu_seconds_per_1000=results.cpu_seconds_per_1000_events(cpu_before, cpu, events),
+            cpu_seconds_per_1000=machine.cpu_seconds_per_1000_events(cpu_before, cpu, events),
             worker_mb=self.programs.largest_rss_mb(peak=True),
             connections_per_1000=(end["connections"] - start["connections"]) / events * 1000,
             wal_kb=(self.wal_position() - wal_before) / events / 1000,
@@ -284,7 +284,7 @@ class TransactionalPublishBenchmark:
     def _cpu_seconds_by_program(self) -> dict[str, float]:
         other_pids = {"receiver": self.to.process.pid, "application": self.app.process.pid}
         if self.admin.info.host != self.conn.info.host:
-            other_pids["source"] = results.postmaster_pid(server_pid(self.admin)) or 0
+            other_pids["source"] = machine.postmaster_pid(server_pid(self.admin)) or 0
         seconds_by_program = cpu_seconds_by_program(self.conn, self.programs, other_pids)
         # Omit the benchmark's own process, which only waits here.
         seconds_by_program.pop("caller", None)

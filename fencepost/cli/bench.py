@@ -13,16 +13,19 @@ from click.core import ParameterSource
 
 from fencepost.bench import lifetime, outage
 from fencepost.bench.database import temporary_database
+from fencepost.bench.machine import describe_machine, software_versions
 from fencepost.bench.measure import run_benchmark
 from fencepost.bench.payloads import PayloadFileError, read_payloads
-from fencepost.bench.receivers import running_receivers
-from fencepost.bench.results import (
+from fencepost.bench.plan import (
     AGED_DATABASE_EVENT_COUNT,
     ALL_BENCHMARK_NAMES,
     API_BENCHMARKS,
     CUSTOMER_SERVER_BENCHMARKS,
     DEFAULT_BENCHMARKS,
     BenchmarkPlan,
+)
+from fencepost.bench.receivers import running_receivers
+from fencepost.bench.results import (
     BenchmarkResults,
     DrainBenchmarkResults,
     LatencyPercentiles,
@@ -30,8 +33,6 @@ from fencepost.bench.results import (
     PublishBenchmarkResults,
     PublishMethodResults,
     RelayResults,
-    describe_machine,
-    software_versions,
 )
 from fencepost.bench.stages import STAGES
 from fencepost.cli.root import CommandWithExamples
