@@ -42,7 +42,6 @@ from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.queries import load_named_statements
 
-EVENTS: Final = 10_000
 COST_LABELS: Final = {
     "postgres_cpu_ms": "PostgreSQL's CPU, ms",
     "worker_cpu_ms": "worker's CPU, ms",

@@ -6,7 +6,6 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
@@ -17,11 +16,16 @@ from psycopg.rows import dict_row
 
 from fencepost.bench import load, machine, results
 from fencepost.bench.api import run_api_benchmarks
-from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
+from fencepost.bench.database import (
+    BenchmarkDatabase,
+    RunningSubprocesses,
+    running_workers,
+    temporary_database,
+)
 from fencepost.bench.load import ProducerProcess, running_producer
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.plan import DEFAULT_BENCHMARKS, HEALTHY_SUBSCRIPTION_PREFIX, BenchmarkPlan
-from fencepost.bench.receivers import RunningReceivers, WebhookCounter
+from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
 from fencepost.bench.relay import run_relay_benchmark
 from fencepost.bench.results import (
     BenchmarkResults,
@@ -33,7 +37,7 @@ from fencepost.bench.results import (
 from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish
 from fencepost.errors import FencepostError
-from fencepost.store.history.verify import verify_database
+from fencepost.store.history.verify import ProgressBarFactory, verify_database
 from fencepost.store.queries import load_named_statements as load_sql
 
 _SQL: Final = load_sql("bench.sql")
@@ -44,14 +48,23 @@ WORKER_CPU_SAMPLE_KEY: Final = "worker"
 POSTGRES_CPU_SAMPLE_KEY: Final = "store"
 RECEIVER_CPU_SAMPLE_KEY: Final = "receiver"
 
-ProgressDisplay = Callable[[str, int], AbstractContextManager[Callable[[int], None]]]
-"""A function that opens a progress display, given a label and a total."""
-
 
 def run_benchmark(
-    db: BenchmarkDatabase, plan: BenchmarkPlan, receivers: RunningReceivers, watch: ProgressDisplay
+    plan: BenchmarkPlan, *, say: Callable[[str], None], watch: ProgressBarFactory
 ) -> BenchmarkResults:
-    """Run the plan on an empty database."""
+    """Run the plan with a temporary database and receivers."""
+    with temporary_database(plan, say=say) as db, running_receivers(plan, db.folder) as receivers:
+        rate = receivers.alone_per_second
+        say(f"The receiver ({receivers.kind}) answers {rate:,.0f} requests/s when alone.")
+        return _run_parts(db, plan, receivers, watch)
+
+
+def _run_parts(
+    db: BenchmarkDatabase,
+    plan: BenchmarkPlan,
+    receivers: RunningReceivers,
+    watch: ProgressBarFactory,
+) -> BenchmarkResults:
     subscriptions = load.create_subscriptions(db, plan, receivers)
     with db.connect("owner") as conn:
         server = _read_postgres_info(conn)
@@ -108,7 +121,7 @@ class _BenchmarkRun:
     db: BenchmarkDatabase
     plan: BenchmarkPlan
     to: RunningReceivers
-    watch: ProgressDisplay
+    watch: ProgressBarFactory
     subscriptions: dict[str, UUID]
     conn: Connection[Any]
     server: int | None
@@ -276,7 +289,7 @@ class DeliveryCompletionWaiter:
     pool: RunningSubprocesses
     well: list[UUID]  # the healthy subscriptions, whose deliveries must all finish
     is_endless: bool  # --backlog outlasts the run, so do not wait for all deliveries to finish
-    watch: ProgressDisplay
+    watch: ProgressBarFactory
 
     def __call__(
         self,

@@ -26,8 +26,6 @@ from fencepost.bench.results import LatencyPercentiles
 from fencepost.store.lists import fetch_value
 from fencepost.store.queries import load_named_statements
 
-EVENTS: Final = 20_000
-WINDOW_SECONDS: Final = 60.0
 _CROWD_LABELS: Final = {
     "alone_ms": "the others' p99 alone, ms",
     "outage_ms": "their p99 in the whole outage, ms",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
@@ -39,6 +40,11 @@ ALL_BENCHMARK_NAMES: Final[tuple[BenchmarkName, ...]] = (
     "lifetime",
 )
 AGED_DATABASE_EVENT_COUNT: Final = 2_000_000
+# The number of deliveries that each HTTP transport sends in about ten seconds.
+_DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
+_LIFETIME_EVENTS: Final = 10_000
+_OUTAGE_EVENTS: Final = 20_000
+OUTAGE_SECONDS: Final = 60.0
 
 HEALTHY_SUBSCRIPTION_PREFIX: Final = "well"
 FAILING_SUBSCRIPTION_NAME: Final = "failing"
@@ -70,6 +76,15 @@ class BenchmarkPlan:
     keys: Literal["random", "sorted"] = "random"  # the application's idempotency keys
     database_delay: float = 0.0  # milliseconds added to the worker's round trips in ``lifetime``
     step: int = 60  # the most seconds that the clock of ``outage`` skips at once
+
+    @property
+    def default_deliveries(self) -> int:
+        """The size of a run of these parts, for a user who chooses none."""
+        if "lifetime" in self.parts:
+            return math.ceil(self.rate * self.seconds) if self.rate else _LIFETIME_EVENTS
+        if "outage" in self.parts:
+            return _OUTAGE_EVENTS
+        return _DELIVERY_COUNT_BY_TRANSPORT[self.transport]
 
     @property
     def subscription_names(self) -> list[str]:

@@ -12,7 +12,6 @@ import click
 from click.core import ParameterSource
 
 from fencepost.bench import lifetime, outage
-from fencepost.bench.database import temporary_database
 from fencepost.bench.machine import describe_machine, software_versions
 from fencepost.bench.measure import run_benchmark
 from fencepost.bench.payloads import PayloadFileError, read_payloads
@@ -22,9 +21,9 @@ from fencepost.bench.plan import (
     API_BENCHMARKS,
     CUSTOMER_SERVER_BENCHMARKS,
     DEFAULT_BENCHMARKS,
+    OUTAGE_SECONDS,
     BenchmarkPlan,
 )
-from fencepost.bench.receivers import running_receivers
 from fencepost.bench.results import (
     BenchmarkResults,
     DrainBenchmarkResults,
@@ -47,8 +46,6 @@ from fencepost.cli.terminal import (
 
 _MAX_FAILING_EVENT_FRACTION: Final = 0.9
 _FRACTION_OPTION_TYPE: Final = click.FloatRange(0, _MAX_FAILING_EVENT_FRACTION)
-# The number of deliveries that each HTTP transport sends in about ten seconds.
-_DELIVERY_COUNT_BY_TRANSPORT: Final = {"native": 80_000, "requests": 20_000, "curl": 80_000}
 
 
 @click.command(
@@ -218,31 +215,25 @@ def bench_command(
 
     Exits with 1 if the run violates an invariant.
     """
-    count = deliveries or _DELIVERY_COUNT_BY_TRANSPORT[options["transport"]]
     if _is_given("payload"):
         options["tenant_payload"] = options["payload"]
+    if "outage" in options["parts"] and not _is_given("seconds"):
+        options["seconds"] = OUTAGE_SECONDS
     aged_events = AGED_DATABASE_EVENT_COUNT if aged else 0
-    plan = BenchmarkPlan(is_sleeping=sleeping, deliveries=count, aged=aged_events, **options)
+    plan = BenchmarkPlan(is_sleeping=sleeping, aged=aged_events, **options)
     _check_lifetime_options(plan)
     _check_option_conflicts(plan)
+    plan = replace(plan, deliveries=deliveries or plan.default_deliveries)
     if "lifetime" in plan.parts:
-        events = math.ceil(plan.rate * plan.seconds) if plan.rate else lifetime.EVENTS
-        _run_lifetime(replace(plan, deliveries=deliveries or events), payloads, as_json=as_json)
-        return
-    if "outage" in plan.parts:
-        seconds = plan.seconds if _is_given("seconds") else outage.WINDOW_SECONDS
-        plan = replace(plan, deliveries=deliveries or outage.EVENTS, seconds=seconds)
+        _run_lifetime(plan, payloads, as_json=as_json)
+    elif "outage" in plan.parts:
         _run_outages(plan, scenarios or outage.FIGURE_LABELS, as_json=as_json)
-        return
-    with (
-        temporary_database(plan, say=print_to_stderr) as db,
-        running_receivers(plan, db.folder) as receivers,
-    ):
-        print_to_stderr(
-            f"The receiver ({receivers.kind}) answers {receivers.alone_per_second:,.0f} requests/s"
-            " when alone."
-        )
-        figures = run_benchmark(db, plan, receivers, show_progress)
+    else:
+        _run_parts(plan, as_json=as_json)
+
+
+def _run_parts(plan: BenchmarkPlan, *, as_json: bool) -> None:
+    figures = run_benchmark(plan, say=print_to_stderr, watch=show_progress)
     if figures.is_limited_by_receiver:
         print_to_stderr(
             "The receiver is the bottleneck, so these results understate the throughput."
@@ -255,10 +246,6 @@ def bench_command(
         for rule, rows in figures.broken.items():
             print_to_stderr(f"{rule}: {len(rows)} rows, such as {rows[0]}")
         raise click.ClickException("the run violated an invariant; its results are invalid")
-
-
-def _is_given(option: str) -> bool:
-    return click.get_current_context().get_parameter_source(option) is not ParameterSource.DEFAULT
 
 
 def _run_outages(plan: BenchmarkPlan, scenarios: Iterable[str], *, as_json: bool) -> None:
@@ -319,6 +306,10 @@ def _print_lifetime(found: lifetime.LifetimeResults) -> None:
 def _print_part_as_json(part: str, figures: object, plan: BenchmarkPlan) -> None:
     setting = {"machine": describe_machine(), "versions": software_versions()}
     print_json({part: figures, "parameters": asdict(plan), **setting})
+
+
+def _is_given(option: str) -> bool:
+    return click.get_current_context().get_parameter_source(option) is not ParameterSource.DEFAULT
 
 
 def _check_lifetime_options(plan: BenchmarkPlan) -> None:
