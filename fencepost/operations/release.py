@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import click
 from psycopg import Connection
 from psycopg.errors import InsufficientPrivilege, UndefinedColumn, UndefinedFunction, UndefinedTable
 
-from fencepost.cli.terminal import print_to_stderr
 from fencepost.errors import SchemaError, SettingsError
 from fencepost.operations.checks.keys import check_missing_keys
 from fencepost.operations.connections import open_cli_connection
@@ -30,11 +29,12 @@ def load_new_settings() -> Settings:
             "FENCEPOST_DASHBOARD_URL: set it to the app's address, or the web process would refuse"
             " every request from the router"
         )
-    click.echo(f"The web process will answer for {', '.join(settings.trusted_hosts)}.")
     return settings
 
 
-def check_against_database(settings: Settings, *, despite_missing_keys: bool) -> None:
+def check_against_database(
+    settings: Settings, *, despite_missing_keys: bool, say: Callable[[str], object]
+) -> None:
     """Raise SettingsError if the new processes could not send. Call it before changing anything."""
     try:
         conn = open_cli_connection(settings, "owner")
@@ -52,25 +52,27 @@ def check_against_database(settings: Settings, *, despite_missing_keys: bool) ->
             )
         # A copy sends nothing, and should not have the original's keys.
         if environments.is_accepted and not despite_missing_keys:
-            _require_keys(conn, settings, is_detached=environments.is_detached)
+            _require_keys(conn, settings, is_detached=environments.is_detached, say=say)
 
 
-def warn_of_other_installations(settings: Settings) -> None:
+def warn_of_other_installations(settings: Settings, *, say: Callable[[str], object]) -> None:
     """Name the database's other installations, since a mistyped schema makes a new one."""
     with open_cli_connection(settings, "owner") as conn:
         for schema in list_other_installations(conn):
-            print_to_stderr(
+            say(
                 f"Warning: the schema {schema} has another installation, whose events this one does"
                 " not send. Check FENCEPOST_SCHEMA."
             )
 
 
-def _require_keys(conn: Connection[Any], settings: Settings, *, is_detached: bool) -> None:
+def _require_keys(
+    conn: Connection[Any], settings: Settings, *, is_detached: bool, say: Callable[[str], object]
+) -> None:
     store = DatabaseKeyStore(settings, "owner", is_read_only=True)
     rings = settings.keyring(store), settings.endpoint_keyring(store)
     for ring in rings:
         if not ring.can_seal:
-            print_to_stderr(f"Warning: the keys are not fully checked: {ring.kms_load_error}")
+            say(f"Warning: the keys are not fully checked: {ring.kms_load_error}")
     if finding := next(check_missing_keys(conn, *rings, is_detached=is_detached), None):
         raise SettingsError(
             f"{finding.message}: {(finding.fix or '').rstrip('.')}."
