@@ -15,13 +15,15 @@ from fencepost.encryption.kms import SETTING_NAME_BY_PURPOSE
 from fencepost.errors import ConflictError, FencepostError
 from fencepost.operations.connections import CommandContext
 from fencepost.store.configuration.keys import (
-    IDEMPOTENCY_MAC_DATA_KIND,
-    REWRAPPABLE_DATA_KINDS,
     DatabaseKeyStore,
-    SealedDataKind,
-    count_rows_by_key,
     is_rotation_complete,
     record_rotation_complete,
+)
+from fencepost.store.configuration.rewrapping import (
+    IDEMPOTENCY_MAC_DATA_KIND,
+    REWRAPPABLE_DATA_KINDS,
+    SealedDataKind,
+    count_rows_by_key,
     rewrap_in_batches,
 )
 from fencepost.store.fleet import REPLICATION_TIMEOUT_SECONDS, write_replication_mark
