@@ -36,7 +36,6 @@ from fencepost.settings.table import decode_text_file
 from fencepost.shapes import convert
 from fencepost.store.lists import read_database_time
 from fencepost.store.relay.outbox import outbox_table_ddl
-from fencepost.store.relay.readers import refuse_second_readers
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.subscriptions.credentials import MAX_CREDENTIAL_FILE_BYTES
 from fencepost.text import escape_to_one_line
@@ -161,15 +160,7 @@ def _read_url_or_url_file(url: str | None, file: str | None) -> str | None:
 
 
 def _inspect(db: OperationContext, spec: SourceSettings) -> list[str]:
-    known = ops.sources.list_all_sources(db)
-    found = ops.sources.inspect_sources([spec], known, even_paused=True)[spec.name]
-    if found.problem:
-        raise click.ClickException(
-            f"source {spec.name}: {escape_to_one_line(found.problem)}. Nothing was saved; to save"
-            " it anyway, add --no-check"
-        )
-    refuse_second_readers(db.conn, [spec], replaced=[spec.name])
-    return describe_inspection(spec.name, found)
+    return describe_inspection(spec.name, ops.sources.check_source(db, spec))
 
 
 def describe_inspection(name: str, found: ops.sources.Inspection) -> list[str]:
