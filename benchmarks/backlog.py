@@ -21,12 +21,12 @@ from fencepost.bench.database import (
     temporary_database,
 )
 from fencepost.bench.payloads import generate_payloads
-from fencepost.bench.receivers import running_receivers
-from fencepost.bench.results import (
+from fencepost.bench.plan import (
     HANGING_SUBSCRIPTION_NAME,
     HEALTHY_SUBSCRIPTION_PREFIX,
     BenchmarkPlan,
 )
+from fencepost.bench.receivers import running_receivers
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.sending import fanout

@@ -25,19 +25,19 @@ from typing import Any
 from fencepost.bench import lifetime, outage
 from fencepost.bench.api import run_api_benchmarks
 from fencepost.bench.database import preallocate_wal, run_fencepost_command, temporary_database
+from fencepost.bench.machine import describe_machine
 from fencepost.bench.overload import measure_overload
 from fencepost.bench.payloads import read_payloads
-from fencepost.bench.receivers import running_receivers
-from fencepost.bench.relay import run_relay_benchmark
-from fencepost.bench.results import (
+from fencepost.bench.plan import (
     AGED_DATABASE_EVENT_COUNT,
     API_BENCHMARKS,
     TENANT_TRAFFIC_BENCHMARKS,
     BenchmarkName,
     BenchmarkPlan,
-    PublishBenchmarkResults,
-    describe_machine,
 )
+from fencepost.bench.receivers import running_receivers
+from fencepost.bench.relay import run_relay_benchmark
+from fencepost.bench.results import PublishBenchmarkResults
 from fencepost.bench.stages import STAGES
 from fencepost.bench.traffic import run_tenant_traffic_benchmarks
 from fencepost.bench.transaction import measure_transactional_publish

@@ -20,8 +20,8 @@ from psycopg import Connection
 from wire import Client, request
 
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses
+from fencepost.bench.plan import HEALTHY_SUBSCRIPTION_PREFIX
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter
-from fencepost.bench.results import HEALTHY_SUBSCRIPTION_PREFIX
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.store.access.accounts import create_token, make_portal_link

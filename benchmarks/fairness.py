@@ -21,8 +21,8 @@ from bystanders import Bystanders, Delays
 from disturbances import Disturbance, Installation
 
 from fencepost.bench.database import running_workers_and_api, temporary_database
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import find_unused_port, is_listening, running_receivers
-from fencepost.bench.results import BenchmarkPlan
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
 BOUND = 5.0

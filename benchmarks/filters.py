@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Final
 
 from fencepost.bench.database import BenchmarkDatabase, temporary_database
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish_event_batch
 from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler

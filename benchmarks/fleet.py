@@ -18,13 +18,9 @@ from typing import Final
 from nodes import own_fleet
 
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
+from fencepost.bench.machine import cpu_seconds_with_children, postmaster_pid, process_cpu_seconds
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import RunningReceivers, WebhookCounter, running_receivers
-from fencepost.bench.results import (
-    BenchmarkPlan,
-    cpu_seconds_with_children,
-    postmaster_pid,
-    process_cpu_seconds,
-)
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish, publish_event_batch
 from fencepost.store.configuration.subscriptions import add_subscription

@@ -10,7 +10,7 @@ from pathlib import Path
 from string import ascii_lowercase
 
 from fencepost.bench.database import BenchmarkDatabase, benchmark_environ
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.local.postgres import EmbeddedServer
 from fencepost.settings import Settings
 from fencepost.store.fleet import membership

@@ -44,7 +44,7 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.routing import Rule
 
 from fencepost.bench.database import temporary_database
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.dashboard import create_app
 from fencepost.dashboard.auth import is_portal_only_view
 from fencepost.dashboard.db.models import db

@@ -13,8 +13,8 @@ from jsonschema import Draft202012Validator
 from psycopg import Connection
 
 from fencepost.bench.database import BenchmarkDatabase, temporary_database
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.producer import publish_in_batches
-from fencepost.bench.results import BenchmarkPlan
 from fencepost.catalogue.json_schemas import compile_schema
 from fencepost.producer import NewEvent, Producer
 from fencepost.publish import publish, publish_event_batch

@@ -20,7 +20,7 @@ from portal import ID, PAGES, URLS, Portal
 from psycopg import Connection
 
 from fencepost.bench.database import BenchmarkDatabase, running_workers, temporary_database
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.demo.customers import DOWN_ENDPOINT
 from fencepost.demo.receivers import run_receivers
 from fencepost.producer import Producer

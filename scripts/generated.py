@@ -24,7 +24,6 @@ from prometheus_client import Counter, Gauge
 from prometheus_client.core import Metric
 
 from fencepost import settings
-from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.dashboard import create_app
 from fencepost.dashboard.api.openapi import describe_api
 from fencepost.dashboard.db.database import current_request_connection
@@ -32,6 +31,7 @@ from fencepost.dashboard.db.models import db
 from fencepost.dashboard.views.probes import MetricsCollector
 from fencepost.deliveries import reasons, states
 from fencepost.local.postgres import ensure_database_running
+from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.receiver import Inbox
 from fencepost.settings import Settings
 from fencepost.store.lists import read_database_time

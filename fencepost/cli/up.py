@@ -17,7 +17,7 @@ import click
 from psycopg import Connection
 
 from fencepost.access.accounts import hash_random_password
-from fencepost.cli.migrate import migrate_and_store_settings, set_up_first_access
+from fencepost.cli.migrate import set_up_first_access
 from fencepost.cli.root import CommandWithExamples
 from fencepost.cli.session import Session, audit_actor_name, open_cli_connection
 from fencepost.cli.terminal import print_to_stderr
@@ -40,6 +40,7 @@ from fencepost.local.services import (
     keep_services_running,
     shutdown_timeout_seconds,
 )
+from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import Settings
 from fencepost.store.access.accounts import (
     add_user,
@@ -144,7 +145,7 @@ def start_and_stop_services(
     configured = Settings.load(environ, require=("keys", "endpoint_keys", "secret_key"))
     check_address_free(configured)
     with StopSignalListener() as stop, ensure_database_running(configured) as settings:
-        migrate_and_store_settings(settings)
+        migrate_and_store_settings(settings, say=print_to_stderr)
         set_up_first_access(settings)
         if logs is not None:
             prepare_home(settings.home)

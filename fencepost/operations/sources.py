@@ -12,7 +12,7 @@ from uuid import UUID
 
 from fencepost.deliveries.pagination import KeysetPosition, Page
 from fencepost.deliveries.unsent import UnsentScope
-from fencepost.errors import FencepostError, InvalidInputError, NodeUnreachableError
+from fencepost.errors import ConflictError, FencepostError, InvalidInputError, NodeUnreachableError
 from fencepost.operations.context import OperationContext
 from fencepost.relay.inspection.access import describe_access
 from fencepost.relay.rows import RefusedRowSummary, Row
@@ -23,6 +23,7 @@ from fencepost.store.relay import readers, refusals, sources
 from fencepost.store.relay.outbox import SourceError, SourceOutboxTable
 from fencepost.store.relay.refusals import RefusedRowSelection
 from fencepost.store.relay.visits import visit_sources
+from fencepost.text import escape_to_one_line
 
 _COUNT_TIMEOUT_SECONDS: Final = 3.0
 _INSPECTION_TIMEOUT_SECONDS: Final = 15.0
@@ -85,6 +86,18 @@ def inspect_sources(
         name: Inspection(str(found), was_reached=False) if isinstance(found, SourceError) else found
         for name, found in results.items()
     }
+
+
+def check_source(ctx: OperationContext, spec: SourceSettings) -> Inspection:
+    """Inspect a source before it is saved, and raise if it could not be relayed."""
+    found = inspect_sources([spec], list_all_sources(ctx), even_paused=True)[spec.name]
+    if found.problem:
+        raise ConflictError(
+            f"source {spec.name}: {escape_to_one_line(found.problem)}. Nothing was saved; to save"
+            " it anyway, add --no-check"
+        )
+    readers.refuse_second_readers(ctx.conn, [spec], replaced=[spec.name])
+    return found
 
 
 def list_all_sources(ctx: OperationContext) -> Sequence[Source]:

@@ -11,8 +11,9 @@ import pytest
 from compare import cells
 
 from fencepost.bench.caller import ApiCaller, ApiCallError
+from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.responder import split_http_messages
-from fencepost.bench.results import BenchmarkPlan, LatencyPercentiles
+from fencepost.bench.results import LatencyPercentiles
 
 ACCEPTED = b"HTTP/1.1 202 Accepted\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}"
 

@@ -9,7 +9,7 @@ import zlib
 import pytest
 
 from fencepost.bench.payloads import PayloadFileError, read_payloads
-from fencepost.bench.results import BenchmarkPlan
+from fencepost.bench.plan import BenchmarkPlan
 
 LINES = '{"event_type": "a.b", "payload": {"é": "\u2028"}}\r\n\r\n{"payload": "\\\\u0000"}\n[1]'
 

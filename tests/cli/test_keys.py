@@ -15,7 +15,7 @@ from psycopg import Connection
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import KeyUnavailableError
 from fencepost.store.access import idempotency
-from fencepost.store.configuration.keys import (
+from fencepost.store.configuration.rewrapping import (
     REWRAPPABLE_DATA_KINDS,
     count_rows_by_key,
     rewrap_in_batches,

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from psycopg import Connection
 
-from fencepost.bench.results import child_pids
+from fencepost.bench.machine import child_pids
 from fencepost.encryption.keyring import Keyring
 from support.factories import publish, subscribe
 from support.invariants import check

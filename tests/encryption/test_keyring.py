@@ -141,7 +141,7 @@ def test_a_truncated_mac_does_not_verify() -> None:
 def test_rewrapping_needs_only_the_blob_header(lengths: tuple[int, int]) -> None:
     old, new = (letter * length for letter, length in zip("on", lengths, strict=True))
     sealed = Keyring.parse(f"{old}:{KEY}").seal_with_context(b"x" * 100, context=("a",))
-    assert sealing.MAX_BLOB_HEADER_BYTES == 98, "as in keys.sql"
+    assert sealing.MAX_BLOB_HEADER_BYTES == 98, "as in rewrapping.sql"
     both = Keyring.parse(f"{new}:{OTHER_KEY},{old}:{KEY}")
     anew = both.rewrap_with_context(sealed[:98], context=("a",)) + sealed[98:]
     assert (

@@ -13,7 +13,7 @@ from fencepost.expressions.sandbox import Sandbox, TransformedBody
 from fencepost.models import AttemptResult
 from fencepost.producer import Producer
 from fencepost.publish import publish
-from fencepost.store.configuration import keys
+from fencepost.store.configuration import rewrapping
 from fencepost.store.history.deliveries import replay_delivery
 from fencepost.store.history.events import erase_event
 from fencepost.store.sending import backfills, bodies, bulk, fanout, replays
@@ -384,9 +384,11 @@ def test_a_body_is_sealed_rotated_and_erased_with_its_payload(
     (request,) = work()
     assert b"in_1" not in db.execute("SELECT sealed FROM webhook_bodies").fetchone()[0]
     new = Keyring.generate_key_setting().replace("key1", "key2", 1)
-    (kind,) = (kind for kind in keys.REWRAPPABLE_DATA_KINDS if kind.name == "transformed bodies")
+    (kind,) = (
+        kind for kind in rewrapping.REWRAPPABLE_DATA_KINDS if kind.name == "transformed bodies"
+    )
     both = Keyring.parse(f"{new},{environ()['FENCEPOST_KEYS']}")
-    assert [batch.done for batch in keys.rewrap_in_batches(db, both, kind)] == [1]
+    assert [batch.done for batch in rewrapping.rewrap_in_batches(db, both, kind)] == [1]
     assert (
         bodies.read_transformed_body(db, Keyring.parse(new), request.lease.delivery_id).data
         == request.body

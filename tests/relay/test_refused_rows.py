@@ -13,7 +13,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError, NotFoundError
 from fencepost.producer import Producer
 from fencepost.relay import rows as rules
-from fencepost.store.configuration import keys, tenants
+from fencepost.store.configuration import rewrapping, tenants
 from fencepost.store.connections import connect
 from fencepost.store.relay import refusals, sources
 from fencepost.worker.relay import reader
@@ -194,9 +194,9 @@ def test_rotation_covers_refused_rows_and_urls(app, ours, relay, records, enviro
     ours.drain(relay)
     new = Keyring.generate_key_setting()
     with connect(ours.url, role="owner") as conn:
-        for kind in keys.REWRAPPABLE_DATA_KINDS:
+        for kind in rewrapping.REWRAPPABLE_DATA_KINDS:
             old = environ()[kind.setting]
-            list(keys.rewrap_in_batches(conn, Keyring.parse(f"{new},{old}"), kind))
+            list(rewrapping.rewrap_in_batches(conn, Keyring.parse(f"{new},{old}"), kind))
     ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
     set_limit(records, 1_000_000)
     ours.decide(refusals.mark_refused_rows_for_retry)

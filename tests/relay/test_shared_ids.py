@@ -13,7 +13,7 @@ from fencepost.encryption.keyring import Keyring
 from fencepost.producer import Producer
 from fencepost.relay.identity import derive_id
 from fencepost.relay.rows import Row
-from fencepost.store.configuration import keys
+from fencepost.store.configuration import rewrapping
 from fencepost.store.connections import connect
 from fencepost.store.relay import intake, refusals
 from support.relay import Application, Relaying
@@ -115,9 +115,9 @@ def test_rows_are_compared_after_a_key_rotation(app, ours, relay, send, environ)
     send("1", "2", "{", refs={"a": "b"})
     new = Keyring.generate_key_setting()
     with connect(ours.url, role="owner") as conn:
-        for kind in keys.REWRAPPABLE_DATA_KINDS:
+        for kind in rewrapping.REWRAPPABLE_DATA_KINDS:
             keyring = Keyring.parse(f"{new},{environ()[kind.setting]}")
-            list(keys.rewrap_in_batches(conn, keyring, kind))
+            list(rewrapping.rewrap_in_batches(conn, keyring, kind))
     ours.keyring = ours.endpoint_keyring = Keyring.parse(new)
     for body in "{321":
         app.insert(body, event_id=ID, refs={"a": "b"})

@@ -28,7 +28,7 @@ from fencepost.errors import ConflictError, DatabaseUnavailableError
 from fencepost.models import AttemptResult, Discard, OutgoingRequest, Replay
 from fencepost.receiver import verify
 from fencepost.settings import Settings
-from fencepost.store.configuration import keys, subscriptions
+from fencepost.store.configuration import rewrapping, subscriptions
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.connections import connect
 from fencepost.store.history import deliveries
@@ -517,8 +517,8 @@ def change_keys(simulation: Simulation, which: int) -> None:
     del which
     simulation.keys.reverse()
     ring = Keyring.parse(",".join(simulation.keys))
-    (payloads, *_) = keys.REWRAPPABLE_DATA_KINDS
-    for _ in keys.rewrap_in_batches(simulation.root, ring, payloads):
+    (payloads, *_) = rewrapping.REWRAPPABLE_DATA_KINDS
+    for _ in rewrapping.rewrap_in_batches(simulation.root, ring, payloads):
         pass
 
 

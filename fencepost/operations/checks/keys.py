@@ -13,7 +13,8 @@ from fencepost.errors import KeyUnavailableError, SettingsError, UndecryptableEr
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.operations.checks.findings import DoctorFinding, ok, problem, warning
 from fencepost.settings import Settings
-from fencepost.store.configuration.keys import DatabaseKeyStore, count_newest_payloads_by_key
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.rewrapping import count_newest_payloads_by_key
 from fencepost.store.installation import checks
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.store.sending.workers import (

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import requests
 
-from fencepost.bench.results import pid_and_child_pids
+from fencepost.bench.machine import pid_and_child_pids
 from fencepost.dashboard.server.admission import (
     ProcessAdmissionState,
     TenantQuotaKey,

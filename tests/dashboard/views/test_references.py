@@ -15,7 +15,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.models import Discard, Replay
 from fencepost.producer import Producer
 from fencepost.publish import publish
-from fencepost.store.configuration import keys
+from fencepost.store.configuration import rewrapping
 from fencepost.store.history import deliveries, events
 from fencepost.store.schema import migrate
 from fencepost.store.sending import bulk, discards, fanout, replays
@@ -104,10 +104,15 @@ def test_missing_key_or_corrupt_reference_does_not_block_indexing(superuser, key
 
 
 def test_key_usage_counts_each_tenants_equal_idempotency_key(superuser, keyring, monkeypatch):
-    monkeypatch.setattr(keys, "_KEY_USAGE_SCAN_BATCH_SIZE", 1)
+    monkeypatch.setattr(rewrapping, "_KEY_USAGE_SCAN_BATCH_SIZE", 1)
     for tenant in (None, "!", "acme"):
         send(superuser, keyring, tenant)
-    assert keys.count_rows_by_key(superuser, keys.IDEMPOTENCY_MAC_DATA_KIND, keyring).total() == 3
+    assert (
+        rewrapping.count_rows_by_key(
+            superuser, rewrapping.IDEMPOTENCY_MAC_DATA_KIND, keyring
+        ).total()
+        == 3
+    )
 
 
 def test_api_search_is_confined_to_the_tokens_tenant(app, records, sent):

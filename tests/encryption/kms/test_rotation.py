@@ -11,11 +11,8 @@ import pytest
 from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
-from fencepost.store.configuration.keys import (
-    REWRAPPABLE_DATA_KINDS,
-    DatabaseKeyStore,
-    rewrap_in_batches,
-)
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.configuration.rewrapping import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import index_refs_for_search, read_decrypted_refs
 from support.commands import Commands

@@ -25,8 +25,8 @@ from psycopg import errors
 from rich.console import Console
 from rich.table import Table
 
-from fencepost.cli.migrate import migrate_and_store_settings
 from fencepost.local.postgres import EmbeddedServer
+from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.producer import _producer_of_this_process
 from fencepost.settings import Settings
 from fencepost.store.access.logins import make_login_link_token

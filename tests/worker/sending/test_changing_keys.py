@@ -13,7 +13,7 @@ from psycopg import Connection
 
 from fencepost.encryption.keyring import Keyring
 from fencepost.receiver import Custom, verify
-from fencepost.store.configuration.keys import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
+from fencepost.store.configuration.rewrapping import REWRAPPABLE_DATA_KINDS, rewrap_in_batches
 from fencepost.store.configuration.subscriptions import revoke_old_secrets, rotate_signing_secret
 from fencepost.store.sending.settlements import read_missing_encryption_keys
 from fencepost.subscriptions.signing import SIGNATURE_SCHEMES
