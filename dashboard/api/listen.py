@@ -23,6 +23,7 @@ from fencepost.errors import InvalidInputError
 from fencepost.operations.listening import Listener, ListenerCursor
 from fencepost.shapes import convert
 from fencepost.store.configuration.subscriptions import get_subscription_by_id_or_name
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS
 from fencepost.subscriptions.spec import parse_subscription_tenant
 
 
@@ -59,7 +60,7 @@ def _default_subscription_fields() -> dict[str, Any]:
     fields = conventions.fill_signature_defaults({})
     if conventions.header_templates:
         fields["header_templates"] = conventions.header_templates
-    if conventions.http_method != "POST":
+    if conventions.http_method != DEFAULT_CONVENTIONS.http_method:
         fields["http_method"] = conventions.http_method
     return fields
 

@@ -65,6 +65,8 @@ from fencepost.resources import resource_path
 from fencepost.settings.values import IMAGE_MIME_TYPES
 from fencepost.store.installation import environment
 from fencepost.store.installation.environment import AcceptedEnvironments
+from fencepost.subscriptions.options import MAX_SUBSCRIPTION_NAME_LENGTH
+from fencepost.subscriptions.urls import MAX_URL_CHARACTERS
 from fencepost.text import escape_multiline_text, format_count_with_noun
 
 YEAR_SECONDS: Final = 365 * 86400
@@ -143,6 +145,7 @@ def init_app(app: Flask) -> None:
     app.jinja_env.globals["present"] = presentation
     app.jinja_env.globals["count_with_noun"] = format_count_with_noun
     app.jinja_env.globals["version"] = __version__
+    app.jinja_env.globals.update(max_name=MAX_SUBSCRIPTION_NAME_LENGTH, max_url=MAX_URL_CHARACTERS)
     app.jinja_env.globals.update(
         portal=is_portal_request,
         site_root=portal_or_dashboard_path,

@@ -31,6 +31,7 @@ from fencepost.events import TENANT_WILDCARD
 from fencepost.models import AttemptResult, ErrorClass
 from fencepost.shapes.convert import format_rfc3339
 from fencepost.subscriptions import chat, signing, templates
+from fencepost.subscriptions.conventions import DEFAULT_CONVENTIONS
 from fencepost.subscriptions.headers import check_custom_headers
 from fencepost.subscriptions.urls import parse_url_allowing_any_host
 from fencepost.text import escape_to_one_line, mask_url
@@ -379,7 +380,7 @@ class EventForwarder:
             deadline=deadline,
             verify=self.verify,
             success_statuses=statuses,
-            method=options.get("http_method", "POST"),
+            method=options.get("http_method", DEFAULT_CONVENTIONS.http_method),
         )
         if reply.error is ErrorClass.TIMEOUT and REQUEST_PARTLY_READ_MESSAGE not in str(
             reply.message
