@@ -16,34 +16,22 @@ from werkzeug.exceptions import Forbidden, NotFound, Unauthorized
 from werkzeug.routing import PathConverter
 from werkzeug.wrappers import Response
 
+from fencepost import operations as ops
 from fencepost.access.accounts import CUSTOMER_ROLE, PORTAL_LINKS_SCOPE
 from fencepost.dashboard.access import customers, tabs
 from fencepost.dashboard.access.action_names import audit_action_name
 from fencepost.dashboard.access.cookies import current_page_path, read_session_cookie
+from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import (
-    bind_request_to_tenant,
-    current_request_connection,
-    request_transaction,
-)
+from fencepost.dashboard.db.database import bind_request_to_tenant, current_request_connection
 from fencepost.dashboard.db.models import db
-from fencepost.dashboard.runtime import (
-    is_portal_request,
-    is_public_docs_request,
-    process_services,
-    request_id,
-)
+from fencepost.dashboard.runtime import is_portal_request, is_public_docs_request, request_id
 from fencepost.dashboard.server import admission, keys
-from fencepost.deliveries.retry import escape_and_truncate
 from fencepost.events import check_tenant_id
 from fencepost.models import ApiToken
 from fencepost.operations.context import WRONG_TENANT_MESSAGE, Caller
 from fencepost.store.access import accounts, logins
-from fencepost.store.history.audit import (
-    CURRENT_HTTP_REQUEST,
-    RequestIdAndAddress,
-    write_audit_entry,
-)
+from fencepost.store.history.audit import CURRENT_HTTP_REQUEST, RequestIdAndAddress
 from fencepost.store.lists import read_database_time
 from fencepost.text import quote_tenant_for_url_path
 
@@ -349,11 +337,9 @@ def actor_from_session() -> Actor | None:
     cookie = read_session_cookie()
     if not cookie:
         return None
-    with request_transaction() as conn:  # reading a session also writes the time of its last use
-        user = None if is_portal_request() else logins.read_session(conn, cookie)
-        if is_portal_request() and (guest := logins.read_guest_session(conn, cookie)):
-            role = Role(guest.role)
-            return Actor(guest.id, guest.name, role, "guest", tenant=guest.tenant, guest=guest)
+    user = ops.logins.authenticate_session(ctx, cookie, is_portal=is_portal_request())
+    if isinstance(user, logins.PortalGuest):
+        return Actor(user.id, user.name, Role(user.role), "guest", tenant=user.tenant, guest=user)
     if user is None:
         return None
     return Actor(user.id, user.name, Role(user.role), "user", by_sso=user.issuer is not None)
@@ -375,11 +361,8 @@ def session_or_token_hash() -> bytes | None:
 def _actor_from_bearer_token(header: str) -> Actor | None:
     if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
         return None
-    with request_transaction() as conn:  # reading a token also writes the time of its last use
-        token = accounts.authenticate_token(conn, header[len(_BEARER_PREFIX) :].strip())
+    token = ops.tokens.authenticate_token(ctx, header[len(_BEARER_PREFIX) :].strip())
     if token is None:
-        return None
-    if process_services().settings.portal_only and token.role != CUSTOMER_ROLE:
         return None
     scopes = None if token.scopes is None else tuple(token.scopes)
     role = Role.ADMIN if token.role == CUSTOMER_ROLE else Role(token.role)
@@ -417,14 +400,5 @@ def _audit_denied_request(actor: Actor, denial: str) -> None:
         for name, value in arguments.items()
         if name.endswith(("_id", "tenant", "event_type"))
     ]
-    rule = "" if request.url_rule is None else request.url_rule.rule
-    with request_transaction() as conn:
-        write_audit_entry(
-            conn,
-            actor=str(actor),
-            action=audit_action_name(request.method, rule, arguments),
-            target=escape_and_truncate(next(iter(ids), "-"), limit=100),
-            params={"denied": denial},
-            affected=0,
-            outcome="denied",
-        )
+    action = audit_action_name(request.method, str(request.url_rule), arguments)
+    ops.logins.audit_denial(ctx, str(actor), action, next(iter(ids), "-"), denial)

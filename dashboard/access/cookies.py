@@ -15,14 +15,13 @@ from werkzeug.wrappers import Response
 from fencepost.access.accounts import SESSION_LIFETIME_SECONDS
 from fencepost.dashboard.access import tabs
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.runtime import (
     is_portal_request,
     login_cookie_attributes,
     prefixed_cookie_name,
 )
+from fencepost.operations.logins import Browser
 from fencepost.settings.values import is_url_in_origins
-from fencepost.store.access import logins
 from fencepost.store.access.logins import HttpClientInfo, RememberedDevice
 
 _SESSION_COOKIE_NAME: Final = "session"
@@ -43,37 +42,25 @@ def read_session_cookie() -> str | None:
     return request.cookies.get(prefixed_cookie_name(_SESSION_COOKIE_NAME))
 
 
+def read_browser() -> Browser:
+    """Return what a login needs to know of this request."""
+    client = HttpClientInfo(request.remote_addr, request.headers.get("User-Agent"))
+    return Browser(client, _read_known_device_cookie(), read_session_cookie())
+
+
 def begin_session(
     response: Response, token: str, tenant: str | None = None, role: str | None = None
 ) -> None:
-    """Set the new session cookie, and invalidate the CSRF token in pages of other logins.
-
-    A user's previous session ends. A portal guest's other sessions continue at their own URLs.
-    """
-    if tenant is None:
-        end_session()
-    ctx.propagate_edits()
+    """Set the new session cookie, and invalidate the CSRF token in pages of other logins."""
     rights = {"tenant": tenant, "role": role}
     has_same_rights = tenant is not None and rights.items() <= session.items()
     if not has_same_rights:
         session.clear()
     if tenant is not None:
         session.update(rights)
-        _set_cookie(
-            response,
-            _SESSION_COOKIE_NAME,
-            token,
-            SESSION_LIFETIME_SECONDS,
-            path=tabs.session_root_path(token),
-        )
+        path = tabs.session_root_path(token)
+        _set_cookie(response, _SESSION_COOKIE_NAME, token, SESSION_LIFETIME_SECONDS, path=path)
     _set_cookie(response, _SESSION_COOKIE_NAME, token, SESSION_LIFETIME_SECONDS)
-
-
-def end_session() -> None:
-    """End this browser's session in the database."""
-    if cookie := read_session_cookie():
-        with request_transaction() as conn:
-            logins.log_out(conn, cookie)
 
 
 def delete_session_cookies(response: Response) -> None:
@@ -90,13 +77,8 @@ def delete_session_cookies(response: Response) -> None:
 
 def set_portal_return_cookie(response: Response, token: str, return_url: str) -> None:
     """Store a portal link's ``return_url`` in a cookie, for the "session ended" page."""
-    _set_cookie(
-        response,
-        "return",
-        return_url,
-        _RETURN_URL_COOKIE_TTL_SECONDS,
-        path=tabs.session_root_path(token),
-    )
+    path = tabs.session_root_path(token)
+    _set_cookie(response, "return", return_url, _RETURN_URL_COOKIE_TTL_SECONDS, path=path)
 
 
 def portal_return_url() -> str | None:
@@ -166,12 +148,7 @@ def _sso_cookie_signer() -> URLSafeTimedSerializer:
 # failed logins by others do not throttle it. The cookie itself grants no access.
 
 
-def client_address_and_agent() -> HttpClientInfo:
-    """Return this request's address and user agent."""
-    return HttpClientInfo(request.remote_addr, request.headers.get("User-Agent"))
-
-
-def read_known_device_cookie() -> RememberedDevice | None:
+def _read_known_device_cookie() -> RememberedDevice | None:
     """Return the device in this request's cookie, or None if that is missing or invalid."""
     try:
         user_id, id_ = _device_cookie_signer().loads(
@@ -184,7 +161,7 @@ def read_known_device_cookie() -> RememberedDevice | None:
 
 def remember_device(response: Response, user_id: UUID) -> None:
     """Mark this browser as a known device of the user."""
-    device = read_known_device_cookie()
+    device = _read_known_device_cookie()
     id_ = device.id if device and device.user_id == user_id else secrets.token_urlsafe(16)
     value = str(_device_cookie_signer().dumps([str(user_id), id_]))
     _set_cookie(response, _KNOWN_DEVICE_COOKIE_NAME, value, _DEVICE_COOKIE_TTL_SECONDS)

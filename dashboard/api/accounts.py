@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import timedelta
-from functools import partial
 from typing import Any
-from uuid import UUID
 
 from flask import g, request, url_for
-from psycopg import Connection
 
+from fencepost import operations as ops
 from fencepost import shapes
-from fencepost.access.accounts import hash_random_password
 from fencepost.dashboard.api.requests import accepts_json_body, accepts_query_parameters
 from fencepost.dashboard.api.responses import CreatedResponse, location_header
 from fencepost.dashboard.api.routes import blueprint
-from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import request_transaction
 from fencepost.dashboard.ui.names import parse_path_id
@@ -45,12 +40,7 @@ def list_users() -> shapes.Listing[shapes.User]:
 @accepts_json_body(shapes.NewUser)
 def add_user(body: dict[str, Any]) -> CreatedResponse[shapes.UserWithLogin]:
     """Add a user. They set their password through the one-time ``login_url``."""
-    unusable_hash = hash_random_password()
-    with ctx.audited_transaction("user.add", request_params=body) as (conn, actor):
-        user = accounts.add_user(
-            conn, body["name"], password_hash=unusable_hash, role=body["role"], actor=actor
-        )
-        link = accounts.issue_audited_login_link(conn, user.id, actor=actor)
+    user, link = ops.users.invite_user(ctx, body["name"], body["role"])
     return _user_with_login_url(user, link), 201, location_header(f"/api/v1/users/{user.id}")
 
 
@@ -70,8 +60,7 @@ def read_user(user_id: str) -> shapes.UserWithSessions:
 @accepts_json_body(shapes.RoleChange)
 def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Change a user's role and end their sessions."""
-    change = partial(accounts.set_role, role=body["role"])
-    return _apply_audited_user_change("user.set_role", user_id, change, request_body=body)
+    return user_json(ops.users.set_role(ctx, parse_path_id(user_id, "user"), body["role"]))
 
 
 @blueprint.post("/users/<user_id>/disable")
@@ -79,9 +68,8 @@ def set_role(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts_json_body()
 def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Disable a user immediately. Their name and audit history are kept."""
-    return _apply_audited_user_change(
-        "user.disable", user_id, accounts.disable_user, request_body=body
-    )
+    del body
+    return user_json(ops.users.disable_user(ctx, parse_path_id(user_id, "user")))
 
 
 @blueprint.post("/users/<user_id>/enable")
@@ -89,9 +77,8 @@ def disable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts_json_body()
 def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
     """Enable a disabled user."""
-    return _apply_audited_user_change(
-        "user.enable", user_id, accounts.enable_user, request_body=body
-    )
+    del body
+    return user_json(ops.users.enable_user(ctx, parse_path_id(user_id, "user")))
 
 
 @blueprint.post("/users/<user_id>/reset-password")
@@ -99,10 +86,8 @@ def enable_user(user_id: str, body: dict[str, Any]) -> shapes.User:
 @accepts_json_body()
 def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
     """Clear a user's password and end their sessions. They set a new one at ``login_url``."""
-    id_ = parse_path_id(user_id, "user")
-    unusable_hash = hash_random_password()
-    with ctx.audited_transaction("user.reset_password", id_, request_params=body) as (conn, actor):
-        user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
+    del body
+    user, link = ops.users.reset_password(ctx, parse_path_id(user_id, "user"))
     return _user_with_login_url(user, link)
 
 
@@ -111,27 +96,9 @@ def reset_password(user_id: str, body: dict[str, Any]) -> shapes.UserWithLogin:
 @accepts_json_body(shapes.SessionChoice)
 def end_sessions(user_id: str, body: dict[str, Any]) -> shapes.User:
     """End one or all of a user's sessions."""
-
-    def end_user_sessions(conn: Connection[Any], id_: UUID, *, actor: str) -> User:
-        user = accounts.get_user_by_id(conn, id_)
-        if "session_id" in body:
-            session_id = parse_path_id(body["session_id"], "session")
-            logins.end_session(conn, id_, session_id, actor=actor)
-        else:
-            logins.end_user_sessions(conn, id_, actor=actor)
-        return user
-
-    return _apply_audited_user_change(
-        "user.end_sessions", user_id, end_user_sessions, request_body=body
-    )
-
-
-def _apply_audited_user_change(
-    action: str, user_id: str, change: Callable[..., User], *, request_body: dict[str, Any]
-) -> shapes.User:
     id_ = parse_path_id(user_id, "user")
-    with ctx.audited_transaction(action, id_, request_params=request_body) as (conn, actor):
-        user = change(conn, id_, actor=actor)
+    session_id = parse_path_id(body["session_id"], "session") if "session_id" in body else None
+    user, _ = ops.users.end_sessions(ctx, id_, session_id)
     return user_json(user)
 
 
@@ -160,19 +127,11 @@ def create_token(body: dict[str, Any]) -> CreatedResponse[shapes.TokenWithText]:
 
     It has at most the scopes of the token that creates it, and expires with that at the latest.
     """
-    days = body.get("days")
     try:
-        with ctx.audited_transaction("token.create", request_params=body) as (conn, actor):
-            token, text = accounts.create_token(
-                conn,
-                body["name"],
-                role=body["role"],
-                scopes=body.get("scopes"),
-                life=None if days is None else timedelta(days=days),
-                tenant=resolve_acting_tenant(body.get("tenant")),
-                actor=actor,
-                parent=g.actor.token,
-            )
+        # A client that retries has Idempotency-Key to prevent a duplicate.
+        token, text = ops.tokens.create_token(
+            ctx, **body, parent=g.actor.token, allow_duplicate=True
+        )
     except InvalidInputError as error:
         if error.field != "life":
             raise
@@ -185,8 +144,6 @@ def create_token(body: dict[str, Any]) -> CreatedResponse[shapes.TokenWithText]:
 @accepts_json_body()
 def revoke_token(token_id: str, body: dict[str, Any]) -> shapes.RevokedToken:
     """Revoke a token immediately. The tokens that it has made stay valid, and are listed."""
-    id_ = parse_path_id(token_id, "token")
-    with ctx.audited_transaction("token.revoke", id_, request_params=body) as (conn, actor):
-        token = accounts.revoke_token(conn, id_, actor=actor)
-        children = accounts.list_descendant_tokens(conn, id_)
+    del body
+    token, children = ops.tokens.revoke_token(ctx, parse_path_id(token_id, "token"))
     return {**api_token_json(token), "children": [api_token_json(child) for child in children]}

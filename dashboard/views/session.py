@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from flask import (
     Blueprint,
@@ -19,20 +19,17 @@ from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import NotFound
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.access.accounts import normalize_user_name
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import cookies, tabs
 from fencepost.dashboard.auth import also_in_portal, requires_no_login
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection, request_transaction
-from fencepost.dashboard.db.pools import current_node
 from fencepost.dashboard.runtime import (
     is_in_iframe,
     is_portal_request,
     login_cookie_attributes,
     portal_root_path,
-    process_services,
 )
 from fencepost.dashboard.security import csrf_failure_response
 from fencepost.dashboard.ui import layout
@@ -42,14 +39,10 @@ from fencepost.dashboard.ui.errors import (
     safe_redirect_path,
 )
 from fencepost.deliveries.retry import escape_and_truncate
-from fencepost.errors import NodeUnreachableError
+from fencepost.errors import ForbiddenError, NodeUnreachableError
 from fencepost.models import User
 from fencepost.settings import Settings
-from fencepost.store.access import accounts, logins
-from fencepost.store.history.audit import write_audit_entry
-
-if TYPE_CHECKING:
-    from fencepost.access.oidc import AuthenticatedUser
+from fencepost.store.access import logins
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +54,6 @@ _LOGOUT_FAILED_MESSAGE: Final = (
     " It stays valid until it expires."
 )
 _MAX_NEXT_URL_BYTES: Final = 1500  # the URL to open after single sign-on must fit into a cookie
-_MAX_CLAIM_VALUES_LOGGED: Final = 20
 
 
 @blueprint.get("/login")
@@ -78,20 +70,12 @@ def login_form() -> BaseResponse:
 @requires_no_login
 def log_in() -> BaseResponse:
     """Log in. An unknown name gets the same response and timing as a wrong password."""
-    fleet.pin_request_to_owner()
     name = request.form.get("name", "")
     password = request.form.get("password", "")
-    result = logins.log_in(
-        request_transaction,
-        name,
-        password,
-        client=cookies.client_address_and_agent(),
-        device=cookies.read_known_device_cookie(),
-    )
+    result = ops.logins.log_in(ctx, cookies.read_browser(), name, password)
     if result.wait_seconds:
-        response = _render_login_form(
-            f"Too many attempts. Wait {result.wait_seconds} s, then try again.", 429
-        )
+        fault = ops.logins.TOO_MANY_ATTEMPTS_MESSAGE.format(seconds=result.wait_seconds)
+        response = _render_login_form(fault, 429)
         response.headers["Retry-After"] = str(result.wait_seconds)
         return response
     if result.user is None or result.session is None:
@@ -119,7 +103,7 @@ def start_sso() -> BaseResponse:
     next_url = _url_after_login()
     if auth.actor_from_session() is not None:
         return redirect(next_url, 303)
-    fleet.pin_request_to_owner()
+    ctx.switch_to_owner_node()
     from fencepost.access import oidc  # noqa: PLC0415  # Authlib is large: load it only for SSO
 
     try:
@@ -142,7 +126,7 @@ def finish_sso() -> BaseResponse:
     pending = cookies.pending_sso_logins()
     state = request.args.get("state", "")
     if state in pending:
-        fleet.pin_request_to_owner()
+        ctx.switch_to_owner_node()
         response = _redeem_sso_code(settings, state, *pending.pop(state))
         cookies.store_pending_sso_logins(response, pending)
         return response
@@ -163,7 +147,7 @@ def login_link_page(token: str) -> BaseResponse:
     """
     if not is_portal_request():
         return make_response(render_template("session/link.html"))
-    if not logins.is_portal_link_usable(current_request_connection(), token):
+    if not logins.is_portal_link_usable(ctx.conn, token):
         return _respond_to_bad_portal_link(token)
     response = portal_logged_out_page("ready")
     if is_in_iframe():
@@ -176,11 +160,9 @@ def login_link_page(token: str) -> BaseResponse:
 @also_in_portal
 def log_in_by_link(token: str) -> BaseResponse:
     """Log in by a one-time link."""
-    fleet.pin_request_to_owner()
     if is_portal_request():
         return _log_in_to_portal(token)
-    with request_transaction() as conn:
-        result = logins.redeem_login_link(conn, token, client=cookies.client_address_and_agent())
+    result = ops.logins.log_in_by_link(ctx, cookies.read_browser(), token)
     if result.user is None or result.session is None:
         fault = (
             "This link was used already, has expired, or was replaced by a newer one."
@@ -197,15 +179,11 @@ def logout() -> BaseResponse:
     """End the session."""
     response = make_response(redirect(url_for("session.login_form"), 303))
     try:
-        fleet.pin_request_to_owner()
-        with fleet.using_node(current_node()):
-            cookies.end_session()
+        ops.logins.log_out(ctx, cookies.read_browser())
     except NodeUnreachableError as error:
         response = error_page_response(
             503, f"{_LOGOUT_FAILED_MESSAGE} {error}", for_customers=_LOGOUT_FAILED_MESSAGE
         )
-    else:
-        ctx.propagate_edits()
     cookies.delete_session_cookies(response)
     return response
 
@@ -225,7 +203,7 @@ def _render_login_form(
     sso_fault: str | None = None,
     next_url: str | None = None,
 ) -> Response:
-    settings = process_services().settings
+    settings = ctx.settings
     page = render_template(
         "session/login.html",
         fault=fault,
@@ -245,9 +223,9 @@ def _log_in_and_redirect(user: User, session: str) -> Response:
 
 
 def _sso_settings() -> Settings:
-    if not process_services().settings.oidc_issuer:
+    if not ctx.settings.oidc_issuer:
         raise NotFound("Single sign-on is not set up.")
-    return process_services().settings
+    return ctx.settings
 
 
 def _redeem_sso_code(
@@ -264,57 +242,17 @@ def _redeem_sso_code(
         identity = oidc.finish_login(
             settings, url_for(".finish_sso", _external=True), attempt, code
         )
+        session = ops.logins.log_in_by_sso(ctx, cookies.read_browser(), identity)
     except oidc.InvalidIdTokenError as error:
-        _audit_refused_sso_login("single sign-on", "-", str(error))
+        ops.logins.audit_refused_sso_login(ctx, str(error))
         return _render_sso_failure(str(error), next_url, 403)
     except oidc.ProviderError as error:
         return _render_sso_failure(str(error), next_url)
-    return _log_in_sso_identity(identity, next_url)
-
-
-def _log_in_sso_identity(identity: AuthenticatedUser, next_url: str) -> Response:
-    with request_transaction() as conn:
-        user = accounts.sync_sso_user(
-            conn,
-            issuer=identity.issuer,
-            subject=identity.subject,
-            name=identity.name,
-            role=identity.role,
-        )
-        login = logins.LoginResult()
-        if user and identity.role and not user.disabled_at:
-            login = logins.open_audited_session(
-                conn, user, cookies.client_address_and_agent(), by="sso"
-            )
-    if login.session:
-        response = make_response(redirect(next_url, 303))
-        cookies.begin_session(response, login.session)
-        return response
-    name = user.name if user else escape_and_truncate(identity.name, limit=64)
-    reason = "is disabled" if user and user.disabled_at else "has no role"
-    actor = f"user {name}" if user else "single sign-on"
-    target = str(user.id) if user else "-"
-    _audit_refused_sso_login(
-        actor,
-        target,
-        f"{name} {reason}",
-        subject=identity.subject,
-        claim=process_services().settings.oidc_role_claim,
-        values=[
-            escape_and_truncate(value, limit=200)
-            for value in identity.values[:_MAX_CLAIM_VALUES_LOGGED]
-        ],
-    )
-    fault = f"{name} {reason} in Fencepost. Ask an admin for access."
-    return _render_login_form(status=403, sso_fault=fault, next_url=next_url)
-
-
-def _audit_refused_sso_login(actor: str, target: str, reason: str, **details: object) -> None:
-    params = {"by": "sso", "denied": reason, **details}
-    with request_transaction() as conn:
-        write_audit_entry(
-            conn, actor=actor, action="user.login", target=target, params=params, outcome="denied"
-        )
+    except ForbiddenError as error:
+        return _render_login_form(status=403, sso_fault=str(error), next_url=next_url)
+    response = make_response(redirect(next_url, 303))
+    cookies.begin_session(response, session)
+    return response
 
 
 def _render_sso_failure(reason: str, next_url: str, status: int = 503) -> Response:
@@ -324,8 +262,7 @@ def _render_sso_failure(reason: str, next_url: str, status: int = 503) -> Respon
 
 
 def _log_in_to_portal(token: str) -> BaseResponse:
-    with request_transaction() as conn:
-        result = logins.redeem_portal_link(conn, token)
+    result = ops.logins.log_in_to_portal(ctx, token)
     if result.session is None:
         return _respond_to_bad_portal_link(token)
     url = _url_after_login(result.session)

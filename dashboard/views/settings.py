@@ -7,19 +7,16 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import hash_password
+from fencepost import operations as ops
 from fencepost.dashboard import auth
 from fencepost.dashboard.access import cookies
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
-from fencepost.dashboard.db.database import current_request_connection, request_transaction
 from fencepost.dashboard.ui import layout
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
 from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.dashboard.ui.revealing import kms_errors_by_setting, list_encryption_key_ids
 from fencepost.errors import InvalidInputError
-from fencepost.store.access import accounts, logins
 from fencepost.store.access.logins import list_sessions
 
 blueprint = Blueprint("settings", __name__)
@@ -36,15 +33,13 @@ def render_settings_page(*, faults: Mapping[str, str] | None = None, status: int
     """Render the settings page with any form errors."""
     sessions = []
     if g.actor.kind == "user":
-        sessions = list_sessions(
-            current_request_connection(), g.actor.id, current=auth.session_token_hash()
-        )
+        sessions = list_sessions(ctx.conn, g.actor.id, current=auth.session_token_hash())
     return render_page_or_fragment(
         "settings/index.html",
         status=status,
         preferences=layout.PREFERENCES,
         sessions=sessions,
-        needs_password=not any(one.is_current and one.by_link for one in sessions),
+        needs_password=ops.logins.needs_current_password(sessions),
         faults=faults or {},
         keys=list_encryption_key_ids(),
         troubles=kms_errors_by_setting(),
@@ -77,20 +72,14 @@ def change_password() -> BaseResponse:
 
     The current password is required unless this session came from a one-time link.
     """
-    fleet.pin_request_to_owner()
-    with request_transaction() as conn:
-        sessions = logins.list_sessions(conn, g.actor.id, current=auth.session_token_hash())
-    if not any(one.is_current and one.by_link for one in sessions):
-        fault = _check_current_password(request.form.get("current", ""))
-        if fault is not None:
-            return render_settings_page(faults={"current": fault}, status=422)
+    current = request.form.get("current", "")
+    new = request.form.get("password", "")
     try:
-        password_hash = hash_password(request.form.get("password", ""))
+        session = ops.logins.change_own_password(
+            ctx, cookies.read_browser(), g.actor.id, name=g.actor.name, current=current, new=new
+        )
     except InvalidInputError as error:
         return render_settings_page(faults={error.field: str(error)}, status=422)
-    with request_transaction() as conn:
-        accounts.set_password(conn, g.actor.id, password_hash, actor=str(g.actor))
-        session = logins.open_session(conn, g.actor.id, client=cookies.client_address_and_agent())
     response = redirect_after_post(url_for("settings.index", saved=1))
     cookies.begin_session(response, session)
     cookies.remember_device(response, g.actor.id)
@@ -101,29 +90,7 @@ def change_password() -> BaseResponse:
 @requires_role("viewer")
 def end_sessions() -> BaseResponse:
     """End one of the user's sessions, or all except the current one."""
-    fleet.pin_request_to_owner()
-    with request_transaction() as conn:
-        if session_id_text := request.form.get("session_id"):
-            session_id = parse_path_id(session_id_text, "session")
-            logins.end_session(conn, g.actor.id, session_id, actor=str(g.actor))
-        else:
-            logins.end_user_sessions(
-                conn, g.actor.id, actor=str(g.actor), but=auth.session_token_hash()
-            )
-    ctx.propagate_edits()
+    text = request.form.get("session_id")
+    session_id = parse_path_id(text, "session") if text else None
+    ops.logins.end_own_sessions(ctx, cookies.read_browser(), g.actor.id, session_id)
     return redirect_after_post(url_for("settings.index", saved=1))
-
-
-def _check_current_password(password: str) -> str | None:
-    """Verify the current password. Return an error message if that fails."""
-    name = g.actor.name
-    result = logins.check_name_and_password(
-        request_transaction,
-        name,
-        password,
-        client=cookies.client_address_and_agent(),
-        device=cookies.read_known_device_cookie(),
-    )
-    if result.wait_seconds:
-        return f"Too many attempts. Wait {result.wait_seconds} s, then try again."
-    return None if result.user is not None else "The current password is wrong."

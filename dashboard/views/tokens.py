@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
 from typing import Final
 
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
+from fencepost import operations as ops
 from fencepost.access.accounts import TOKEN_ROLES, TOKEN_SCOPES
-from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
+from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.ui.htmx import redirect_after_post, render_page_or_fragment
@@ -18,7 +18,6 @@ from fencepost.dashboard.ui.names import parse_path_id
 from fencepost.errors import InvalidInputError
 from fencepost.models import ApiToken
 from fencepost.store.access import accounts
-from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
 
 blueprint = Blueprint("tokens", __name__, url_prefix="/settings/tokens")
 
@@ -38,18 +37,15 @@ def create() -> Response:
     """Create a token and show it once."""
     form = request.form
     try:
-        with ctx.audited_transaction("token.create") as (conn, actor):
-            token, secret = accounts.create_token(
-                conn,
-                form.get("name", ""),
-                role=form.get("role", ""),
-                scopes=form.getlist("scopes") or None,
-                life=_parse_token_lifetime(form.get("days", "")),
-                tenant=resolve_acting_tenant(form.get("tenant") or None),
-                actor=actor,
-                parent=g.actor.token,
-            )
-            refuse_duplicate_token(conn, token)
+        token, secret = ops.tokens.create_token(
+            ctx,
+            form.get("name", ""),
+            role=form.get("role", ""),
+            scopes=form.getlist("scopes") or None,
+            days=_parse_token_lifetime(form.get("days", "")),
+            tenant=form.get("tenant") or None,
+            parent=g.actor.token,
+        )
     except InvalidInputError as error:
         return _render_token_list(faults={error.field: str(error)}, status=422)
     return render_page_or_fragment("settings/token.html", made=token, text=secret, status=201)
@@ -59,21 +55,18 @@ def create() -> Response:
 @requires_role("admin")
 def revoke(token_id: str) -> BaseResponse:
     """Revoke a token immediately, and list the tokens that were created with it."""
-    id_ = parse_path_id(token_id, "token")
-    with ctx.audited_transaction("token.revoke", id_) as (conn, actor):
-        accounts.revoke_token(conn, id_, actor=actor)
-        children = accounts.list_descendant_tokens(conn, id_)
+    _, children = ops.tokens.revoke_token(ctx, parse_path_id(token_id, "token"))
     if children:
         return _render_token_list(children=children)
     return redirect_after_post(url_for(".index"))
 
 
-def _parse_token_lifetime(days: str) -> timedelta | None:
+def _parse_token_lifetime(days: str) -> int | None:
     if not days:
         return None
     if not (days.isascii() and days.isdecimal() and len(days) <= 4):  # noqa: PLR2004 - 3650 at most
         raise InvalidInputError("life", "enter a whole number of days, or leave it empty")
-    return timedelta(days=int(days))
+    return int(days)
 
 
 def _render_token_list(

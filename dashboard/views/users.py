@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from flask import Blueprint, Response, g, request, url_for
 from werkzeug.wrappers import Response as BaseResponse
 
-from fencepost.access.accounts import USER_ROLES, hash_random_password
+from fencepost import operations as ops
+from fencepost.access.accounts import USER_ROLES
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db.database import current_request_connection
@@ -33,13 +34,8 @@ def add() -> Response:
     """Add a user and show their one-time login link."""
     name = request.form.get("name", "")
     role = request.form.get("role", "")
-    unusable_hash = hash_random_password()
     try:
-        with ctx.audited_transaction("user.add") as (conn, actor):
-            user = accounts.add_user(
-                conn, name, password_hash=unusable_hash, role=role, actor=actor
-            )
-            link = accounts.issue_audited_login_link(conn, user.id, actor=actor)
+        user, link = ops.users.invite_user(ctx, name, role)
     except InvalidInputError as error:
         return _render_user_list(faults={error.field: str(error)}, status=422)
     return _render_login_link(user, link, is_new=True)
@@ -62,10 +58,7 @@ def show(user_id: str) -> Response:
 @requires_role("admin")
 def reset_password(user_id: str) -> Response:
     """Invalidate a user's password and show a one-time login link."""
-    id_ = parse_path_id(user_id, "user")
-    unusable_hash = hash_random_password()
-    with ctx.audited_transaction("user.reset_password", id_) as (conn, actor):
-        user, link = accounts.reset_password(conn, id_, unusable_hash, actor=actor)
+    user, link = ops.users.reset_password(ctx, parse_path_id(user_id, "user"))
     return _render_login_link(user, link, is_new=False)
 
 
@@ -74,17 +67,16 @@ def reset_password(user_id: str) -> Response:
 def change_role_or_status(user_id: str, name: str) -> BaseResponse:
     """Change a user's role or status, or end their sessions."""
     id_ = parse_path_id(user_id, "user")
-    with ctx.audited_transaction(f"user.{name.replace('-', '_')}", id_) as (conn, actor):
-        if name == "set-role":
-            accounts.set_role(conn, id_, request.form.get("role", ""), actor=actor)
-        elif name == "disable":
-            accounts.disable_user(conn, id_, actor=actor)
-        elif name == "enable":
-            accounts.enable_user(conn, id_, actor=actor)
-        elif session_id := request.form.get("session_id"):
-            logins.end_session(conn, id_, parse_path_id(session_id, "session"), actor=actor)
-        else:
-            logins.end_user_sessions(conn, id_, actor=actor)
+    if name == "set-role":
+        ops.users.set_role(ctx, id_, request.form.get("role", ""))
+    elif name == "disable":
+        ops.users.disable_user(ctx, id_)
+    elif name == "enable":
+        ops.users.enable_user(ctx, id_)
+    elif session_id := request.form.get("session_id"):
+        ops.users.end_sessions(ctx, id_, parse_path_id(session_id, "session"))
+    else:
+        ops.users.end_sessions(ctx, id_)
     if id_ == g.actor.id:
         # An admin who changed their own account may have lost access to this page.
         return redirect_after_post(url_for("overview.home"))

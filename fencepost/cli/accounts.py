@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from datetime import timedelta
 from operator import attrgetter
 
 import click
 
+from fencepost import operations as ops
 from fencepost.access.accounts import (
     MIN_PASSWORD_LENGTH,
     TOKEN_ROLES,
@@ -27,8 +26,6 @@ from fencepost.cli.terminal import (
     print_to_stderr,
     tenant_option,
 )
-from fencepost.deliveries.filters import parse_uuid_or_none
-from fencepost.errors import ConflictError, NotFoundError
 from fencepost.models import ApiToken
 from fencepost.settings import values
 from fencepost.shapes.convert import (
@@ -37,10 +34,8 @@ from fencepost.shapes.convert import (
     user_json,
     user_with_sessions_json,
 )
-from fencepost.store.access import accounts
-from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
-from fencepost.store.access.duplicate_tokens import refuse_duplicate_token
-from fencepost.store.access.logins import end_user_sessions, list_sessions
+from fencepost.store.access.accounts import get_user_by_name, list_tokens, list_users
+from fencepost.store.access.logins import list_sessions
 from fencepost.text import format_count_with_noun
 
 _USERNAME_ARGUMENT = click.argument("name")
@@ -81,11 +76,8 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
     Prompts for a password of at least 12 characters.
     """
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
-    with (
-        open_session() as db,
-        db.audited_transaction("user.add", request_params={"name": name}) as (conn, actor),
-    ):
-        user = accounts.add_user(conn, name, password_hash=password_hash, role=role, actor=actor)
+    with open_session() as db:
+        user = ops.users.add_user(db, name, role, password_hash)
     click.echo(f"Added {user.name}, {user.role}.")
 
 
@@ -94,7 +86,7 @@ def add(name: str, role: str, *, password_stdin: bool) -> None:
 def user_list(*, as_json: bool) -> None:
     """List all users, including disabled ones."""
     with open_session() as db:
-        users = accounts.list_users(db.conn)
+        users = list_users(db.conn)
     if as_json:
         print_json({"data": [user_json(user) for user in users], "next": None, "prev": None})
         return
@@ -113,7 +105,7 @@ def user_list(*, as_json: bool) -> None:
 def show(name: str, *, as_json: bool) -> None:
     """Show a user and their active sessions."""
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
+        user = get_user_by_name(db.conn, name)
         logins = list_sessions(db.conn, user.id)
     if as_json:
         print_json(user_with_sessions_json(user, logins))
@@ -131,10 +123,8 @@ def show(name: str, *, as_json: bool) -> None:
 def set_role(name: str, role: str) -> None:
     """Change a user's role."""
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.set_role", user.id) as (conn, actor):
-            updated_user = accounts.set_role(conn, user.id, role, actor=actor)
-    click.echo(f"{updated_user.name} is {updated_user.role}.")
+        user = ops.users.set_role(db, get_user_by_name(db.conn, name).id, role)
+    click.echo(f"{user.name} is {user.role}.")
 
 
 @user_command.command("set-password", examples=("fencepost user set-password dana",))
@@ -144,9 +134,7 @@ def set_password(name: str, *, password_stdin: bool) -> None:
     """Change a user's password."""
     password_hash = hash_password(_read_password(from_stdin=password_stdin))
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.set_password", user.id) as (conn, actor):
-            accounts.set_password(conn, user.id, password_hash, actor=actor)
+        user = ops.users.set_password(db, get_user_by_name(db.conn, name).id, password_hash)
     click.echo(f"{user.name} has a new password.")
 
 
@@ -172,9 +160,7 @@ def link(name: str, base_url: str) -> None:
     new password.
     """
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.make_link", user.id) as (conn, actor):
-            secret = accounts.issue_audited_login_link(conn, user.id, actor=actor)
+        secret = ops.users.make_login_link(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{base_url}/login/{secret}")
     if not base_url:
         print_to_stderr(f"Append this path to the dashboard's URL, {db.settings.link_base_url}")
@@ -185,9 +171,7 @@ def link(name: str, base_url: str) -> None:
 def disable(name: str) -> None:
     """Disable a user immediately, keeping their audit history."""
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.disable", user.id) as (conn, actor):
-            accounts.disable_user(conn, user.id, actor=actor)
+        user = ops.users.disable_user(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{user.name} is disabled.")
 
 
@@ -196,9 +180,7 @@ def disable(name: str) -> None:
 def enable(name: str) -> None:
     """Re-enable a disabled user."""
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.enable", user.id) as (conn, actor):
-            accounts.enable_user(conn, user.id, actor=actor)
+        user = ops.users.enable_user(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{user.name} may log in.")
 
 
@@ -207,9 +189,7 @@ def enable(name: str) -> None:
 def logout(name: str) -> None:
     """End all of a user's sessions."""
     with open_session() as db:
-        user = accounts.get_user_by_name(db.conn, name)
-        with db.audited_transaction("user.end_sessions", user.id) as (conn, actor):
-            session_count = end_user_sessions(conn, user.id, actor=actor)
+        user, session_count = ops.users.end_sessions(db, get_user_by_name(db.conn, name).id)
     click.echo(f"{format_count_with_noun(session_count, 'session')} of {user.name} ended.")
 
 
@@ -266,15 +246,10 @@ def create(
 
     The token is shown only once. Clients send it as `Authorization: Bearer TOKEN`.
     """
-    life = None if days is None else timedelta(days=days)
-    with (
-        open_session() as db,
-        db.audited_transaction("token.create", request_params={"name": name}) as (conn, actor),
-    ):
-        token, text = create_token(
-            conn, name, role=role, scopes=scopes or None, life=life, tenant=tenant, actor=actor
+    with open_session() as db:
+        token, text = ops.tokens.create_token(
+            db, name, role=role, scopes=scopes or None, days=days, tenant=tenant
         )
-        refuse_duplicate_token(conn, token)
     if as_json:
         print_json(new_token_json(token, text))
     else:
@@ -312,33 +287,9 @@ def revoke(which: str, tenant: str | None) -> None:
     If an unbound token has the name, or several tenants use it, a tenant's needs --tenant.
     Tokens that a revoked one has made stay valid, and are listed.
     """
-    with open_session() as db, db.audited_transaction("token.revoke", which) as (conn, actor):
-        tokens = _find_tokens_to_revoke(list_tokens(db.conn, tenant=tenant), which)
-        for token in tokens:
-            revoke_token(conn, token.id, actor=actor)
-        children = {
-            child.id: child
-            for parent in tokens
-            for child in accounts.list_descendant_tokens(db.conn, parent.id)
-        }
+    with open_session() as db:
+        tokens, children = ops.tokens.revoke_matching_tokens(db, which, tenant)
     click.echo(f"Revoked {format_count_with_noun(len(tokens), 'token')} of {tokens[0].name}.")
     if children:
         click.echo("These tokens were made with it, and are still valid:")
-        _print_tokens(list(children.values()))
-
-
-def _find_tokens_to_revoke(all_tokens: Sequence[ApiToken], name_or_id: str) -> list[ApiToken]:
-    """Return the unrevoked tokens with this id or name. Raise if they span several tenants."""
-    matches = [token for token in all_tokens if token.id == parse_uuid_or_none(name_or_id)]
-    matches = matches or [token for token in all_tokens if token.name == name_or_id]
-    # An unbound token takes precedence even if it is revoked, so that repeating the command
-    # cannot revoke a tenant's token of the same name.
-    unbound = [token for token in matches if token.tenant is None]
-    tokens = [token for token in unbound or matches if token.revoked_at is None]
-    if len({token.tenant for token in tokens}) > 1:
-        raise ConflictError(
-            f"Several tenants have a token {name_or_id!r}; give --tenant or its id."
-        )
-    if not tokens:
-        raise NotFoundError(f"There is no token {name_or_id!r} to revoke.")
-    return tokens
+        _print_tokens(children)

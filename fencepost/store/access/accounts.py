@@ -58,7 +58,7 @@ _USER_COLUMNS = sql.SQL(_SQL.user_columns)
 _UNBOUND_TOKENS_TABLE = "webhook_api_tokens"
 _BOUND_TOKENS_TABLE = "webhook_tenant_tokens"
 
-_SSO_AUDIT_ACTOR_NAME: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
+SSO_AUDIT_ACTOR_NAME: Final = "single sign-on"  # the audit log's actor for changes from SSO logins
 
 INVITATION_LIFETIME: Final = timedelta(days=1)
 
@@ -181,15 +181,13 @@ def sync_sso_user(
         name = next(names)
         params = identity | {"name": name, "name_key": normalize_user_name(name), "role": role}
         if added := _fetch_user(conn, _SQL.add_sso_user, params):
-            _audit_user_change(
-                conn, added, _SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity
-            )
+            _audit_user_change(conn, added, SSO_AUDIT_ACTOR_NAME, "user.add", role=role, **identity)
     if role is None:
         delete_sessions_and_links(conn, user.id)
     elif role != user.role and user.disabled_at is None:
         details = {"role": role, "was": user.role}
         return _update_user(
-            conn, user.id, _SSO_AUDIT_ACTOR_NAME, "user.set_role", {"role": role}, **details
+            conn, user.id, SSO_AUDIT_ACTOR_NAME, "user.set_role", {"role": role}, **details
         )
     return user
 
