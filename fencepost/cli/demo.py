@@ -18,7 +18,7 @@ import click
 from psycopg import Connection
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import audit_actor_name, open_cli_connection
+from fencepost.cli.session import audit_actor_name
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.cli.up import (
     format_shell_command,
@@ -50,6 +50,7 @@ from fencepost.local.services import (
     keep_services_running,
 )
 from fencepost.models import Delivery
+from fencepost.operations.connections import open_cli_connection
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.settings import Settings
@@ -349,7 +350,7 @@ class LiveDemo:
     def _print_delivery_link(self, caption: str, delivery: Delivery) -> None:
         click.echo(
             f"\n{caption}\n  {self._services.dashboard_browser_url}/deliveries/{delivery.id}\n"
-            f"  {format_shell_command(f'delivery show {delivery.id}', os.environ)}"
+            f"  {format_shell_command(f'delivery show {delivery.id}')}"
         )
 
     def _connection_for_db_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:

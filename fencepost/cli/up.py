@@ -7,8 +7,7 @@ import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from datetime import timedelta
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -16,13 +15,12 @@ from urllib.parse import quote
 import click
 from psycopg import Connection
 
-from fencepost.access.accounts import hash_random_password
 from fencepost.cli.migrate import set_up_first_access
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import Session, audit_actor_name, open_cli_connection
+from fencepost.cli.session import Session
 from fencepost.cli.terminal import print_to_stderr
 from fencepost.deliveries.explanation import format_duration
-from fencepost.errors import FencepostError, NotFoundError
+from fencepost.errors import FencepostError
 from fencepost.local import practice
 from fencepost.local.home import prepare_home
 from fencepost.local.postgres import EmbeddedServer, ensure_database_running
@@ -40,24 +38,19 @@ from fencepost.local.services import (
     keep_services_running,
     shutdown_timeout_seconds,
 )
+from fencepost.operations.connections import open_cli_connection
+from fencepost.operations.first_access import (
+    ADMIN_USERNAME,
+    issue_printed_access,
+    revoke_printed_token,
+)
 from fencepost.operations.migrations import migrate_and_store_settings
 from fencepost.settings import Settings
-from fencepost.store.access.accounts import (
-    add_user,
-    create_token,
-    get_user_by_name,
-    issue_audited_login_link,
-    list_tokens,
-    revoke_token,
-)
 from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
-from fencepost.store.fleet import read_fleet
 from fencepost.store.installation.checks import read_worker_heartbeats
 
 _SERVICE_START_TIMEOUT_SECONDS: Final = 60.0
 _READY_POLL_INTERVAL_SECONDS: Final = 0.1
-ADMIN_USERNAME: Final = "admin"
-_PRINTED_API_TOKEN_LIFETIME: Final = timedelta(days=1)
 _LAPTOP_ENVIRONMENTS: Final = frozenset({"", "dev", "development", "local", "test"})
 
 
@@ -215,22 +208,13 @@ def _stop_services_gracefully(
 
 def _print_how_to_log_in(services: RunningServices) -> None:
     """Print no secret, since a server's output is kept. Revoke the token of an earlier start."""
-    with open_cli_connection(services.settings, "dashboard") as conn, conn.transaction():
-        fleet = read_fleet(conn)
-        if not fleet or fleet.connected_node.is_owner:
-            _revoke_printed_tokens(conn, "up")
+    with open_cli_connection(services.settings, "dashboard") as conn:
+        revoke_printed_token(Session(conn, services.settings, "dashboard"), "up")
     click.echo(
         f"\nDashboard  {services.settings.dashboard_url or services.dashboard_browser_url}\n"
         "Log in     with a password; FENCEPOST_ADMIN_PASSWORD adds the first user,"
         " and `fencepost user link NAME` prints a link"
     )
-
-
-def _revoke_printed_tokens(conn: Connection[Any], name: str) -> None:
-    for old in list_tokens(conn, max_bound=0):
-        if old.name == name and old.revoked_at is None:
-            with suppress(NotFoundError):  # a concurrent start has just revoked it
-                revoke_token(conn, old.id, actor=audit_actor_name())
 
 
 def issue_and_print_credentials(
@@ -246,42 +230,16 @@ def issue_and_print_credentials(
             database_line = f"\nDatabase   {server.tcp_url()}"
     with open_cli_connection(services.settings, "dashboard") as conn:
         db = Session(conn, services.settings, "dashboard")
-        fleet = read_fleet(conn)
-        # Only the fleet's owner issues the login link and API token. A token issued on another node
-        # would revoke the one that `fencepost up` printed on the owner.
-        if fleet and not fleet.connected_node.is_owner:
-            click.echo(
-                f"\nDashboard  {services.dashboard_browser_url}\n"
-                f"Log in     with a password, or run on node {fleet.owner.name}:"
-                f" fencepost user link {ADMIN_USERNAME}{database_line}"
-            )
-        else:
-            _issue_and_print_admin_access(
-                db, services.dashboard_browser_url, token_name, landing_path, database_line
-            )
-
-
-def _issue_and_print_admin_access(
-    db: Session, url: str, token_name: str, landing_path: str, database_line: str
-) -> None:
-    conn = db.conn
-    actor = audit_actor_name()
-    with db.transaction():
-        try:
-            admin = get_user_by_name(conn, ADMIN_USERNAME)
-        except NotFoundError:
-            admin = add_user(
-                conn,
-                ADMIN_USERNAME,
-                password_hash=hash_random_password(),
-                role="admin",
-                actor=actor,
-            )
-        link = issue_audited_login_link(conn, admin.id, actor=actor, life=LOGIN_LINK_LIFETIME)
-        _revoke_printed_tokens(conn, token_name)
-        _, token = create_token(
-            conn, token_name, role="admin", life=_PRINTED_API_TOKEN_LIFETIME, actor=actor
+        access = issue_printed_access(db, token_name)
+    url = services.dashboard_browser_url
+    if access is None:
+        click.echo(
+            f"\nDashboard  {url}\n"
+            f"Log in     with a password, or run on node {db.fleet.owner.name}:"
+            f" fencepost user link {ADMIN_USERNAME}{database_line}"
         )
+        return
+    link, token = access
     life = format_duration(LOGIN_LINK_LIFETIME.total_seconds() * 1000)
     query = f"?next={quote(landing_path)}" if landing_path else ""
     link_command = f"user link {ADMIN_USERNAME} --base-url {shlex.quote(url)}"
@@ -289,18 +247,18 @@ def _issue_and_print_admin_access(
     click.echo(
         f"\nDashboard  {url}\n"
         f"Log in     {url}/login/{link}{query}  (once, within {life})\n"
-        f"New link   {format_shell_command(link_command, os.environ)}\n"
+        f"New link   {format_shell_command(link_command)}\n"
         f"API token  {token}  (for a day, or until the next start){database_line}"
     )
 
 
-def format_shell_command(command: str, environ: Mapping[str, str]) -> str:
+def format_shell_command(command: str) -> str:
     """Return ``fencepost <command>`` in a form that works in another shell in this directory."""
     program = sys.argv[0]
     if Path(program).name != "fencepost":
         program = f"{shlex.quote(sys.executable)} -m fencepost"
     elif shutil.which("fencepost") == shutil.which(program):
         program = "fencepost"
-    home = environ.get("FENCEPOST_HOME")
+    home = os.environ.get("FENCEPOST_HOME")
     prefix = f"FENCEPOST_HOME={shlex.quote(home)} " if home else ""
     return f"{prefix}{program} {command}"

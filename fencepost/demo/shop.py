@@ -13,16 +13,14 @@ from psycopg import Connection
 from fencepost.access.accounts import PORTAL_LINKS_SCOPE
 from fencepost.local.processes import ProcessSpec
 from fencepost.resources import resource_path
-from fencepost.store.access.accounts import create_token, list_tokens, revoke_token
+from fencepost.store.access.accounts import create_token, revoke_tokens_named
 
 _API_TOKEN_NAME: Final = "demo-shop"  # noqa: S105 - a name
 
 
 def create_shop_api_token(conn: Connection[Any], *, actor: str) -> str:
     """Create the example shop's API token, and revoke the token of the previous run."""
-    for old in list_tokens(conn, max_bound=0):
-        if old.name == _API_TOKEN_NAME and old.revoked_at is None:
-            revoke_token(conn, old.id, actor=actor)
+    revoke_tokens_named(conn, _API_TOKEN_NAME, actor=actor)
     life = timedelta(days=7)
     return create_token(
         conn, _API_TOKEN_NAME, role="admin", scopes=[PORTAL_LINKS_SCOPE], life=life, actor=actor

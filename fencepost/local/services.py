@@ -52,7 +52,7 @@ def dashboard_url_from_bind(settings: Settings) -> str:
     """Return the dashboard's URL, using loopback for a wildcard address."""
     bind = settings.bind
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind.host, bind.host)  # noqa: S104 - no bind
-    return f"http://[{host}]:{bind.port}" if ":" in host else f"http://{host}:{bind.port}"
+    return f"http://{replace(bind, host=host)}"
 
 
 def check_address_free(settings: Settings) -> None:

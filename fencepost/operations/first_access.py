@@ -1,18 +1,23 @@
-"""The first administrator and API token, from secrets in the settings.
+"""The first administrator and API token, from secrets in the settings or for ``up`` to print.
 
-Users and tokens are never deleted. So neither comes back after it was disabled or revoked.
+Users and tokens are never deleted. So those of the settings stay disabled or revoked.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
 from typing import Final
 
-from fencepost.access.accounts import check_user_name, hash_password
+from fencepost.access.accounts import check_user_name, hash_password, hash_random_password
 from fencepost.errors import ConflictError, InvalidInputError, NotFoundError, SettingsError
+from fencepost.models import User
 from fencepost.operations.context import OperationContext
 from fencepost.store.access import accounts
+from fencepost.store.access.logins import LOGIN_LINK_LIFETIME
 
+ADMIN_USERNAME: Final = "admin"
+_PRINTED_API_TOKEN_LIFETIME: Final = timedelta(days=1)
 _TOKEN_NAME: Final = "FENCEPOST_ADMIN_TOKEN"  # noqa: S105  # its name, not its text
 
 
@@ -20,7 +25,7 @@ def ensure_admin(ctx: OperationContext, name: str, password: str) -> str:
     """Add an admin unless a user has this name, and return a sentence that says what happened."""
     try:
         name = check_user_name(name)
-        is_added = not _has_user(ctx, name) and _add_admin(ctx, name, hash_password(password))
+        is_added = not _find_user(ctx, name) and _add_admin(ctx, name, hash_password(password))
     except InvalidInputError as error:
         raise SettingsError(f"FENCEPOST_ADMIN_{error.field.upper()}: {error}") from None
     if is_added:
@@ -28,10 +33,10 @@ def ensure_admin(ctx: OperationContext, name: str, password: str) -> str:
     return f"The user {name} exists, and keeps their password and role."
 
 
-def _has_user(ctx: OperationContext, name: str) -> bool:
+def _find_user(ctx: OperationContext, name: str) -> User | None:
     with suppress(NotFoundError):
-        return bool(accounts.get_user_by_name(ctx.conn, name))
-    return False
+        return accounts.get_user_by_name(ctx.conn, name)
+    return None
 
 
 def _add_admin(ctx: OperationContext, name: str, password_hash: str) -> bool:
@@ -52,3 +57,36 @@ def ensure_token(ctx: OperationContext, text: str) -> str:
             if accounts.add_given_token(conn, _TOKEN_NAME, text, actor=actor):
                 return f"Added {_TOKEN_NAME}. Any earlier value works until you revoke it."
     return f"{_TOKEN_NAME} is a token already."
+
+
+def issue_printed_access(ctx: OperationContext, token_name: str) -> tuple[str, str] | None:
+    """Return the admin's login link, and an API token that replaces the last start's.
+
+    In a fleet only the owner issues them: another node's token would revoke the owner's.
+    """
+    if not _is_owner(ctx):
+        return None
+    actor = ctx.caller.name
+    with ctx.transaction() as conn:
+        user = _find_user(ctx, ADMIN_USERNAME) or accounts.add_user(
+            conn, ADMIN_USERNAME, password_hash=hash_random_password(), role="admin", actor=actor
+        )
+        link = accounts.issue_audited_login_link(
+            conn, user.id, actor=actor, life=LOGIN_LINK_LIFETIME
+        )
+        accounts.revoke_tokens_named(conn, token_name, actor=actor)
+        _, token = accounts.create_token(
+            conn, token_name, role="admin", life=_PRINTED_API_TOKEN_LIFETIME, actor=actor
+        )
+    return link, token
+
+
+def revoke_printed_token(ctx: OperationContext, token_name: str) -> None:
+    """Revoke the token that an earlier start on this database printed."""
+    if _is_owner(ctx):
+        with ctx.transaction() as conn:
+            accounts.revoke_tokens_named(conn, token_name, actor=ctx.caller.name)
+
+
+def _is_owner(ctx: OperationContext) -> bool:
+    return not ctx.fleet or ctx.fleet.connected_node.is_owner

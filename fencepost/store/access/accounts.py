@@ -11,6 +11,7 @@ import re
 import secrets
 import unicodedata
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import count
@@ -396,6 +397,14 @@ def revoke_token(conn: Connection[Any], token_id: UUID, *, actor: str) -> ApiTok
     details = {"children": children} if children else {}
     _audit_token_change(conn, token, actor, "token.revoke", details)
     return token
+
+
+def revoke_tokens_named(conn: Connection[Any], name: str, *, actor: str) -> None:
+    """Revoke the tokens that have this name and no tenant."""
+    for token in list_tokens(conn, max_bound=0):
+        if token.name == name and token.revoked_at is None:
+            with suppress(NotFoundError):  # a concurrent call has just revoked it
+                revoke_token(conn, token.id, actor=actor)
 
 
 def list_descendant_tokens(conn: Connection[Any], token_id: UUID) -> list[ApiToken]:
