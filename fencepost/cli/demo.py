@@ -37,7 +37,6 @@ from fencepost.demo.customers import (
     SampleShopEvent,
 )
 from fencepost.demo.environment import child_process_environ, find_free_port
-from fencepost.demo.history import HistoryInputs, insert_generated_history
 from fencepost.demo.receivers import ReceiverServer, run_receivers
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.local.home import prepare_home
@@ -45,7 +44,6 @@ from fencepost.local.ports import LastUsedPortFile
 from fencepost.local.processes import ProcessSpec, argv_to_run_module
 from fencepost.local.services import (
     RunningServices,
-    dashboard_url_from_bind,
     env_vars_for_metrics_port,
     keep_services_running,
 )
@@ -54,10 +52,7 @@ from fencepost.operations.connections import open_cli_connection
 from fencepost.producer import Producer
 from fencepost.publish import publish
 from fencepost.settings import Settings
-from fencepost.store.access.accounts import make_portal_link
-from fencepost.store.configuration.keys import DatabaseKeyStore
 from fencepost.store.connections import DatabaseRole, translate_database_errors
-from fencepost.store.fleet import read_fleet
 from fencepost.store.history.deliveries import count_deliveries_by_state, list_deliveries
 from fencepost.store.installation.checks import read_worker_heartbeats
 from fencepost.store.lists import read_database_time
@@ -117,17 +112,44 @@ def demo_command(seconds: float | None) -> None:
             )
             click.echo(f"Logs       {logs}")
             click.echo("Ctrl-C stops everything.")
-            with closing(LiveDemo(services, receivers, environ, seconds=seconds)) as demo:
-                keep_services_running(
-                    services,
-                    on_interval=demo.advance_scenarios,
-                    interval_seconds=_DEMO_LOOP_INTERVAL_SECONDS,
-                )
-            services.drain()  # stop the worker and dashboard, once their requests have ended
-            saw_retry_and_dead_letter = demo.print_and_check_results()
+            saw_retry_and_dead_letter = _play(services, receivers, environ, seconds)
     _print_event_counts_by_tenant(receivers)
     if seconds is not None and not saw_retry_and_dead_letter:
         raise click.ClickException("not everything has happened yet; give it more --seconds")
+
+
+def _play(
+    services: RunningServices,
+    receivers: ReceiverServer,
+    environ: dict[str, str],
+    seconds: float | None,
+) -> bool:
+    """Play the live demo to its end. Return whether it had a retry and a dead letter."""
+    demo = LiveDemo(
+        services,
+        receivers,
+        environ,
+        seconds=seconds,
+        connect=partial(open_cli_connection, services.settings),
+        tell=lambda text: click.echo(f"\n{text}"),
+        show_delivery=partial(_print_delivery_link, services.dashboard_browser_url),
+        warn=print_to_stderr,
+    )
+    with closing(demo):
+        keep_services_running(
+            services,
+            on_interval=demo.advance_scenarios,
+            interval_seconds=_DEMO_LOOP_INTERVAL_SECONDS,
+        )
+    services.drain()  # stop the worker and dashboard, once their requests have ended
+    summary, is_complete = demo.read_results()
+    click.echo(summary)
+    return is_complete
+
+
+def _print_delivery_link(dashboard_url: str, caption: str, delivery: Delivery) -> None:
+    command = format_shell_command(f"delivery show {delivery.id}")
+    click.echo(f"\n{caption}\n  {dashboard_url}/deliveries/{delivery.id}\n  {command}")
 
 
 def _start_example_shop(services: RunningServices, environ: dict[str, str], port: int) -> None:
@@ -141,50 +163,15 @@ def _start_example_shop(services: RunningServices, environ: dict[str, str], port
 
 
 def _seed_database(receivers: ReceiverServer, settings: Settings) -> None:
-    """Write the subscriptions, the catalogue and the history."""
-    keys = DatabaseKeyStore(settings, "dashboard")
-    actor = audit_actor_name()
-    keyring = settings.endpoint_keyring(keys)
-    specs = setup.build_subscription_specs(settings.endpoint_url_rules, receivers.url)
-    with open_cli_connection(settings, "dashboard") as conn, conn.transaction():
-        ids = setup.subscribe_receivers(
-            conn, keyring, settings.endpoint_url_rules, receivers.url, specs, actor=actor
-        )
-        setup.seed_event_catalogue(conn, actor=actor)
-        is_fleet = bool(read_fleet(conn))
-    receivers.back_url = (
-        f"{dashboard_url_from_bind(settings)}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
-    )
-    receivers.save_port_and_down_flag()
-    if is_fleet:
-        print_to_stderr("A fleet gets no generated history.")
-        return
-    installation = HistoryInputs(
-        ids,
-        receivers.url,
-        settings.keyring(keys),
-        keyring,
-        settings.lease_seconds,
-        receivers.is_down,
-    )
-    with open_cli_connection(settings, "owner") as conn:
-        insert_generated_history(conn, installation)
+    connect = partial(open_cli_connection, settings)
+    setup.seed_database(connect, settings, receivers, actor=audit_actor_name(), say=print_to_stderr)
 
 
 def _print_portal_links(services: RunningServices) -> None:
     with open_cli_connection(services.settings, "dashboard") as conn, conn.transaction():
-        links = {
-            tenant: make_portal_link(
-                conn,
-                tenant,
-                base_url=services.dashboard_browser_url,
-                expires_in=86_400,
-                actor=audit_actor_name(),
-            )
-            for tenant in TENANTS_WITH_PORTAL_LINKS
-        }
+        links = setup.make_portal_links(conn, services.dashboard_browser_url, audit_actor_name())
     for tenant, link in links.items():
-        click.echo(f"Portal     {link.url}  (as {tenant}; once, within a day)")
+        click.echo(f"Portal     {link}  (as {tenant}; once, within a day)")
 
 
 def _print_event_counts_by_tenant(receivers: ReceiverServer) -> None:
@@ -195,7 +182,7 @@ def _print_event_counts_by_tenant(receivers: ReceiverServer) -> None:
 
 
 class LiveDemo:
-    """Runs the live demo: publishes events, freezes a worker once, and prints links to results."""
+    """Plays the scenarios side by side. Each is a generator that yields whenever it waits."""
 
     def __init__(
         self,
@@ -204,8 +191,16 @@ class LiveDemo:
         environ: dict[str, str],
         *,
         seconds: float | None,
+        connect: Callable[[DatabaseRole], Connection[Any]],
+        tell: Callable[[str], None],
+        show_delivery: Callable[[str, Delivery], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._services = services
+        self._connect = connect
+        self._tell = tell
+        self._show_delivery = show_delivery
+        self._warn = warn
         self._stop_at = None if seconds is None else time.monotonic() + seconds
         self._producer = replace(Producer.of(services.settings), to_outbox=False)
         self._random = Random(7)  # noqa: S311 - the same events each time
@@ -234,7 +229,7 @@ class LiveDemo:
                 with translate_database_errors():
                     next(scenario, None)
             except DatabaseUnavailableError as error:
-                print_to_stderr(f"{error} Trying again.")
+                self._warn(f"{error} Trying again.")
                 self._close_db_connections()
                 # Restart the scenario, because a generator that has raised cannot be resumed.
                 self._scenarios[position] = self._scenario_factories[position]()
@@ -245,26 +240,23 @@ class LiveDemo:
             scenario.close()
         self._close_db_connections()
 
-    def print_and_check_results(self) -> bool:
-        """Print delivery counts, and return whether this run had a retry and a dead letter."""
+    def read_results(self) -> tuple[str, bool]:
+        """Return a sentence with the counts, and whether this run had a retry and a dead letter."""
         with translate_database_errors(), closing(self._connection_for_db_role()) as conn:
             states = count_deliveries_by_state(conn).items()
-            counts = ", ".join(f"{count} {state}" for state, count in states if count)
-            click.echo(f"Published {self._published_count} events; deliveries: {counts or 'none'}.")
-            return bool(
-                self._find_recent_delivery(State.DELIVERED, 2)
-                and self._find_recent_delivery(State.DLQ, 1)
-            )
+            retried = self._find_recent_delivery(State.DELIVERED, 2)
+            dead = self._find_recent_delivery(State.DLQ, 1)
+        counts = ", ".join(f"{count} {state}" for state, count in states if count)
+        summary = f"Published {self._published_count} events; deliveries: {counts or 'none'}."
+        return summary, bool(retried and dead)
 
     def _publish_traffic(self) -> Generator[None, None, None]:
         due = time.monotonic()
         for tenant in itertools.chain([DOWN_ENDPOINT.tenant], customers.weighted_tenant_sequence()):
             while time.monotonic() < due:
                 yield
-            due = (
-                time.monotonic()
-                + customers.EVENT_INTERVAL.total_seconds() * self._random.uniform(0.4, 1.5)
-            )
+            wait = customers.EVENT_INTERVAL.total_seconds() * self._random.uniform(0.4, 1.5)
+            due = time.monotonic() + wait
             self._publish_event(tenant)
 
     def _publish_on_outage_toggle(self, receivers: ReceiverServer) -> Generator[None, None, None]:
@@ -280,7 +272,7 @@ class LiveDemo:
             self._connection_for_db_role,
             publish=partial(self._publish_event, FLAKY_ENDPOINT.tenant),
         )
-        self._print_delivery_link("A delivery failed, waited and then arrived:", delivery)
+        self._show_delivery("A delivery failed, waited and then arrived:", delivery)
 
     def _demonstrate_outage(self, receivers: ReceiverServer) -> Generator[None, None, None]:
         delivery = yield from outage.run_outage_scenario(
@@ -288,9 +280,9 @@ class LiveDemo:
             receivers,
             publish=partial(self._publish_event, RETURNING_ENDPOINT.tenant),
             dashboard_url=self._services.dashboard_browser_url,
-            tell=lambda text: click.echo(f"\n{text}"),
+            tell=self._tell,
         )
-        self._print_delivery_link(
+        self._show_delivery(
             f"The events that waited for {RETURNING_ENDPOINT.tenant} are arriving, like this one:",
             delivery,
         )
@@ -312,9 +304,9 @@ class LiveDemo:
                 self._connection_for_db_role,
                 publish=partial(self._publish_event, SLOW_ENDPOINT.tenant),
                 pid_of=pid_of_worker,
-                tell=lambda text: click.echo(f"\n{text}"),
+                tell=self._tell,
             )
-        self._print_delivery_link(
+        self._show_delivery(
             "The other took over. The first woke up, and its write was fenced:", delivery
         )
 
@@ -347,15 +339,9 @@ class LiveDemo:
         rows = list_deliveries(self._connection_for_db_role(), scope, limit=1).rows
         return next((row for row in rows if row.updated_at > self._started_at), None)
 
-    def _print_delivery_link(self, caption: str, delivery: Delivery) -> None:
-        click.echo(
-            f"\n{caption}\n  {self._services.dashboard_browser_url}/deliveries/{delivery.id}\n"
-            f"  {format_shell_command(f'delivery show {delivery.id}')}"
-        )
-
     def _connection_for_db_role(self, role: DatabaseRole = "dashboard") -> Connection[Any]:
         if role not in self._connections:
-            self._connections[role] = open_cli_connection(self._services.settings, role)
+            self._connections[role] = self._connect(role)
         return self._connections[role]
 
     def _close_db_connections(self) -> None:

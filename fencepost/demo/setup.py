@@ -1,8 +1,8 @@
-"""Gives a database the demo's subscriptions and event types."""
+"""Gives a database the demo's subscriptions, event types, history and portal links."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import UUID
@@ -11,18 +11,28 @@ from psycopg import Connection
 
 from fencepost.catalogue.entries import ImportFileContents
 from fencepost.demo.customers import (
+    DOWN_ENDPOINT,
     ENDPOINTS,
     EVENT_TYPES,
     RETRY_SCHEDULE,
+    TENANTS_WITH_PORTAL_LINKS,
     DemoEndpoint,
     SampleShopEvent,
 )
+from fencepost.demo.history import HistoryInputs, insert_generated_history
+from fencepost.demo.receivers import ReceiverServer
 from fencepost.encryption.keyring import Keyring
 from fencepost.errors import ConflictError
 from fencepost.events import TENANT_WILDCARD
+from fencepost.local.services import dashboard_url_from_bind
 from fencepost.models import Subscription
+from fencepost.settings import Settings
+from fencepost.store.access.accounts import make_portal_link
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.event_types import import_event_types, list_event_type_summaries
+from fencepost.store.configuration.keys import DatabaseKeyStore
+from fencepost.store.connections import DatabaseRole
+from fencepost.store.fleet import read_fleet
 from fencepost.subscriptions.egress import EndpointEgressRules
 from fencepost.subscriptions.spec import (
     SubscriptionSpec,
@@ -41,6 +51,45 @@ _LEGACY_SUBSCRIPTION_NAMES: Final = frozenset(
         "demo-globex-down",
     }
 )
+
+
+def seed_database(
+    connect: Callable[[DatabaseRole], Connection[Any]],
+    settings: Settings,
+    receivers: ReceiverServer,
+    *,
+    actor: str,
+    say: Callable[[str], None],
+) -> None:
+    """Write the subscriptions, the catalogue and the history."""
+    keys = DatabaseKeyStore(settings, "dashboard")
+    keyring = settings.endpoint_keyring(keys)
+    rules = settings.endpoint_url_rules
+    specs = build_subscription_specs(rules, receivers.url)
+    with connect("dashboard") as conn, conn.transaction():
+        ids = subscribe_receivers(conn, keyring, rules, receivers.url, specs, actor=actor)
+        seed_event_catalogue(conn, actor=actor)
+        is_fleet = bool(read_fleet(conn))
+    dashboard_url = dashboard_url_from_bind(settings)
+    receivers.back_url = f"{dashboard_url}/incidents/latest?sub={ids[DOWN_ENDPOINT]}"
+    receivers.save_port_and_down_flag()
+    if is_fleet:
+        say("A fleet gets no generated history.")
+        return
+    payload_keyring = settings.keyring(keys)
+    inputs = HistoryInputs(
+        ids, receivers.url, payload_keyring, keyring, settings.lease_seconds, receivers.is_down
+    )
+    with connect("owner") as conn:
+        insert_generated_history(conn, inputs)
+
+
+def make_portal_links(conn: Connection[Any], url: str, actor: str) -> dict[str, str]:
+    """Return links to the portal of the dashboard at ``url``, by tenant. They last a day."""
+    return {
+        tenant: make_portal_link(conn, tenant, base_url=url, expires_in=86_400, actor=actor).url
+        for tenant in TENANTS_WITH_PORTAL_LINKS
+    }
 
 
 def build_subscription_specs(
