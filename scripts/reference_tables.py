@@ -22,7 +22,6 @@ from fencepost.cli import event as event_commands
 from fencepost.cli.root import cli
 from fencepost.dashboard.api import errors, requests
 from fencepost.dashboard.ui import lists
-from fencepost.dashboard.views import own_tokens
 from fencepost.deliveries import explanation, filters, retry
 from fencepost.expressions import sandbox, saving
 from fencepost.health import account, alerts, notices
@@ -30,6 +29,7 @@ from fencepost.health.alerts import AlertKind
 from fencepost.operations import subscriptions
 from fencepost.operations.configuration import reading
 from fencepost.operations.switching import table as csv
+from fencepost.operations.tokens import MAX_TOKENS_PER_TENANT
 from fencepost.settings import Settings
 from fencepost.store.history import deliveries, event_log
 from fencepost.subscriptions import credentials, headers, options, signing, spec, templates, urls
@@ -265,7 +265,7 @@ def limits() -> str:
             "Endpoints; then 409": setting("tenant_max_endpoints"),
             "Replays and backfills an hour; then 429": setting("tenant_replays_per_hour"),
             "Test events a minute; then 429": subscriptions.MAX_TEST_EVENTS_PER_MINUTE,
-            "API tokens": own_tokens.MAX_TOKENS_PER_TENANT,
+            "API tokens": MAX_TOKENS_PER_TENANT,
             "Deadline": _time(spec.MAX_CUSTOMER_ATTEMPT_SECONDS),
             "Overlap of two secrets": _time(subscriptions.MAX_CUSTOMER_SECRET_OVERLAP),
         },

@@ -15,6 +15,7 @@ from fencepost.operations import (
     health,
     holds,
     incidents,
+    logins,
     mail,
     nodes,
     pauses,
@@ -24,11 +25,13 @@ from fencepost.operations import (
     statistics,
     subscriptions,
     tenants,
+    tokens,
+    users,
     workers,
 )
 
 __all__ = [
     "accounts", "audit", "batches", "bulk", "dead_letters", "deliveries", "event_log",
-    "event_types", "health", "holds", "incidents", "mail", "nodes", "pauses", "payloads",
-    "publishing", "sources", "statistics", "subscriptions", "tenants", "workers",
+    "event_types", "health", "holds", "incidents", "logins", "mail", "nodes", "pauses", "payloads",
+    "publishing", "sources", "statistics", "subscriptions", "tenants", "tokens", "users", "workers",
 ]  # fmt: skip

@@ -177,6 +177,15 @@ CASES = [
              command=f"source {verb} {{tenant}} {{row}} {flags}")
         for verb, flags in (("retry", ""), ("discard", "--yes"))
     ),
+    Case(
+        "user.add", "POST /users", {"name": "{tenant}", "role": "viewer"}, "/settings/users",
+        command="user add {tenant} --role viewer --password-stdin", is_refused=True,
+    ),
+    Case(
+        "token.create", "POST /tokens", {"name": "new", "role": "viewer", "tenant": "{tenant}"},
+        "/settings/tokens", command="token create new --role viewer --tenant {tenant}",
+        before="tenant removed", is_refused=True,
+    ),
     of_user("set-role", "user set-role {tenant} --role viewer", body={"role": "viewer"}),
     of_user("reset-password", ""),
     of_user("disable", "user disable {tenant}"),

@@ -943,8 +943,8 @@ FAULTS: Final = [
     ),
     Fault(
         "an operator's token works on the public host",
-        "dashboard/auth.py",
-        "process_services().settings.portal_only and token.role != CUSTOMER_ROLE",
+        "fencepost/operations/tokens.py",
+        "ctx.settings.portal_only and token.role != CUSTOMER_ROLE",
         "False",
         ("tests/dashboard/server/test_public_host.py",),
     ),

@@ -171,3 +171,7 @@ def test_invalid_token_form_gets_422_and_creates_no_token(
     assert answer.status_code == 422
     assert 'class="fault"' in answer.text
     assert records.value("SELECT count(*) FROM webhook_api_tokens") == 0
+
+
+def test_ending_the_sessions_of_an_unknown_user_is_not_found(admin, post):
+    assert post(admin, f"/settings/users/{UUID(int=1)}/end-sessions").status_code == 404
