@@ -43,7 +43,6 @@ from fencepost.store.connections import (
 )
 from fencepost.store.fleet import Fleet, Node, edits, read_fleet, tenant_home_and_former_nodes
 from fencepost.store.fleet.nodes import NodeConnections, open_node_connections
-from fencepost.store.sending.workers import find_settings_mismatches
 
 ResultT = TypeVar("ResultT")
 
@@ -285,19 +284,6 @@ def require_embedded_db_exists(settings: Settings) -> None:
             " FENCEPOST_CONFIG=FILE; otherwise set FENCEPOST_DATABASE_URL to yours, or start one"
             " with: fencepost up"
         )
-
-
-def require_workers_header_prefix(db: Session) -> None:
-    """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
-    conventions = db.settings.conventions
-    if conventions.has_custom_header_prefix:
-        return
-    for worker, names in find_settings_mismatches(db.conn, conventions).items():
-        if "FENCEPOST_HEADER_PREFIX" in names:
-            raise SettingsError(
-                f"worker {worker} has FENCEPOST_HEADER_PREFIX, but this command does not; give it"
-                " the same settings, also those of the signature"
-            )
 
 
 @contextmanager
