@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from fencepost.cli.root import CommandWithExamples
-from fencepost.cli.session import open_session, open_snapshot_session, require_workers_header_prefix
+from fencepost.cli.session import open_session, open_snapshot_session
 from fencepost.cli.source import describe_inspection
 from fencepost.cli.subscription_fields import warn_of_bad_types_or_filters
 from fencepost.cli.terminal import json_option, print_json, print_to_stderr, tenant_option
@@ -21,6 +21,7 @@ from fencepost.operations.configuration.reading import MAX_CONFIG_FILE_BYTES, Co
 from fencepost.operations.configuration.running import apply_file
 from fencepost.operations.configuration.writing import iter_config_file_chunks
 from fencepost.operations.sources import inspect_sources
+from fencepost.operations.workers import require_workers_header_prefix
 from fencepost.subscriptions.spec import parse_subscription_tenant
 from fencepost.text import escape_to_one_line
 

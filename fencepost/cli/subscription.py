@@ -16,12 +16,7 @@ from fencepost import operations as ops
 from fencepost.cli import health_words
 from fencepost.cli.dlq import backfill
 from fencepost.cli.root import GroupWithExamples
-from fencepost.cli.session import (
-    Session,
-    open_session,
-    open_snapshot_session,
-    require_workers_header_prefix,
-)
+from fencepost.cli.session import Session, open_session, open_snapshot_session
 from fencepost.cli.subscription_fields import (
     expand_at_file_value,
     fields_from_options,
@@ -49,6 +44,7 @@ from fencepost.cli.waiting import (
 )
 from fencepost.errors import ConflictError, SettingsError
 from fencepost.models import CERTIFICATE_WARNING_PERIOD, Subscription
+from fencepost.operations.workers import require_workers_header_prefix
 from fencepost.shapes.convert import expression_trial_json, subscription_json
 from fencepost.store.configuration import subscriptions as store
 from fencepost.store.configuration.secrets import (

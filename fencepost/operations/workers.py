@@ -9,9 +9,15 @@ from typing import Any, Final, NamedTuple
 
 from psycopg import Connection
 
+from fencepost.errors import SettingsError
 from fencepost.models import FencedWrite, Worker
 from fencepost.operations.context import OperationContext
-from fencepost.store.sending.workers import heartbeat_status_of, list_fenced_writes, list_workers
+from fencepost.store.sending.workers import (
+    find_settings_mismatches,
+    heartbeat_status_of,
+    list_fenced_writes,
+    list_workers,
+)
 
 _MAX_FENCED_WRITES_LISTED: Final = 50
 
@@ -77,3 +83,16 @@ def _worker_sort_key(worker: WorkerWithHealth) -> tuple[bool, float, str]:
     row = worker.row
     beat = row.beat_at.timestamp() if row.beat_at else float("inf")
     return row.state == "stopped", -beat, row.worker_id
+
+
+def require_workers_header_prefix(ctx: OperationContext) -> None:
+    """Raise SettingsError if a worker has a custom header prefix but this shell does not."""
+    conventions = ctx.settings.conventions
+    if conventions.has_custom_header_prefix:
+        return
+    for worker, names in find_settings_mismatches(ctx.conn, conventions).items():
+        if "FENCEPOST_HEADER_PREFIX" in names:
+            raise SettingsError(
+                f"worker {worker} has FENCEPOST_HEADER_PREFIX, but this command does not; give it"
+                " the same settings, also those of the signature"
+            )
