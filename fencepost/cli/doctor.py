@@ -31,7 +31,7 @@ def doctor_command(ctx: click.Context, *, as_json: bool) -> None:
         print_json({"data": [_as_json(finding) for finding in findings]})
     else:
         for finding in findings:
-            fix = "" if finding.fix is None else f". Fix: {finding.mend}"
+            fix = "" if finding.fix is None else f". Fix: {finding.fix}"
             node = "" if finding.node is None else f"node {finding.node}: "
             line = f"{finding.level:<7}  {node}{finding.subject}: {finding.message}{fix}"
             click.echo(escape_to_one_line(line))
