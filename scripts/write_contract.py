@@ -10,6 +10,7 @@ import ast
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import cast
 
 from grimp import ImportGraph
 from importlinter import Contract, ContractCheck, fields, output
@@ -35,32 +36,35 @@ class NoWrites(Contract):
     """Forbids the store's writing names and ``audited_transaction`` in ``source_modules``."""
 
     source_modules = fields.SetField(subfield=fields.StringField())
-    exempt_modules = fields.SetField(subfield=fields.StringField())
+    allowed = fields.SetField(subfield=fields.StringField())
 
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:  # noqa: ARG002, FBT001
         """Report each write, and each exemption that is no longer needed."""
         writers = find_writers()
-        faults = []
-        for package in self.source_modules:
-            for name, source in read_modules(package):
-                writes = find_writes(name, source, writers)
-                if name not in self.exempt_modules:
-                    faults += [f"{name} -> {write}" for write in sorted(writes)]
-                elif not writes:
-                    faults.append(f"{name} needs no exemption")
+        found = {
+            f"{name} -> {write.rpartition('.')[2]}"
+            for package in cast("set[str]", self.source_modules)
+            for name, source in read_modules(package)
+            for write in find_writes(name, source, writers)
+        }
+        allowed = cast("set[str]", self.allowed)
+        faults = [f"{write}: move this into fencepost/operations" for write in found - allowed]
+        faults += [f"{write} is allowed, but no longer there" for write in allowed - found]
         return ContractCheck(kept=not faults, metadata={"faults": sorted(faults)})
 
     def render_broken_contract(self, check: ContractCheck) -> None:
         """List the writes."""
         for fault in check.metadata["faults"]:
             output.print_error(fault)
-        output.print("Move these writes into fencepost/operations.")
 
 
 def find_writes(name: str, source: str, writers: set[str]) -> set[str]:
     """Return the writing names that a module uses."""
     module = Module(name, source)
     writes = module.find_names(module.tree) & writers
+    for node in ast.walk(module.tree):
+        if is_execute_call(node) and find_inline_sql_references(node) & writers:
+            writes.add("execute")
     return writes | set(re.findall(r"\.(audited_transaction)\(", source))
 
 
@@ -85,8 +89,13 @@ def find_sql_references(text: str) -> set[str]:
     return calls | {WRITES} if WRITE.search(text) else calls
 
 
-def find_inline_sql_references(call: ast.Call) -> set[str]:
-    """Do the same for the texts in a call's arguments."""
+def is_execute_call(node: ast.AST) -> bool:
+    """Return whether this is a call that runs SQL."""
+    return isinstance(node, ast.Call) and "execute" in ast.unparse(node.func)
+
+
+def find_inline_sql_references(call: ast.AST) -> set[str]:
+    """Return ``find_sql_references`` of the texts in a call's arguments."""
     texts = [str(node.value) for node in ast.walk(call) if isinstance(node, ast.Constant)]
     return {name for text in texts for name in find_sql_references(text)}
 
@@ -131,6 +140,8 @@ class Module:
                     | ast.AnnAssign(target=ast.Name(id=short))
                 ):
                     graph |= self._describe(f"{self.name}.{short}", node)
+                case _:
+                    pass
         return graph
 
     def _describe(self, name: str, definition: ast.AST) -> Graph:
@@ -144,8 +155,10 @@ class Module:
                         graph.setdefault(f"{name}.*", set()).add(f"{name}.{statement}")
                 case ast.Call(ast.Name("getattr"), [_, ast.Name(chosen)]) if chosen in parameters:
                     graph[name].add(f"{self.name}._SQL.*")  # the caller chooses the statement
-                case ast.Call(func=function) if "execute" in ast.unparse(function):
+                case ast.Call() if is_execute_call(node):
                     graph[name] |= find_inline_sql_references(node)
                 case ast.Constant(str(text)):  # it may be a statement's name
                     graph[name].add(f"{self.name}._SQL.{text}")
+                case _:
+                    pass
         return graph
