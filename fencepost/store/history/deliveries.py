@@ -253,20 +253,28 @@ def count_within_scan_limit(
 ) -> CappedCount:
     """Count the matching deliveries up to ``cap``, scanning only as far as a list's first page."""
     scope = resolve_relative_times(conn, scope)
-    keyset, order = lists.first_page_keyset_and_order(is_by_entry=scope.is_sorted_by_dlq_time)
+    conditions, params, scan_limit = filter_within_scan_limit(conn, scope)
+    if scan_limit is None:
+        return CappedCount(count_deliveries_up_to_cap(conn, scope, cap), is_whole=True)
+    _, order = lists.first_page_keyset_and_order(is_by_entry=scope.is_sorted_by_dlq_time)
+    query = sql.SQL(_SQL.count_within_scan_limit).format(conditions=conditions, order=order)
+    count = cast("int", fetch_value(conn, query, params | {"maximum": cap + 1}))
+    return CappedCount(count, is_whole=count > cap)
+
+
+def filter_within_scan_limit(
+    conn: Connection[Any], scope: DeliveryFilter
+) -> tuple[sql.Composed, dict[str, Any], int | None]:
+    """Like ``filter_to_sql``, as far as a first page scans. Also return that limit if it cuts."""
+    conditions, params = filter_to_sql(scope)
+    is_by_entry = scope.is_sorted_by_dlq_time
+    keyset, order = lists.first_page_keyset_and_order(is_by_entry=is_by_entry)
     scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
     if scan_end is None:
-        return CappedCount(count_deliveries_up_to_cap(conn, scope, cap), is_whole=True)
-    conditions, params = filter_to_sql(scope)
-    bound = lists.last_row_to_scan_condition(
-        is_by_entry=scope.is_sorted_by_dlq_time, ascending=False
-    )
-    query = sql.SQL(_SQL.count_within_scan_limit).format(
-        conditions=conditions, bound=bound, order=order
-    )
-    params |= {"maximum": cap + 1, "reach_id": scan_end.id, "reach_at": scan_end.at}
-    count = cast("int", fetch_value(conn, query, params))
-    return CappedCount(count, is_whole=count > cap)
+        return conditions, params, None
+    bound = lists.last_row_to_scan_condition(is_by_entry=is_by_entry, ascending=False)
+    params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
+    return sql.SQL("{} AND {}").format(conditions, bound), params, max_rows_to_scan(scope)
 
 
 # Replay and discard

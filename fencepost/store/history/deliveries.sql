@@ -103,7 +103,7 @@ SELECT count(*) FROM (SELECT FROM webhook_deliveries d WHERE {conditions} LIMIT 
 
 -- name: count_within_scan_limit
 SELECT count(*)
-  FROM (SELECT FROM webhook_deliveries d WHERE {conditions} AND {bound} ORDER BY {order} LIMIT %(maximum)s) c
+  FROM (SELECT FROM webhook_deliveries d WHERE {conditions} ORDER BY {order} LIMIT %(maximum)s) c
 
 -- name: search_by_id_prefix
 (SELECT 'delivery' AS kind, d.id::text AS id, d.event_type AS label, d.created_at AS at, d.tenant

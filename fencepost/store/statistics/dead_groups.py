@@ -16,11 +16,7 @@ from fencepost.deliveries.dead_letters import DeadGroup, DeadGroups, DeadLetterT
 from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.store import lists
-from fencepost.store.history.deliveries import (
-    count_deliveries_up_to_cap,
-    find_last_row_to_scan,
-    max_rows_to_scan,
-)
+from fencepost.store.history.deliveries import count_deliveries_up_to_cap, filter_within_scan_limit
 from fencepost.store.lists import fetch_value, read_database_time
 from fencepost.store.queries import load_named_statements
 from fencepost.store.statistics.figures import read_rollup_ids_for_scope
@@ -97,14 +93,7 @@ def read_dead_letter_groups(
         as_of = _read_dlq_counts_cached_at(conn, conditions, params)
     truncated_at = None
     if as_of is None:
-        conditions, params = lists.filter_to_sql(scope)
-        keyset, order = lists.first_page_keyset_and_order(is_by_entry=True)
-        scan_end = find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={})
-        if scan_end is not None:
-            truncated_at = max_rows_to_scan(scope)
-            params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
-            bound = lists.last_row_to_scan_condition(is_by_entry=True, ascending=False)
-            conditions = sql.SQL("{} AND {}").format(conditions, bound)
+        conditions, params, truncated_at = filter_within_scan_limit(conn, scope)
     statement = _SQL.group_newest_dead_letters if as_of is None else _SQL.read_cached_dlq_groups
     query = sql.SQL(statement).format(conditions=conditions)
     with conn.cursor(row_factory=dict_row) as cur:

@@ -12,7 +12,7 @@ from fencepost.deliveries.filters import DeliveryFilter
 from fencepost.deliveries.states import State
 from fencepost.models import MAX_ROWS_COUNTED
 from fencepost.store import lists
-from fencepost.store.history.deliveries import find_last_row_to_scan, max_rows_to_scan
+from fencepost.store.history.deliveries import filter_within_scan_limit
 from fencepost.store.queries import load_named_statements
 
 _SQL = load_named_statements("statistics/dead_types.sql")
@@ -21,14 +21,7 @@ _SQL = load_named_statements("statistics/dead_types.sql")
 def count_by_type(conn: Connection[Any], scope: DeliveryFilter) -> DeadTypes:
     """Count the newest matching dead letters, within the scan limit of a list's first page."""
     scope = replace(lists.resolve_relative_times(conn, scope), state=(State.DLQ,), discarded=False)
-    conditions, params = lists.filter_to_sql(scope)
-    keyset, order = lists.first_page_keyset_and_order(is_by_entry=True)
-    newest = None
-    if scan_end := find_last_row_to_scan(conn, scope, keyset=keyset, order=order, place={}):
-        newest = max_rows_to_scan(scope)
-        params |= {"reach_id": scan_end.id, "reach_at": scan_end.at}
-        bound = lists.last_row_to_scan_condition(is_by_entry=True, ascending=False)
-        conditions = sql.SQL("{} AND {}").format(conditions, bound)
+    conditions, params, newest = filter_within_scan_limit(conn, scope)
     query = sql.SQL(_SQL.count_by_type).format(conditions=conditions)
     rows = lists.fetch_all(conn, DeadType, query, params | {"newest": MAX_ROWS_COUNTED})
     if sum(row.count for row in rows) == MAX_ROWS_COUNTED:
