@@ -27,6 +27,7 @@ from fencepost.store.sending.leases import (
 )
 from fencepost.store.sending.workers import EndpointSlowdownCause, EndpointSlowdownReport
 from fencepost.worker.shares import (
+    HANGING_SLOT_FRACTION,
     MAX_CACHED_LOWERED_LIMITS,
     MAX_TRACKED_SUBSCRIPTIONS,
     MAX_UNBOOSTED_CONCURRENCY,
@@ -104,7 +105,8 @@ class HeldLeaseRegistry:
         # receiver cannot block all other subscriptions.
         maximum = min(share or MAX_UNBOOSTED_CONCURRENCY, concurrency - concurrency // 4)
         self._shares = AdaptiveConcurrencyLimits(maximum=maximum, concurrency=concurrency)
-        self._boosts = ConcurrencyBoosts(slots=0 if share else concurrency // 2, clock=clock)
+        boosted_slots = 0 if share else int(concurrency * HANGING_SLOT_FRACTION)
+        self._boosts = ConcurrencyBoosts(slots=boosted_slots, clock=clock)
         self._slow_starts = SlowStarts(clock)
         self._max_unwritten_outcomes = backlog
         self._clock = clock

@@ -17,6 +17,9 @@ MAX_UNBOOSTED_CONCURRENCY = 32
 MAX_BOOSTED_CONCURRENCY = 400
 """Open requests per subscription: at first, after enough successes, and for a fast receiver."""
 
+HANGING_SLOT_FRACTION = 1 / 2
+"""The part of the slots for endpoints that may all hang: boosted, timed-out or failing ones."""
+
 MAX_BOOST_LATENCY_RATIO = 1.25
 BOOST_LATENCY_TOLERANCE_MS = 50
 """A receiver is queueing requests if its latency exceeds its best times the factor, plus slack."""
@@ -50,7 +53,7 @@ class AdaptiveConcurrencyLimits:
 
     def __init__(self, *, maximum: int, concurrency: int) -> None:
         self._max_share = maximum
-        self._slots_for_timed_out = max(1, concurrency // 2)
+        self._slots_for_timed_out = max(1, int(concurrency * HANGING_SLOT_FRACTION))
         self._limits: OrderedDict[UUID, _AdaptiveConcurrencyLimit] = OrderedDict()
         # The subscriptions whose last attempt failed.
         self._failing: OrderedDict[UUID, _AdaptiveConcurrencyLimit] = OrderedDict()

@@ -22,6 +22,7 @@ from fencepost.models import Lease
 from fencepost.store.sending.leases import ClaimResult, SubscriptionOrTenantId
 from fencepost.store.sending.shortlist import DueSubscription, NewDeliveries, list_due
 from fencepost.worker.in_flight import HeldLeaseRegistry
+from fencepost.worker.shares import HANGING_SLOT_FRACTION
 
 MIN_UNLISTED = 200
 """A shortlist is used if it spares each pass this many subscriptions."""
@@ -132,7 +133,8 @@ class Shortlist:
         """Failing ones get half of the slots, or less while others wait that may be healthy."""
         leases = self._leases_of_failing
         leases.difference_update(self._in_flight.leases_finished_or_not_held(leases))
-        slots = math.ceil(self._in_flight.concurrency / (8 if self._unproven else 2))
+        fraction = 1 / 8 if self._unproven else HANGING_SLOT_FRACTION
+        slots = math.ceil(self._in_flight.concurrency * fraction)
         return min(self._group_size, slots - len(leases))
 
     def _search(self, conn: Connection[Any], now: float) -> None:
