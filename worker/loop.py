@@ -24,7 +24,6 @@ from psycopg import Connection
 from fencepost.errors import DatabaseUnavailableError
 from fencepost.store.connections import (
     STATEMENT_TIMEOUT,
-    DatabaseRole,
     connect,
     force_index_scans,
     is_database_outage,
@@ -209,7 +208,6 @@ class ReconnectingDbConnection:
         self,
         url: str,
         *,
-        role: DatabaseRole = "worker",
         schema: str = "public",
         name: str,
         statement_limit: timedelta = STATEMENT_TIMEOUT,
@@ -219,7 +217,7 @@ class ReconnectingDbConnection:
         on_connect: Callable[[Connection[Any]], None] | None = None,
     ) -> None:
         self._open_connection: Callable[[], Connection[Any]] = lambda: connect(
-            url, role=role, schema=schema, name=name, statement_limit=statement_limit
+            url, role="worker", schema=schema, name=name, statement_limit=statement_limit
         )
         self._on_connect = on_connect
         self._max_wait_seconds = patience

@@ -185,13 +185,6 @@ class Sandbox:
         with self._lock:
             _close_child_processes(self._processes)
 
-    def run_jobs(self, jobs: Sequence[EvaluationJob]) -> list[EvaluationResult]:
-        """Return the result of each job."""
-        results: list[EvaluationResult] = []
-        while rest := jobs[len(results) :]:
-            results += (result for result, _ in self.run_within_time_budget(rest))
-        return results
-
     def run_within_time_budget(
         self,
         jobs: Sequence[EvaluationJob],

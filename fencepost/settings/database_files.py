@@ -41,12 +41,10 @@ class LibpqFileProblem(NamedTuple):
     is_fatal: bool
 
 
-def find_file_problems(
-    url: str, environ: Mapping[str, str] = os.environ
-) -> Iterator[LibpqFileProblem]:
+def find_file_problems(url: str) -> Iterator[LibpqFileProblem]:
     """Yield the problems that this process would have with the files that a database URL names."""
     options = {
-        name: environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if environ.get(key)
+        name: os.environ[key] for name, key in _ENV_VAR_BY_LIBPQ_OPTION.items() if os.getenv(key)
     }
     options |= {name: str(value) for name, value in conninfo_to_dict(url).items() if value}
     for name in _LIBPQ_FILE_OPTIONS:

@@ -32,7 +32,6 @@ from fencepost.store.pooling import is_transaction_pooled
 from fencepost.store.publishing import compression
 from fencepost.store.queries import load_named_statements
 
-DATABASE_ROLES = rights.NON_TENANT_ROLES
 MISSING_GRANTS_MESSAGE = (
     "Fencepost's roles lack their rights, as after a restore; run `fencepost migrate`."
 )

@@ -71,11 +71,10 @@ class ReplicationSlot:
 
 @dataclass(frozen=True, slots=True)
 class TenantResidency:
-    """A tenant that lives or has lived on a node. ``peer`` is the other node of its last move."""
+    """A tenant that lives or has lived on a node."""
 
     tenant: str
     state: Literal["arriving", "here", "leaving", "gone"]
-    peer: str | None
 
     @property
     def is_moving(self) -> bool:

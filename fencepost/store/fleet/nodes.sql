@@ -14,7 +14,7 @@ SELECT (SELECT version_num FROM fencepost_schema_version) AS revision,
          WHERE kind IN ('events', 'subscription', 'tenant')) AS embargo_age
 
 -- name: read_resident_tenants
-SELECT tenant, state, peer FROM webhook_residents ORDER BY tenant
+SELECT tenant, state FROM webhook_residents ORDER BY tenant
 
 -- name: read_replication_slots
 SELECT CASE WHEN r.slot_name IS NULL THEN 'missing'

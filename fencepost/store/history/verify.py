@@ -133,14 +133,12 @@ def verify_events(
     return _find_violations(conn, query, params)
 
 
-def verify_global_rules(
-    conn: Connection[Any], *, grace: timedelta = CONFIG_EDIT_GRACE_PERIOD
-) -> list[RuleViolation]:
+def verify_global_rules(conn: Connection[Any]) -> list[RuleViolation]:
     """Check the data that stays small in any database: leases, limits, outbox and bulk jobs."""
     return _find_violations(
         conn,
         _union_of_rules_sql(InvariantScope.WHOLE),
-        {"grace": grace, "newest": _MAX_ROWS_PER_GLOBAL_RULE},
+        {"grace": CONFIG_EDIT_GRACE_PERIOD, "newest": _MAX_ROWS_PER_GLOBAL_RULE},
     )
 
 

@@ -36,7 +36,7 @@ from fencepost.stats.figures import (
     TimeSeries,
     TimeWindow,
 )
-from fencepost.store.each_node import EachNodeReader, sequential_node_reader
+from fencepost.store.each_node import EachNodeReader
 from fencepost.store.lists import (
     fetch_all,
     fetch_one,
@@ -334,20 +334,6 @@ def resolve_time_window(
     bounds = DeliveryFilter(since=since, until=until).with_absolute_times(now)
     end = cast("datetime", bounds.until or now)
     return TimeWindow(cast("datetime", bounds.since or end - DEFAULT_STATS_WINDOW), end)
-
-
-def read_time_window_stats(
-    conn: Connection[Any],
-    *,
-    sub: UUID | None = None,
-    since: datetime | timedelta | None = None,
-    until: datetime | timedelta | None = None,
-    tenant: str | None = None,
-) -> Stats:
-    """Return the statistics of a window. Use a single snapshot if the parts must agree."""
-    return sum_stats_across_nodes(
-        sequential_node_reader(conn), resolve_time_window(conn, since, until), sub, tenant
-    )
 
 
 def sum_stats_across_nodes(
