@@ -18,6 +18,7 @@ from fencepost.dashboard.db.pools import (
     DatabaseOutageError,
     FleetConnectionPools,
     connection_pools,
+    current_fleet,
     current_node,
     refresh_fleet,
 )
@@ -71,7 +72,7 @@ class RequestContext(OperationContext):
 
     @property
     def fleet(self) -> Fleet:
-        return fleet.fleet_nodes()
+        return current_fleet()
 
     def refresh_fleet(self) -> Fleet:
         return refresh_fleet()

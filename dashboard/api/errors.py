@@ -96,10 +96,9 @@ class ProblemError(Exception):
         *,
         code: str | None = None,
         field: str | None = None,
-        line: int | None = None,
     ) -> None:
         super().__init__(detail)
-        self.problem = Problem(status, code or error_code_for_status(status), detail, field, line)
+        self.problem = Problem(status, code or error_code_for_status(status), detail, field)
 
 
 def error_code_for_status(status: int) -> str:

@@ -19,12 +19,12 @@ from fencepost.dashboard.api.responses import (
 from fencepost.dashboard.api.routes import blueprint
 from fencepost.dashboard.auth import Role, requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import (
     SLOW_QUERY_TIMEOUT,
     current_request_connection,
     request_transaction,
 )
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui import revealing
 from fencepost.dashboard.ui.periods import choose_chart_step_size, first_chart_step_start
@@ -82,7 +82,7 @@ def read_steps() -> shapes.TimeSeries:
 
 def _make_each_node_reader(conn: Connection[Any], tenant: str | None) -> EachNodeReader:
     """Return a function that runs a query on each node of a fleet, or else just on ``conn``."""
-    if fleet.fleet_nodes():
+    if current_fleet():
         return ops.statistics.make_node_query_runner(ctx, tenant, timeout=SLOW_QUERY_TIMEOUT)
     return sequential_node_reader(conn)
 

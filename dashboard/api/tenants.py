@@ -22,7 +22,7 @@ from fencepost.dashboard.auth import requires_role, resolve_acting_tenant
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import request_transaction
-from fencepost.dashboard.db.pools import current_node
+from fencepost.dashboard.db.pools import current_fleet, current_node
 from fencepost.dashboard.runtime import public_base_url
 from fencepost.deliveries.pagination import Page
 from fencepost.models import Tenant
@@ -50,7 +50,7 @@ def list_tenants() -> ListResponse[shapes.Tenant]:
                 conn, limit=window.limit, after=window.after, before=window.before
             )
     if not own_tenant:
-        nodes = fleet.fleet_nodes()
+        nodes = current_fleet()
         if nodes and current_node() != nodes.owner:
             # Mark the list as incomplete: a tenant that has events but no row in webhook_tenants is
             # listed only by the owner node.

@@ -41,7 +41,7 @@ from fencepost.dashboard.db.pools import (
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError, SchemaError
 from fencepost.events import TENANT_WILDCARD
 from fencepost.shapes import NODES_AWAY, NOT_IN_FORCE
-from fencepost.store.fleet import Fleet, Node, edits
+from fencepost.store.fleet import Node, edits
 from fencepost.subscriptions.conventions import InstallationConventions
 
 T = TypeVar("T")
@@ -53,18 +53,13 @@ _NODE_POOL_SLOT_ENVIRON_KEY: Final = "fencepost.seat"
 _POOL_SLOT_TIMEOUT_SECONDS: Final = 5.0
 
 
-def fleet_nodes() -> Fleet:
-    """Return the fleet's nodes. The result is empty, and so falsy, on a single database."""
-    return current_fleet()
-
-
 def nodes_for_request(tenant: str | None = None) -> Sequence[Node]:
     """Return the nodes that may have rows for this request, with a tenant's own node first."""
     if TENANT_NODES_ENVIRON_KEY in request.environ:
         return cast("Sequence[Node]", request.environ[TENANT_NODES_ENVIRON_KEY])
-    if tenant and tenant != TENANT_WILDCARD and fleet_nodes():
+    if tenant and tenant != TENANT_WILDCARD and current_fleet():
         return read_home_and_former_nodes(tenant)
-    return fleet_nodes().nodes
+    return current_fleet().nodes
 
 
 def run_on_each_node(work: Callable[[], T], among: Sequence[Node] | None = None) -> list[T]:
@@ -149,7 +144,7 @@ def release_node_pool_slot(_error: BaseException | None = None) -> None:
 
 def run_with_failover(work: Callable[[], T], *, may_repeat: bool = True) -> T:
     """Run ``work``, on another node if the request's node fails. Raises NodeUnreachableError."""
-    spare_nodes = fleet_nodes().nodes[1:] if may_repeat else ()
+    spare_nodes = current_fleet().nodes[1:] if may_repeat else ()
     for _ in spare_nodes:
         node = current_node()
         try:
@@ -217,7 +212,7 @@ def add_node_warning_headers(conventions: InstallationConventions, response: Res
 
 def pin_request_to_owner() -> None:
     """Send the rest of this request's queries to the owner, or raise OwnerUnreachableError."""
-    if nodes := fleet_nodes():
+    if nodes := current_fleet():
         if connection_pools().is_node_unreachable(nodes.owner):
             raise OwnerUnreachableError(nodes.owner.name)
         pin_request_to_node(nodes.owner)
@@ -236,7 +231,7 @@ def refuse_if_actor_access_stale(id_: UUID, tenant: str | None) -> None:
         and not node.is_owner
         and edits.lacks_token_or_session_edit(current_request_connection(), str(id_), tenant or "")
     ):
-        raise OwnerUnreachableError(fleet_nodes().owner.name)
+        raise OwnerUnreachableError(current_fleet().owner.name)
 
 
 def _start_thread_on_node(node: Node, work: Callable[[], T]) -> Future[T]:

@@ -375,7 +375,7 @@ def connection_pools() -> FleetConnectionPools:
 
 
 def current_fleet() -> Fleet:
-    """Return the nodes, which stay the same throughout a request."""
+    """Return the nodes, which stay the same throughout a request. A single database has none."""
     if not has_request_context():
         return connection_pools().fleet()
     if FLEET_ENVIRON_KEY not in request.environ:

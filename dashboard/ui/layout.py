@@ -34,6 +34,7 @@ from fencepost.dashboard.access.cookies import portal_return_url
 from fencepost.dashboard.auth import Actor, Role, also_in_portal, portal_only, requires_no_login
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import (
     cookie_name_prefix,
     event_type_display_name,
@@ -153,7 +154,7 @@ def init_app(app: Flask) -> None:
         logo=_logo_url,
     )
     app.jinja_env.globals.update(
-        all_nodes=fleet.fleet_nodes, nodes_unreachable=fleet.unreachable_node_names
+        all_nodes=current_fleet, nodes_unreachable=fleet.unreachable_node_names
     )
     app.jinja_env.globals.update(
         picker=choices.build_filter_dropdown,

@@ -14,7 +14,7 @@ from flask import Blueprint, Response, g, request, url_for
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import process_services
 from fencepost.dashboard.ui.htmx import render_list_and_push_url
 from fencepost.dashboard.ui.layout import rows_per_page
@@ -66,7 +66,7 @@ def index() -> Response:
             filter_params, before=cursors.encode(page.prev, scope=fingerprint)
         ),
         next_url=_pagination_url(filter_params, after=cursors.encode(page.next, scope=fingerprint)),
-        in_fleet=bool(fleet.fleet_nodes()),
+        in_fleet=bool(current_fleet()),
     )
 
 

@@ -26,6 +26,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection
 from fencepost.dashboard.db.models import Delivery, Subscription, Tenant, count_rows, db
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.ui import names
 from fencepost.dashboard.ui.errors import home_page_path
 from fencepost.dashboard.ui.htmx import (
@@ -555,7 +556,7 @@ def has_no_deliveries() -> bool:
     newest = select(Delivery.id).order_by(Delivery.id.desc()).limit(1)
     if db.session.scalar(newest) is not None:
         return False
-    if not fleet.fleet_nodes():
+    if not current_fleet():
         return True
     return not (
         any(fleet.run_on_each_node(lambda: db.session.scalar(newest)))

@@ -20,7 +20,7 @@ from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
 from fencepost.dashboard.db.database import current_request_connection, translating_db_errors
 from fencepost.dashboard.db.models import Delivery, db, delivery_state_in
-from fencepost.dashboard.db.pools import current_node
+from fencepost.dashboard.db.pools import current_fleet, current_node
 from fencepost.dashboard.runtime import process_services
 from fencepost.deliveries.reasons import REASON_BY_CODE, reason_for_code
 from fencepost.deliveries.states import State
@@ -146,7 +146,7 @@ class MetricsCollector(Collector):
         yield _make_gauge(
             "live_streams", "Open streams of this process.", process_services().hub.stream_count
         )
-        if fleet.fleet_nodes():
+        if current_fleet():
             yield from _fleet_node_health_gauges(scrapes)
 
 
@@ -185,7 +185,7 @@ def _read_node_metrics() -> _NodeScrapeResult:
             each._replace(labels=each.labels | {NODE_PROMETHEUS_LABEL: node.name})
             for each in metric.samples
         ]
-    slots = nodes.read_replication_slots(conn, fleet.fleet_nodes()) if node.is_owner else {}
+    slots = nodes.read_replication_slots(conn, current_fleet()) if node.is_owner else {}
     return _NodeScrapeResult(
         node, node_metrics, recent_figures, nodes.read_status(conn), slots, survey
     )
@@ -200,7 +200,7 @@ def _fleet_node_health_gauges(scrapes: Sequence[_NodeScrapeResult]) -> Iterator[
     statuses = {each.node.name: each.status for each in scrapes if each.node and each.status}
     slots = {name: slot for each in scrapes for name, slot in each.slots.items()}
     values: dict[str, dict[str, float | None]] = {
-        "node_up": {node.name: node.name in statuses for node in fleet.fleet_nodes()},
+        "node_up": {node.name: node.name in statuses for node in current_fleet()},
         "node_copy_age_seconds": {name: each.mark_age for name, each in statuses.items()},
         "node_slot_wal_bytes": {name: each.wal_bytes for name, each in slots.items()},
         "node_slot_lost": {name: each.is_lost for name, each in slots.items()},

@@ -17,6 +17,7 @@ from fencepost.dashboard.charts.panels import CHART_TEMPLATE_CONTEXT, PeriodChar
 from fencepost.dashboard.charts.success import read_success_charts
 from fencepost.dashboard.context import ctx
 from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.runtime import is_portal_request
 from fencepost.dashboard.ui import actions, picker
 from fencepost.dashboard.ui.exchange import prepare_body_for_display, response_decoding_hints
@@ -225,8 +226,8 @@ def read_health_and_backlog_context(id_: UUID) -> dict[str, Any]:
         "whole_url": whole_url,
         "url_warnings": url_warnings(whole_url),
         "paused_by": _find_pausing_actor(health) if subscription.state == "paused" else None,
-        "knows_pauser": not fleet.fleet_nodes()
-        or fleet.fleet_nodes().owner.name not in fleet.sorted_omitted_node_names(),
+        "knows_pauser": not current_fleet()
+        or current_fleet().owner.name not in fleet.sorted_omitted_node_names(),
         "away": ops.tenants.find_unreachable_tenants(ctx, [tenant]).get(tenant),
         "diagnosis": diagnosis,
         "is_failing": diagnosis is not None and diagnosis.health is HealthStatus.FAILING,

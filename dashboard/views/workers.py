@@ -12,7 +12,7 @@ from flask import Blueprint, Response, g
 from fencepost import operations as ops
 from fencepost.dashboard.auth import requires_role
 from fencepost.dashboard.context import ctx
-from fencepost.dashboard.db import fleet
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.dashboard.ui.htmx import (
     coalesce_identical_requests,
     render_block_or_304,
@@ -51,5 +51,5 @@ def _read_workers_page_context(now: datetime) -> Mapping[str, Any]:
         "rows": workers.rows,
         "fenced": workers.fenced,
         "unserved": workers.unserved,
-        "in_fleet": bool(fleet.fleet_nodes()),
+        "in_fleet": bool(current_fleet()),
     }

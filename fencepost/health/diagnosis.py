@@ -288,10 +288,6 @@ class UnhealthySubscriptions:
         """Return the ids of all subscriptions found, worst health first."""
         return [id_ for health in HealthStatus for id_ in self.ids_with_health(health)]
 
-    def worst_n_ids(self, maximum: int) -> list[UUID]:
-        """Return the ids of up to ``maximum`` subscriptions, worst health first."""
-        return self.ids_worst_first()[:maximum]
-
     def counts_by_health_and_reason(self) -> Counter[str]:
         """Count subscriptions by health and by the code of each reason, estimates included."""
         return count_by_health_and_reason(self.found.values()) + self.estimates

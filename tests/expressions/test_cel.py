@@ -14,6 +14,7 @@ from fencepost.expressions.functions import REGISTERED_CEL_FUNCTIONS
 from fencepost.expressions.sandbox import EvaluationFailed, EvaluationJob, FilterMatched, InputEvent
 from fencepost.expressions.signatures import SIGNATURES_BY_FUNCTION
 from fencepost.subscriptions.spec import parse_expression
+from support.evaluators import run_jobs
 
 WEI = 10**21 + 1
 PAYLOAD = {
@@ -30,8 +31,8 @@ EVENT = InputEvent(
 @pytest.fixture(scope="module")
 def run(sandbox):
     """Save an expression, and evaluate it."""
-    return lambda purpose, text, event=EVENT: sandbox.run_jobs(
-        [EvaluationJob(purpose, parse_expression(purpose, text), event)]
+    return lambda purpose, text, event=EVENT: run_jobs(
+        sandbox, [EvaluationJob(purpose, parse_expression(purpose, text), event)]
     )[0]
 
 

@@ -15,6 +15,7 @@ from fencepost.expressions.sandbox import (
     FilterNotMatched,
     InputEvent,
 )
+from support.evaluators import run_jobs
 
 VALUES = [
     0,
@@ -53,7 +54,7 @@ def job(text, payload=b"{}", *, event_type="invoice.paid", tenant="a"):
 
 def disagreements(sandbox, jobs):
     decided = [one for one in jobs if evaluate_simple_filter(one)]
-    pairs = zip(decided, sandbox.run_jobs(decided), strict=True)
+    pairs = zip(decided, run_jobs(sandbox, decided), strict=True)
     return [(one, result) for one, result in pairs if result != evaluate_simple_filter(one)]
 
 

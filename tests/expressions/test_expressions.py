@@ -28,6 +28,7 @@ from fencepost.expressions.sandbox import (
 from fencepost.expressions.source import find_fields_read
 from fencepost.subscriptions import chat
 from fencepost.subscriptions.spec import parse_expression
+from support.evaluators import run_jobs
 from support.waiting import eventually
 
 INVOICE = {"id": "in_1", "total": 120, "card": "SECRET", "lines": [{"qty": 2}], "note": None}
@@ -42,8 +43,8 @@ def subject(payload=INVOICE, event_type="invoice.paid"):
 
 @pytest.fixture
 def run(sandbox):
-    return lambda purpose, text, *args: sandbox.run_jobs(
-        [EvaluationJob(purpose, text, subject(*args))]
+    return lambda purpose, text, *args: run_jobs(
+        sandbox, [EvaluationJob(purpose, text, subject(*args))]
     )[0]
 
 
@@ -188,8 +189,8 @@ def test_an_expression_over_a_limit_does_not_fail_the_rest_of_its_batch(sandbox)
     wide = "payload.s.replace('x', '12345678901')"
     event = subject(NUMBERS | {"s": "x" * 100_000})
     jobs = [EvaluationJob("filter", text, event) for text in ("true", SLOW, "false", huge, "true")]
-    first, slow, third, large, fifth, long = sandbox.run_jobs(
-        [*jobs, EvaluationJob("transform", wide, event)]
+    first, slow, third, large, fifth, long = run_jobs(
+        sandbox, [*jobs, EvaluationJob("transform", wide, event)]
     )
     assert (first, third, fifth) == (FilterMatched(), FilterNotMatched("false"), FilterMatched())
     assert "longer than 100 ms" in slow.message
@@ -208,14 +209,14 @@ def test_a_short_limit_stops_an_expression_and_the_loading_of_its_payload(sandbo
     assert sandbox.run_within_time_budget(jobs, limit=0.002, spare=0.002) == [
         (CPU_LIMIT_EXCEEDED_RESULT, 0.002)
     ]
-    assert sandbox.run_jobs(jobs[1:]) == [FilterMatched()]
+    assert run_jobs(sandbox, jobs[1:]) == [FilterMatched()]
 
 
 def test_jobs_for_one_event_each_see_their_own_fields(sandbox):
     event = subject()
     texts = ["payload.total > 1", "payload.id != ''", "size(payload) == 5", "payload.total > 1"]
     assert (
-        sandbox.run_jobs([EvaluationJob("filter", text, event) for text in texts])
+        run_jobs(sandbox, [EvaluationJob("filter", text, event) for text in texts])
         == [FilterMatched()] * 4
     )
 
@@ -225,13 +226,13 @@ def test_a_batch_ends_when_its_time_is_spent(sandbox):
     assert [result for result, _ in sandbox.run_within_time_budget([job] * 50, budget=0)] == [
         FilterMatched()
     ]
-    assert sandbox.run_jobs([job._replace(text="false")]) == [FilterNotMatched("false")]
+    assert run_jobs(sandbox, [job._replace(text="false")]) == [FilterNotMatched("false")]
 
 
 def test_large_payloads_go_in_several_messages(sandbox):
     events = [subject({"n": n, "s": "x" * 1_000_000}) for n in range(10)]
-    results = sandbox.run_jobs(
-        [EvaluationJob("transform", "[payload.n]", event) for event in events]
+    results = run_jobs(
+        sandbox, [EvaluationJob("transform", "[payload.n]", event) for event in events]
     )
     assert [result.data for result in results] == [b"[%d]" % n for n in range(10)]
 
@@ -241,35 +242,35 @@ def test_the_evaluator_process_inherits_no_keys_and_is_replaced_when_killed(monk
     monkeypatch.setenv("FENCEPOST_KEYS", "key1:SECRET")
     job = EvaluationJob("filter", "true", subject())
     with closing(Sandbox()) as sandbox:
-        assert sandbox.run_jobs([job]) == [FilterMatched()]
+        assert run_jobs(sandbox, [job]) == [FilterMatched()]
         (child,) = sandbox._processes  # noqa: SLF001
         pid = child._process.pid  # noqa: SLF001
         with open(f"/proc/{pid}/environ", "rb") as environ:  # noqa: PTH123
             assert b"SECRET" not in environ.read()
         os.kill(pid, signal.SIGKILL)
         eventually(lambda: not child.is_running)
-        assert sandbox.run_jobs([job]) == [FilterMatched()]
+        assert run_jobs(sandbox, [job]) == [FilterMatched()]
 
 
 @pytest.mark.slow
 def test_a_job_is_postponed_when_its_fork_is_killed_from_outside():
     job = EvaluationJob("filter", SLOW, subject(NUMBERS))
     with closing(Sandbox()) as sandbox, ThreadPoolExecutor() as pool:
-        sandbox.run_jobs([job._replace(text="true")])
+        run_jobs(sandbox, [job._replace(text="true")])
         pid = sandbox._processes[0]._process.pid  # noqa: SLF001
         fork = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
         answer = pool.submit(sandbox.run_within_time_budget, [job], limit=600)
         eventually(lambda: "running" in Path(f"/proc/{fork}/status").read_text())
         os.kill(fork, signal.SIGKILL)
         assert [type(result) for result, _ in answer.result()] == [EvaluationPostponed]
-        assert sandbox.run_jobs([job._replace(text="true")]) == [FilterMatched()]
+        assert run_jobs(sandbox, [job._replace(text="true")]) == [FilterMatched()]
 
 
 def test_jobs_are_postponed_when_the_evaluator_cannot_start(monkeypatch):
     monkeypatch.setattr(child_processes, "_find_python", lambda: shutil.which("false"))
     with closing(Sandbox()) as sandbox:
         assert {
-            type(one) for one in sandbox.run_jobs([EvaluationJob("filter", "true", subject())] * 2)
+            type(one) for one in run_jobs(sandbox, [EvaluationJob("filter", "true", subject())] * 2)
         } == {EvaluationPostponed}
 
 

@@ -21,6 +21,7 @@ from fencepost.dashboard.db.database import (
     current_request_connection,
 )
 from fencepost.dashboard.db.models import db
+from fencepost.dashboard.db.pools import current_fleet
 from fencepost.errors import DatabaseUnavailableError, NodeUnreachableError
 from fencepost.store.fleet import membership
 from support.dashboard import Api
@@ -103,7 +104,7 @@ def test_liveness_and_static_files_need_no_database(settings):
 def test_exhausted_pool_does_not_mark_the_node_unreachable(fleet, new_app):
     app = new_app(fleet.a)
     with app.test_request_context(), ExitStack() as held:
-        b = nodes.fleet_nodes().get_node("b")
+        b = current_fleet().get_node("b")
         engine = pools.connection_pools().engine_for_node(b)
         engine.pool._timeout = 0.01  # noqa: SLF001
         for _ in range(POOL_SIZE):

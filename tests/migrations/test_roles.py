@@ -12,7 +12,8 @@ from psycopg import Connection, sql
 from psycopg.conninfo import make_conninfo
 
 from fencepost.local.postgres import EmbeddedServer
-from fencepost.store.schema import DATABASE_ROLES, migrate
+from fencepost.store.installation.rights import NON_TENANT_ROLES
+from fencepost.store.schema import migrate
 
 WORKER = {
     "DELETE": {
@@ -231,7 +232,7 @@ def test_migrate_needs_no_createrole_when_the_roles_exist(
     server: EmbeddedServer, shop: str
 ) -> None:
     with psycopg.connect(server.superuser_url(shop), autocommit=True) as conn:
-        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(DATABASE_ROLES)}")
+        conn.execute(f"CREATE ROLE {shop} IN ROLE {', '.join(NON_TENANT_ROLES)}")
         conn.execute(f"ALTER DATABASE {shop} OWNER TO {shop}")
         migrate(make_conninfo(server.superuser_url(shop), options=f"-c role={shop}"))
         conn.execute(f"REASSIGN OWNED BY {shop} TO fencepost; DROP OWNED BY {shop}")

@@ -25,7 +25,6 @@ from fencepost.store.sending.leases import reclaim_expired_leases
 from fencepost.store.statistics.figures import (
     read_counters_and_histograms,
     read_metrics_by_subscription,
-    read_time_window_stats,
 )
 from fencepost.store.statistics.rollups import (
     RollupBatchResult,
@@ -34,6 +33,7 @@ from fencepost.store.statistics.rollups import (
     try_lock_rollups,
 )
 from support.factories import make_deliveries, make_subscription, pass_time
+from support.stats import read_time_window_stats
 from support.trails import ExpectedStats, Walker, expected_stats, insert
 from support.transitions import ALL_ROWS, attempt, dead_letter, deliver, fail, roll
 

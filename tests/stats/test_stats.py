@@ -23,10 +23,10 @@ from fencepost.stats.histograms import MAX_RELATIVE_ERROR
 from fencepost.store.history import deliveries
 from fencepost.store.history.deliveries import list_deliveries, read_trail
 from fencepost.store.lists import read_database_time
-from fencepost.store.statistics.figures import read_time_window_stats
 from fencepost.store.statistics.rollups import ALL_SUBSCRIPTIONS_ID
 from support.factories import make_deliveries, make_subscription, pass_time
 from support.postgres import rows_read
+from support.stats import read_time_window_stats
 from support.transitions import acting_as, dead_letter, deliver, fail, roll
 
 ACTOR = "user dana"

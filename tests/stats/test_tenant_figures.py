@@ -10,6 +10,7 @@ from fencepost.store.health import alerts
 from fencepost.store.statistics import backlog, figures, rollups
 from support.factories import pass_time
 from support.records import add_minute
+from support.stats import read_time_window_stats
 
 
 def test_tenant_metrics_exclude_history_from_before_it_owned_a_subscription(records):
@@ -26,7 +27,7 @@ def test_tenant_metrics_exclude_history_from_before_it_owned_a_subscription(reco
         add_minute(records, sub.id, noon + hours * HOUR, delivered=count)
     assert rollups.compact_minutes_to_hours(conn, before=now - DAY, keep=30 * DAY)
     rollups.write_sums_ending_with_day(conn, round_down_to_period(noon, DAY))
-    stats = figures.read_time_window_stats(conn, since=timedelta(days=7), tenant="acme")
+    stats = read_time_window_stats(conn, since=timedelta(days=7), tenant="acme")
     assert (stats.figures.delivered, stats.received) == (11, 1)
     week = TimeWindow(now - 7 * DAY, now)
     assert figures.read_counters_and_histograms(conn, week, old.id).delivered == 1010

@@ -27,3 +27,11 @@ def _keep_shared_evaluators(request, sandbox):
             leftovers.hand_over(child._process.pid, request.session)  # noqa: SLF001
     for checker in filter(None, schema_checker.shared_pool()._idle.queue):  # noqa: SLF001
         leftovers.hand_over(checker._process.pid, request.session)  # noqa: SLF001
+
+
+def run_jobs(sandbox, jobs):
+    """Return the result of each job."""
+    results = []
+    while rest := jobs[len(results) :]:
+        results += (result for result, _ in sandbox.run_within_time_budget(rest))
+    return results
