@@ -503,11 +503,9 @@ def start_drafted_action(
     The first node's transaction checks the total count and the tenant's replay limit, and writes
     the audit entry. The limit does not stop a follow-up, whose request has passed it already.
     """
-    begin: Callable[..., Any]
+    start: Callable[..., Any] = partial(bulk.start_action, kind=kind, id_=id_)
     if kind is Replay:
-        begin = partial(replays.start_replay, replay_id=id_, **terms)
-    else:
-        begin = partial(bulk.start_action, kind=kind, id_=id_, **terms)
+        start = partial(replays.start_replay, replay_id=id_)
     act = partial(
         ctx.audited_transaction,
         f"{kind.thing}.start",
@@ -518,14 +516,14 @@ def start_drafted_action(
     )
     if not ctx.nodes_to_query():
         with act() as (conn, actor):
-            return cast("BulkActionT", begin(conn, actor=actor))
+            return cast("BulkActionT", start(conn, actor=actor, **terms))
     action = get_merged_action(ctx, kind, id_)
     if action.unreachable_nodes:
         raise ctx.node_unreachable_error(*action.unreachable_nodes)
     first, *others = action.portions
     with _using_named_node(ctx, first), act() as (conn, actor):
         _check_not_cancelled(action)
-        started = begin(conn, actor=actor, whole=action)
+        started = start(conn, actor=actor, whole=action, **terms)
     waiting = [name for name in others if name in _nodes_with_action_state(action, ["DRAFT"])]
     # If the action was already started, this request only starts its remaining portions.
     logged_as = None if action.started_at is None else "resume"
