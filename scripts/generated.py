@@ -96,6 +96,7 @@ PARTS: Final[Mapping[str, Mapping[str, Callable[[], str]]]] = {
     "docs/reference/health.md": {"reasons": reasons.reasons_as_markdown},
     "docs/reference/limits.md": {"limits": tables.limits},
     "docs/reference/metrics.md": {"metrics": _metrics},
+    "docs/reference/python.md": {"client": tables.client_methods},
     "docs/reference/settings.md": {"settings": settings.settings_as_markdown},
     "docs/reference/subscriptions.md": {
         "options": options_as_markdown,

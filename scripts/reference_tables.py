@@ -20,6 +20,7 @@ from fencepost.access import accounts
 from fencepost.catalogue import entries, importing, json_schemas, schema_checker, schema_repairs
 from fencepost.cli import event as event_commands
 from fencepost.cli.root import cli
+from fencepost.client import Fencepost
 from fencepost.dashboard.api import errors, requests
 from fencepost.dashboard.ui import lists
 from fencepost.deliveries import explanation, filters, retry
@@ -76,6 +77,22 @@ def _as_text(words: str) -> str:
     """Escape what Markdown would take for emphasis, a link or HTML, except in code."""
     escapes = {"*": r"\*", "[": r"\[", "<": "&lt;"}
     return re.sub(r"`[^`]*`|[*<\[]", lambda found: escapes.get(found[0], found[0]), words)
+
+
+# The Python client
+
+
+def client_methods() -> str:
+    """Return the methods of the client and of each of its resources."""
+    with Fencepost("https://hooks.example.com", "fp_unused") as client:
+        resources = {
+            f"client.{name}": each for name, each in vars(client).items() if name[0] != "_"
+        }
+    rows = [
+        (f"`{path}`", ", ".join(f"`{name}`" for name in dir(type(owner)) if name[0] != "_"))
+        for path, owner in [("client", client), *sorted(resources.items())]
+    ]
+    return table(("On", "Methods"), rows)
 
 
 # Errors
@@ -195,7 +212,7 @@ def _time(span: float | timedelta) -> str:
     for unit, size in (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1)):
         if seconds >= size:
             return f"{seconds / size:,g} {unit}{'' if seconds == size else 's'}"
-    return f"{seconds * 1000:g} ms" if seconds else "at once"
+    return f"{seconds * 1000:g} ms" if seconds else "no delay"
 
 
 def _size(count: int) -> str:
