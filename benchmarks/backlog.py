@@ -34,7 +34,7 @@ from fencepost.store.statistics import rollups
 
 PAYLOAD = {"text": generate_payloads(500)[0]}
 WARM_UP_SECONDS = 3.0
-WAITS = """
+QUEUE_WAITS = """
 SELECT percentile_cont(ARRAY[0.5, 0.99])
        WITHIN GROUP (ORDER BY date_part('epoch', a.created_at - e.created_at) * 1000)
   FROM webhook_deliveries d
@@ -43,7 +43,7 @@ SELECT percentile_cont(ARRAY[0.5, 0.99])
  WHERE d.subscription_id = %s AND d.created_at >= %s"""
 
 
-def unfinished(conn: Connection[Any], tenant: str) -> int:
+def count_unfinished(conn: Connection[Any], tenant: str) -> int:
     """Count a tenant's events before fan-out and its deliveries without an outcome."""
     ((count,),) = conn.execute(
         "SELECT count(*) + (SELECT count(*) FROM webhook_tenant_outbox WHERE tenant = %(tenant)s)"
@@ -53,21 +53,19 @@ def unfinished(conn: Connection[Any], tenant: str) -> int:
     return int(count)
 
 
-def trickle(
+def publish_small_tenant(
     db: BenchmarkDatabase, pool: RunningSubprocesses, *, rate: float, seconds: float
 ) -> None:
     """Publish a small tenant's events at random moments, and wait until they are delivered."""
-    producer, chance, tick = (
-        Producer.of(db.settings),
-        random.SystemRandom(),
-        threading.Event(),
-    )
+    producer = Producer.of(db.settings)
+    rng = random.SystemRandom()
+    tick = threading.Event()
     with db.connect("owner") as conn:
         for _ in range(max(1, round(rate * seconds))):
             with conn.transaction():
                 publish(conn, "bench.small", PAYLOAD, tenant="small", producer=producer)
-            tick.wait(chance.expovariate(rate))
-        while unfinished(conn, "small"):
+            tick.wait(rng.expovariate(rate))
+        while count_unfinished(conn, "small"):
             pool.raise_if_any_exited()
             tick.wait(0.1)
 
@@ -94,24 +92,26 @@ def main() -> None:
     plan = BenchmarkPlan(hanging=float(args.hanging))
     with (
         temporary_database(plan, say=print) as db,
-        running_receivers(plan, db.folder) as to,
+        running_receivers(plan, db.folder) as receivers,
         db.connect("owner") as conn,
     ):
 
         def measure(label: str) -> float:
             with running_workers(db, args.workers) as pool:
-                trickle(db, pool, rate=args.rate, seconds=WARM_UP_SECONDS)
+                publish_small_tenant(db, pool, rate=args.rate, seconds=WARM_UP_SECONDS)
                 ((since,),) = conn.execute("SELECT fencepost_now()")
-                trickle(db, pool, rate=args.rate, seconds=args.seconds)
-            (((p50, p99),),) = conn.execute(WAITS, (small, since))
+                publish_small_tenant(db, pool, rate=args.rate, seconds=args.seconds)
+            (((p50, p99),),) = conn.execute(QUEUE_WAITS, (small, since))
             print(f"{label}: publishing to lease p50 {p50:.1f} ms, p99 {p99:.1f} ms")
             return float(p99)
 
         with conn.transaction():
-            small = subscribe(db, conn, "small", to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX))
+            small = subscribe(
+                db, conn, "small", receivers.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)
+            )
             for n in range(args.endpoints):
                 path = HANGING_SUBSCRIPTION_NAME if args.hanging else HEALTHY_SUBSCRIPTION_PREFIX
-                subscribe(db, conn, "big", f"{to.endpoint_url(path)}/{n}")
+                subscribe(db, conn, "big", f"{receivers.endpoint_url(path)}/{n}")
         alone, producer = measure("alone"), Producer.of(db.settings)
         for _ in range(args.backlog // args.endpoints):
             with conn.transaction():
@@ -121,7 +121,7 @@ def main() -> None:
         conn.execute("VACUUM ANALYZE webhook_deliveries, webhook_subscriptions")
         catch_up(conn)
         beside = measure("beside the big tenant")
-        if not (left := unfinished(conn, "big")):
+        if not (left := count_unfinished(conn, "big")):
             raise SystemExit("the backlog ran out too early: raise --backlog")
         print(f"p99 is {beside / alone:.2f} times as long; {left:,} of the backlog remain")
 

@@ -1,4 +1,4 @@
-"""The tenants whose delays ``fairness.py`` measures, and a receiver on the same clock."""
+"""The tenants whose delays ``fairness.py`` measures, and their receiver, in one process."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from disturbances import Installation, subscribe
+from wire import Client, read_message, request
 
 from fencepost.bench.payloads import generate_payloads
 from fencepost.bench.responder import build_response
-from wire import Client, read_message, request
 
 EXPRESSIONS = {
     "plain": {},
     "light": {"filter": "payload.text != ''", "transform": '{"number": payload.number}'},
 }
 NUMBER = re.compile(rb'"number": ?(\d+)')
-PATIENCE_SECONDS = 30
+TIMEOUT_SECONDS = 30
 
 
 @dataclass
@@ -48,30 +48,30 @@ class Delays:
 class Bystanders:
     """Publishes at a steady rate. No call waits for an earlier one, which would hide stalls."""
 
-    def __init__(self, at: Installation, *, rate: float) -> None:
-        self._port, self._rate, self._runner = at.port, rate, asyncio.Runner()
-        self._numbers, self._chance = itertools.count(), random.Random(1)  # noqa: S311 - no secret
+    def __init__(self, site: Installation, *, rate: float) -> None:
+        self._port, self._rate, self._runner = site.port, rate, asyncio.Runner()
+        self._numbers, self._rng = itertools.count(), random.Random(1)  # noqa: S311 - no secret
         self._arrivals: dict[int, asyncio.Future[float]] = {}
         self._idle: list[Client] = []
         self._server = self._runner.run(asyncio.start_server(self._receive, "127.0.0.1", 0))
         url = f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/"
-        with at.conn.transaction():
+        with site.conn.transaction():
             for name, expressions in EXPRESSIONS.items():
-                subscribe(at.db, at.conn, name, url, **expressions)
-        self._headers = {name: at.headers(name, "operator") for name in EXPRESSIONS}
+                subscribe(site.db, site.conn, name, url, **expressions)
+        self._headers = {name: site.headers(name, "operator") for name in EXPRESSIONS}
 
     def close(self) -> None:
         """Close all sockets."""
         self._server.close()
-        self._hang_up()
+        self._close_idle_clients()
         self._runner.close()
 
     def measure(self, seconds: float, *, warm_up: float) -> dict[str, Delays]:
         """Return each bystander's delays. Of the warm-up, only the statuses count."""
-        self._hang_up()  # new connections must get in too
+        self._close_idle_clients()  # connecting is part of the measurement
         return self._runner.run(self._measure(seconds, warm_up))
 
-    def _hang_up(self) -> None:
+    def _close_idle_clients(self) -> None:
         while self._idle:
             self._idle.pop().close()
 
@@ -82,7 +82,7 @@ class Bystanders:
         async with asyncio.TaskGroup() as calls:
             for index, name in turns:
                 # The jitter keeps the calls from falling in step with a worker's timers.
-                due = (index + self._chance.random() / 2) * step
+                due = (index + self._rng.random() / 2) * step
                 await asyncio.sleep(began + due - time.perf_counter())
                 calls.create_task(self._publish(name, found[name], is_timed=due >= warm_up))
         return found
@@ -94,8 +94,8 @@ class Bystanders:
         call = request("POST", "/api/v1/events/bench.small", self._headers[name], payload)
         client, began = self._idle.pop() if self._idle else Client(self._port), time.perf_counter()
         with suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_SECONDS):
-                status = await client.ask(call)
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                status = await client.send(call)
                 self._idle.append(client)
                 if status == "202":
                     arrived = await arrival

@@ -157,7 +157,7 @@ def drain(python: str, part: str, args: argparse.Namespace) -> Figures:
     return {"rate": found["deliveries_per_second"], "cpu": sum(cpu.values()), **cpu}
 
 
-def call(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
+def publish_by_http(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
     """Publish through the release's HTTP API, and verify the data."""
     plan = BenchmarkPlan(
         parts=(part,),
@@ -168,14 +168,16 @@ def call(python: str, part: BenchmarkName, args: argparse.Namespace) -> Figures:
     )
     with (
         temporary_database(plan, say=log, python=python) as db,
-        running_receivers(plan, db.folder) as to,
+        running_receivers(plan, db.folder) as receivers,
     ):
-        called = (run_api_benchmarks(db, plan, to) | run_tenant_traffic_benchmarks(db, plan))[part]
+        results = (
+            run_api_benchmarks(db, plan, receivers) | run_tenant_traffic_benchmarks(db, plan)
+        )[part]
         db.run_fencepost_cli("verify", "--all")
-    return figures_of(called)
+    return figures_of(results)
 
 
-def commit(python: str, args: argparse.Namespace) -> Figures:
+def publish_in_transactions(python: str, args: argparse.Namespace) -> Figures:
     """Publish in an application's transactions, and verify the data."""
     plan = BenchmarkPlan(
         workers=args.workers,
@@ -193,7 +195,7 @@ def commit(python: str, args: argparse.Namespace) -> Figures:
     return found | figures_of_runs(runs, "transaction-")
 
 
-def whole_life(python: str, args: argparse.Namespace) -> Figures:
+def run_lifetime(python: str, args: argparse.Namespace) -> Figures:
     """Publish, deliver and expire, with one worker. The baseline must be 0.5.0 or later."""
     plan = BenchmarkPlan(
         deliveries=args.deliveries,
@@ -240,23 +242,23 @@ def figures_of_runs(runs: Mapping[str, PublishBenchmarkResults], prefix: str) ->
     """Flatten the results of a part's runs, whose names begin with ``prefix``."""
     return {
         f"{run.removeprefix(prefix)} {name}": value
-        for run, called in runs.items()
-        for name, value in figures_of(called).items()
+        for run, results in runs.items()
+        for name, value in figures_of(results).items()
     }
 
 
-def figures_of(called: PublishBenchmarkResults) -> Figures:
+def figures_of(results: PublishBenchmarkResults) -> Figures:
     """Flatten a part's results."""
-    cpu = called.cpu_seconds_per_1000
-    found = {"rate": called.per_second, "cpu": sum(cpu.values()), **cpu}
-    if called.rss_mb and called.pss_mb:
-        found |= {"rss": called.rss_mb, "pss": called.pss_mb}
-    if called.worker_mb and called.connections_per_1000 is not None:
-        found |= {"worker_mb": called.worker_mb, "connections": called.connections_per_1000}
-    if called.wal_kb:
-        found["wal_kb"] = called.wal_kb
-    if called.latency_ms:
-        found |= {"p50": called.latency_ms.p50, "p99": called.latency_ms.p99}
+    cpu = results.cpu_seconds_per_1000
+    found = {"rate": results.per_second, "cpu": sum(cpu.values()), **cpu}
+    if results.rss_mb and results.pss_mb:
+        found |= {"rss": results.rss_mb, "pss": results.pss_mb}
+    if results.worker_mb and results.connections_per_1000 is not None:
+        found |= {"worker_mb": results.worker_mb, "connections": results.connections_per_1000}
+    if results.wal_kb:
+        found["wal_kb"] = results.wal_kb
+    if results.latency_ms:
+        found |= {"p50": results.latency_ms.p50, "p99": results.latency_ms.p99}
     return found
 
 
@@ -272,13 +274,18 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
             step=args.step,
         )
         return outage.measure_outage(OUTAGES[part], plan, say=log, python=python)
-    runs = {"transaction": commit, "overload": overload, "relay": relay, "lifetime": whole_life}
+    runs = {
+        "transaction": publish_in_transactions,
+        "overload": overload,
+        "relay": relay,
+        "lifetime": run_lifetime,
+    }
     if run := runs.get(part):
         return run(python, args)
     if part in DRAINS:
         return drain(python, part, args)
     if part in API_BENCHMARKS or part in TENANT_TRAFFIC_BENCHMARKS:
-        return call(python, part, args)
+        return publish_by_http(python, part, args)
     options = (f"--part={part}", f"--seconds={args.seconds}")
     if part == "published":
         return {"rate": bench(python, args, *options)["published_to_delivered_per_second"]}
@@ -286,7 +293,7 @@ def measure(python: str, part: str, args: argparse.Namespace) -> Figures:
     return {name: waits[name] for name in ("p50", "p99")}
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format with three significant digits, or more for a large number."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"  # noqa: PLR2004
 
@@ -301,8 +308,12 @@ def summary(values: Sequence[float]) -> str:
     """Format the median, and the range if there were several runs."""
     if not values:
         return ""
-    spread = f" ({number(min(values))} to {number(max(values))})" if len(values) > 1 else ""
-    return number(statistics.median(values)) + spread
+    spread = (
+        f" ({format_number(min(values))} to {format_number(max(values))})"
+        if len(values) > 1
+        else ""
+    )
+    return format_number(statistics.median(values)) + spread
 
 
 def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
@@ -311,7 +322,7 @@ def compare(sides: Mapping[str, str], args: argparse.Namespace) -> None:
     for run, part in itertools.product(range(args.runs), args.parts):
         for side in sorted(sides, reverse=bool(run % 2)):  # neither always goes first
             found = measure(sides[side], part, args)
-            details = ", ".join(f"{name} {number(value)}" for name, value in found.items())
+            details = ", ".join(f"{name} {format_number(value)}" for name, value in found.items())
             log(f"run {run + 1}, {side}, {part}: {details}")
             for name, value in found.items():
                 values[side, part, name].append(value)

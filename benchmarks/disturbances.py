@@ -32,7 +32,7 @@ ORDER = {
     "lines": [{"sku": f"A{n}", "quantity": n, "text": secrets.token_hex(20)} for n in range(150)]
 }
 MAPPED = 'payload.lines.map(line, {"sku": line.sku, "n": line.quantity})'
-HEAVY = {
+HEAVY_EXPRESSIONS = {
     "heavy transformations": {"transform": MAPPED},
     "heavy filters": {"filter": f"size({MAPPED}) > 0"},
     "filters that are killed": {
@@ -58,7 +58,12 @@ class Installation:
     conn: Connection[Any]
     programs: RunningSubprocesses
     port: int
-    to: RunningReceivers
+    receivers: RunningReceivers
+
+    @property
+    def endpoint(self) -> str:
+        """A URL that accepts every request."""
+        return self.receivers.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)
 
     def headers(self, tenant: str, role: str) -> str:
         """Create a token for a tenant, and return its header line."""
@@ -69,7 +74,7 @@ class Installation:
 
 @dataclass(frozen=True)
 class Disturbance:
-    """``run`` makes the load until its event is set, and says what it did."""
+    """``run`` makes the load until its event is set, and returns a summary."""
 
     label: str
     run: Callable[[Event], str]
@@ -77,8 +82,8 @@ class Disturbance:
 
 
 @contextmanager
-def meanwhile(at: Installation, disturbance: Disturbance) -> Iterator[None]:
-    """Run a disturbance in its own process, so that it shares no interpreter with the clock."""
+def running(site: Installation, disturbance: Disturbance) -> Iterator[None]:
+    """Run a disturbance in its own process, so that its GIL cannot delay the measurement."""
     forking = multiprocessing.get_context("fork")
     stop = forking.Event()
 
@@ -93,20 +98,20 @@ def meanwhile(at: Installation, disturbance: Disturbance) -> Iterator[None]:
     finally:
         stop.set()
         process.join()
-    at.programs.raise_if_any_exited()
+    site.programs.raise_if_any_exited()
     if process.exitcode:
         raise SystemExit("the load failed, so the measurement means nothing")
-    with at.conn.transaction():
+    with site.conn.transaction():
         for id_ in disturbance.to_pause:
-            pause_subscription(at.conn, id_, actor="bench")
-    at.programs.wait_until(
+            pause_subscription(site.conn, id_, actor="bench")
+    site.programs.wait_until(
         "the load's deliveries to end",
-        lambda: at.conn.execute(IS_IDLE).fetchone() == (True,),
+        lambda: site.conn.execute(IS_IDLE).fetchone() == (True,),
         timeout=300,
     )
 
 
-def tally(statuses: Counter[str]) -> str:
+def format_statuses(statuses: Counter[str]) -> str:
     """Format counts as ``202 x 7, 429 x 1``."""
     return ", ".join(f"{status} x {count:,}" for status, count in sorted(statuses.items()))
 
@@ -120,20 +125,18 @@ def subscribe(
     return add_subscription(conn, db.settings.endpoint_keyring(), spec, actor="bench")[0].id
 
 
-def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
+def expressions(site: Installation, kind: str, *, rate: float) -> Disturbance:
     """Twelve tenants with a heavy expression get ``rate`` large events a second each."""
     tenants = [f"{kind.replace(' ', '-')}-{n}" for n in range(12)]
-    with at.conn.transaction():
+    with site.conn.transaction():
         ids = [
-            subscribe(
-                at.db, at.conn, each, at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX), **HEAVY[kind]
-            )
+            subscribe(site.db, site.conn, each, site.endpoint, **HEAVY_EXPRESSIONS[kind])
             for each in tenants
         ]
 
     def run(stop: Event) -> str:
-        producer, arrivals, count = Producer.of(at.db.settings), WebhookCounter(at.to), 0
-        with at.db.connect("owner") as conn:
+        producer, arrivals, count = Producer.of(site.db.settings), WebhookCounter(site.receivers), 0
+        with site.db.connect("owner") as conn:
             while not stop.wait(1 / rate):
                 with conn.transaction():
                     for tenant in tenants:
@@ -144,29 +147,21 @@ def expressions(at: Installation, kind: str, *, rate: float) -> Disturbance:
     return Disturbance(f"twelve tenants with {kind}", run, tuple(ids))
 
 
-def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Disturbance:
+def subscriptions(site: Installation, count: int, *, tenant: str | None) -> Disturbance:
     """One event goes to ``count`` subscriptions.
 
     The next follows when it has reached them all, or quiet seconds would lower the median.
     """
-    with at.conn.transaction():
+    with site.conn.transaction():
         for n in range(count):
-            subscribe(
-                at.db,
-                at.conn,
-                tenant,
-                f"{at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX)}/{n}",
-                name=f"wide {n}",
-            )
-    at.conn.execute("ANALYZE")  # or autovacuum would do it during a measurement
+            subscribe(site.db, site.conn, tenant, f"{site.endpoint}/{n}", name=f"wide {n}")
+    site.conn.execute("ANALYZE")  # or autovacuum would do it during a measurement
 
     def run(stop: Event) -> str:
-        producer, arrivals, events = (
-            Producer.of(at.db.settings),
-            WebhookCounter(at.to),
-            0,
-        )
-        with at.db.connect("owner") as conn:
+        producer = Producer.of(site.db.settings)
+        arrivals = WebhookCounter(site.receivers)
+        events = 0
+        with site.db.connect("owner") as conn:
             while not stop.wait(0.05):
                 if arrivals() >= events * count:
                     with conn.transaction():
@@ -178,15 +173,15 @@ def subscriptions(at: Installation, count: int, *, tenant: str | None) -> Distur
     return Disturbance(f"one event for {count:,} subscriptions {whose}", run)
 
 
-def flood(at: Installation, connections: int) -> Disturbance:
-    """A tenant loads pages and saves slow filters, and asks again as soon as it has an answer."""
+def flood(site: Installation, connections: int) -> Disturbance:
+    """A tenant loads pages and saves slow filters, and sends each request right after the last."""
     tenant = f"flood-{connections}"
-    with at.conn.transaction():
-        id_ = subscribe(at.db, at.conn, tenant, at.to.endpoint_url(HEALTHY_SUBSCRIPTION_PREFIX))
-        base_url = f"http://127.0.0.1:{at.port}"
-        link = make_portal_link(at.conn, tenant, base_url=base_url, actor="bench")
+    with site.conn.transaction():
+        id_ = subscribe(site.db, site.conn, tenant, site.endpoint)
+        base_url = f"http://127.0.0.1:{site.port}"
+        link = make_portal_link(site.conn, tenant, base_url=base_url, actor="bench")
     with Portal(link.url) as portal:
-        cookie, token = f"Cookie: {portal.cookie}\r\n", at.headers(tenant, "customer")
+        cookie, token = f"Cookie: {portal.cookie}\r\n", site.headers(tenant, "customer")
     pages = [request("GET", f"/portal/{page}", cookie) for page in PORTAL_PAGES]
     pages += [request("GET", f"/api/v1/{page}", token) for page in API_PAGES]
 
@@ -196,17 +191,17 @@ def flood(at: Installation, connections: int) -> Disturbance:
             yield request("PATCH", f"/api/v1/subscriptions/{id_}", token, change)
             yield from pages
 
-    async def keep_asking(source: Iterator[bytes], statuses: Counter[str]) -> None:
-        client = Client(at.port)
+    async def keep_sending(source: Iterator[bytes], statuses: Counter[str]) -> None:
+        client = Client(site.port)
         for message in source:
-            status = await client.ask(message)
+            status = await client.send(message)
             statuses[status] += 1
 
     async def run(stop: Event) -> str:
         source, statuses = messages(), Counter[str]()
         tasks = []
         for _ in range(connections):
-            tasks.append(asyncio.create_task(keep_asking(source, statuses)))
+            tasks.append(asyncio.create_task(keep_sending(source, statuses)))
             await asyncio.sleep(0)  # or none would send before all have connected
         if stop.is_set():
             raise SystemExit("the flood's connections opened too late: raise --seconds")
@@ -214,8 +209,8 @@ def flood(at: Installation, connections: int) -> Disturbance:
         for task in tasks:
             task.cancel()
         if not statuses["200"] or statuses.keys() & {"400", "401", "403", "404"}:
-            raise SystemExit(f"the flood did not reach its pages: {tally(statuses)}")
-        return f"statuses {tally(statuses)}"
+            raise SystemExit(f"the flood did not reach its pages: {format_statuses(statuses)}")
+        return f"statuses {format_statuses(statuses)}"
 
     label = f"a tenant that floods the dashboard over {connections:,} connections"
     return Disturbance(label, lambda stop: asyncio.run(run(stop)))

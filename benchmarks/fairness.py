@@ -25,36 +25,36 @@ from fencepost.bench.plan import BenchmarkPlan
 from fencepost.bench.receivers import find_unused_port, is_listening, running_receivers
 
 PARTS = ("expressions", "subscriptions", "tenant-subscriptions", "flood")
-BOUND = 5.0
+MAX_SLOWDOWN = 5.0
 WARM_UP_SECONDS = 2.0
 
 
-def prepare(at: Installation, part: str, args: argparse.Namespace) -> Iterator[Disturbance]:
+def prepare(site: Installation, part: str, args: argparse.Namespace) -> Iterator[Disturbance]:
     """Set up a part's disturbances, each when the one before it is over."""
     if part == "expressions":
-        for kind in disturbances.HEAVY:
-            yield disturbances.expressions(at, kind, rate=args.heavy_rate)
+        for kind in disturbances.HEAVY_EXPRESSIONS:
+            yield disturbances.expressions(site, kind, rate=args.heavy_rate)
     if part == "subscriptions":
-        yield disturbances.subscriptions(at, args.subscriptions, tenant=None)
+        yield disturbances.subscriptions(site, args.subscriptions, tenant=None)
     if part == "tenant-subscriptions":
-        yield disturbances.subscriptions(at, args.subscriptions, tenant="wide")
+        yield disturbances.subscriptions(site, args.subscriptions, tenant="wide")
     if part == "flood":
         for connections in args.connections:
-            yield disturbances.flood(at, connections)
+            yield disturbances.flood(site, connections)
 
 
 def report(alone: Mapping[str, Delays], beside: Mapping[str, Delays]) -> bool:
     """Print a line for each bystander, and return whether all are within the bounds."""
     verdicts = []
-    for name, calm in alone.items():
+    for name, baseline in alone.items():
         busy = beside[name]
-        ratio = busy.median / calm.median if math.isfinite(calm.median) else math.inf
-        statuses, lost = calm.statuses + busy.statuses, calm.lost + busy.lost
-        verdicts.append(ratio <= BOUND and statuses.keys() == {"202"} and not lost)
+        ratio = busy.median / baseline.median if math.isfinite(baseline.median) else math.inf
+        statuses, lost = baseline.statuses + busy.statuses, baseline.lost + busy.lost
+        verdicts.append(ratio <= MAX_SLOWDOWN and statuses.keys() == {"202"} and not lost)
         print(
-            f"  {name}: median {calm.median:.1f} ms alone, {busy.median:.1f} ms beside it,"
+            f"  {name}: median {baseline.median:.1f} ms alone, {busy.median:.1f} ms beside it,"
             f" {ratio:.2f} times; longest {max(busy.ms):.0f} ms;"
-            f" statuses {disturbances.tally(statuses)}; {lost} did not arrive:"
+            f" statuses {disturbances.format_statuses(statuses)}; {lost} did not arrive:"
             f" {'ok' if verdicts[-1] else 'MISSED'}",
             flush=True,
         )
@@ -83,20 +83,20 @@ def run(part: str, args: argparse.Namespace) -> list[str]:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with (
         temporary_database(plan, say=print) as db,
-        running_receivers(plan, db.folder) as to,
+        running_receivers(plan, db.folder) as receivers,
         running_workers_and_api(db, args.workers, port) as programs,
         db.connect("owner") as conn,
     ):
         # For the flood's sockets. The programs have started, so they keep their own limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
         programs.wait_until("the dashboard to start", lambda: is_listening(port))
-        at = Installation(db, conn, programs, port, to)
-        with closing(Bystanders(at, rate=args.rate)) as bystanders:
+        site = Installation(db, conn, programs, port, receivers)
+        with closing(Bystanders(site, rate=args.rate)) as bystanders:
             # Before any setting up: subscriptions can cost others time without a single event.
             alone = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
-            for disturbance in prepare(at, part, args):
+            for disturbance in prepare(site, part, args):
                 print(f"Beside {disturbance.label}", flush=True)
-                with disturbances.meanwhile(at, disturbance):
+                with disturbances.running(site, disturbance):
                     beside = bystanders.measure(args.seconds, warm_up=WARM_UP_SECONDS)
                 if not report(alone, beside):
                     missed.append(disturbance.label)

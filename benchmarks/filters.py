@@ -41,14 +41,14 @@ def main() -> None:
         temporary_database(BenchmarkPlan(), say=print) as db,
         closing(
             ReconnectingDbConnection(db.environ["FENCEPOST_DATABASE_URL"], name="bench")
-        ) as link,
+        ) as step_db,
     ):
         for name, text in _FILTERS.items():
             options = [f"--event-type=bench.{name}", *([f"--filter={text}"] if text else [])]
             db.run_fencepost_cli("subscription", "add", name, "https://example.com/", *options)
         idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=time.monotonic)
         step = FanOutStep(
-            link,
+            step_db,
             keyring=db.settings.keyring(),
             worker_id="bench",
             on_new=lambda: None,

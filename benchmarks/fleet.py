@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from string import ascii_lowercase
 from typing import Final
 
-from nodes import own_fleet
+from nodes import embedded_fleet
 
 from fencepost.bench.database import BenchmarkDatabase, RunningSubprocesses, running_workers
 from fencepost.bench.machine import cpu_seconds_with_children, postmaster_pid, process_cpu_seconds
@@ -34,26 +34,28 @@ _TENANTS: Final = 102  # divisible among one, two and three nodes
 _BATCH: Final = 1000
 _TYPE: Final = "invoice.paid"
 _PAYLOAD: Final = BenchmarkPlan().event_payload(0)
-_SENDERS: Final = "SELECT active_pid FROM pg_replication_slots WHERE active"
+_WAL_SENDERS: Final = "SELECT active_pid FROM pg_replication_slots WHERE active"
 _UNFINISHED: Final = """
 SELECT EXISTS (SELECT FROM webhook_deliveries WHERE worker_id IS NOT NULL)
     OR EXISTS (SELECT FROM webhook_deliveries
                 WHERE worker_id IS NULL AND next_attempt_at IS NOT NULL)
 """
-_SWITCH: Final = "ALTER TABLE webhook_tenant_outbox {} TRIGGER webhook_fleet_admit"
-_ENDED: Final = "SELECT extract(epoch FROM max(updated_at))::float8 FROM webhook_deliveries"
+_TOGGLE_ADMISSION: Final = "ALTER TABLE webhook_tenant_outbox {} TRIGGER webhook_fleet_admit"
+_LAST_OUTCOME_AT: Final = (
+    "SELECT extract(epoch FROM max(updated_at))::float8 FROM webhook_deliveries"
+)
 
 
-class Contender:
+class Installation:
     """A single database or a fleet, with its tenants and workers."""
 
     def __init__(
-        self, stack: ExitStack, databases: Sequence[BenchmarkDatabase], to: RunningReceivers
+        self, stack: ExitStack, databases: Sequence[BenchmarkDatabase], receivers: RunningReceivers
     ) -> None:
         self.databases: Final = databases
         self.conns: Final = [stack.enter_context(db.connect("owner")) for db in databases]
         self.pools: Final[list[RunningSubprocesses]] = []
-        self._to: Final = to
+        self._receivers: Final = receivers
         self._producer: Final = Producer.of(databases[0].settings)
         self._add_tenants()
 
@@ -64,7 +66,11 @@ class Contender:
             for n in range(_TENANTS):
                 node = ascii_lowercase[n % count] if count > 1 else None
                 create_tenant(conn, f"t{n}", {}, node=node, actor="bench")
-                fields = {"name": "all", "url": self._to.endpoint_url(""), "event_types": [_TYPE]}
+                fields = {
+                    "name": "all",
+                    "url": self._receivers.endpoint_url(""),
+                    "event_types": [_TYPE],
+                }
                 spec = parse_subscription_spec(
                     fields | {"tenant": f"t{n}"}, owner.settings.endpoint_url_rules
                 )
@@ -81,7 +87,11 @@ class Contender:
     def turn(self, deliveries: int) -> Mapping[str, float]:
         """Deliver a backlog. Return rates per second, and CPU microseconds per delivery."""
         each = deliveries // len(self.databases)
-        total, arrivals, before = each * len(self.databases), WebhookCounter(self._to), self._cpu()
+        total, arrivals, before = (
+            each * len(self.databases),
+            WebhookCounter(self._receivers),
+            self._cpu(),
+        )
         with ExitStack() as stack:
             producers = [stack.enter_context(db.connect("producer")) for db in self.databases]
             for node, conn in enumerate(producers):
@@ -96,7 +106,7 @@ class Contender:
         )
         wait_for_copies(self.conns)  # the WAL senders have now read everything
         used = {name: (after - before[name]) / total * 1e6 for name, after in self._cpu().items()}
-        seconds = [fetch_row(conn, _ENDED)[0] - began for conn in self.conns]
+        seconds = [fetch_row(conn, _LAST_OUTCOME_AT)[0] - began for conn in self.conns]
         return {
             "deliveries/s in total": total / max(seconds),
             **{f"  on node {ascii_lowercase[n]}": each / took for n, took in enumerate(seconds)},
@@ -106,7 +116,7 @@ class Contender:
 
     def _cpu(self) -> Mapping[str, float]:
         servers = [postmaster_pid(server_pid(conn)) for conn in self.conns]
-        senders = sum(process_cpu_seconds(pid) for (pid,) in self.conns[0].execute(_SENDERS))
+        senders = sum(process_cpu_seconds(pid) for (pid,) in self.conns[0].execute(_WAL_SENDERS))
         return {
             "  PostgreSQL, with publishing": sum(
                 map(cpu_seconds_with_children, filter(None, servers))
@@ -130,7 +140,7 @@ class Contender:
 
             cases = {"one event": (one, 50), f"{_BATCH:,} events": (many, 2)}
             for state in ("DISABLE", "ENABLE") * rounds:
-                self.conns[-1].execute(_SWITCH.format(state))
+                self.conns[-1].execute(_TOGGLE_ADMISSION.format(state))
                 for name, (call, repeats) in cases.items():
                     for _ in range(repeats):
                         began = time.perf_counter()
@@ -146,7 +156,7 @@ class Contender:
 
 
 def _print_table(turns: Mapping[int, Sequence[Mapping[str, float]]]) -> None:
-    print(f"{'nodes: median (lowest to highest)':34}" + "".join(f"{n:>26}" for n in turns))
+    print(f"{'nodes: median (lowest receivers highest)':34}" + "".join(f"{n:>26}" for n in turns))
     for name in turns[max(turns)][0]:
         columns = ([turn[name] for turn in each if name in turn] for each in turns.values())
         cells = (
@@ -166,12 +176,14 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=1, help="on each node")
     args = parser.parse_args()
     with ExitStack() as stack:
-        fleets = {count: stack.enter_context(own_fleet(count)) for count in (1, 2, 3)}
-        to = stack.enter_context(running_receivers(BenchmarkPlan(), fleets[1][0].folder))
-        contenders = {count: Contender(stack, dbs, to) for count, dbs in fleets.items()}
+        fleets = {count: stack.enter_context(embedded_fleet(count)) for count in (1, 2, 3)}
+        receivers = stack.enter_context(running_receivers(BenchmarkPlan(), fleets[1][0].folder))
+        installations = {
+            count: Installation(stack, dbs, receivers) for count, dbs in fleets.items()
+        }
         turns = defaultdict(list)
         with ExitStack() as running:
-            for each in contenders.values():
+            for each in installations.values():
                 each.pools.extend(
                     running.enter_context(running_workers(db, args.workers))
                     for db in each.databases
@@ -181,13 +193,13 @@ def main() -> None:
                     conn.execute("ANALYZE")
             for round_ in range(args.rounds):
                 log(f"round {round_ + 1} of {args.rounds}")
-                for count, each in contenders.items():
+                for count, each in installations.items():
                     turns[count].append(each.turn(args.deliveries))
         _print_table(turns)
-        for conn in (conn for each in contenders.values() for conn in each.conns):
+        for conn in (conn for each in installations.values() for conn in each.conns):
             if broken := verify_database(conn, maximum=args.deliveries).broken:
                 raise BenchmarkError(f"invariants are violated: {dict(broken)}")
-        contenders[2].time_admission(2 * args.rounds)
+        installations[2].time_admission(2 * args.rounds)
 
 
 if __name__ == "__main__":

@@ -92,8 +92,8 @@ class Site:
     def produce(self, script: str, *limit: str) -> float:
         """Return the commits a second of 16 producers."""
         command = [str(packaged_bin_dir() / "pgbench"), "-n", "-c16", "-f-", *limit]
-        said = subprocess.check_output([*command, self.server.url()], input=script, text=True)
-        return float(re.findall(r"tps = ([\d.]+)", said)[0])
+        output = subprocess.check_output([*command, self.server.url()], input=script, text=True)
+        return float(re.findall(r"tps = ([\d.]+)", output)[0])
 
 
 @contextmanager
@@ -122,7 +122,7 @@ def installed(python: str, receiver: str) -> Iterator[Site]:
 
 
 def doorbell(site: Site) -> Figures:
-    """Commits a second with slow flushes, with the doorbell and without."""
+    """Commits a second with slow flushes, with and without NOTIFY (``FENCEPOST_DOORBELL``)."""
     figures = {}
     for flush_ms in (5, 20):
         site.conn.execute(f"ALTER DATABASE fencepost SET commit_delay = {flush_ms}000".encode())

@@ -21,21 +21,21 @@ from typing import Any, Final
 from uuid import UUID, uuid5
 
 import history_rows
-from history_model import FENCED_COLUMNS, Fates, Life, Plan, Subscription
+from history_model import FENCED_COLUMNS, Delivery, Plan, Simulator, Subscription
 from history_rows import (
     HOUR,
     NULL,
     ROLLUP_COLUMNS,
-    Figures,
+    Rollups,
     bigint,
+    bytea,
     copy,
     integer,
     jsonb,
-    moment,
-    raw,
     row,
     text,
     texts,
+    timestamp,
     uuid,
 )
 from psycopg import Connection, sql
@@ -56,8 +56,8 @@ from fencepost.subscriptions.signing import generate_secret
 
 _NODE: Final = "producer-1"
 _JSON: Final = "application/json"
-_KEYED: Final = 0.05  # fraction of events with an idempotency key
-_EVENTS: Final = (
+_KEYED_FRACTION: Final = 0.05  # fraction of events with an idempotency key
+_EVENT_COLUMNS: Final = (
     "id event_type content_type payload_bytes idempotency_key node sealed_by created_at tenant"
 )
 
@@ -71,7 +71,7 @@ _ACTIONS: Final = (
 )  # fmt: skip
 _ACTORS: Final = ("user dana", "user kim", "user noor", "token ci", "token backoffice")
 
-_COPY_SECONDS: Final = 600
+_REPLICATION_TIMEOUT_SECONDS: Final = 600
 
 
 @dataclass(slots=True)
@@ -117,10 +117,10 @@ class Writer:
         self.folded_upto: Final = edge - edge % HOUR
         self._plan: Final = plan
         self._keyring: Final = keyring
-        self._figures: Final = Figures(
+        self._figures: Final = Rollups(
             [each.id for each in plan.all], minutes_from=self.folded_upto
         )
-        self.fates: Final = Fates(plan, self._figures, node)
+        self.simulator: Final = Simulator(plan, self._figures, node)
         self.subscriptions: Final = [each for each in plan.all if each.node == node]
         self.replays: Final = [r for r in plan.replays if plan.all[r.subscription].node == node]
         self._fields: Final = [uuid(each.id) for each in plan.all]
@@ -132,7 +132,7 @@ class Writer:
         day, self._day = self._day, Day()
         last = ends_at >= self._plan.until
         day.rollups.extend(self._figures.take(ends_at + (HOUR if last else 0)))
-        day.fenced, self.fates.fenced[:] = list(self.fates.fenced), []
+        day.fenced, self.simulator.fenced[:] = list(self.simulator.fenced), []
         return day
 
     def add_event(self, customer: Sequence[Subscription], at: int) -> None:
@@ -146,48 +146,48 @@ class Writer:
         )
         self.position += 1
         key = NULL
-        if rng.random() < _KEYED:
+        if rng.random() < _KEYED_FRACTION:
             key = text(f"{event_type.partition('.')[0]}-{self.position}")
         day.events.append(row(
             uuid(id_), text(event_type), text(_JSON), integer(len(payload)), key, text(_NODE),
-            text("producer"), moment(at), tenant,
+            text("producer"), timestamp(at), tenant,
         ))  # fmt: skip
-        day.payloads.append(row(uuid(id_), text(key_id), raw(sealed)))
+        day.payloads.append(row(uuid(id_), text(key_id), bytea(sealed)))
         if key is not NULL and tenant is not NULL:
             day.tenant_keys.append(row(key, tenant, uuid(id_)))
         elif key is not NULL:
             day.keys.append(row(key, uuid(id_)))
         event = uuid(id_) + text(event_type) + bigint(self.position)
         sealed_at = at + 4000 + int(rng.random() * 26_000)
-        for to in customer:
-            if event_type in to.types and _is_there(to, at):
-                life = self._live(to, at, sealed_at=sealed_at, key_id=key_id)
-                day.trail.extend(life.trail)
-                day.deliveries.append(life.as_row(event, self._fields[to.number], to))
+        for sub in customer:
+            if event_type in sub.types and _exists_at(sub, at):
+                delivery = self._simulate(sub, at, sealed_at=sealed_at, key_id=key_id)
+                day.trail.extend(delivery.trail)
+                day.deliveries.append(delivery.as_row(event, self._fields[sub.number], sub))
 
-    def _live(self, to: Subscription, at: int, *, sealed_at: int, key_id: str) -> Life:
+    def _simulate(self, sub: Subscription, at: int, *, sealed_at: int, key_id: str) -> Delivery:
         id_ = _uuid7(sealed_at, self._plan.rng.getrandbits(74))
-        life = Life(id_, to.number, self._figures, until=self._plan.until)
-        worker = self.fates.worker_at(sealed_at)
-        life.receive(at, node=_NODE, sealed_at=sealed_at, worker=worker, key_id=key_id)
-        self.fates.live(life, to)
-        return life
+        delivery = Delivery(id_, sub.number, self._figures, until=self._plan.until)
+        worker = self.simulator.worker_at(sealed_at)
+        delivery.receive(at, node=_NODE, sealed_at=sealed_at, worker=worker, key_id=key_id)
+        self.simulator.simulate(delivery, sub)
+        return delivery
 
 
 def _copy_day(conn: Connection[Any], day: Day) -> None:
     with conn.transaction():
-        copy(conn, "webhook_events", _EVENTS, day.events)
+        copy(conn, "webhook_events", _EVENT_COLUMNS, day.events)
         copy(conn, "webhook_payloads", "event_id key_id sealed", day.payloads)
         copy(conn, "webhook_idempotency_keys", "key event_id", day.keys)
         copy(conn, "webhook_tenant_idempotency_keys", "key tenant event_id", day.tenant_keys)
-        copy(conn, "webhook_deliveries", history_rows.COLUMNS, day.deliveries)
+        copy(conn, "webhook_deliveries", history_rows.DELIVERY_COLUMNS, day.deliveries)
         copy(conn, "webhook_delivery_attempts", history_rows.TRAIL_COLUMNS, day.trail)
         copy(conn, "webhook_fenced_writes", FENCED_COLUMNS, day.fenced)
         copy(conn, "webhook_rollups", ROLLUP_COLUMNS, day.rollups)
 
 
 @contextmanager
-def bulk(conn: Connection[Any]) -> Iterator[None]:
+def bulk_loading(conn: Connection[Any]) -> Iterator[None]:
     """Defer building the list indexes, and allow deliveries to be inserted in any state."""
     indexes = conn.execute(
         "SELECT i.indexrelid::regclass::text, pg_get_indexdef(i.indexrelid) FROM pg_index i"
@@ -206,8 +206,8 @@ def bulk(conn: Connection[Any]) -> Iterator[None]:
             conn.execute(statement)
 
 
-def _is_there(to: Subscription, at: int) -> bool:
-    return to.created_at <= at and (to.removed_at is None or at < to.removed_at)
+def _exists_at(sub: Subscription, at: int) -> bool:
+    return sub.created_at <= at and (sub.removed_at is None or at < sub.removed_at)
 
 
 def _uuid7(at: int, roll: int) -> bytes:
@@ -229,7 +229,7 @@ def _write_subscriptions(conns: Sequence[Connection[Any]], plan: Plan, keyring: 
     owner = conns[0]
     names = [node.name for node in read_fleet(owner)]
     tenants = [
-        row(text(sub.tenant), text(names[sub.node]), moment(sub.created_at))
+        row(text(sub.tenant), text(names[sub.node]), timestamp(sub.created_at))
         for sub, *_ in plan.customers
         if sub.tenant
     ]
@@ -255,11 +255,12 @@ def _subscription_row(sub: Subscription, keyring: Keyring) -> bytes:
     )
     is_paused = sub.paused_at is not None
     return row(
-        uuid(sub.id), text(sub.name), raw(sealed), text(sub.url.partition("/in/")[0]),
+        uuid(sub.id), text(sub.name), bytea(sealed), text(sub.url.partition("/in/")[0]),
         text(sub.url), texts(sub.types), texts([glob_to_sql_like(glob) for glob in sub.types]),
         integer(sub.max_attempts), text("paused" if is_paused else "active"),
-        text("planned maintenance") if is_paused else NULL, moment(sub.paused_at),
-        moment(sub.removed_at), moment(sub.created_at), moment(sub.created_at), text(sub.tenant),
+        text("planned maintenance") if is_paused else NULL, timestamp(sub.paused_at),
+        timestamp(sub.removed_at), timestamp(sub.created_at), timestamp(sub.created_at),
+        text(sub.tenant),
     )  # fmt: skip
 
 
@@ -268,10 +269,10 @@ def _secret(sub: Subscription, keyring: Keyring) -> bytes:
     id_ = uuid5(sub_id, "secret")
     context = ("signing-secret", str(sub_id), str(id_))
     sealed = keyring.seal_with_context(generate_secret().encode(), context=context)
-    return row(uuid(id_.bytes), uuid(sub.id), raw(sealed), moment(sub.created_at))
+    return row(uuid(id_.bytes), uuid(sub.id), bytea(sealed), timestamp(sub.created_at))
 
 
-def _write_workers(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
+def _write_workers(conn: Connection[Any], plan: Plan, simulator: Simulator) -> None:
     with conn.cursor() as cur:
         cur.executemany(
             "INSERT INTO webhook_workers (worker_id, node, version, transport, concurrency, state,"
@@ -280,22 +281,22 @@ def _write_workers(conn: Connection[Any], plan: Plan, fates: Fates) -> None:
             [
                 (name, node, __version__, "running" if runs else "stopped", began / 1e6,
                  (plan.until if runs else began + 3 * 86_400_000_000) / 1e6, head_revision())
-                for name, node, began, runs in fates.workers()
+                for name, node, began, runs in simulator.workers()
             ],
         )  # fmt: skip
 
 
 def _write_replays(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     """Insert the bulk replays, all of them complete."""
-    rows, parts, fates = [], [], writer.fates
+    rows, parts, simulator = [], [], writer.simulator
     for replay in writer.replays:
-        count = fates.requeued[replay.id]
+        count = simulator.requeued[replay.id]
         of = UUID(bytes=plan.all[replay.subscription].id)
         scope = {"sub": [str(of)], "state": ["dlq"]}
         at = replay.at / 1e6
         rows.append((
             UUID(bytes=replay.id), json.dumps(scope), replay.reason, count, count, count,
-            fates.delivered[replay.id], fates.failed[replay.id],
+            simulator.delivered[replay.id], simulator.failed[replay.id],
             replay.actor, at - 60, at + 840, replay.actor, at, at + 61,
         ))  # fmt: skip
         parts.append((UUID(bytes=replay.id), of, count, count))
@@ -327,7 +328,7 @@ def _write_discards(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
             " WHERE r.id = %s",
             [
                 (uuid7(replay.at // 1000, plan.rng.randbytes(10)),
-                 *[writer.fates.requeued[replay.id]] * 2, *[replay.actor] * 2,
+                 *[writer.simulator.requeued[replay.id]] * 2, *[replay.actor] * 2,
                  UUID(bytes=replay.id))
                 for replay in writer.replays
             ],
@@ -349,7 +350,7 @@ def _actions(plan: Plan) -> Iterator[bytes]:
         yield row(
             text(rng.choice(_ACTORS)), text(action), text(str(target)),
             jsonb({"reason": "asked for"}), bigint(1 if outcome == "done" else 0), text(outcome),
-            text(f"{rng.getrandbits(64):016x}"), moment(at),
+            text(f"{rng.getrandbits(64):016x}"), timestamp(at),
         )  # fmt: skip
 
 
@@ -393,19 +394,23 @@ def connect_to_nodes(settings: Settings, role: DatabaseRole) -> Iterator[list[Co
     """Connect to each node of the configured database's fleet, the owner first, or just to it."""
     with ExitStack() as stack:
 
-        def reach(url: str) -> Connection[Any]:
+        def connect_to(url: str) -> Connection[Any]:
             conn = connect(url, role=role, schema=settings.schema, name="fencepost benchmark")
             stack.enter_context(conn).execute("SET statement_timeout = 0")
             return conn
 
-        own = reach(url := settings.database_url or "")
-        yield [own if node.is_here else reach(node.url(url)) for node in read_fleet(own)] or [own]
+        own = connect_to(url := settings.database_url or "")
+        yield [own if node.is_here else connect_to(node.url(url)) for node in read_fleet(own)] or [
+            own
+        ]
 
 
 def wait_for_copies(conns: Sequence[Connection[Any]]) -> None:
     """Wait until the other nodes have what was committed on the first."""
     mark = write_replication_mark(conns[0]) or 0
-    if not all(wait_for_replication(conn, mark, seconds=_COPY_SECONDS) for conn in conns[1:]):
+    if not all(
+        wait_for_replication(conn, mark, seconds=_REPLICATION_TIMEOUT_SECONDS) for conn in conns[1:]
+    ):
         raise BenchmarkError("changes do not reach every node; see: fencepost node list")
 
 
@@ -419,7 +424,7 @@ def make_history(
     writers = [Writer(conn, node, plan, settings.keyring()) for node, conn in enumerate(conns)]
     with ExitStack() as stack:
         for conn in conns:
-            stack.enter_context(bulk(conn))
+            stack.enter_context(bulk_loading(conn))
         made = _write_days(writers, plan, show=show)
     for writer in writers:
         _finish(writer.conn, plan, writer)
@@ -428,12 +433,12 @@ def make_history(
 
 def _finish(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     with conn.transaction():
-        _write_workers(conn, plan, writer.fates)
+        _write_workers(conn, plan, writer.simulator)
         _write_replays(conn, plan, writer)
         _write_discards(conn, plan, writer)
         columns = "actor action target params affected outcome request_id created_at"
         copy(conn, "webhook_operator_actions", columns, _actions(plan))
-        _note_counted(conn, plan, writer)
+        _mark_rolled_up(conn, plan, writer)
     conn.execute("VACUUM (ANALYZE)")
     _open_incidents(conn, plan, writer)
     with conn.transaction():
@@ -470,7 +475,7 @@ def _replace_clock(conn: Connection[Any], reading: str) -> None:
     )
 
 
-def _note_counted(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
+def _mark_rolled_up(conn: Connection[Any], plan: Plan, writer: Writer) -> None:
     """Mark the history as rolled up, and advance the outbox sequence past it."""
     conn.execute(
         "UPDATE webhook_rollup_progress SET pending = '{}', ran_at = fencepost_now(),"

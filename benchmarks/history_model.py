@@ -1,4 +1,4 @@
-"""The simulation behind ``history.py``: subscriptions, traffic and each delivery's life.
+"""The simulation behind ``history.py``: subscriptions, traffic and each delivery's trail.
 
 All times are in microseconds since 1970.
 """
@@ -22,16 +22,16 @@ from history_rows import (
     HOUR,
     MINUTE,
     NULL,
-    Figures,
+    Rollups,
     begin,
     bigint,
     cell_of,
     integer,
     jsonb,
-    moment,
     row,
     smallint,
     text,
+    timestamp,
     uuid,
 )
 
@@ -46,20 +46,20 @@ from fencepost.stats.figures import (
     DurationKind,
 )
 
-_EVERY, _FAILING = 7, 3  # every seventh customer often fails, starting at rank 3
+_FAILING_EVERY, _FIRST_FAILING = 7, 3  # every seventh customer often fails, starting at rank 3
 _DOWN, _PAUSED, _REMOVED = 4, 5, 11  # customer ranks
-_OLD: Final = 100  # this many of the largest customers predate the history
-_THINGS: Final = (
+_OLD_CUSTOMERS: Final = 100  # this many of the largest customers predate the history
+_RESOURCES: Final = (
     "invoice", "order", "payment", "shipment", "customer", "refund", "document", "booking",
 )  # fmt: skip
-_ACTS: Final = ("created", "updated", "paid", "cancelled", "sent", "closed", "approved", "failed")
+_VERBS: Final = ("created", "updated", "paid", "cancelled", "sent", "closed", "approved", "failed")
 _FIRMS: Final = (
     "acme", "globex", "initech", "umbrella", "hooli", "stark", "wayne", "tyrell", "wonka",
     "soylent",
 )  # fmt: skip
 
 Failure = tuple[ErrorClass, int | None, str]
-_PASSING: Final[Sequence[Failure]] = (
+_RETRYABLE: Final[Sequence[Failure]] = (
     (ErrorClass.HTTP_5XX, 503, "503 Service Unavailable"),
     (ErrorClass.HTTP_5XX, 500, "500 Internal Server Error"),
     (ErrorClass.HTTP_5XX, 502, "502 Bad Gateway"),
@@ -70,7 +70,7 @@ _PASSING: Final[Sequence[Failure]] = (
     (ErrorClass.DNS, None, "name or service not known"),
     (ErrorClass.RESET, None, "connection reset by peer"),
 )
-_FINAL: Final[Sequence[Failure]] = (
+_PERMANENT: Final[Sequence[Failure]] = (
     (ErrorClass.HTTP_4XX, 422, "422 Unprocessable Entity"),
     (ErrorClass.HTTP_4XX, 404, "404 Not Found"),
     (ErrorClass.HTTP_4XX, 400, "400 Bad Request"),
@@ -78,10 +78,35 @@ _FINAL: Final[Sequence[Failure]] = (
     (ErrorClass.REDIRECT, 302, "302 Found to https://example.com/login, not followed"),
 )
 
-_RUSH: Final = MINUTE // 12
-_BY_HOUR: Final = (4, 3, 2, 2, 2, 3, 4, 6, 9, 11, 12, 12, 11, 12, 13, 13, 12, 10, 8, 7, 6, 6, 5, 5)
-_OFTEN: Final = 0.1
-_REPLAYED: Final = 12
+_FINAL_BURST: Final = MINUTE // 12
+_TRAFFIC_BY_HOUR: Final = (
+    4,
+    3,
+    2,
+    2,
+    2,
+    3,
+    4,
+    6,
+    9,
+    11,
+    12,
+    12,
+    11,
+    12,
+    13,
+    13,
+    12,
+    10,
+    8,
+    7,
+    6,
+    6,
+    5,
+    5,
+)
+_MIN_EXHAUSTED_TO_REPLAY: Final = 0.1
+_MAX_REPLAYED_SUBSCRIPTIONS: Final = 12
 
 LEASE: Final = 30_000_000
 _IN_FLIGHT: Final = DURATION_KIND_BY_SEGMENT[SegmentKind.IN_FLIGHT]
@@ -90,8 +115,8 @@ FENCED_COLUMNS: Final = "delivery_id worker_id fencing_token would_write detail 
 _SECOND: Final = 1_000_000
 _DEADLINE: Final = 15 * _SECOND
 _HOSTS: Final = 6  # of workers
-_LIFE_OF_A_WORKER: Final = 3 * DAY
-_POOL: Final = 4096
+_WORKER_LIFETIME: Final = 3 * DAY
+_SAMPLE_COUNT: Final = 4096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,10 +132,10 @@ class Subscription:
     backoff_base: float  # seconds
     backoff_cap: float
     rejected: float  # fraction of deliveries that fail permanently
-    spent: float  # fraction that runs out of attempts
+    exhausted: float  # fraction that runs out of attempts
     retried: float  # fraction that succeeds after one or two failures
-    passing: Failure  # its retryable failure
-    final: Failure  # its permanent failure
+    retryable: Failure
+    permanent: Failure
     latency: float  # multiplier
     created_at: int
     paused_at: int | None
@@ -130,23 +155,23 @@ def make_customers(
         wanted = min(rng.choices((1, 2, 3), (80, 15, 5))[0], count - made)
         customers.append([])
         for nth in range(wanted):
-            sub = _make(rng, made, len(customers) - 1, nth, span=(start, until))
+            sub = _make_subscription(rng, made, len(customers) - 1, nth, span=(start, until))
             made += 1
             if made == count:
                 sub = replace(
-                    sub, max_attempts=most_attempts, backoff_cap=300.0, rejected=0.0, spent=0.3
+                    sub, max_attempts=most_attempts, backoff_cap=300.0, rejected=0.0, exhausted=0.3
                 )
             customers[-1].append(sub)
     return customers
 
 
-def _make(
+def _make_subscription(
     rng: random.Random, number: int, rank: int, nth: int, *, span: tuple[int, int]
 ) -> Subscription:
     start, until = span
     firm = _FIRMS[rank % len(_FIRMS)]
-    fails = rank % _EVERY == _FAILING
-    age = 1.0 if rank < _OLD else rng.random()
+    fails = rank % _FAILING_EVERY == _FIRST_FAILING
+    age = 1.0 if rank < _OLD_CUSTOMERS else rng.random()
     created_at = start - HOUR + int((1 - age) * 0.6 * (until - start))
     types = _types_of(rank)
     return Subscription(
@@ -159,10 +184,10 @@ def _make(
         backoff_base=15.0,
         backoff_cap=3600.0,
         rejected=0.35 if fails else 0.03,
-        spent=0.2 if fails else 0.01,
+        exhausted=0.2 if fails else 0.01,
         retried=0.4 if fails else 0.04,
-        passing=rng.choice(_PASSING),
-        final=rng.choice(_FINAL),
+        retryable=rng.choice(_RETRYABLE),
+        permanent=rng.choice(_PERMANENT),
         latency=rng.choice((0.5, 1.0, 1.0, 1.0, 4.0)),
         created_at=created_at,
         paused_at=until - 2 * DAY if (rank, nth) == (_PAUSED, 0) else None,
@@ -172,21 +197,21 @@ def _make(
 
 
 def _types_of(rank: int) -> tuple[str, ...]:
-    thing = _THINGS[rank % len(_THINGS)]
-    first = rank // len(_THINGS)
-    return tuple(f"{thing}.{_ACTS[(first + n) % len(_ACTS)]}.c{rank}" for n in range(4))
+    resource = _RESOURCES[rank % len(_RESOURCES)]
+    first = rank // len(_RESOURCES)
+    return tuple(f"{resource}.{_VERBS[(first + n) % len(_VERBS)]}.c{rank}" for n in range(4))
 
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A bulk replay of one subscription's dead letters since ``reaches_back_to``."""
+    """A bulk replay of one subscription's dead letters from ``since`` on."""
 
     id: bytes
     subscription: int
     at: int
     actor: str
     reason: str
-    reaches_back_to: int
+    since: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -238,7 +263,9 @@ class Plan:
     @cached_property
     def replays(self) -> Sequence[Replay]:
         """Two bulk replays a month, for subscriptions that often fail."""
-        failing = [each.number for each in self.all if each.spent > _OFTEN][:_REPLAYED]
+        failing = [each.number for each in self.all if each.exhausted > _MIN_EXHAUSTED_TO_REPLAY][
+            :_MAX_REPLAYED_SUBSCRIPTIONS
+        ]
         replays = []
         for n in range(max(1, self.days // 15) if failing else 0):
             at = self.start + int((n + 0.9) * min(15, self.days) * DAY)
@@ -249,7 +276,7 @@ class Plan:
                     at=at,
                     actor=f"user {self.rng.choice(('dana', 'kim', 'noor'))}",
                     reason=f"gateway fixed, INC-{1000 + 7 * n}",
-                    reaches_back_to=at - 14 * DAY,
+                    since=at - 14 * DAY,
                 ))  # fmt: skip
         return replays
 
@@ -258,22 +285,22 @@ class Plan:
 
         Traffic doubles over the history, drops at night and on weekends, and ends with a burst.
         """
-        of_event = self._deliveries_of_an_event()
+        per_event = self._deliveries_per_event()
         weights = [
             (1 + day / self.days) * (0.55 if day % 7 in {5, 6} else 1.0) for day in range(self.days)
         ]
         whole = sum(weights)
         for day, weight in enumerate(weights):
             begin = self.start + day * DAY
-            count = round(self.deliveries * weight / whole / of_event)
-            hours = self.rng.choices(range(24), _BY_HOUR, k=count)
+            count = round(self.deliveries * weight / whole / per_event)
+            hours = self.rng.choices(range(24), _TRAFFIC_BY_HOUR, k=count)
             times = [
                 begin + (hour * HOUR - begin) % DAY + int(self.rng.random() * HOUR)
                 for hour in hours
             ]
             if day == self.days - 1:
                 busy = max(50, self.deliveries // 5000)
-                times += [self.until - int(self.rng.random() * _RUSH) for _ in range(busy)]
+                times += [self.until - int(self.rng.random() * _FINAL_BURST) for _ in range(busy)]
                 times.append(self._recent_failure_at)
             yield begin + DAY, sorted(time for time in times if time <= self.until)
 
@@ -296,21 +323,21 @@ class Plan:
     def _shares(self) -> Sequence[float]:
         return list(accumulate(1 / rank for rank in range(1, len(self.customers) + 1)))
 
-    def _deliveries_of_an_event(self) -> float:
+    def _deliveries_per_event(self) -> float:
         # Half of a customer's events go to all of its subscriptions.
         shares = [1 / rank for rank in range(1, len(self.customers) + 1)]
-        met = (
+        weighted = (
             share * (1 + (len(customer) - 1) / 2)
             for share, customer in zip(shares, self.customers, strict=True)
         )
-        return sum(met) / sum(shares)
+        return sum(weighted) / sum(shares)
 
 
-class OverError(Exception):
+class EndOfHistoryError(Exception):
     """The next step would fall after the end of the history."""
 
 
-class Life:
+class Delivery:
     """One delivery. Each method makes a legal transition and records its trail and rollups."""
 
     __slots__ = (
@@ -320,7 +347,7 @@ class Life:
         "replay_id", "seq", "state", "token", "trail", "worker",
     )  # fmt: skip
 
-    def __init__(self, id_: bytes, number: int, figures: Figures, *, until: int) -> None:
+    def __init__(self, id_: bytes, number: int, figures: Rollups, *, until: int) -> None:
         self.number: Final = number
         self._figures: Final = figures
         self._head: Final = rows.TRAIL_HEAD + uuid(id_)
@@ -349,7 +376,7 @@ class Life:
 
     def claim(self, at: int, *, worker: str, waited_for: WaitReason = WaitReason.WORKER) -> None:
         """Record a lease."""
-        self._check(at)
+        self._stop_if_past_end(at)
         since, waited = self.at, DURATION_KIND_BY_WAIT_REASON[waited_for]
         if self.due > since:
             self._count(at, cell_of(DurationKind.SLEEPING, self.due - since))
@@ -361,7 +388,7 @@ class Life:
 
     def attempt(self, at: int, *, url: str) -> None:
         """Record the start of a request."""
-        self._check(at)
+        self._stop_if_past_end(at)
         self._count(at, rows.ATTEMPTS, cell_of(DurationKind.PREPARING, at - self.at))
         self.attempts += 1
         self.state = State.ATTEMPTED
@@ -372,38 +399,42 @@ class Life:
 
     def deliver(self, at: int, *, status: int) -> None:
         """Record a successful response."""
-        self._check(at)
+        self._stop_if_past_end(at)
         took = at - self.at
         is_first = self.attempts == 1
-        self._end(at, rows.DELIVERED, *((rows.FIRST_DELIVERED,) if is_first else ()))
+        self._count_attempt_end(at, rows.DELIVERED, *((rows.FIRST_DELIVERED,) if is_first else ()))
         self._finish(at)
         self.last_status, self.last_error, self.expiries = status, None, 0
-        answer = rows.answer(status, None, took // 1000)
-        self._row(State.DELIVERED, at, worker=self.worker, answer=answer)
+        response = rows.response(status, None, took // 1000)
+        self._row(State.DELIVERED, at, worker=self.worker, response=response)
         self.state, self.worker = State.DELIVERED, None
 
     def fail(
         self, at: int, failure: Failure, *, delay: int | None = None, reason: str = ""
     ) -> None:
         """Record a failure, then retry after ``delay`` or dead-letter with ``reason``."""
-        self._check(at)
+        self._stop_if_past_end(at)
         error, status, message = failure
         took = at - self.at
-        self._end(at, rows.FAILED)
+        self._count_attempt_end(at, rows.FAILED)
         self.last_status, self.last_error, self.expiries = status, error, 0
-        answer = rows.answer(status, message, took // 1000)
+        response = rows.response(status, message, took // 1000)
         self._row(
-            Fact.FAILED, at, worker=self.worker, answer=answer, detail=rows.detail("class", error)
+            Fact.FAILED,
+            at,
+            worker=self.worker,
+            response=response,
+            detail=rows.detail("class", error),
         )
         if delay is None:
-            self._die(at, reason, cell=COUNTER_ID_BY_DLQ_REASON[error], worker=self.worker)
+            self._dead_letter(at, reason, cell=COUNTER_ID_BY_DLQ_REASON[error], worker=self.worker)
         else:
             self._retry(at, delay, worker=self.worker, reason=None)
 
     def expire(self, at: int, *, reaper: str) -> None:
         """Record a lease that expires during a request."""
-        self._check(at)
-        self._end(at, rows.LEASE_EXPIRIES)
+        self._stop_if_past_end(at)
+        self._count_attempt_end(at, rows.LEASE_EXPIRIES)
         self.expiries += 1
         self.last_error = ErrorClass.LEASE_EXPIRED
         detail = jsonb({"from_state": self.state, "expiries": self.expiries})
@@ -412,14 +443,14 @@ class Life:
 
     def release(self, at: int, *, reason: str, delay: int) -> None:
         """Record a lease released without a request."""
-        self._check(at)
+        self._stop_if_past_end(at)
         self._count(at, cell_of(DurationKind.PREPARING, at - self.at))
         self._row(Fact.RELEASED, at, worker=self.worker, detail=rows.detail("reason", reason))
         self._retry(at, delay, worker=self.worker, reason=reason)
 
     def replay(self, at: int, replay: Replay) -> None:
         """Record a replay, which resets the attempts."""
-        self._check(at)
+        self._stop_if_past_end(at)
         self._count(at, rows.REPLAYED, cell_of(DurationKind.PARKED, at - self.at))
         replay_id = str(UUID(bytes=replay.id))
         detail = jsonb({"operator": replay.actor, "reason": replay.reason, "replay_id": replay_id})
@@ -431,27 +462,27 @@ class Life:
 
     def discard(self, at: int, *, actor: str, reason: str) -> None:
         """Record a discard."""
-        self._check(at)
+        self._stop_if_past_end(at)
         self._count(at, rows.DISCARDED, cell_of(DurationKind.PARKED, at - self.at))
         self._row(Fact.DISCARDED, at, detail=jsonb({"operator": actor, "reason": reason}))
         dead_at = self.dead_at
-        self._die(at, f"discarded: {reason}", cell=None, worker=None)
+        self._dead_letter(at, f"discarded: {reason}", cell=None, worker=None)
         self.dead_at, self.discarded_at = dead_at, at
 
-    def as_row(self, event: bytes, subscription: bytes, to: Subscription) -> bytes:
+    def as_row(self, event: bytes, subscription: bytes, sub: Subscription) -> bytes:
         """Encode the delivery's row. ``event`` holds the encoded id, type and position."""
-        is_held = self.worker is not None
+        is_leased = self.worker is not None
         is_waiting = self.state in {State.ENCRYPTED, State.RETRIED}
-        due = self.due if is_waiting or is_held else None
+        due = self.due if is_waiting or is_leased else None
         return b"".join((
             begin(26), self.field, event[:20], subscription, event[20:], rows.STATES[self.state],
-            rows.NUMBERS[self.seq], rows.NUMBERS[self.attempts], rows.NUMBERS[to.max_attempts],
-            rows.NUMBERS[self.budget_start], moment(self.first_attempt_at), moment(due),
+            rows.NUMBERS[self.seq], rows.NUMBERS[self.attempts], rows.NUMBERS[sub.max_attempts],
+            rows.NUMBERS[self.budget_start], timestamp(self.first_attempt_at), timestamp(due),
             smallint(1 if self._is_replayed else 0), text(self.worker),
-            moment(self.at + LEASE if is_held else None), rows.TOKENS[self.token],
+            timestamp(self.at + LEASE if is_leased else None), rows.TOKENS[self.token],
             rows.NUMBERS[self.expiries], integer(self.last_status), text(self.last_error),
-            text(self.dead_reason), moment(self.dead_at), moment(self.discarded_at),
-            uuid(self.replay_id), moment(self.created_at), moment(self.at), text(to.tenant),
+            text(self.dead_reason), timestamp(self.dead_at), timestamp(self.discarded_at),
+            uuid(self.replay_id), timestamp(self.created_at), timestamp(self.at), text(sub.tenant),
         ))  # fmt: skip
 
     @property
@@ -464,14 +495,14 @@ class Life:
         """Attempts since the last replay."""
         return self.attempts - self.budget_start
 
-    def _check(self, at: int) -> None:
+    def _stop_if_past_end(self, at: int) -> None:
         if at > self._until:
-            raise OverError
+            raise EndOfHistoryError
 
     def _count(self, at: int, *cells: int) -> None:
         self._figures.count(self.number, at, *cells)
 
-    def _end(self, at: int, *cells: int) -> None:
+    def _count_attempt_end(self, at: int, *cells: int) -> None:
         """Count a finished attempt."""
         retries = (rows.RETRIES,) if self.attempts > 1 else ()
         ended = () if self._is_replayed and self.used == 1 else (rows.ENDED, *retries)
@@ -482,7 +513,7 @@ class Life:
         if not self._is_replayed:
             self._count(at, cell_of(DurationKind.TOTAL, at - self.received_at))
 
-    def _die(self, at: int, reason: str, *, cell: int | None, worker: str | None) -> None:
+    def _dead_letter(self, at: int, reason: str, *, cell: int | None, worker: str | None) -> None:
         if cell is not None:
             self._count(at, rows.DEAD, cell)
             self._finish(at)
@@ -504,21 +535,21 @@ class Life:
         at: int,
         *,
         worker: str | None = None,
-        answer: bytes = rows.NO_ANSWER,
+        response: bytes = rows.NO_RESPONSE,
         detail: bytes = NULL,
     ) -> None:
         self.seq += 1
         self.at = at
         self.trail.append(
             self._head + rows.NUMBERS[self.seq] + rows.STATES[state] + rows.worker(worker)
-            + rows.TOKENS[self.token] + answer + detail + moment(at)
+            + rows.TOKENS[self.token] + response + detail + timestamp(at)
         )  # fmt: skip
 
 
-class Fates:
+class Simulator:
     """Decides each delivery's outcome on a node, and collects replay totals and fenced writes."""
 
-    def __init__(self, plan: Plan, figures: rows.Figures, node: int) -> None:
+    def __init__(self, plan: Plan, figures: rows.Rollups, node: int) -> None:
         self._hosts: Final = range(node, max(_HOSTS, plan.nodes), plan.nodes)
         self._plan: Final = plan
         self._figures: Final = figures
@@ -526,119 +557,127 @@ class Fates:
         self._replays: Final[dict[int, list[Replay]]] = defaultdict(list)
         for replay in plan.replays:
             self._replays[replay.subscription].append(replay)
-        self._waits: Final = _pool(plan.rng, median=0.02, spread=1.1)
-        self._flights: Final = _pool(plan.rng, median=0.12, spread=0.8)
+        self._waits: Final = _sample_durations(plan.rng, median=0.02, spread=1.1)
+        self._latencies: Final = _sample_durations(plan.rng, median=0.12, spread=0.8)
         self.requeued: Final[Counter[bytes]] = Counter()
         self.delivered: Final[Counter[bytes]] = Counter()
         self.failed: Final[Counter[bytes]] = Counter()
         self.fenced: Final[list[bytes]] = []
 
-    def live(self, life: Life, to: Subscription) -> None:
+    def simulate(self, delivery: Delivery, sub: Subscription) -> None:
         """Simulate a delivery until it finishes or the history ends."""
-        if to.paused_at is not None and life.at >= to.paused_at:
+        if sub.paused_at is not None and delivery.at >= sub.paused_at:
             return
-        with suppress(OverError):
-            self._spend_budget(life, to, roll=self._rng.random())
-            while life.state is State.DLQ and (replay := self._next_replay(life)) is not None:
-                life.replay(replay.at + int(self._rng.random() * 60 * _SECOND), replay)
+        with suppress(EndOfHistoryError):
+            self._run_attempts(delivery, sub, roll=self._rng.random())
+            while (
+                delivery.state is State.DLQ and (replay := self._next_replay(delivery)) is not None
+            ):
+                delivery.replay(replay.at + int(self._rng.random() * 60 * _SECOND), replay)
                 self.requeued[replay.id] += 1
-                self._spend_budget(life, to, roll=to.rejected + to.spent + self._rng.random())
-                ended = self.delivered if life.dead_at is None else self.failed
+                self._run_attempts(
+                    delivery, sub, roll=sub.rejected + sub.exhausted + self._rng.random()
+                )
+                ended = self.delivered if delivery.dead_at is None else self.failed
                 ended[replay.id] += 1
-            if life.state is State.DLQ and self._rng.random() < 0.03:  # noqa: PLR2004
-                at = life.at + int(self._rng.random() * 5 * DAY)
-                life.discard(at, actor="user kim", reason="no longer wanted")
+            if delivery.state is State.DLQ and self._rng.random() < 0.03:  # noqa: PLR2004
+                at = delivery.at + int(self._rng.random() * 5 * DAY)
+                delivery.discard(at, actor="user kim", reason="no longer wanted")
 
     def worker_at(self, at: int, host: int | None = None) -> str:
         """Return the id of a worker running at this time. Workers restart every few days."""
         if host is None:
             host = self._hosts[int(self._rng.random() * len(self._hosts))]
-        period = (at - self._plan.start) // _LIFE_OF_A_WORKER
+        period = (at - self._plan.start) // _WORKER_LIFETIME
         return f"worker-{host}-{(period * 2_654_435_761 + host) % 0x1000000:06x}"
 
     def workers(self) -> list[tuple[str, str, int, bool]]:
         """Return the recent workers as (id, host, start, is_running)."""
-        last = (self._plan.until - self._plan.start) // _LIFE_OF_A_WORKER
+        last = (self._plan.until - self._plan.start) // _WORKER_LIFETIME
         workers = []
         for period in range(max(0, last - 2), last + 1):
-            began = self._plan.start + period * _LIFE_OF_A_WORKER
+            began = self._plan.start + period * _WORKER_LIFETIME
             for host in self._hosts:
                 name = self.worker_at(began, host)
                 workers.append((name, f"worker-{host}", began, period == last))
         return workers
 
-    def _spend_budget(self, life: Life, to: Subscription, *, roll: float) -> None:
+    def _run_attempts(self, delivery: Delivery, sub: Subscription, *, roll: float) -> None:
         """Make attempts until the delivery succeeds or is dead-lettered."""
         failures = 0
-        if roll < to.rejected + to.spent:
-            failures = 0 if roll < to.rejected else to.max_attempts
-        elif roll < to.rejected + to.spent + to.retried:
-            failures = min(to.max_attempts - 1, 1 + int(self._rng.random() * 2))
+        if roll < sub.rejected + sub.exhausted:
+            failures = 0 if roll < sub.rejected else sub.max_attempts
+        elif roll < sub.rejected + sub.exhausted + sub.retried:
+            failures = min(sub.max_attempts - 1, 1 + int(self._rng.random() * 2))
         while True:
-            self._claim(life)
-            if self._rng.random() < 0.0005 and life.used + 1 < to.max_attempts:  # noqa: PLR2004
-                self._lose_worker(life, to)
-                self._claim(life)
+            self._claim(delivery)
+            if self._rng.random() < 0.0005 and delivery.used + 1 < sub.max_attempts:  # noqa: PLR2004
+                self._freeze_worker(delivery, sub)
+                self._claim(delivery)
             elif self._rng.random() < 0.0002:  # noqa: PLR2004 - a key was not there yet
-                life.release(life.at + 3000, reason="key_unavailable", delay=60 * _SECOND)
-                self._claim(life)
-            life.attempt(life.at + 1500 + int(self._rng.random() * 5000), url=to.url)
-            is_down = to.down_since is not None and life.at >= to.down_since
-            if life.used <= failures or is_down:
-                self._fail(life, to)
-                if life.state is State.DLQ:
+                delivery.release(delivery.at + 3000, reason="key_unavailable", delay=60 * _SECOND)
+                self._claim(delivery)
+            delivery.attempt(delivery.at + 1500 + int(self._rng.random() * 5000), url=sub.url)
+            is_down = sub.down_since is not None and delivery.at >= sub.down_since
+            if delivery.used <= failures or is_down:
+                self._fail(delivery, sub)
+                if delivery.state is State.DLQ:
                     return
-            elif roll < to.rejected:
-                life.fail(self._answer_at(life, to), to.final, reason="not_retryable")
+            elif roll < sub.rejected:
+                delivery.fail(
+                    self._response_at(delivery, sub), sub.permanent, reason="not_retryable"
+                )
                 return
             else:
-                life.deliver(self._answer_at(life, to), status=200)
+                delivery.deliver(self._response_at(delivery, sub), status=200)
                 return
 
-    def _claim(self, life: Life) -> None:
-        waited = self._waits[int(self._rng.random() * _POOL)]
+    def _claim(self, delivery: Delivery) -> None:
+        waited = self._waits[int(self._rng.random() * _SAMPLE_COUNT)]
         kind = WaitReason.WORKER
         if waited > _SECOND:
             kind = WaitReason.SLOT if self._rng.random() < 0.8 else WaitReason.RATE  # noqa: PLR2004
-        at = max(life.due, life.at) + waited
-        life.claim(at, worker=self.worker_at(at), waited_for=kind)
+        at = max(delivery.due, delivery.at) + waited
+        delivery.claim(at, worker=self.worker_at(at), waited_for=kind)
 
-    def _fail(self, life: Life, to: Subscription) -> None:
-        _, status, _ = to.passing
-        at = self._answer_at(life, to) if status is not None else life.at + _DEADLINE
-        if life.used == to.max_attempts:
-            life.fail(at, to.passing, reason="budget_spent")
+    def _fail(self, delivery: Delivery, sub: Subscription) -> None:
+        _, status, _ = sub.retryable
+        at = self._response_at(delivery, sub) if status is not None else delivery.at + _DEADLINE
+        if delivery.used == sub.max_attempts:
+            delivery.fail(at, sub.retryable, reason="budget_spent")
             return
-        longest = min(to.backoff_cap, to.backoff_base * 2 ** min(life.used - 1, 20))
+        longest = min(sub.backoff_cap, sub.backoff_base * 2 ** min(delivery.used - 1, 20))
         delay = int(longest * (0.5 + self._rng.random() / 2) * _SECOND)
-        life.fail(at, to.passing, delay=delay)
+        delivery.fail(at, sub.retryable, delay=delay)
 
-    def _lose_worker(self, life: Life, to: Subscription) -> None:
+    def _freeze_worker(self, delivery: Delivery, sub: Subscription) -> None:
         """Stall the worker during a request. Half of them wake up later and are fenced."""
-        holder, token = life.worker or "", life.token
-        life.attempt(life.at + 2000, url=to.url)
-        life.expire(life.at + LEASE + 500_000, reaper=self.worker_at(life.at + LEASE))
+        holder, token = delivery.worker or "", delivery.token
+        delivery.attempt(delivery.at + 2000, url=sub.url)
+        delivery.expire(delivery.at + LEASE + 500_000, reaper=self.worker_at(delivery.at + LEASE))
         if self._rng.random() < 0.5:  # noqa: PLR2004
-            noted_at = life.at + int(self._rng.random() * 20 * _SECOND)
+            noted_at = delivery.at + int(self._rng.random() * 20 * _SECOND)
             if noted_at <= self._plan.until:
-                self._figures.count(life.number, noted_at, rows.FENCED)
+                self._figures.count(delivery.number, noted_at, rows.FENCED)
                 self.fenced.append(row(
-                    life.field, text(holder), bigint(token), text(State.DELIVERED),
-                    jsonb({"status": 200, "latency_ms": 31_000}), moment(noted_at),
+                    delivery.field, text(holder), bigint(token), text(State.DELIVERED),
+                    jsonb({"status": 200, "latency_ms": 31_000}), timestamp(noted_at),
                 ))  # fmt: skip
 
-    def _answer_at(self, life: Life, to: Subscription) -> int:
-        took = int(self._flights[int(self._rng.random() * _POOL)] * to.latency)
-        return life.at + min(took, _DEADLINE - 1)
+    def _response_at(self, delivery: Delivery, sub: Subscription) -> int:
+        took = int(self._latencies[int(self._rng.random() * _SAMPLE_COUNT)] * sub.latency)
+        return delivery.at + min(took, _DEADLINE - 1)
 
-    def _next_replay(self, life: Life) -> Replay | None:
-        replays = self._replays.get(life.number, ())
-        place = bisect(replays, life.at, key=lambda replay: replay.at)
-        if place == len(replays) or life.at < replays[place].reaches_back_to:
+    def _next_replay(self, delivery: Delivery) -> Replay | None:
+        replays = self._replays.get(delivery.number, ())
+        place = bisect(replays, delivery.at, key=lambda replay: replay.at)
+        if place == len(replays) or delivery.at < replays[place].since:
             return None
         return replays[place]
 
 
-def _pool(rng: random.Random, *, median: float, spread: float) -> Sequence[int]:
+def _sample_durations(rng: random.Random, *, median: float, spread: float) -> Sequence[int]:
     """Draw durations in advance, because picking one is cheaper than drawing it."""
-    return [int(median * rng.lognormvariate(0, spread) * _SECOND) + 100 for _ in range(_POOL)]
+    return [
+        int(median * rng.lognormvariate(0, spread) * _SECOND) + 100 for _ in range(_SAMPLE_COUNT)
+    ]

@@ -29,10 +29,10 @@ from fencepost.stats.histograms import (
 NULL: Final = b"\xff\xff\xff\xff"
 _HEAD: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _TAIL: Final = b"\xff\xff"
-_2000: Final = 946_684_800_000_000  # PostgreSQL's epoch, in microseconds since 1970
+_POSTGRES_EPOCH: Final = 946_684_800_000_000  # PostgreSQL's epoch, in microseconds since 1970
 _INT4: Final = 23
 _TEXT: Final = 25
-_PIECE: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 
 _int2 = struct.Struct(">ih").pack
 _int4 = struct.Struct(">ii").pack
@@ -56,19 +56,19 @@ ROLLUP_COLUMNS: Final = f"subscription_id minutes starts_at {' '.join(COUNTERS)}
 ) = range(-len(COUNTERS), 0)  # fmt: skip
 """While collecting, counters are stored as cells with negative numbers."""
 
-_EVERYTHING: Final = bytes(16)
+_ALL_SUBSCRIPTIONS_ID: Final = bytes(16)
 _BITS: Final = 14  # enough for every cell and counter
 _SHIFT: Final = len(COUNTERS)
 
 
-def raw(value: bytes | None) -> bytes:
+def bytea(value: bytes | None) -> bytes:
     """Encode a ``bytea``."""
     return NULL if value is None else _length(len(value)) + value
 
 
 def text(value: str | None) -> bytes:
     """Encode a ``text``."""
-    return NULL if value is None else raw(value.encode())
+    return NULL if value is None else bytea(value.encode())
 
 
 def uuid(value: bytes | None) -> bytes:
@@ -91,14 +91,14 @@ def bigint(value: int | None) -> bytes:
     return NULL if value is None else _int8(8, value)
 
 
-def moment(microseconds: int | None) -> bytes:
+def timestamp(microseconds: int | None) -> bytes:
     """Encode a ``timestamptz`` from microseconds since 1970."""
-    return NULL if microseconds is None else _int8(8, microseconds - _2000)
+    return NULL if microseconds is None else _int8(8, microseconds - _POSTGRES_EPOCH)
 
 
 def jsonb(value: object) -> bytes:
     """Encode a ``jsonb``, or NULL for an empty value."""
-    return raw(b"\x01" + json.dumps(value).encode()) if value else NULL
+    return bytea(b"\x01" + json.dumps(value).encode()) if value else NULL
 
 
 def texts(values: Sequence[str]) -> bytes:
@@ -113,8 +113,8 @@ def integers(values: Sequence[int]) -> bytes:
 
 def _as_array(element: int, count: int, fields: bytes) -> bytes:
     if not count:
-        return raw(struct.pack(">3i", 0, 0, element))
-    return raw(_array(1, 0, element, count, 1) + fields)
+        return bytea(struct.pack(">3i", 0, 0, element))
+    return bytea(_array(1, 0, element, count, 1) + fields)
 
 
 def row(*fields: bytes) -> bytes:
@@ -127,22 +127,22 @@ def copy(conn: Connection[Any], table: str, columns: str, rows: Iterable[bytes])
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(
         sql.Identifier(table), sql.SQL(", ").join(map(sql.Identifier, columns.split()))
     )
-    with conn.cursor() as cur, cur.copy(statement) as to:
-        held, size = [_HEAD], 0
+    with conn.cursor() as cur, cur.copy(statement) as stream:
+        chunk, size = [_HEAD], 0
         for each in rows:
-            held.append(each)
+            chunk.append(each)
             size += len(each)
-            if size > _PIECE:
-                to.write(b"".join(held))
-                held, size = [], 0
-        to.write(b"".join([*held, _TAIL]))
+            if size > _CHUNK_BYTES:
+                stream.write(b"".join(chunk))
+                chunk, size = [], 0
+        stream.write(b"".join([*chunk, _TAIL]))
 
 
 TRAIL_COLUMNS: Final = (
     "delivery_id seq state worker_id fencing_token http_status_code latency_ms error_message"
     " detail created_at"
 )
-COLUMNS: Final = (
+DELIVERY_COLUMNS: Final = (
     "id event_id subscription_id event_type position current_state seq attempt_count max_attempts"
     " budget_start first_attempt_at next_attempt_at lane worker_id lease_expires_at fencing_token"
     " expiries last_status last_error dead_reason dead_at discarded_at replay_id created_at"
@@ -153,8 +153,8 @@ STATES: Final = {state: text(state) for state in (*State, *Fact)}
 NUMBERS: Final = [integer(number) for number in range(5000)]  # more than any trail has rows
 TOKENS: Final = [bigint(number) for number in range(5000)]
 TRAIL_HEAD: Final = begin(10)
-NO_ANSWER: Final = NULL * 3
-_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
+NO_RESPONSE: Final = NULL * 3
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 worker = cache(text)
 
@@ -183,17 +183,17 @@ def detail(name: str, value: str) -> bytes:
     return jsonb({name: value})
 
 
-def answer(status: int | None, message: str | None, latency_ms: int) -> bytes:
+def response(status: int | None, message: str | None, latency_ms: int) -> bytes:
     """Encode a trail row's three response fields."""
     return integer(status) + integer(latency_ms) + text(message)
 
 
 def iso_time(microseconds: int) -> str:
     """Format a timestamp as trail details do."""
-    return (_1970 + timedelta(microseconds=microseconds)).isoformat()
+    return (_UNIX_EPOCH + timedelta(microseconds=microseconds)).isoformat()
 
 
-class Figures:
+class Rollups:
     """The rollups a worker would have kept: hourly before ``minutes_from``, then per minute."""
 
     def __init__(self, subscriptions: Sequence[bytes], *, minutes_from: int) -> None:
@@ -220,7 +220,7 @@ class Figures:
             cell = (key & (1 << _BITS) - 1) - _SHIFT
             of_each[key >> _BITS][cell] = number
             of_all[cell] += number
-        yield self._row(_EVERYTHING, start, of_all)
+        yield self._row(_ALL_SUBSCRIPTIONS_ID, start, of_all)
         for subscription, cells in of_each.items():
             yield self._row(self._subscriptions[subscription], start, cells)
 
@@ -229,7 +229,7 @@ class Figures:
         return row(
             uuid(subscription),
             smallint(1 if start >= self._minutes_from else 60),
-            moment(start),
+            timestamp(start),
             *(integer(counts.get(counter, 0)) for counter in range(-len(COUNTERS), 0)),
             integers(cells),
             integers([counts[cell] for cell in cells]),

@@ -20,7 +20,7 @@ _KEYS = ("FENCEPOST_KEYS", "FENCEPOST_ENDPOINT_KEYS", "FENCEPOST_SECRET_KEY")
 
 
 @contextmanager
-def own_fleet(
+def embedded_fleet(
     count: int, *, folder: Path | None = None, **configuration: str
 ) -> Iterator[list[BenchmarkDatabase]]:
     """Run the servers a, b, c and so on, joined to a. A single server is in no fleet.
@@ -36,7 +36,7 @@ def own_fleet(
             level = {"wal_level": "logical"} if name == "a" and count > 1 else {}
             server = EmbeddedServer(folder / name, configuration=configuration | level)
             servers[name] = stack.enter_context(server)
-            environ = _with_kept_keys(
+            environ = _with_saved_keys(
                 benchmark_environ(BenchmarkPlan(), folder / name, server.url()), folder
             )
             databases.append(BenchmarkDatabase(Settings.load(environ), environ, folder / name))
@@ -49,7 +49,7 @@ def own_fleet(
         yield databases
 
 
-def _with_kept_keys(environ: Mapping[str, str], folder: Path) -> dict[str, str]:
+def _with_saved_keys(environ: Mapping[str, str], folder: Path) -> dict[str, str]:
     path = folder / "keys.json"
     if not path.exists():
         path.touch(0o600)

@@ -35,7 +35,7 @@ from uuid import UUID
 import psycopg
 from flask import Flask
 from history_model import Plan as HistoryPlan
-from nodes import own_fleet
+from nodes import embedded_fleet
 from portal import PAGES, URLS, Portal
 from psycopg import Connection, sql
 from psycopg.abc import Params
@@ -68,7 +68,7 @@ from history import (
     wait_for_copies,
 )
 
-_EACH: Final = {"each": 8}
+_SAMPLE_LIMIT: Final = {"each": 8}
 
 _DELIVERIES: Final[Mapping[str, LiteralString]] = {
     "delivered": """
@@ -139,7 +139,7 @@ _WINDOWED: Final = frozenset({
 })  # fmt: skip
 _WINDOWS: Final = ("-15m", "-24h", "-7d", "-30d", "-365d")
 _COMPARED: Final = frozenset({"overview.index", "subscriptions.show"})
-_LOG: Final = {
+_AUDIT_QUERIES: Final = {
     "actor": {"actor": "user dana"},
     "action": {"action": "delivery.replay"},
     "nobody": {"actor": "user nobody"},
@@ -148,8 +148,8 @@ _LOG: Final = {
 _QUERIES: Final[Mapping[str, Mapping[str, Query]]] = {
     "dlq.index": {"by cause": {"group": "signature"}, "one by one": {"group": "none"}},
     "deliveries.show": {f"tab {tab}": {"tab": tab} for tab in ("attempts", "payload", "audit")},
-    "audit.index": _LOG,
-    "api.list_audit": _LOG,
+    "audit.index": _AUDIT_QUERIES,
+    "api.list_audit": _AUDIT_QUERIES,
     "subscriptions.index": {
         f"sort {by}": {"sort": by}
         for by in ("name", "failing", "waiting", "retry_rate", "dlq", "p95")
@@ -164,16 +164,16 @@ _NEXT: Final = re.compile(r'rel="next" href="([^"]+)"')
 
 Headers = Mapping[str, Mapping[str, str]]  # by path prefix
 
-TIMES: Final = 20
-_FEW: Final = 4
-_SECONDS: Final = 3.0  # after this long and _FEW requests, move on to the next address
+_MAX_REQUESTS: Final = 20
+_MIN_REQUESTS: Final = 4
+_SECONDS_PER_ADDRESS: Final = 3.0  # exceeded only to reach _MIN_REQUESTS
 _TIMEOUT: Final = 30.0
 
 
 _TARGET_MS: Final = 150
 _KINDS: Final = {"/api": "API", "/portal": "Portal", "": "Pages and regions"}
-_PLANS: Final = 3
-_FILES: Final = (".csv", ".json")  # downloads have no target: their time depends on their size
+_PLANS_SHOWN: Final = 3
+_DOWNLOADS: Final = (".csv", ".json")  # downloads have no target: their time depends on their size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,10 +204,10 @@ def read_samples(conns: Nodes) -> Samples:
     claimer = "SELECT worker_id FROM webhook_delivery_attempts WHERE delivery_id = %s AND seq = 3"
     oldest = _ids([conn], _DELIVERIES["old"])[0]
     return Samples(
-        deliveries=_of_each(conns, _DELIVERIES),
-        subscriptions=_of_each(conns, _SUBSCRIPTIONS),
-        signers=_of_each(conns, {"": _SIGNERS}),
-        tenants=_of_each(conns, _TENANTS),
+        deliveries=_ids_by_kind(conns, _DELIVERIES),
+        subscriptions=_ids_by_kind(conns, _SUBSCRIPTIONS),
+        signers=_ids_by_kind(conns, {"": _SIGNERS}),
+        tenants=_ids_by_kind(conns, _TENANTS),
         replays=_ids(conns, _REPLAYS),
         discards=_ids(conns, _DISCARDS),
         incidents=_ids(conns, _INCIDENTS),
@@ -221,13 +221,13 @@ def read_samples(conns: Nodes) -> Samples:
     )
 
 
-def _of_each(conns: Nodes, queries: Mapping[str, LiteralString]) -> Mapping[str, Sequence[Any]]:
+def _ids_by_kind(conns: Nodes, queries: Mapping[str, LiteralString]) -> Mapping[str, Sequence[Any]]:
     return {name: ids for name, query in queries.items() if (ids := _ids(conns, query))}
 
 
 def _ids(conns: Nodes, query: LiteralString) -> list[Any]:
     """Return the nodes' results in turns, without repeats."""
-    turns = zip_longest(*(conn.execute(query, _EACH).fetchall() for conn in conns))
+    turns = zip_longest(*(conn.execute(query, _SAMPLE_LIMIT).fetchall() for conn in conns))
     return list(dict.fromkeys(row[0] for turn in turns for row in turn if row))
 
 
@@ -250,9 +250,9 @@ def addresses(app: Flask, samples: Samples, secret: bytes) -> Iterator[Address]:
         if is_portal_only_view(app.view_functions[rule.endpoint]):  # see portal.py
             continue
         for name, paths in _paths(rule, samples).items():
-            for question, query in _queries(rule.endpoint, samples, secret):
+            for label, query in _queries(rule.endpoint, samples, secret):
                 tail = f"?{urlencode(query)}" if query else ""
-                what = ", ".join(part for part in (name, question) if part)
+                what = ", ".join(part for part in (name, label) if part)
                 yield Address(rule.rule, what, [path + tail for path in paths])
 
 
@@ -325,8 +325,8 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
     largest = str(samples.subscriptions["largest"][0])
     if endpoint in _LISTS:
         yield from _filters(samples)
-        yield "deep", _deep(endpoint, {}, samples, secret)
-        yield "deep, of the largest", _deep(endpoint, {"sub": largest}, samples, secret)
+        yield "deep", _deep_page_query(endpoint, {}, samples, secret)
+        yield "deep, of the largest", _deep_page_query(endpoint, {"sub": largest}, samples, secret)
     if endpoint in _WINDOWED:
         yield from ((f"from {since}", {"from": since}) for since in _WINDOWS)
     if endpoint in _COMPARED:
@@ -346,7 +346,7 @@ def _queries(endpoint: str, samples: Samples, secret: bytes) -> Iterator[tuple[s
         yield "of the largest", {"sub": largest}
         yield "of the largest, a year", {"sub": largest, "from": "-365d"}
     if endpoint == "search.index":
-        yield from ((name, {"q": text}) for name, text in _searched(samples))
+        yield from ((name, {"q": text}) for name, text in _search_terms(samples))
     yield from _QUERIES.get(endpoint, {}).items()
 
 
@@ -384,7 +384,7 @@ def _filters(samples: Samples) -> Iterator[tuple[str, Query]]:
         yield f"sort {order}", {"sort": order}
 
 
-def _deep(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query:
+def _deep_page_query(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query:
     """Return a query whose cursor points far down the list."""
     params = {name: [value] for name, value in query.items()}
     if endpoint == "dlq.index":
@@ -396,7 +396,7 @@ def _deep(endpoint: str, query: Query, samples: Samples, secret: bytes) -> Query
     return {**query, "after": after}
 
 
-def _searched(samples: Samples) -> Iterator[tuple[str, str]]:
+def _search_terms(samples: Samples) -> Iterator[tuple[str, str]]:
     yield "a key", samples.key
     yield "the beginning of a key", samples.key[:-1]
     yield "the middle of a key", samples.key[1:-1]
@@ -410,7 +410,7 @@ def _searched(samples: Samples) -> Iterator[tuple[str, str]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Timed:
+class Timing:
     """An address's response times in milliseconds, and its worst status."""
 
     address: Address
@@ -437,12 +437,12 @@ class Site:
 
     def time(
         self, address: Address, headers: Headers, *, is_brief: bool = False
-    ) -> tuple[Timed, str]:
+    ) -> tuple[Timing, str]:
         """Fetch an address repeatedly, and return the times and the first response body."""
         times, statuses, first = [], [], ""
         if is_brief:  # with so few requests, the one that fills the caches would be the p95
             self.get(address.urls[0], headers, address.body)
-        for turn in range(_FEW if is_brief else TIMES):
+        for turn in range(_MIN_REQUESTS if is_brief else _MAX_REQUESTS):
             url = address.urls[turn % len(address.urls)]
             began = time.perf_counter()
             status, body = self.get(url, headers, address.body)
@@ -451,11 +451,11 @@ class Site:
             first = first or body
             if status == http.client.UNPROCESSABLE_ENTITY:
                 break
-            if len(times) >= _FEW and sum(times) > _SECONDS * 1000:
+            if len(times) >= _MIN_REQUESTS and sum(times) > _SECONDS_PER_ADDRESS * 1000:
                 break
         if max(statuses) == http.client.INTERNAL_SERVER_ERROR:
             raise BenchmarkError(f"{address.urls[0]} answers 500: {first[:500]}")
-        return Timed(address, times, len(first), max(statuses)), first
+        return Timing(address, times, len(first), max(statuses)), first
 
     def get(self, url: str, headers: Headers, body: object = None) -> tuple[int, str]:
         """Fetch a URL, by POST if there is a JSON body, without following redirects."""
@@ -541,10 +541,10 @@ class _Recorder(psycopg.Cursor[Any]):
 
     statements: ClassVar[list[tuple[float, Any, Params | None]]] = []
 
-    def execute(self, query: Any, params: Params | None = None, **how: Any) -> _Recorder:  # noqa: ANN401
+    def execute(self, query: Any, params: Params | None = None, **options: Any) -> _Recorder:  # noqa: ANN401
         began = time.perf_counter()
         try:
-            return super().execute(query, params, **how)
+            return super().execute(query, params, **options)
         finally:
             self.statements.append(((time.perf_counter() - began) * 1000, query, params))
 
@@ -589,16 +589,16 @@ def measure(settings: Settings, environ: Mapping[str, str], *, only: str, second
         results = _time_all(app, site, headers, [c for c in cases if only in c.rule], seconds)
         results.sort(key=lambda timed: timed.p95, reverse=True)
         if len(conns) == 1:  # statements on other nodes are not recorded
-            for timed in [each for each in results if each.address.body is None][:_PLANS]:
+            for timed in [each for each in results if each.address.body is None][:_PLANS_SHOWN]:
                 _explain(app, reader, timed.address.urls[0], headers)
-    _sum_up(results)
+    _print_summary(results)
 
 
-def _sum_up(results: Sequence[Timed]) -> None:
+def _print_summary(results: Sequence[Timing]) -> None:
     """Print the slowest address of each kind. ``results`` begins with the slowest."""
     kinds = defaultdict(list)
     for timed in results:
-        if not (rule := timed.address.rule).endswith(_FILES):
+        if not (rule := timed.address.rule).endswith(_DOWNLOADS):
             kinds[next(kind for start, kind in _KINDS.items() if rule.startswith(start))].append(
                 timed
             )
@@ -615,9 +615,9 @@ def _sum_up(results: Sequence[Timed]) -> None:
 
 def _time_all(
     app: Flask, site: Site, headers: Headers, waiting: list[Address], seconds: float
-) -> list[Timed]:
+) -> list[Timing]:
     """Time every address. With limited ``seconds``, routes take turns, and each gets one."""
-    results: list[Timed] = []
+    results: list[Timing] = []
     seen: set[tuple[str, str]] = set()
     turns: Counter[str] = Counter()
     until, is_limited, rng = time.monotonic() + seconds, seconds < math.inf, random.Random(1)  # noqa: S311 - no secret
@@ -700,7 +700,7 @@ def main() -> None:
         return
     with ExitStack() as stack:
         if args.nodes > 1 or args.keep:
-            database = stack.enter_context(own_fleet(args.nodes, folder=args.keep))[0]
+            database = stack.enter_context(embedded_fleet(args.nodes, folder=args.keep))[0]
         else:
             database = stack.enter_context(temporary_database(BenchmarkPlan(), say=log))
         count, settings = 10_000_000 if args.full else 100_000, database.settings

@@ -29,7 +29,7 @@ from fencepost.store.access.accounts import create_token, make_portal_link
 from fencepost.store.history.events import index_refs_for_search
 from fencepost.store.sending import fanout
 from fencepost.store.sending.leases import FreeWorkerCapacity, claim_due_deliveries
-from history import bulk, fetch_row, log
+from history import bulk_loading, fetch_row, log
 
 FEW, ROUNDS = 100, 25
 SUBSCRIPTIONS = """
@@ -157,7 +157,7 @@ def main() -> None:
         with temporary_database(BenchmarkPlan(), say=log) as few:
             compare({FEW: few, args.tenants: many})
         with many.connect("owner") as conn:
-            with bulk(conn):
+            with bulk_loading(conn):
                 conn.execute(HISTORY, {"events": args.deliveries // 3, "tenants": args.tenants})
             conn.execute("VACUUM ANALYZE")
         for tenant in ("t0", "t1"):  # the largest, and a small one

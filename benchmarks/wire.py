@@ -32,7 +32,7 @@ class Client:
         self._port = port
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def ask(self, message: bytes) -> str:
+    async def send(self, message: bytes) -> str:
         """Send a request, and return the status or ``no answer``."""
         head = b""
         try:

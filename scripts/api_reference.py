@@ -24,25 +24,25 @@ PAGES: Final = {
 }
 """Each page's title, and the tags of its operations."""
 
-_FOOT: Final = "<!-- Written by `make docs`. -->"
+_FOOTER: Final = "<!-- Written by `make docs`. -->"
 _WIDTH: Final = 100
 
 
 def pages(document: Json, examples: Json) -> dict[str, str]:
     """Return the text of each page, by its name."""
-    unplaced = {tag["name"] for tag in document["tags"]}.difference(*(p[1] for p in PAGES.values()))
-    if unplaced:
-        raise ValueError(f"PAGES has no place for {unplaced}")
+    missing = {tag["name"] for tag in document["tags"]}.difference(*(p[1] for p in PAGES.values()))
+    if missing:
+        raise ValueError(f"add these tags to PAGES: {missing}")
     texts = {}
     for page, (title, tags) in PAGES.items():
-        found = list(_tagged(document, tags))
+        found = list(_operations_with_tags(document, tags))
         parts = [part for name, one in found for part in _operation(name, one, examples[name])]
         titles = [_title(one) for _, one in found]
         links = " · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles)
         texts[page] = "\n\n".join([f"# {title}", links, *parts])
     schemas = sorted(document["components"]["schemas"].items())
     texts["objects"] = "\n\n".join(["# Objects", *(_object(*each) for each in schemas)])
-    return {page: f"{text}\n\n{_FOOT}\n" for page, text in texts.items()}
+    return {page: f"{text}\n\n{_FOOTER}\n" for page, text in texts.items()}
 
 
 def contents() -> str:
@@ -51,7 +51,7 @@ def contents() -> str:
     return "\n".join([*links, "- [Objects](objects.md): every field of requests and responses"])
 
 
-def _tagged(document: Json, tags: tuple[str, ...]) -> Iterator[tuple[str, Json]]:
+def _operations_with_tags(document: Json, tags: tuple[str, ...]) -> Iterator[tuple[str, Json]]:
     for tag in tags:
         yield from ((name, one) for name, one in operations(document) if tag in one["tags"])
 
@@ -71,8 +71,8 @@ def _operation(name: str, operation: Json, example: Json) -> Iterator[str]:
     ]
     if rows:
         yield table(("Parameter", "Type", "Meaning"), rows)
-    answer = operation["responses"][str(example["status"])]
-    for verb, part in (("Takes", operation.get("requestBody", {})), ("Returns", answer)):
+    success = operation["responses"][str(example["status"])]
+    for verb, part in (("Takes", operation.get("requestBody", {})), ("Returns", success)):
         media: Json = part.get("content", {})
         schema: Json = next((each["schema"] for each in media.values()), {})
         if "$ref" in schema:

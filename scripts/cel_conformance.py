@@ -98,7 +98,7 @@ def cases(file: Path) -> Iterator[tuple[str, str | None]]:
                     yield text, literal(test["value"][0]) if "value" in test else "true"
 
 
-def judge(text: str, expected: str | None) -> str:
+def run_case(text: str, expected: str | None) -> str:
     """Return ``right``, ``refused``, ``error`` or ``WRONG``."""
     try:
         check_statically("filter", f"[{text}\n].size() == 1")
@@ -131,7 +131,7 @@ def main() -> int:
     args = parser.parse_args()
     total, lines = Counter[str](), []
     for file in sorted(args.folder.glob("*.textproto")):
-        outcomes = [(judge(text, expected), text) for text, expected in cases(file)]
+        outcomes = [(run_case(text, expected), text) for text, expected in cases(file)]
         counts = Counter(outcome for outcome, _ in outcomes)
         total += counts
         lines += [f"{file.stem}: {dict(counts)}"] if counts else []

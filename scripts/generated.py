@@ -118,7 +118,7 @@ def rewritten(text: str, document: str) -> str:
         part = f"\n{source()}\n\n"
         text, count = pattern.subn(part.replace("\\", r"\\"), text)
         if count != 1:
-            raise ValueError(f"{document} has {count} places between {begin} and {end}, not one")
+            raise ValueError(f"{document} needs one pair of {begin} and {end}, but has {count}")
     return text
 
 
@@ -126,7 +126,7 @@ def main() -> int:
     """Rewrite the documents, or check them."""
     is_check = "--check" in sys.argv[1:]
     current = schema_files.files()
-    spare = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
+    obsolete = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
     api = _from_dashboard()[1]
     current[ROOT / "docs/openapi.json"] = json.dumps(api, indent=1) + "\n"
     if api_examples.load(api) is None and not is_check:
@@ -142,10 +142,10 @@ def main() -> int:
         current[path] = rewritten(path.read_text(encoding="utf-8"), document)
     stale = [p for p, text in current.items() if not p.exists() or p.read_text("utf-8") != text]
     if is_check:
-        return int(bool(stale or spare))
+        return int(bool(stale or obsolete))
     for path in stale:
         path.write_text(current[path], encoding="utf-8")
-    for path in spare:
+    for path in obsolete:
         path.unlink()
     return 0
 

@@ -1,4 +1,4 @@
-"""Runs ``fencepost up`` or ``fencepost demo`` in a temporary folder, for the manual's examples."""
+"""Runs ``fencepost demo`` in a temporary folder, for the manual's pictures."""
 
 from __future__ import annotations
 

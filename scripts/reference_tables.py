@@ -42,17 +42,17 @@ from fencepost.worker.transport import call, head
 def commands() -> str:
     """Return a section for each command."""
     root = click.Context(cli, info_name="fencepost", **cli.context_settings)
-    return "\n\n".join(_below(root))
+    return "\n\n".join(_subcommands(root))
 
 
-def _below(parent: click.Context) -> Iterator[str]:
+def _subcommands(parent: click.Context) -> Iterator[str]:
     group = parent.command
     for name in group.list_commands(parent) if isinstance(group, click.Group) else ():
         command = group.get_command(parent, name)  # type: ignore[attr-defined]
         if not command.hidden:
             context = click.Context(command, parent, name)
             yield from _command(context)
-            yield from _below(context)
+            yield from _subcommands(context)
 
 
 def _command(context: click.Context) -> Iterator[str]:
@@ -62,18 +62,18 @@ def _command(context: click.Context) -> Iterator[str]:
         if paragraph.startswith("\b"):
             yield f"```\n{paragraph[2:]}\n```"
         else:
-            yield re.sub(r"docs/([\w/-]+\.md)", r"[the guide](../\1)", _as_text(paragraph))
+            yield re.sub(r"docs/([\w/-]+\.md)", r"[the guide](../\1)", _escape_markdown(paragraph))
     if isinstance(command, click.Group):
         return
     usage = " ".join([path, *command.collect_usage_pieces(context)])
     examples = (f"$ {example}" for example in getattr(command, "examples", ()))
     yield "\n".join(["```console", f"Usage: {usage}", *examples, "```"])
     records = (each.get_help_record(context) for each in command.params)
-    if rows := [(f"`{flags}`", _as_text(words)) for flags, words in filter(None, records)]:
+    if rows := [(f"`{flags}`", _escape_markdown(words)) for flags, words in filter(None, records)]:
         yield table(("Option", "Meaning"), rows)
 
 
-def _as_text(words: str) -> str:
+def _escape_markdown(words: str) -> str:
     """Escape what Markdown would take for emphasis, a link or HTML, except in code."""
     escapes = {"*": r"\*", "[": r"\[", "<": "&lt;"}
     return re.sub(r"`[^`]*`|[*<\[]", lambda found: escapes.get(found[0], found[0]), words)
@@ -127,7 +127,7 @@ _CODES: Final = {
     "tenant_moving": "The tenant is moving to another node",
     "too_slow": "The query took too long; narrow its filters",
 }  # fmt: skip
-_IN_SOURCE: Final = re.compile(
+_CODE_IN_SOURCE: Final = re.compile(
     r'(?:code ?= ?|_service_unavailable_problem\(\s*|Problem\(\d+, )"([a-z_]+)"'
 )
 
@@ -137,7 +137,7 @@ def codes() -> str:
     statuses = {code: status for status, code in errors.ERROR_CODES_BY_STATUS.items()}
     statuses |= {code: status for _, status, code in errors._STATUS_BY_ERROR}
     source = "".join(path.read_text("utf-8") for path in Path(errors.__file__).parent.glob("*.py"))
-    if differing := {*statuses, *_IN_SOURCE.findall(source)} ^ _CODES.keys():
+    if differing := {*statuses, *_CODE_IN_SOURCE.findall(source)} ^ _CODES.keys():
         raise ValueError(f"_CODES and the source differ in {differing}")
     statuses |= {"broken_body": 400, "empty_body": 400, "loop": 403, "answer_lost": 409}
     statuses |= {"defect": 500, "busy": 503, "partly_published": 503}
@@ -222,10 +222,10 @@ def _size(count: int) -> str:
 
 def limits() -> str:
     """Return every limit that a user can meet."""
-    usual = Settings.load({"FENCEPOST_DATABASE_URL": "postgresql://db/app"}, program="command")
+    defaults = Settings.load({"FENCEPOST_DATABASE_URL": "postgresql://db/app"}, program="command")
 
     def setting(name: str) -> str:
-        value = getattr(usual, name)
+        value = getattr(defaults, name)
         shown = _size(value) if name.endswith("bytes") else value
         return f"{shown}, or `FENCEPOST_{name.upper()}`"
 

@@ -35,7 +35,7 @@ Subjects = Mapping[str, Mapping[str, str]]
 class Entry:
     """One entry of a dump, such as a table, one of its indexes, or its grants."""
 
-    about: str
+    object_name: str
     """The name of the table, view, sequence, function or schema."""
     kind: str
     is_for_tenants: bool
@@ -57,14 +57,14 @@ def by_subject(entries: list[Entry], subjects: Subjects) -> dict[str, str]:
         ValueError: an object has no description, or a description has no object.
     """
     described = [name for objects in subjects.values() for name in objects]
-    found = {entry.about for entry in entries}
+    found = {entry.object_name for entry in entries}
     if missing := sorted(found.difference(described)):
         raise ValueError(f"describe these in subjects.toml: {', '.join(missing)}")
-    if spare := sorted({n for n in described if n not in found or described.count(n) > 1}):
-        raise ValueError(f"subjects.toml has these twice, or they are gone: {', '.join(spare)}")
+    if obsolete := sorted({n for n in described if n not in found or described.count(n) > 1}):
+        raise ValueError(f"subjects.toml has these twice, or they are gone: {', '.join(obsolete)}")
     return {
         subject: "\n\n\n".join(
-            _describe(description, [entry for entry in entries if entry.about == name])
+            _describe(description, [entry for entry in entries if entry.object_name == name])
             for name, description in objects.items()
         )
         for subject, objects in subjects.items()
@@ -111,11 +111,11 @@ def _merge_column_grants(sql: str) -> str:
 
 def _dump_databases() -> tuple[list[Entry], list[Entry], list[Entry]]:
     """Return the entries of a single database, and then of a fleet's owner and other node."""
-    quick = {"fsync": "off", "wal_level": "logical"}
+    settings = {"fsync": "off", "wal_level": "logical"}
     with (
         TemporaryDirectory(prefix="fencepost-") as folder,
-        EmbeddedServer(Path(folder, "owner"), configuration=quick) as owner,
-        EmbeddedServer(Path(folder, "node"), configuration=quick) as node,
+        EmbeddedServer(Path(folder, "owner"), configuration=settings) as owner,
+        EmbeddedServer(Path(folder, "node"), configuration=settings) as node,
     ):
         migrate(owner.url())
         migrate(node.url())
@@ -136,9 +136,11 @@ def _dump(server: EmbeddedServer) -> list[Entry]:
     dump = subprocess.run(command, check=True, capture_output=True, encoding="utf-8")  # noqa: S603
     entries = list(_parse(dump.stdout.rpartition("--\n-- PostgreSQL database dump complete")[0]))
     # To break a cycle of dependencies, pg_dump creates an empty view and replaces it later.
-    replacements = {entry.about: entry for entry in entries if entry.sql.startswith("CREATE OR")}
+    replacements = {
+        entry.object_name: entry for entry in entries if entry.sql.startswith("CREATE OR")
+    }
     return [
-        replacements.get(entry.about, entry)
+        replacements.get(entry.object_name, entry)
         if entry.kind == "VIEW" and not entry.is_for_tenants
         else entry
         for entry in entries
@@ -157,7 +159,7 @@ def _parse(dump: str) -> Iterator[Entry]:
         # Indexes and statistics have names of their own. The other entries begin with the object's.
         table = re.search(r" (?:ON|FROM) (?:ONLY )?(\w+)(?: USING|;)", sql)
         if kind in {"INDEX", "STATISTICS"} and table:
-            about = table[1]
+            object_name = table[1]
         else:
-            about = re.split(r"\W", re.sub(r"^[A-Z]+ ", "", name))[0]
-        yield Entry(about, kind, schema == views_of("public"), sql)
+            object_name = re.split(r"\W", re.sub(r"^[A-Z]+ ", "", name))[0]
+        yield Entry(object_name, kind, schema == views_of("public"), sql)

@@ -3,7 +3,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Compose mounts the files with their modes, for users that this host lacks. The folder hides them.
+# The containers' users must be able to read the files, so only the folder's mode protects them on the host.
 mkdir -p secrets
 chmod 700 secrets
 cd secrets

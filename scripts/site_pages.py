@@ -19,7 +19,7 @@ _PICTURE: Final = re.compile(r"!\[.*\]\((.+\.png)\)")
 _DIAGRAM: Final = re.compile(r"```mermaid\nstateDiagram.*?```", re.DOTALL)
 
 
-def _place(path: Path) -> Path:
+def _destination(path: Path) -> Path:
     """Return where a file of the repository goes."""
     name = path.relative_to(ROOT).as_posix()
     if name.startswith("docs/") or path.suffix == ".md":
@@ -43,17 +43,17 @@ def _as_table(diagram: re.Match[str]) -> str:
 
 
 def _copy(page: Path) -> None:
-    def moved(link: re.Match[str]) -> str:
+    def rewrite_link(link: re.Match[str]) -> str:
         if not (path := (page.parent / link[0]).resolve()).exists():
             return link[0]
-        if (place := _place(path)).is_relative_to(PAGES / "source"):
-            place.parent.mkdir(parents=True, exist_ok=True)
-            place.write_text(_listing(path), "utf-8")
-        return os.path.relpath(place, _place(page).parent)
+        if (destination := _destination(path)).is_relative_to(PAGES / "source"):
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            destination.write_text(_listing(path), "utf-8")
+        return os.path.relpath(destination, _destination(page).parent)
 
-    text = _DIAGRAM.sub(_as_table, _LINK.sub(moved, page.read_text("utf-8")))
+    text = _DIAGRAM.sub(_as_table, _LINK.sub(rewrite_link, page.read_text("utf-8")))
     text = _PICTURE.sub(r"[\g<0>](\1)", text)  # a tap shows it at full size
-    _place(page).write_text(text, "utf-8")
+    _destination(page).write_text(text, "utf-8")
 
 
 def main() -> None:
