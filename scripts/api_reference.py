@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from api_examples import API, Json, operations
+from api_examples import API, Json
 from markdown_tables import table
 
 PAGES: Final = {
@@ -33,6 +33,8 @@ def pages(document: Json, examples: Json) -> dict[str, str]:
     missing = {tag["name"] for tag in document["tags"]}.difference(*(p[1] for p in PAGES.values()))
     if missing:
         raise ValueError(f"add these tags to PAGES: {missing}")
+    if missing := dict(_operations(document)).keys() - examples.keys():
+        raise ValueError(f"add these calls to scripts/api_examples.py: {missing}")
     texts = {}
     for page, (title, tags) in PAGES.items():
         found = list(_operations_with_tags(document, tags))
@@ -51,9 +53,16 @@ def contents() -> str:
     return "\n".join([*links, "- [Objects](objects.md): every field of requests and responses"])
 
 
+def _operations(document: Json) -> Iterator[tuple[str, Json]]:
+    """Yield each operation with its name, such as ``GET /api/v1/alerts``."""
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            yield f"{method.upper()} {path}", operation
+
+
 def _operations_with_tags(document: Json, tags: tuple[str, ...]) -> Iterator[tuple[str, Json]]:
     for tag in tags:
-        yield from ((name, one) for name, one in operations(document) if tag in one["tags"])
+        yield from ((name, one) for name, one in _operations(document) if tag in one["tags"])
 
 
 def _title(operation: Json) -> str:

@@ -6,6 +6,7 @@ With ``--check``, write nothing and exit with 1 if any is out of date.
 from __future__ import annotations
 
 import json
+import logging
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
@@ -129,10 +130,8 @@ def main() -> int:
     obsolete = set(schema_files.FOLDER.glob("*.sql")) - current.keys()
     api = _from_dashboard()[1]
     current[ROOT / "docs/openapi.json"] = json.dumps(api, indent=1) + "\n"
-    if api_examples.load(api) is None and not is_check:
-        api_examples.record()
-    if (examples := api_examples.load(api)) is None:
-        raise SystemExit("scripts/api_examples.py lacks a call that fits each operation")
+    current[api_examples.FILE] = api_examples.record()
+    examples = json.loads(current[api_examples.FILE])
     for page, text in api_reference.pages(api, examples).items():
         current[ROOT / f"docs/reference/api/{page}.md"] = text
     promises = public_interface.promised() | public_interface.current(api)
@@ -151,4 +150,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # the examples raise alerts on purpose
     sys.exit(main())
