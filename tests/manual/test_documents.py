@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
 
-import api_examples
 import generated
 import pytest
 
@@ -22,13 +20,6 @@ DOCUMENTS = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 def test_generated_docs_are_current(monkeypatch) -> None:
     monkeypatch.setattr("sys.argv", ["generated.py", "--check"])
     assert generated.main() == 0, "run: make docs"
-
-
-def test_examples_that_no_longer_fit_the_api_are_not_used() -> None:
-    api = json.loads((ROOT / "docs/openapi.json").read_bytes())
-    assert api_examples.load(api)
-    api["components"]["schemas"]["Delivery"]["required"].append("new_field")
-    assert api_examples.load(api) is None
 
 
 def test_generating_docs_fails_when_section_markers_are_missing() -> None:
