@@ -27,12 +27,13 @@ def test_only_admins_see_the_unmasked_url(
     (failed,) = records.deliveries(sub.id)
     records.send(failed, 503)
     page, delivery = f"/subscriptions/{sub.id}", f"/deliveries/{failed}"
+    settings = f"{page}?tab=settings"
     browser, program = as_role(role), app.test_client()
     bearer = {"Authorization": f"Bearer {records.token(role)}"}
     found = {path: browser.get(path) for path in (
         page, "/subscriptions", "/subscriptions?sort=newest", delivery, f"{delivery}?tab=attempts",
         f"{delivery}?tab=audit", f"{delivery}/attempts/1", f"{delivery}/trail.csv", "/audit",
-        "/deliveries", "/overview",
+        "/deliveries", "/overview", settings,
     )}  # fmt: skip
     found |= {f"API {path}": program.get(f"/api/v1{path}", headers=bearer) for path in (
         "/subscriptions", page, f"{delivery}/attempts/1",
@@ -40,7 +41,8 @@ def test_only_admins_see_the_unmasked_url(
     )}  # fmt: skip
     assert {answer.status_code for answer in found.values()} == {200}
     unmasked = {path for path, answer in found.items() if TOKEN in answer.text}
-    assert unmasked == ({page, f"API {page}", "API /subscriptions"} if role == "admin" else set())
+    for_admins = {settings, f"API {page}", "API /subscriptions"}
+    assert unmasked == (for_admins if role == "admin" else set())
     assert found[f"API {page}"].get_json()["url"] == (URL if role == "admin" else MASKED)
 
 
