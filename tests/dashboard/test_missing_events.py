@@ -171,16 +171,6 @@ def test_send_missing_asks_again_when_the_count_has_grown(api, operator, records
     assert api.get(f"/subscriptions/{sub}")["state"] == "active"
 
 
-def test_a_resume_discards_no_more_than_its_dialog_showed(api, operator, records, sub):
-    api.post(f"/subscriptions/{sub}/pause")
-    records.deliveries(sub, 2)
-    form = button(operator.get(f"/subscriptions/{sub}/confirm/resume").text, "resume")
-    records.deliveries(sub, 3)
-    page = operator.post(form.action, data=form.fields | {"waiting": "discard"}).text
-    assert text_of(page, "waiting", "p").startswith("5 events wait")
-    assert api.get(f"/subscriptions/{sub}")["waiting"]["count"] == 5
-
-
 def test_a_tenants_resume_discards_only_what_it_would_send(api, records, sub):
     api.post(f"/subscriptions/{sub}/pause")
     records.deliveries(sub, 3)
@@ -214,19 +204,6 @@ def test_erased_events_are_counted_separately_and_can_be_discarded(api, operator
     closed = api.get(url)
     assert closed["stage"] == "settled"
     assert "not all events arrived: 3 were erased" in closed["summary"]
-
-
-def test_dead_letter_after_the_recovery_counts_as_missing(api, records, sub):
-    first = records.dead(sub, 2)
-    recover(records, sub, after=100)
-    records.dead(sub, 1)
-    for id_ in first:
-        records.send_again(id_)
-        records.send(id_, 200)
-    track(records.conn)
-    incident = api.get(latest_incident(records))
-    assert incident["summary"] == "acme/erp works again, but has missed 1 event"
-    assert incident["stage"] == "recovered"
 
 
 def test_recovery_mail_counts_the_events_discarded_on_resume(api, records, sub, new_mail):
@@ -288,13 +265,6 @@ def test_subscription_turned_off_by_a_410_alerts_the_operator_once(api, records,
     assert any("1 is off after a 410" in line for line in findings(Commands(environ, db_url)))
     paused = api.post(f"/subscriptions/{sub}/pause")
     assert (paused["state"], paused["stop_cause"]) == ("paused", "operator")
-
-
-def test_a_healthy_subscription_has_no_current_failure(viewer, records, sub):
-    records.dead(sub, 1)
-    recover(records, sub)
-    page = viewer.get("/subscriptions").text
-    assert ("Healthy" in page, "HTTP 404" in page) == (True, False)
 
 
 def test_resumed_endpoint_gets_no_failing_mail_before_a_new_failure(api, records, sub, new_mail):

@@ -324,6 +324,13 @@ FAULTS: Final = [
         (_ACCOUNT, HISTORIES),
     ),
     Fault(
+        "a resume discards more than its dialog showed",
+        "fencepost/operations/pauses.py",
+        "accounts.require_no_more_than_shown(shown, account.held, account)",
+        "pass",
+        (HISTORIES,),
+    ),
+    Fault(
         "a tenant's resume discards the events of its paused subscriptions",
         "fencepost/operations/pauses.py",
         "if not stopped:",
@@ -351,7 +358,7 @@ FAULTS: Final = [
         "d.dead_at IS NOT NULL AND d.discarded_at IS NULL AND (d.created_at >"
         " (SELECT max(r.recovered_at) FROM webhook_incidents r"
         " WHERE r.subscription_id = {sub})) IS NOT TRUE\n",
-        (_ACCOUNT, HISTORIES),
+        (HISTORIES,),
     ),
     Fault(
         "no event was lost, although some were discarded",
@@ -407,7 +414,7 @@ FAULTS: Final = [
         "templates/_subscription_table.html",
         ' and not (row.diagnosis and row.diagnosis.health == "healthy")',
         "",
-        (_ACCOUNT, HISTORIES),
+        (HISTORIES,),
     ),
     Fault(
         "an endpoint that was resumed keeps failing without a new failure",
@@ -744,6 +751,13 @@ FAULTS: Final = [
         "if keeps_one_order:",
         "if False:",
         ("tests/relay/test_turns.py",),
+    ),
+    Fault(
+        "newer rows overtake a row that was committed late",
+        "fencepost/relay/cursor.py",
+        "self.floors.get(xid, self._floor)",
+        "self._floor",
+        ("tests/relay/test_exactly_once.py",),
     ),
     Fault(
         "a write among kept rows starts no sweep",

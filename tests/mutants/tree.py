@@ -94,6 +94,7 @@ class Tree:
     def run(self, tests: str, *more: str, is_fresh: bool = False) -> str | None:
         """Return the first test that fails. ``is_fresh`` builds the database from nothing."""
         environ = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": "tests"}
+        environ["TEST_SHRINK"] = "0"  # shrinking replays a failed history dozens of times
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
         # pytest makes its temporary root private, which would lock out other runs' PostgreSQL.
         environ["PYTEST_DEBUG_TEMPROOT"] = tempfile.mkdtemp(dir=self._cluster.parent)

@@ -20,6 +20,7 @@ from support.world import World
 
 HISTORIES = int(os.environ.get("TEST_HISTORIES", "16"))
 FIRST_SEED = int(os.environ.get("TEST_SEED", "0"))
+SHRINKS = os.environ.get("TEST_SHRINK") != "0"
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def test_counts_mail_and_buttons_match_the_ledger_in_random_histories(new_world)
         history = histories.draw_history(seed)
         outcome = histories.play(history, new_world)
         if outcome.rule:
-            shortest = histories.shrink(outcome, history, new_world)
+            shortest = histories.shrink(outcome, history, new_world) if SHRINKS else outcome
             pytest.fail(f"History {seed} fails, after {played} played:\n{shortest}")
         pairs += outcome.pairs
     print(f"\n{HISTORIES} histories from {FIRST_SEED}:\n{histories.format_pairs(pairs)}")

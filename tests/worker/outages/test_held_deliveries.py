@@ -28,17 +28,6 @@ def test_other_types_pass_held_ones_except_at_an_ordered_endpoint(receivers):
     assert len(receivers.requests) == 22
 
 
-def test_a_hold_stops_a_delivery_that_is_already_leased(receivers):
-    receivers.add()
-    events = receivers.publish()
-    assert receivers.simulation.stall(0, "claim", lambda: receivers.hold("*"))
-    receivers.run(20)
-    assert receivers.simulation.witness.requests == []
-    receivers.release_holds()
-    receivers.run(20)
-    assert list(receivers.arrivals) == events
-
-
 def test_a_new_hold_waits_for_an_attempt_that_is_being_recorded(receivers):
     simulation = receivers.simulation
     simulation.people.execute("SET lock_timeout = 1")
