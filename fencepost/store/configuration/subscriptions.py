@@ -115,7 +115,7 @@ def find_duplicate_subscription(
     tenant = spec.terms.tenant
     params = {"name": spec.terms.name, "endpoint_masked": spec.endpoint.masked, "tenant": tenant}
     conn.execute(_SQL.lock_subscription_name, params)
-    tenant_condition = _SQL.no_tenant_condition if tenant is None else _SQL.tenant_condition
+    tenant_condition = _SQL.has_no_tenant if tenant is None else _SQL.tenant_condition
     query = sql.SQL(_SQL.list_possible_duplicates).format(
         tenant_condition=sql.SQL(tenant_condition)
     )
@@ -243,7 +243,7 @@ def list_subscriptions(
     tenant: str | None = None,
 ) -> Page[Subscription]:
     """List subscriptions, newest first. ``tenant="*"`` lists only those for every tenant."""
-    tenant_condition = _SQL.any_tenant_condition if tenant is None else _SQL.tenant_condition
+    tenant_condition = _SQL.no_condition if tenant is None else _SQL.tenant_condition
     return fetch_page(
         conn,
         sql.SQL(_SQL.list_subscriptions),

@@ -94,10 +94,10 @@ SELECT {columns}
 -- name: tenant_condition
 tenant = %(tenant)s
 
--- name: no_tenant_condition
+-- name: has_no_tenant
 tenant IS NULL
 
--- name: any_tenant_condition
+-- name: no_condition
 true
 
 -- name: lock_subscription

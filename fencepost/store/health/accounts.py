@@ -204,13 +204,13 @@ def _read_parts(
         events = sql.SQL(_SQL.erased_events_with_delivery_subquery).format(
             is_erased=in_place(Place.ERASED)
         )
-        rows += conn.execute(sql.SQL(_SQL.read_erasure_actors).format(events=events), params)
+        rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
     if erased := [period for period in periods if period.erased]:
         events = sql.SQL(_SQL.erased_passed_by_events_subquery).format(
             has_passed_by=conditions.HAS_PASSED_BY
         )
         params = {"passed_by": sub, "since": erased[0].since}
-        rows += conn.execute(sql.SQL(_SQL.read_erasure_actors).format(events=events), params)
+        rows += conn.execute(sql.SQL(_SQL.read_who_erased_events).format(events=events), params)
     return replace(account, off_periods=periods, given_up=tuple(GivenUp(*row) for row in rows))
 
 

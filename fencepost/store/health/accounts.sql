@@ -330,7 +330,7 @@ SELECT d.event_id FROM webhook_deliveries d WHERE {is_erased} LIMIT 100
 SELECT e.id FROM webhook_events e
  WHERE e.erased_at >= %(since)s AND e.created_at >= %(since)s AND {has_passed_by} LIMIT 100
 
--- name: read_erasure_actors
+-- name: read_who_erased_events
 -- Who erased these events. A tenant's audit log lacks what operators did.
 SELECT max(e.erased_at), 'erased', 0, o.actor, o.tenant IS NOT NULL
   FROM ({events}) d(event_id)

@@ -86,20 +86,20 @@ SELECT s.name, r.reason, r.state = 'discarded'
 SELECT sealed, reason, original_id FROM webhook_source_refusals
  WHERE id = %(id)s AND source_id = %(source_id)s AND state <> 'discarded'
 
--- name: selection_condition
+-- name: is_selected_open_refusal
 source_id = %(source_id)s AND state IN ('refused', 'retrying') AND (%(ids)s::uuid[] IS NULL OR id = ANY (%(ids)s))
 AND code = coalesce(%(code)s, code) AND refused_at <= coalesce(%(until)s, refused_at)
 
 -- name: retry_refused_rows
 UPDATE webhook_source_refusals SET state = 'retrying'
  WHERE id = ANY (ARRAY(SELECT id FROM webhook_source_refusals
-                        WHERE {selection_condition}
+                        WHERE {is_selected_open_refusal}
                         ORDER BY id FOR NO KEY UPDATE))
 
 -- name: discard_refused_rows
 UPDATE webhook_source_refusals SET state = 'discarded', sealed = NULL, refused_at = fencepost_now()
  WHERE id = ANY (ARRAY(SELECT id FROM webhook_source_refusals
-                        WHERE {selection_condition}
+                        WHERE {is_selected_open_refusal}
                         ORDER BY id FOR NO KEY UPDATE))
 
 -- name: erase_for_removed_tenants
