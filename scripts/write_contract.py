@@ -146,14 +146,14 @@ class Module:
 
     def _describe(self, name: str, definition: ast.AST) -> Graph:
         graph = {name: self.find_names(definition)}
-        parameters = {node.arg for node in ast.walk(definition) if isinstance(node, ast.arg)}
+        parameters = {f"{self.name}.{node.arg}" for node in ast.walk(definition) if isinstance(node, ast.arg)}
         for node in ast.walk(definition):
             match node:
                 case ast.Call(args=[ast.Constant(str(file))]) if SQL_FILE.fullmatch(file):
                     for statement, text in load_named_statements(file):
                         graph[f"{name}.{statement}"] = find_sql_references(text)
                         graph.setdefault(f"{name}.*", set()).add(f"{name}.{statement}")
-                case ast.Call(ast.Name("getattr"), [_, ast.Name(chosen)]) if chosen in parameters:
+                case ast.Call(ast.Name("getattr"), [_, key]) if self.find_names(key) & parameters:
                     graph[name].add(f"{self.name}._SQL.*")  # the caller chooses the statement
                 case ast.Call() if is_execute_call(node):
                     graph[name] |= find_inline_sql_references(node)
