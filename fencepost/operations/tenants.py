@@ -64,7 +64,8 @@ def make_portal_link(
 ) -> accounts.PortalLink:
     """Create a link that logs in to the portal once. It does not outlast the token ``parent``."""
     origins = ctx.settings.portal_origins
-    with ctx.audited_transaction("tenant.portal_link", id_, request_params=terms) as (conn, actor):
+    asked = {name: terms.get(name) for name in ("read_only", "user")}  # without people's names
+    with ctx.audited_transaction("tenant.portal_link", id_, request_params=asked) as (conn, actor):
         return accounts.make_portal_link(
             conn, id_, base_url=base_url, origins=origins, actor=actor, parent=parent, **terms
         )

@@ -333,10 +333,6 @@ def _save_tenant_settings(
 def _audit_and_reload_tenant(
     conn: Connection[Any], verb: str, tenant: str, actor: str, params: Mapping[str, object]
 ) -> Tenant:
-    contacts = params.get("contacts")
-    # Log only the number of contacts, because e-mail addresses in the audit log cannot be erased.
-    if isinstance(contacts, list):
-        params = {**params, "contacts": len(contacts)}
     write_audit_entry(
         conn, actor=actor, action=f"tenant.{verb}", target=tenant, params=params, affected=1
     )

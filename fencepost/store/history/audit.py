@@ -75,6 +75,9 @@ def write_audit_entry(
         affected: the number of objects changed.
         outcome: ``done``, ``denied`` (by role) or ``refused`` (by the object's state).
     """
+    # Log only the number of contacts, because e-mail addresses in the audit log cannot be erased.
+    if params and isinstance(contacts := params.get("contacts"), list | tuple):
+        params = {**params, "contacts": len(contacts)}
     entry = {
         "actor": actor,
         "action": action,

@@ -80,3 +80,16 @@ def test_bound_token_creates_subscriptions_only_for_its_own_tenant(api, records)
         api.call(
             "POST", "/subscriptions", json={**NEW, "tenant": other}, headers=headers, status=403
         )
+
+
+def test_refused_calls_log_no_addresses_or_names(api, owner):
+    api.call("POST", "/tenants", json={"tenant": "left"}, status=201)
+    api.call("DELETE", "/tenants/left", status=202)
+    api.call("PATCH", "/tenants/left", json={"contacts": ["dana@example.com"]}, status=409)
+    person = {"user": "7", "user_name": "dana"}
+    api.call("POST", "/tenants/left/portal-link", json=person, status=409)
+    logged = owner.execute(
+        "SELECT params FROM webhook_operator_actions WHERE target = 'left' AND outcome = 'refused'"
+    ).fetchall()
+    assert len(logged) == 2
+    assert "dana" not in str(logged)
