@@ -110,7 +110,7 @@ check: lint.ruff lint.format ## the quick checks: ruff, unit tests, leases and f
 	$(PYTEST) -q -n auto --maxprocesses 4 -m 'unit and $(QUICK)' $(CORE) --ignore=tests/worker/transport
 	$(PYTEST) -q tests/worker/leases/test_leases.py
 
-test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; under five minutes
+test: test.main test.browser ## the tests to run while working, with a real PostgreSQL, worker and Chromium; five to ten minutes on two cores
 test.main: needs.test setup
 	$(PYTEST) -n auto --maxprocesses 4 $(BY_FILE) -m '$(QUICK)' $(NOT_APART)
 test.browser: needs.test setup
@@ -240,7 +240,7 @@ chaos: needs.slow setup ## inject every fault of the catalogue and report the re
 browser: needs.browser setup ## the dashboard in Chromium, with axe-core on every page
 	$(PYTEST) -n 2 $(BY_FILE) $(BROWSER)
 
-soak: setup ## a million deliveries under random faults, in under an hour; DELIVERIES=20000 for fewer
+soak: setup ## a million deliveries under random faults; DELIVERIES=20000 for fewer
 	$(RUN) system.soak.single $(if $(DELIVERIES),--deliveries $(DELIVERIES)) $(if $(SEED),--seed $(SEED))
 
 soak-fleet: setup ## the same for 1,000 tenants on three nodes, which crash while tenants move

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 from typing import Final
+from urllib.parse import urljoin
 
 from local_run import running
 from playwright.sync_api import Page, sync_playwright
@@ -14,7 +16,7 @@ FOLDER: Final = Path(__file__).resolve().parents[1] / "docs/pictures"
 FIND_CHROMIUM: Final = Path(__file__).with_name("chromium.sh")
 
 
-def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
+def photograph_dashboard(page: Page, login: str, fenced: str) -> None:
     """Photograph the list with the fenced delivery open, the overview, an incident, the DLQ."""
     site, _, delivery = fenced.partition("/deliveries/")
     page.goto(login)
@@ -30,9 +32,20 @@ def of_the_dashboard(page: Page, login: str, fenced: str) -> None:
     page.screenshot(path=FOLDER / "incident.png")
     page.goto(f"{site}/dlq")
     page.screenshot(path=FOLDER / "dead-letters.png")
+    page.get_by_role("button", name=re.compile(r"Replay \d+")).first.click()
+    page.get_by_role("dialog").get_by_label("Reason").fill("Their server is back")
+    page.screenshot(path=FOLDER / "replay.png", animations="disabled")
 
 
-def of_the_portal(page: Page, link: str) -> None:
+def photograph_percentiles(page: Page, subscription_id: str) -> None:
+    """Photograph the overview of one subscription, down to its time in state."""
+    page.set_viewport_size({"width": 1440, "height": 1025})
+    page.goto(urljoin(page.url, f"/overview?from=-1d&sub={subscription_id}"))
+    page.get_by_text("Waiting to retry", exact=True).first.wait_for()
+    page.screenshot(path=FOLDER / "percentiles.png")
+
+
+def photograph_portal(page: Page, link: str) -> None:
     """Photograph a customer's event log."""
     page.goto(link)
     page.get_by_role("button").click()
@@ -49,9 +62,12 @@ def main() -> None:
         login, fenced = demo.read(r"Log in +(\S+)"), demo.read(r"was fenced:\n +(\S+)\n")
         program = subprocess.check_output(["/bin/sh", FIND_CHROMIUM], text=True).strip()  # noqa: S603
         browser = playwright.chromium.launch(executable_path=program)
-        of_the_dashboard(browser.new_page(viewport={"width": 1440, "height": 960}), login, fenced)
+        page = browser.new_page(viewport={"width": 1440, "height": 960})
+        photograph_dashboard(page, login, fenced)
+        orders = demo.command("subscription", "show", "orders", "--tenant", "acme", "--json")
+        photograph_percentiles(page, json.loads(orders)["id"])
         link = json.loads(demo.command("tenant", "link", "globex"))["url"]
-        of_the_portal(browser.new_page(viewport={"width": 1100, "height": 720}), link)
+        photograph_portal(browser.new_page(viewport={"width": 1100, "height": 720}), link)
 
 
 if __name__ == "__main__":

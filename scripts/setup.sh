@@ -26,7 +26,7 @@ if [ -z "$extras" ]; then
     install hatchling
     exit
 fi
-echo "Installing fencepost[$extras] into $venv; the first time takes about a minute"
+echo "Installing fencepost[$extras] into $venv; the first time takes one to four minutes"
 # Install the pinned build tools first, so the build needs no isolated environment.
 install hatchling editables
 install --no-build-isolation --editable ".[$extras]"
