@@ -56,6 +56,12 @@ MAX_BURST_EVENTS_BEFORE_POLLING = 30
 CONTENDED_NOTIFY_PAUSE_SECONDS = 2.0
 """How long a worker ignores notifications after another worker took the fan-out lock first."""
 
+OVERLOAD_REST_SECONDS = 0.1
+"""The rest after a full batch that a busy worker had no room for. Others can fan out meanwhile.
+
+Running further ahead would take CPU from sending, and each delivery would need a claim too.
+"""
+
 MISSING_KEY_POLL_SECONDS = 0.5
 """Polling interval while waiting for AWS KMS. Workers that have the key fan out in the meantime."""
 
@@ -110,6 +116,7 @@ class FanOutStep:
         on_new: called when deliveries wait for a claim.
         on_unchecked: called after events were queued for their schema checks.
         turn: returns how many events a batch takes from the backlog of one tenant.
+        is_busy: returns whether most of the worker's slots are in use.
     """
 
     def __init__(
@@ -126,6 +133,7 @@ class FanOutStep:
         lanes: EvaluationScheduler | None = None,
         on_unchecked: Callable[[], None] = lambda: None,
         turn: Callable[[], int] = lambda: MAX_EVENTS_PER_BATCH,
+        is_busy: Callable[[], bool] = lambda: False,
     ) -> None:
         self._db = db
         self._keyring = keyring
@@ -136,6 +144,7 @@ class FanOutStep:
         self._lanes = lanes or EvaluationScheduler()
         self._on_unchecked = on_unchecked
         self._turn = turn
+        self._is_busy = is_busy
         self._batches_alone = 0  # of a burst, since the last event of another tenant
         self._last_poll: OutboxPollResult | None = None
         self._sealer = BatchSealer(keyring)
@@ -213,7 +222,10 @@ class FanOutStep:
                 )
         self._backlog = None if empties_outbox else ahead
         poll = self._last_poll = replace(poll, last_silent=result.last_silent)
-        return self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
+        wait = self._seconds_until_next_batch(conn, poll, rows, empties_outbox=empties_outbox)
+        if ahead and len(result.claimed) < result.deliveries and self._is_busy():
+            return OVERLOAD_REST_SECONDS * len(rows) / MAX_EVENTS_PER_BATCH
+        return wait
 
     def _fan_out_isolating_bad_rows(self, conn: Connection[Any]) -> float:
         """Fan out a batch in a transaction, skipping locked events and those that fail."""

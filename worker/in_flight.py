@@ -185,6 +185,10 @@ class HeldLeaseRegistry:
                 has_short_turns=self._turns.of_tenant() < FULL_TURN // 2,
             )
 
+    def is_mostly_busy(self) -> bool:
+        """Return whether over half of the slots are in use."""
+        return self._open_requests > self.concurrency / 2
+
     def fan_out_turn(self) -> int:
         """Return how many events of one tenant's backlog a fan-out takes."""
         with self._lock:

@@ -13,7 +13,7 @@ from fencepost.events import matches_idempotency_fingerprint
 from fencepost.store.history.deliveries import search_exact_or_prefix
 from fencepost.store.history.events import get_event, read_decrypted_refs
 from fencepost.store.sending import fanout
-from fencepost.worker.fanout import FanOutStep, OutboxPollScheduler
+from fencepost.worker.fanout import OVERLOAD_REST_SECONDS, FanOutStep, OutboxPollScheduler
 from fencepost.worker.loop import ReconnectingDbConnection
 from support.factories import make_subscription, refuse
 from support.invariants import check
@@ -38,10 +38,15 @@ def link(db_url):
 
 @pytest.fixture
 def worker(link, keyring):
-    def make():
+    def make(**options):
         idle_wait = OutboxPollScheduler(is_listening=lambda: False, clock=lambda: 0.0)
         return FanOutStep(
-            link, keyring=keyring, worker_id="w", on_new=lambda: None, idle_wait=idle_wait
+            link,
+            keyring=keyring,
+            worker_id="w",
+            on_new=lambda: None,
+            idle_wait=idle_wait,
+            **options,
         )
 
     return make
@@ -184,3 +189,12 @@ def test_a_batch_reads_neither_the_whole_backlog_nor_all_subscriptions(
         read = {table: rows_read(conn, f"webhook_{table}") - before[table] for table in tables}
         conn.execute("COMMIT")
     assert max(read.values()) < 150, read
+
+
+@pytest.mark.parametrize(("is_busy", "rest"), [(False, 0), (True, OVERLOAD_REST_SECONDS)])
+def test_only_a_busy_worker_rests_between_batches_that_it_cannot_lease(db, worker, is_busy, rest):
+    events = send(db, 3 * BATCH, tenant=None)
+    step = worker(is_busy=lambda: is_busy)
+    assert [step(), step()] == [rest, rest]
+    drain(step)
+    assert fanned_out(db) == events
